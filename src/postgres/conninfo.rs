@@ -165,7 +165,7 @@ impl ConnInfo {
                 ));
             }
             if self.tls.mode > SslMode::Disable {
-                tls::connector(&self.tls).map_err(usage)?;
+                tls::check_files(&self.tls).map_err(usage)?;
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use openssl::{
     hash::MessageDigest,
     nid::Nid,
     pkey::{PKey, Private},
-    ssl::{SslConnector, SslFiletype, SslMethod, SslVerifyMode, SslVersion},
+    ssl::{SslConnector, SslContextBuilder, SslFiletype, SslMethod, SslVerifyMode, SslVersion},
     x509::{
         X509, X509VerifyResult,
         store::{X509Lookup, X509StoreBuilder},
@@ -104,9 +104,19 @@ fn verifies(tls: &Tls) -> bool {
     tls.root != Root::None
 }
 
-/// Reads root certificates, revocations, certificate and key.
-pub fn connector(tls: &Tls) -> anyhow::Result<SslConnector> {
+/// Whether the files can be used. Not by a connector, which first parses all authorities of the system.
+pub fn check_files(tls: &Tls) -> anyhow::Result<()> {
+    configure(&mut SslContextBuilder::new(SslMethod::tls_client())?, tls)
+}
+
+fn connector(tls: &Tls) -> anyhow::Result<SslConnector> {
     let mut builder = SslConnector::builder(SslMethod::tls_client())?;
+    configure(&mut builder, tls)?;
+    Ok(builder.build())
+}
+
+/// Reads root certificates, revocations, certificate and key.
+fn configure(builder: &mut SslContextBuilder, tls: &Tls) -> anyhow::Result<()> {
     builder.set_min_proto_version(Some(SslVersion::TLS1_2))?;
     builder.set_alpn_protos(b"\x0apostgresql")?;
     builder.set_verify(if verifies(tls) {
@@ -153,7 +163,7 @@ pub fn connector(tls: &Tls) -> anyhow::Result<SslConnector> {
         let matching = builder.set_private_key(&key);
         matching.map_err(|_| anyhow!("sslkey {key_name} is not the key of sslcert {name}"))?;
     }
-    Ok(builder.build())
+    Ok(())
 }
 
 /// With a passphrase or none at all: left alone, OpenSSL would ask for one on the terminal.
