@@ -61,6 +61,9 @@ const LIMIT_HOLDS: Duration = Duration::from_secs(60);
 /// How long a topic is believed to lack a partition. Questions come no more often.
 const COUNT_HOLDS: Duration = Duration::from_secs(5);
 
+/// How long the brokers are asked about a missing topic for which no event waits.
+const MISSED_FOR: Duration = Duration::from_secs(600);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Question {
     None,
@@ -139,6 +142,11 @@ impl Topic {
     /// Missing, or it refuses our records.
     pub fn is_closed(&self) -> bool {
         self.state == TopicState::Missing || self.state.refuses_records()
+    }
+
+    /// Rows or letters wait for it.
+    fn is_needed(&self) -> bool {
+        !self.waiting.is_empty() || !self.letters_alone.is_empty() || self.parking || self.wanted
     }
 
     /// The way of its next row. A letter tries a topic that refused records at once: that is what an
@@ -558,6 +566,14 @@ impl Topics {
     /// Notes how long topics are closed without a break.
     pub fn watch_closed(&mut self, now: Now) {
         for topic in &mut self.topics {
+            // Its next event asks again, as for a new topic.
+            let is_old = |since: Now| now.since(since.instant) >= MISSED_FOR;
+            if topic.state == TopicState::Missing
+                && !topic.is_needed()
+                && topic.closed_since.is_some_and(is_old)
+            {
+                topic.state = TopicState::Unasked;
+            }
             topic.closed_since = topic.is_closed().then(|| topic.closed_since.unwrap_or(now));
             let waits = !topic.is_open() && !topic.waiting.is_empty();
             topic.since = waits.then(|| topic.since.unwrap_or(now));
@@ -612,10 +628,7 @@ impl Topics {
     pub fn to_ask(&self) -> impl Iterator<Item = (usize, &Topic)> {
         self.iter()
             .filter(|(_, topic)| !topic.is_open() && !topic.name.is_empty())
-            .filter(|(_, topic)| {
-                let has_rows = !topic.waiting.is_empty() || !topic.letters_alone.is_empty();
-                has_rows || topic.parking || topic.wanted || topic.state == TopicState::Missing
-            })
+            .filter(|(_, topic)| topic.is_needed() || topic.state == TopicState::Missing)
     }
 }
 
@@ -678,6 +691,28 @@ mod tests {
             topics.to_ask().map(|(number, _)| number).next(),
             Some(topic)
         );
+    }
+
+    #[test]
+    fn questions_about_a_missing_topic_end_unless_events_wait_for_it() {
+        let mut now = Now {
+            instant: Instant::now(),
+            time: jiff::Timestamp::UNIX_EPOCH,
+        };
+        let mut topics = Topics::new(Partitioner::named("murmur2_random"));
+        let all @ [idle, rows, letters] = ["a", "b", "c"].map(|name| topics.number(name));
+        for topic in all {
+            topics.answer(topic, TopicState::Missing);
+        }
+        topics.wait(rows, Seq(1), now);
+        topics.park(letters, 1);
+        topics.watch_closed(now);
+        now.instant += MISSED_FOR;
+        topics.watch_closed(now);
+        let asked = |topics: &Topics| -> Vec<_> { topics.to_ask().map(|(n, _)| n).collect() };
+        assert_eq!(asked(&topics), [rows, letters]);
+        topics.wait(idle, Seq(2), now);
+        assert_eq!(asked(&topics), all);
     }
 
     #[test]
