@@ -1,7 +1,10 @@
 //! Deliberate faults, to prove that tests find them: `scripts/simulate --prove` and `scripts/torture --prove`.
 //! Only the feature `faults` compiles them in, and the variable `FAULT` names the one that is on.
 
-use std::sync::LazyLock;
+use std::sync::{
+    LazyLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 /// A row lets the slot pass as soon as it is enqueued.
 pub const CONFIRM_BEFORE_DELIVERY: &str = "confirm-before-delivery";
@@ -55,6 +58,22 @@ pub const KEEP_PLACES: &str = "keep-places";
 pub const SEND_UNREAD: &str = "send-unread";
 /// A range of a table counts as done while its rows are on their way.
 pub const NOTE_EARLY: &str = "note-early";
+
+/// The first row after a change of the publication is lost.
+pub const LOSE_AT_CHANGE: &str = "lose-at-change"; // Only on real servers.
+
+static IS_ARMED: AtomicBool = AtomicBool::new(false);
+
+/// The fault [`strikes`] once.
+pub fn arm(fault: &str) {
+    if is_on(fault) {
+        IS_ARMED.store(true, Relaxed);
+    }
+}
+
+pub fn strikes(fault: &str) -> bool {
+    is_on(fault) && IS_ARMED.swap(false, Relaxed)
+}
 
 pub fn is_on(fault: &str) -> bool {
     static FAULT: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("FAULT").ok());

@@ -80,6 +80,7 @@ impl<P: Enqueue> Core<P> {
         }
         let position = self.ledger.next_position().map_err(|e| misread(&e))?;
         if let Some(shape) = shape
+            && !crate::faults::strikes(crate::faults::LOSE_AT_CHANGE)
             && let Some(letter) = self.unsettled(position, &shape, tuple)
         {
             self.open_row(now, shape, tuple.bytes().into(), letter)?;
@@ -150,6 +151,9 @@ impl<P: Enqueue> Core<P> {
             } => self.ledger.begin(commit_lsn, committed_at),
             Change::Commit { end_lsn, .. } => self.ledger.commit(end_lsn),
             Change::Relation(relation) => {
+                if self.relations.table(relation.id).is_some() {
+                    crate::faults::arm(crate::faults::LOSE_AT_CHANGE);
+                }
                 let commit = self.ledger.open_commit().unwrap_or(Lsn::ZERO);
                 if !self.relations.learn(&relation, commit) {
                     return Err(Failure::Passing(anyhow!(

@@ -12,6 +12,7 @@ mod keeper;
 mod kept;
 mod kinds;
 mod lasting;
+mod layout;
 mod letters;
 mod members;
 mod observer;
@@ -35,12 +36,17 @@ use self::{
     keeper::Keeper,
     kept::Kept,
     kinds::Kinds,
+    layout::Layout,
     members::Members,
     observer::Observed,
     report::Report,
     world::{TIGHT, WIDE, World},
 };
-use crate::harness::{Dice, Scene, sql::Sql};
+use crate::harness::{
+    Dice, Scene,
+    load::{Attempts, Tally},
+    sql::Sql,
+};
 
 /// So many histories of a deliberate fault.
 #[cfg(feature = "faults")]
@@ -48,6 +54,9 @@ const ATTEMPTS: u64 = 3;
 
 /// So many rows on their way have room for those that a lasting fault holds back.
 const ROOMY: usize = 20_000;
+
+/// Faults do not explain this many failed transactions of a kind without one success.
+const HOPELESS: u64 = 30;
 
 /// No process of the publisher ever has more resident, in bytes.
 const MEMORY: u64 = 128 << 20;
@@ -76,7 +85,8 @@ fn prove() {
         "old event last",
     ];
     // The promise that each one breaks, by what must be found.
-    let all: [(&str, &[&str]); 8] = [
+    let all: [(&str, &[&str]); 9] = [
+        (faults::LOSE_AT_CHANGE, &["lost"]),
         (faults::CONFIRM_BEFORE_DELIVERY, AHEAD),
         (faults::CONFIRM_KEEPALIVES, AHEAD),
         (faults::CONFIRM_UNWRITTEN, AHEAD),
@@ -122,7 +132,14 @@ fn setting(variable: &str, default: u64) -> u64 {
 fn run(seed: u64, deliberate: Option<&str>) -> Report {
     let seconds = setting("TORTURE_SECONDS", 60);
     println!("seed {seed}, {seconds} s");
-    let kinds = Kinds::wanted();
+    let kinds = match deliberate {
+        // It shows next to a gap's edges, where the verdict excuses other rows.
+        Some(walpost::faults::LOSE_AT_CHANGE) => Kinds {
+            only_gaps: true,
+            ..Kinds::none()
+        },
+        _ => Kinds::wanted(Layout::of(seed)),
+    };
     let mut dice = Dice::from_seed(seed);
     // Where few rows may be on their way, nothing is received once they are, and hardly anything can
     // be confirmed too early.
@@ -135,6 +152,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         }
     }
     let history = History::new();
+    let postgres_log = world.cluster.get_mut().expect("not used yet").log.clone();
     let World {
         walposts,
         scene,
@@ -145,7 +163,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         in_flight,
         ..
     } = &mut world;
-    let (scene, wires, in_flight) = (&*scene, &*wires, *in_flight);
+    let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
     let mut observed = Observed::of(scene);
     let load = World::load(scene, kinds, &mut dice.fork());
     let mut keeper = Keeper::new(scene, walposts, wires, second, kinds, &history);
@@ -159,7 +177,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
             let dice = dice.fork();
             threads.spawn(move || guard(history, || act(dice)));
         };
-        part(Box::new(|dice| keeper.keep(dice)));
+        part(Box::new(|dice| keeper.keep(cluster, dice)));
         if kinds.servers {
             part(Box::new(|dice| faults::broker(broker, history, dice)));
             part(Box::new(|dice| {
@@ -185,7 +203,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         watch(scene, history, seconds);
     });
     println!("  faults lifted");
-    load.stop();
+    judge_load(&load.stop(), &history);
     let drained = observed.drain(scene, &mut keeper, &history);
     let mut kept = 0;
     if kinds.poison {
@@ -249,7 +267,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         scene,
         walposts,
         servers: [
-            ("postgresql", cluster.log.clone()),
+            ("postgresql", postgres_log),
             ("kafka-1", broker.log()),
             ("kafka-2", second.log()),
         ],
@@ -260,6 +278,19 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
     };
     report.print(&history, seed, |folder| kept.write(folder));
     report
+}
+
+/// A kind of transaction that never works tests nothing.
+fn judge_load(tally: &Tally, history: &History) {
+    let mut counts = Vec::new();
+    for (kind, Attempts { done, failed }) in tally {
+        counts.push(format!("{kind:?} {done} of {}", done + failed));
+        if *done == 0 && *failed >= HOPELESS {
+            let text = format!("all {failed} transactions of kind {kind:?} failed");
+            history.found("harness", None, text);
+        }
+    }
+    println!("  transactions: {}", counts.join(", "));
 }
 
 /// A thread that cannot go on ends the run.

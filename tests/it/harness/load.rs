@@ -4,8 +4,9 @@
 mod transaction;
 
 use std::{
+    collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -19,7 +20,7 @@ pub use self::transaction::{noise, rows};
 use super::{Dice, Scene, block_on, runtime, sql::connect};
 
 /// What one transaction does.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// One row.
     Plain,
@@ -96,9 +97,18 @@ impl Default for Plan {
     }
 }
 
+#[derive(Clone, Copy, Default)]
+pub struct Attempts {
+    pub done: u64,
+    pub failed: u64,
+}
+
+pub type Tally = BTreeMap<Kind, Attempts>;
+
 /// Running writers; stopped when dropped.
 pub struct Load {
     halt: Arc<AtomicBool>,
+    tally: Arc<Mutex<Tally>>,
     writers: Vec<JoinHandle<()>>,
 }
 
@@ -111,6 +121,7 @@ impl Load {
             plan.keys - 1
         ));
         let halt = Arc::new(AtomicBool::new(false));
+        let tally = Arc::<Mutex<Tally>>::default();
         let mut dice = plan.seed.map_or_else(Dice::new, Dice::from_seed);
         let writer = |number| {
             let writer = Writer {
@@ -119,24 +130,30 @@ impl Load {
                 dice: Dice::from_seed(dice.next()),
                 name: format!("{}-{number}", scene.tag),
                 halt: halt.clone(),
+                tally: tally.clone(),
             };
             runtime().spawn(writer.write())
         };
         let writers = (0..plan.writers).map(writer).collect();
-        Load { halt, writers }
-    }
-
-    /// Waits until every writer has done its transactions.
-    pub fn finish(mut self) {
-        for writer in std::mem::take(&mut self.writers) {
-            block_on(writer).expect("a writer does not panic");
+        Load {
+            halt,
+            tally,
+            writers,
         }
     }
 
+    /// Waits until every writer has done its transactions.
+    pub fn finish(mut self) -> Tally {
+        for writer in std::mem::take(&mut self.writers) {
+            block_on(writer).expect("a writer does not panic");
+        }
+        self.tally.lock().expect("no panic under this lock").clone()
+    }
+
     /// Lets each writer end the transaction it is in.
-    pub fn stop(self) {
+    pub fn stop(self) -> Tally {
         self.halt.store(true, Relaxed);
-        self.finish();
+        self.finish()
     }
 }
 
@@ -151,6 +168,7 @@ struct Writer {
     plan: Plan,
     dice: Dice,
     name: String,
+    tally: Arc<Mutex<Tally>>,
     halt: Arc<AtomicBool>,
 }
 
@@ -203,8 +221,14 @@ impl Writer {
     async fn transaction(&mut self, client: &Client, number: u64) -> Result<(), Error> {
         let kind = *self.dice.pick(self.plan.kinds);
         let name = format!("{}-{number}", self.name);
-        Script::new(&mut self.dice, &self.plan)
-            .run(kind, client, &name)
-            .await
+        let script = Script::new(&mut self.dice, &self.plan);
+        let result = script.run(kind, client, &name).await;
+        let mut tally = self.tally.lock().expect("no panic under this lock");
+        let attempts = tally.entry(kind).or_default();
+        match result {
+            Ok(()) => attempts.done += 1,
+            Err(_) => attempts.failed += 1,
+        }
+        result
     }
 }

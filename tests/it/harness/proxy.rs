@@ -204,13 +204,15 @@ impl Shared {
                 thread::sleep(TICK);
                 continue;
             };
-            open.set_nonblocking(true)
-                .expect("a socket that does not block");
+            // It bounds `accept`, too.
+            let bounded = SockRef::from(open).set_read_timeout(Some(TICK));
+            bounded.expect("a timeout");
             match open.accept() {
                 // Closed by dropping it: the port was to be shut a moment ago.
                 Ok(_) if self.refusing.load(Relaxed) => {}
                 Ok((client, _)) => self.clone().pair(client),
-                Err(_) => thread::sleep(Duration::from_millis(2)),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(_) => thread::sleep(TICK),
             }
         }
     }

@@ -46,6 +46,8 @@ pub struct Walpost {
     settings: BTreeMap<String, BTreeMap<String, String>>,
     /// `[[outbox]]` tables, instead of section `outbox`.
     outbox: Option<String>,
+    /// Tables that have the settings of section `outbox`, too.
+    more_tables: Vec<String>,
     environment: BTreeMap<String, String>,
     calls: AtomicUsize,
     /// `run` ends where it would wait for an operator.
@@ -60,6 +62,7 @@ impl Walpost {
             folder,
             settings: BTreeMap::new(),
             outbox: None,
+            more_tables: Vec::new(),
             environment: BTreeMap::new(),
             calls: AtomicUsize::new(0),
             exits_on_stop: true,
@@ -74,6 +77,7 @@ impl Walpost {
         let http = twin.settings.remove("http").unwrap_or_default();
         twin.settings.clone_from(&self.settings);
         twin.outbox.clone_from(&self.outbox);
+        twin.more_tables.clone_from(&self.more_tables);
         twin.environment.clone_from(&self.environment);
         twin.settings.entry("http".into()).or_default().extend(http);
         twin.write();
@@ -98,6 +102,12 @@ impl Walpost {
         self.outbox = Some(toml.into());
         self.write();
         self
+    }
+
+    /// Section `outbox` counts for each of these tables.
+    pub fn tables(&mut self, tables: &[&str]) -> &mut Self {
+        self.more_tables = tables[1..].iter().map(|table| (*table).into()).collect();
+        self.set("outbox.table", tables[0])
     }
 
     pub fn unset(&mut self, path: &str) -> &mut Self {
@@ -127,6 +137,14 @@ impl Walpost {
             };
             for (key, value) in entries {
                 text += &format!("{key} = {value}\n");
+            }
+        }
+        for table in self.more_tables.iter().filter(|_| self.outbox.is_none()) {
+            text += &format!("[[outbox]]\ntable = {table:?}\n");
+            for (key, value) in &self.settings["outbox"] {
+                if key != "\"table\"" {
+                    text += &format!("{key} = {value}\n");
+                }
             }
         }
         text.extend(self.outbox.as_deref());

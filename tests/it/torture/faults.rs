@@ -1,6 +1,8 @@
 //! Harm to the servers and to the wires. Each has a thread and dice of its own: what it decides
 //! depends on the seed alone, not on how long the others take.
 
+use std::sync::Mutex;
+
 use rustix::process::Signal;
 
 use super::history::History;
@@ -57,7 +59,7 @@ pub fn broker(broker: &mut KafkaServer, history: &History, mut dice: Dice) {
     }
 }
 
-pub fn postgres(cluster: &mut Cluster, scene: &Scene, history: &History, mut dice: Dice) {
+pub fn postgres(cluster: &Mutex<Cluster>, scene: &Scene, history: &History, mut dice: Dice) {
     const ME: &str = "postgresql";
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     let walsender = || -> Option<i64> {
@@ -74,7 +76,8 @@ pub fn postgres(cluster: &mut Cluster, scene: &Scene, history: &History, mut dic
     while calm(history, &mut dice, &mut acts) {
         let hold = *dice.pick(&[0, 0, 700, 4_000]);
         let down = format!(", down for {hold} ms");
-        match dice.between(0, 10) {
+        let mut cluster = cluster.lock().expect("no panic under this lock");
+        match dice.between(0, 11) {
             0 => {
                 history.fault(ME, "restarted fast", &down);
                 let took = cluster.stop();
@@ -122,6 +125,10 @@ pub fn postgres(cluster: &mut Cluster, scene: &Scene, history: &History, mut dic
                 cluster.freeze();
                 history.pass(hold);
                 cluster.thaw();
+            }
+            9 => {
+                history.fault(ME, "failed over with its slots", "");
+                cluster.fail_over(None);
             }
             // Positions are saved, and the next crash goes back to here.
             _ => {

@@ -1,6 +1,9 @@
 //! Runs the publishers: starts them, looks how they are, stops them.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 use rustix::process::Signal;
 
@@ -11,7 +14,7 @@ use super::{
     world::Wires,
 };
 use crate::harness::{
-    Dice, Run, Scene, Walpost, kafka_server::KafkaServer, sql::Sql, terms::Ended,
+    Dice, Run, Scene, Walpost, kafka_server::KafkaServer, postgres::Cluster, sql::Sql, terms::Ended,
 };
 
 /// More than `delivery.shutdown_grace`: the machine is busy.
@@ -49,7 +52,7 @@ pub struct Keeper<'a> {
     pub(super) history: &'a History,
     /// The broker of few rows.
     pub(super) second: &'a mut KafkaServer,
-    kinds: Kinds,
+    pub(super) kinds: Kinds,
     /// Thousands of rows may be on their way.
     pub(super) is_roomy: bool,
     /// Rows that the publication left out.
@@ -124,7 +127,7 @@ impl<'a> Keeper<'a> {
     }
 
     /// Looks after them until the run is over.
-    pub fn keep(&mut self, mut dice: Dice) {
+    pub fn keep(&mut self, cluster: &Mutex<Cluster>, mut dice: Dice) {
         self.start_all();
         for n in 1_u64.. {
             for _ in 0..dice.between(4, 50) {
@@ -134,7 +137,7 @@ impl<'a> Keeper<'a> {
                 self.look();
             }
             // What stands still would be cured by the next fault.
-            if n.is_multiple_of(3) {
+            if n.is_multiple_of(3) && !self.kinds.only_gaps {
                 self.history.truce(true);
                 let lasts = *dice.pick(&[true, true, false]);
                 if self.rest() && lasts {
@@ -145,7 +148,8 @@ impl<'a> Keeper<'a> {
                 continue;
             }
             match dice.between(0, 20) {
-                0..2 if self.kinds.slot_loss => self.lose_slot(&mut dice),
+                _ if self.kinds.only_gaps => self.change_publication(&mut dice),
+                0..2 if self.kinds.slot_loss => self.lose_slot(cluster, &mut dice),
                 2..4 if self.kinds.publication => self.change_publication(&mut dice),
                 4..6 if self.kinds.schema => self.change_table(&mut dice),
                 6..9 => self.try_command(&mut dice),

@@ -1,5 +1,6 @@
 //! What beside faults of servers, wires and processes is done; each kind can be left out.
 
+use super::layout::Layout;
 use crate::harness::load::Kind;
 
 #[derive(Clone, Copy, Debug)]
@@ -16,6 +17,9 @@ pub struct Kinds {
     pub schema: bool,
     /// Rows that cannot be published become dead letters, and operators act on them at random.
     pub poison: bool,
+    /// Nothing happens but gaps of the publication, and the operator accepts them.
+    pub only_gaps: bool,
+    pub layout: Layout,
 }
 
 impl Kinds {
@@ -28,11 +32,13 @@ impl Kinds {
             publication: false,
             schema: false,
             poison: false,
+            only_gaps: false,
+            layout: Layout::OneTable,
         }
     }
 
     /// All but those that `TORTURE_WITHOUT` names, with commas between.
-    pub fn wanted() -> Kinds {
+    pub fn wanted(layout: Layout) -> Kinds {
         let text = std::env::var("TORTURE_WITHOUT").unwrap_or_default();
         let left_out: Vec<&str> = text.split(',').filter(|name| !name.is_empty()).collect();
         let names = [
@@ -55,6 +61,8 @@ impl Kinds {
             publication,
             schema,
             poison,
+            only_gaps: false,
+            layout,
         }
     }
 

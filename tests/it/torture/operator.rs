@@ -120,7 +120,7 @@ impl Keeper<'_> {
         let replay = [
             "replay",
             "--table",
-            "public.outbox",
+            *dice.pick(self.kinds.layout.tables()),
             "--from-seq",
             &from,
             "--to-seq",

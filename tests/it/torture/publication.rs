@@ -41,7 +41,8 @@ impl Gap {
 
 impl Keeper<'_> {
     pub(super) fn change_publication(&mut self, dice: &mut Dice) {
-        let is_gap = *dice.pick(&[true, true, false]);
+        let is_gap = *dice.pick(&[true, true, false]) || self.kinds.only_gaps;
+        let table = *dice.pick(self.kinds.layout.tables());
         if *dice.pick(&[true, false]) {
             for n in 0..self.publishers.len() {
                 self.kill(n);
@@ -54,12 +55,12 @@ impl Keeper<'_> {
             let time = dice.between(0, 5_000);
             self.history
                 .fault("publication", "lacks the table", &format!(" for {time} ms"));
-            edges.push(self.alter(&["DROP"]));
+            edges.push(self.alter(table, &["DROP"]));
             self.history.pass(time);
-            edges.push(self.alter(&["ADD"]));
+            edges.push(self.alter(table, &["ADD"]));
         } else {
             self.history.fault("publication", "touched", "");
-            self.alter(&["DROP", "ADD"]);
+            self.alter(table, &["DROP", "ADD"]);
         }
         self.history.note("publication", "has the table");
         self.history.pass(dice.between(0, 3_000));
@@ -68,7 +69,7 @@ impl Keeper<'_> {
             "walpost recover",
             "walpost init --accept-publication",
         ];
-        let is_accepted = *dice.pick(&[true, false, false]) || !is_gap;
+        let is_accepted = *dice.pick(&[true, false, false]) || !is_gap || self.kinds.only_gaps;
         if self.all_refuse(&words) {
             if is_accepted {
                 self.command(&["init", "--accept-publication"], 0, dice);
@@ -95,14 +96,15 @@ impl Keeper<'_> {
     }
 
     /// In one transaction.
-    fn alter(&self, verbs: &[&str]) -> Edge {
+    fn alter(&self, table: &str, verbs: &[&str]) -> Edge {
         let lsn = self.ask("SELECT pg_current_wal_insert_lsn()");
         let publication = &self.scene.tag;
         let entry = format!(
-            "SELECT r.oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = '{publication}'"
+            "SELECT r.oid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = '{publication}'
+             AND r.prrelid = '{table}'::regclass"
         );
         let before = self.ask(&entry);
-        let alter = |verb| format!("ALTER PUBLICATION {publication} {verb} TABLE public.outbox;");
+        let alter = |verb| format!("ALTER PUBLICATION {publication} {verb} TABLE {table};");
         let alters: String = verbs.iter().map(alter).collect();
         let is_done = match (before, verbs) {
             (_, ["DROP"]) => format!("SELECT 1 WHERE NOT EXISTS ({entry})"),
@@ -114,5 +116,39 @@ impl Keeper<'_> {
             lsn: lsn.and_then(|text| text.parse().ok()).unwrap_or(Lsn::ZERO),
             next: self.number("pg_snapshot_xmax(pg_current_snapshot())"),
         }
+    }
+}
+
+#[test]
+fn a_gap_excuses_transactions_that_were_open_at_an_edge_and_none_beside_them() {
+    let edge = |lsn, next| Edge {
+        lsn: Lsn::new(lsn),
+        next,
+    };
+    let gap = Gap {
+        oldest: 8,
+        edges: [edge(100, 10), edge(200, 20)],
+        is_accepted: true,
+    };
+    // Transaction, where the observer saw its commit, and whether the stream may lack its rows.
+    for (transaction, commit, is_excused) in [
+        (9, Some(99), false),
+        (9, Some(101), true),
+        (19, Some(201), true),
+        (20, Some(201), false),
+        (7, None, false),
+        (8, None, true),
+        (19, None, true),
+        (20, None, false),
+    ] {
+        let position = commit.map(|commit| Position {
+            commit: Lsn::new(commit),
+            ordinal: 1,
+        });
+        assert_eq!(
+            gap.has(transaction, position.as_ref()),
+            is_excused,
+            "{transaction} at {commit:?}"
+        );
     }
 }

@@ -2,6 +2,7 @@
 //! `walpost recover` publishes what is missing.
 
 use std::{
+    sync::Mutex,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use std::{
 use walpost::core::position::Lsn;
 
 use super::keeper::Keeper;
-use crate::harness::Dice;
+use crate::harness::{Dice, postgres::Cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
@@ -21,6 +22,8 @@ enum Way {
     MovedAhead,
     /// The server removed the WAL that it needs.
     Invalidated,
+    /// A standby without the slot is promoted, while the publishers run.
+    FailedOver,
 }
 
 /// The server keeps so much WAL for a slot, while one is to be lost.
@@ -30,7 +33,7 @@ const KEPT: u64 = 96 << 20;
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(60);
 
 impl Keeper<'_> {
-    pub(super) fn lose_slot(&mut self, dice: &mut Dice) {
+    pub(super) fn lose_slot(&mut self, cluster: &Mutex<Cluster>, dice: &mut Dice) {
         let way = *dice.pick(&[
             Way::Dropped,
             Way::Dropped,
@@ -38,14 +41,16 @@ impl Keeper<'_> {
             Way::MadeAnew,
             Way::MovedAhead,
             Way::Invalidated,
+            Way::FailedOver,
+            Way::FailedOver,
         ]);
         self.history.distrust_slot(true);
-        if way != Way::TakenAway {
+        if !matches!(way, Way::TakenAway | Way::FailedOver) {
             let is_clean = *dice.pick(&[true, false]);
             self.end_all(is_clean || matches!(way, Way::MadeAnew | Way::MovedAhead));
         }
         self.history.pass(dice.between(0, 3_000));
-        let way = self.take_place(way);
+        let way = self.take_place(way, cluster);
         self.history.fault("slot", &format!("{way:?}"), "");
         self.history.pass(dice.between(0, 3_000));
         if self.all_refuse(&["walpost recover"]) {
@@ -66,7 +71,7 @@ impl Keeper<'_> {
     }
 
     /// The way that it went: some need what isn't always there.
-    fn take_place(&self, wanted: Way) -> Way {
+    fn take_place(&self, wanted: Way, cluster: &Mutex<Cluster>) -> Way {
         let slot = &self.scene.tag;
         let drop = format!(
             "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}' AND active;
@@ -94,6 +99,10 @@ impl Keeper<'_> {
                 );
             }
             Way::Invalidated if self.invalidate() => {}
+            Way::FailedOver => {
+                let mut cluster = cluster.lock().expect("no panic under this lock");
+                cluster.fail_over(Some(slot));
+            }
             Way::TakenAway => {
                 self.surely(&drop, &is_gone);
                 return Way::TakenAway;

@@ -1,10 +1,11 @@
-//! Changes of the outbox table that take a while: another name, another type of a column. Those
+//! Changes of the outbox table that take a while: another name, another type of a column, a new partition. Those
 //! that one transaction makes and undoes are the writers' (`Kind::Alter`).
 
 use std::time::{Duration, Instant};
 
 use super::{
     keeper::{Keeper, SEES_WITHIN},
+    layout::Layout,
     world,
 };
 use crate::harness::{Dice, load::rows};
@@ -15,6 +16,8 @@ impl Keeper<'_> {
     pub(super) fn change_table(&mut self, dice: &mut Dice) {
         if *dice.pick(&[true, false]) {
             self.rename_table(dice);
+        } else if self.kinds.layout == Layout::Partitioned {
+            self.add_partition();
         } else {
             self.change_type(dice);
         }
@@ -44,6 +47,22 @@ impl Keeper<'_> {
         rename(AWAY, "outbox");
         self.history.note("table", "has its name again");
         self.table_was_missing = Some(Instant::now() + SEES_WITHIN);
+    }
+
+    /// For the next thousand numbers that have none.
+    fn add_partition(&self) {
+        self.history.fault("table", "new partition", "");
+        let name = format!("public.outbox_{}", super::history::now());
+        let add = format!(
+            "SET lock_timeout = '500ms'; DO $$ DECLARE numbers text := pg_get_serial_sequence('public.outbox', 'seq'); first bigint; BEGIN
+               LOCK TABLE public.outbox; first := setval(numbers, nextval(numbers) + 1000);
+               EXECUTE format('CREATE TABLE {name} PARTITION OF public.outbox FOR VALUES FROM (%s) TO (%s)', first, first + 1000);
+               ALTER TABLE {name} OWNER TO walpost; END $$"
+        );
+        self.surely(
+            &add,
+            &format!("SELECT 1 WHERE to_regclass('{name}') IS NOT NULL"),
+        );
     }
 
     /// The server writes every row anew.

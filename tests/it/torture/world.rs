@@ -1,6 +1,8 @@
 //! What a run takes place in, thrown by its seed: servers of its own, wires that can be broken, the
 //! publisher's settings.
 
+use std::sync::Mutex;
+
 use super::kinds::Kinds;
 use crate::harness::{
     Dice, Scene, Walpost,
@@ -21,7 +23,8 @@ pub struct World {
     /// Has topic `REMOTE` alone, and no part in the cluster's life.
     pub second: KafkaServer,
     pub broker: KafkaServer,
-    pub cluster: Cluster,
+    /// Whoever harms it holds the lock.
+    pub cluster: Mutex<Cluster>,
     /// No publisher has more rows on their way.
     pub in_flight: usize,
     /// What was thrown, for people.
@@ -89,6 +92,10 @@ impl World {
         // Only the publisher's commits wait for a standby: the application writes as the superuser.
         let admin = cluster.server.admin();
         admin.run("ALTER ROLE postgres SET synchronous_commit = local");
+        if kinds.only_gaps {
+            // Nothing but a change of the publication has the table described again.
+            cluster.set("autovacuum", "off");
+        }
         let publishers = if kinds.take_overs { 2 } else { 1 };
         let (broker, proxies) = KafkaServer::proxied(publishers);
         let second = broker.second(publishers);
@@ -105,7 +112,9 @@ impl World {
         }
         scene.create_topic_at(REMOTE, &[&[2]], &topic_settings(REMOTE));
 
+        kinds.layout.create(&scene);
         let mut walpost = scene.walpost();
+        walpost.tables(kinds.layout.tables());
         let rows = *dice.pick(&[20_000_u64, 20_000, 1_000, 50]);
         let bytes = *dice.pick(&["16MiB", "16MiB", "2MiB"]);
         let (rows, bytes) = if roomy {
@@ -161,9 +170,10 @@ impl World {
         scene.observe();
         World {
             described: format!(
-                "{partitions} partitions, {rows} rows and {bytes} in flight, compression {codec}, linger {linger} ms, receive timeout {silence}, clean-up: {cleanup}"
+                "{:?}, {partitions} partitions, {rows} rows and {bytes} in flight, compression {codec}, linger {linger} ms, receive timeout {silence}, clean-up: {cleanup}",
+                kinds.layout
             ),
-            cluster,
+            cluster: Mutex::new(cluster),
             in_flight: usize::try_from(rows).expect("a small number"),
             second,
             broker,

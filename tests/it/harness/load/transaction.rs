@@ -174,8 +174,12 @@ impl<'a> Script<'a> {
                 )
             }
         };
-        // Whoever waits for this lock lets nobody pass.
-        format!("BEGIN; SET LOCAL lock_timeout = '100ms'; {one} {change} {one} COMMIT")
+        // All writers wait behind this lock, so only some attempts outwait a long transaction.
+        let lock = match self.dice.between(0, 4) {
+            0 => format!("'6s'; LOCK TABLE {OUTBOX}"),
+            _ => "'100ms'".to_owned(),
+        };
+        format!("BEGIN; SET LOCAL lock_timeout = {lock}; {one} {change} {one} COMMIT")
     }
 
     async fn copy(self, client: &Client, key: u64) -> Result<(), Error> {

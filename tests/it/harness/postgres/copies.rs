@@ -40,6 +40,19 @@ impl Cluster {
         self.server.admin().run("SELECT pg_promote()");
     }
 
+    /// A crash, after which a standby that has the whole log is promoted: the same files on a new timeline.
+    /// `lost`: a slot that the standby does not have.
+    pub fn fail_over(&mut self, lost: Option<&str>) {
+        self.crash();
+        if let Some(slot) = lost {
+            fs::remove_dir_all(self.data.join("pg_replslot").join(slot)).expect("remove the slot");
+        }
+        put(&self.data, "standby.signal", b"");
+        self.restart();
+        let promoted = self.server.admin().value("SELECT pg_promote()");
+        assert_eq!(promoted.as_deref(), Some("t"), "its log is {:?}", self.log);
+    }
+
     /// As pg_basebackup makes one: slots belong to one server. This one is stopped and started for
     /// it.
     pub fn backup(&mut self) -> Backup {
