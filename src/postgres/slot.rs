@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio_postgres::{
-    Client,
-    types::{FromSql, Type},
+    Client, Statement,
+    types::{FromSql, ToSql, Type},
 };
 
 pub use super::verdict::verdict;
@@ -429,31 +429,35 @@ impl SlotFacts {
 /// Reads the facts: two round trips, the second one a single statement.
 pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
     let shape = shape(client, names).await?;
-    facts_in(client, names, &shape).await
+    facts_in(client, names, &shape, None).await
 }
 
-/// The second round trip of [`facts`].
+/// The second round trip of [`facts`]. `prepared`: by [`prepare`], for this shape and connection.
 pub async fn facts_in(
     client: &Client,
     names: &Names,
     shape: &Shape,
+    prepared: Option<&Statement>,
 ) -> Result<SlotFacts, tokio_postgres::Error> {
-    let text = query(shape);
     let (schemas, tables) = names.schemas_and_tables();
-    let row = client
-        .query_typed(
-            &text,
-            &[
-                (&names.slot, Type::TEXT),
-                (&names.publication, Type::TEXT),
-                (&schemas, Type::TEXT_ARRAY),
-                (&tables, Type::TEXT_ARRAY),
-            ],
-        )
-        .await?;
-    let FromJson(mut facts) = row[0].try_get::<_, FromJson<SlotFacts>>(0)?;
+    let values: [&(dyn ToSql + Sync); 4] = [&names.slot, &names.publication, &schemas, &tables];
+    let row = match prepared {
+        Some(statement) => client.query_one(statement, &values).await?,
+        None => {
+            let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
+            client.query_typed_one(&query(shape), &typed).await?
+        }
+    };
+    let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
     facts.is_changing = shape.is_changing;
     Ok(facts)
+}
+
+const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
+
+/// For regular checks: the server takes longer to plan the statement than to run it.
+pub async fn prepare(client: &Client, shape: &Shape) -> Result<Statement, tokio_postgres::Error> {
+    client.prepare_typed(&query(shape), &PARAMETERS).await
 }
 
 /// What the query may name on this server and in this database.

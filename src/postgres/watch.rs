@@ -15,7 +15,7 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{MissedTickBehavior, interval, timeout},
 };
-use tokio_postgres::{Client, Notification};
+use tokio_postgres::{Client, Notification, Statement};
 use tracing::{debug, warn};
 
 use self::statements::{
@@ -26,7 +26,7 @@ use super::{
     failure::{CannotConnectNow, of_statement},
     mark::{self, Moment},
     quote::ident,
-    slot::{Names, Shape, SlotFacts, facts_in, shape, verdict},
+    slot::{Names, Shape, SlotFacts, facts_in, prepare, shape, verdict},
     sql,
     timeline::History,
 };
@@ -42,7 +42,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// otherwise each attempt would leave one behind, until nobody can connect. No commit of this connection
 /// lets a position pass, so none waits for a standby; if we were taken for one ourselves, it would wait
 /// for us.
-const SETTINGS: &str = "-c lock_timeout=5s -c statement_timeout=8s -c idle_session_timeout=60s -c synchronous_commit=local";
+/// The check is planned once.
+const SETTINGS: &str = "-c lock_timeout=5s -c statement_timeout=8s -c idle_session_timeout=60s -c synchronous_commit=local \
+    -c plan_cache_mode=force_generic_plan -c jit=off";
 
 /// Notifications of take-overs count once in this time: anybody may send them, and each one heeded stops
 /// sending until a check is answered. The regular check finds out as well, a little later.
@@ -150,6 +152,7 @@ impl Watch {
             is_deaf: false,
             history: History::default(),
             shape: None,
+            prepared: None,
             unwritten: None,
             warned: Vec::new(),
             moments: VecDeque::new(),
@@ -241,6 +244,8 @@ struct Task {
     history: History,
     /// What the last check found that facts may name.
     shape: Option<Shape>,
+    /// The statement for that shape, on this connection.
+    prepared: Option<Statement>,
     /// Why the last notes could not be written.
     unwritten: Option<String>,
     /// What was warned of last, without its figures.
@@ -409,18 +414,28 @@ impl Task {
                 };
                 let expected = async {
                     match &self.shape {
-                        Some(shape) => facts_in(client, names, shape).await.ok(),
+                        Some(shape) => facts_in(client, names, shape, self.prepared.as_ref())
+                            .await
+                            .ok(),
                         None => None,
                     }
                 };
+                let prepared = async {
+                    match (&self.shape, &self.prepared) {
+                        (Some(shape), None) => prepare(client, shape).await.ok(),
+                        (_, prepared) => prepared.clone(),
+                    }
+                };
                 let shape = shape(client, names);
-                let (noted, shape, expected) = tokio::join!(biased; noted, shape, expected);
+                let (noted, shape, expected, prepared) =
+                    tokio::join!(biased; noted, shape, expected, prepared);
                 let (moment, written) = noted?;
                 let shape = shape.map_err(|error| self.lost(error))?;
                 let expected = expected.filter(|_| self.shape.as_ref() == Some(&shape));
+                self.prepared = prepared.filter(|_| expected.is_some());
                 let mut facts = match expected {
                     Some(facts) => facts,
-                    None => facts_in(client, names, &shape)
+                    None => facts_in(client, names, &shape, None)
                         .await
                         .map_err(|error| self.lost(error))?,
                 };
@@ -559,6 +574,7 @@ impl Task {
                 }
                 debug!("side connection open");
                 self.client = Some(client);
+                self.prepared = None;
                 self.opened += 1;
                 self.moments.clear();
                 Ok(())
