@@ -338,7 +338,14 @@ fn the_manuals_receiver_in_go_applies_an_event_once_though_it_comes_again() {
         for arguments in [
             &["mod", "init", "receiver"][..],
             &["get", "github.com/lib/pq@v1.10.9"],
-            &["build", "-o", "receiver", "."],
+            // Without optimisation: the first build compiles the standard library.
+            &[
+                "build",
+                "-gcflags=all=-N -l -dwarf=false",
+                "-o",
+                "receiver",
+                ".",
+            ],
         ] {
             let done = Command::new("go")
                 .args(arguments)

@@ -6,7 +6,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, Condvar, LazyLock, Mutex},
+    sync::{Arc, Condvar, LazyLock, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -29,6 +29,25 @@ pub struct KafkaServer {
     process: Process,
 }
 
+/// One beside the plain listener.
+struct Listener<'a> {
+    name: String,
+    protocol: &'a str,
+    listens: String,
+    advertised: String,
+}
+
+/// `ports`: to listen on, and to advertise.
+fn proxied_listeners(ports: &[(u16, u16)]) -> Vec<Listener<'static>> {
+    let listener = |(n, (behind, front)): (usize, &(u16, u16))| Listener {
+        name: format!("PROXIED{n}"),
+        protocol: "PLAINTEXT",
+        listens: format!("127.0.0.1:{behind}"),
+        advertised: format!("127.0.0.1:{front}"),
+    };
+    ports.iter().enumerate().map(listener).collect()
+}
+
 impl KafkaServer {
     pub fn start() -> KafkaServer {
         KafkaServer::with_listeners(&[])
@@ -42,7 +61,8 @@ impl KafkaServer {
             .map(|_| free_port())
             .map(|p| (p, p))
             .collect();
-        let second = KafkaServer::configured(self.controller, &ports, member);
+        let second =
+            KafkaServer::configured(Some(self.controller), &proxied_listeners(&ports), member);
         until("the cluster has two brokers", 60, || {
             (self.kafka.count_brokers() == 2).then_some(())
         });
@@ -53,27 +73,18 @@ impl KafkaServer {
     /// `@` stands for the listener's prefix, `protocol` is what the listener speaks.
     pub fn secured(protocol: &str, settings: &str) -> (KafkaServer, String) {
         let port = free_port();
-        let mut server = KafkaServer::configured(free_port(), &[], "");
-        server.stop();
-        server.append(&format!(
-            "listeners={}\nadvertised.listeners={}\nlistener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURED:{protocol}",
-            format_args!(
-                "PLAINTEXT://{0},CONTROLLER://127.0.0.1:{1},SECURED://localhost:{port}",
-                server.kafka.brokers, server.controller
-            ),
-            format_args!("PLAINTEXT://{},SECURED://localhost:{port}", server.kafka.brokers),
-        ));
-        server.append(&settings.replace('@', "listener.name.secured."));
-        server.restart();
-        (server, format!("localhost:{port}"))
-    }
-
-    /// Lines of its settings, for its next start.
-    fn append(&self, lines: &str) {
-        let path = self.folder.join("server.properties");
-        let mut settings = fs::read_to_string(&path).expect("read server.properties");
-        writeln!(settings, "\n{lines}").expect("format");
-        fs::write(&path, settings).expect("write server.properties");
+        let address = format!("localhost:{port}");
+        let secured = Listener {
+            name: "SECURED".into(),
+            protocol,
+            listens: address.clone(),
+            advertised: address.clone(),
+        };
+        let settings = settings.replace('@', "listener.name.secured.");
+        (
+            KafkaServer::configured(None, &[secured], &settings),
+            address,
+        )
     }
 
     /// One that is also reached through so many proxies.
@@ -88,11 +99,12 @@ impl KafkaServer {
 
     /// `listeners`: (port to listen on, port to advertise), beside the plain one.
     fn with_listeners(listeners: &[(u16, u16)]) -> KafkaServer {
-        KafkaServer::configured(free_port(), listeners, "")
+        KafkaServer::configured(None, &proxied_listeners(listeners), "")
     }
 
-    /// `member`: settings of one that is not its own controller.
-    fn configured(controller: u16, listeners: &[(u16, u16)], member: &str) -> KafkaServer {
+    /// `joins`: the controller's port, unless it is its own controller. `more`: lines of its settings.
+    fn configured(joins: Option<u16>, listeners: &[Listener], more: &str) -> KafkaServer {
+        let controller = joins.unwrap_or_else(free_port);
         let (folder, port) = (new_folder("kafka"), free_port());
         let template = services::root().join("scripts/kafka/server.properties");
         let template = fs::read_to_string(&template)
@@ -104,36 +116,27 @@ impl KafkaServer {
             .replace("@DATA@", &data.display().to_string());
         let mut advertise = format!("PLAINTEXT://127.0.0.1:{port}");
         let mut listen = advertise.clone();
-        if member.is_empty() {
+        if joins.is_none() {
             write!(listen, ",CONTROLLER://127.0.0.1:{controller}").expect("format");
         }
         let mut protocols = "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT".to_owned();
-        for (n, (behind, front)) in listeners.iter().enumerate() {
-            write!(listen, ",PROXIED{n}://127.0.0.1:{behind}").expect("format");
-            write!(advertise, ",PROXIED{n}://127.0.0.1:{front}").expect("format");
-            write!(protocols, ",PROXIED{n}:PLAINTEXT").expect("format");
+        for Listener {
+            name,
+            protocol,
+            listens,
+            advertised,
+        } in listeners
+        {
+            write!(listen, ",{name}://{listens}").expect("format");
+            write!(advertise, ",{name}://{advertised}").expect("format");
+            write!(protocols, ",{name}:{protocol}").expect("format");
         }
         // A later line wins. A killed broker may come back only when its last session has ended.
         write!(settings, "\nlisteners={listen}\nadvertised.listeners={advertise}\nlistener.security.protocol.map={protocols}\ninter.broker.listener.name=PLAINTEXT\n\
-             broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=500\n{member}")
+             broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=500\n{more}")
             .expect("format");
         fs::write(folder.join("server.properties"), settings).expect("write server.properties");
-        let format = java(&folder)
-            .args([
-                "kafka.tools.StorageTool",
-                "format",
-                "--cluster-id",
-                "5L6g3nShT-eMCtK--X86sw",
-                "--config",
-            ])
-            .arg(folder.join("server.properties"))
-            .output()
-            .expect("run java");
-        assert!(
-            format.status.success(),
-            "format the storage: {}",
-            String::from_utf8_lossy(&format.stdout)
-        );
+        format_storage(&folder, joins.is_some());
         let process = broker(&folder);
         let server = KafkaServer {
             kafka: Arc::new(Kafka::at(&format!("127.0.0.1:{port}"))),
@@ -198,6 +201,40 @@ impl KafkaServer {
     }
 }
 
+/// Kafka's tool takes seconds, and what it writes depends on the broker's role alone.
+fn format_storage(folder: &Path, joins: bool) {
+    static FORMATTED: [OnceLock<PathBuf>; 2] = [const { OnceLock::new() }; 2];
+    let formatted = FORMATTED[usize::from(joins)].get_or_init(|| {
+        let format = java(folder)
+            .args([
+                "kafka.tools.StorageTool",
+                "format",
+                "--cluster-id",
+                "5L6g3nShT-eMCtK--X86sw",
+                "--config",
+            ])
+            .arg(folder.join("server.properties"))
+            .output()
+            .expect("run java");
+        assert!(
+            format.status.success(),
+            "format the storage: {}",
+            String::from_utf8_lossy(&format.stdout)
+        );
+        let kept = new_folder("kafka-storage").join("data");
+        fs::rename(folder.join("data"), &kept).expect("keep the storage");
+        kept
+    });
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([formatted, folder])
+        .status();
+    assert!(
+        copied.is_ok_and(|code| code.success()),
+        "copy {formatted:?}"
+    );
+}
+
 fn broker(folder: &Path) -> Process {
     let log = folder.join("log");
     Process::start(
@@ -226,6 +263,8 @@ fn java(folder: &Path) -> Command {
             "-Xmx384m",
             "-XX:+UseSerialGC",
             "-XX:TieredStopAtLevel=1",
+            "-XX:+UnlockDiagnosticVMOptions",
+            "-XX:-BytecodeVerificationRemote",
             &logging,
             "-cp",
         ])
