@@ -147,12 +147,12 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
     for (stream, sights) in &streams {
         verdict.judge_key(stream, sights);
     }
-    let mut places: HashMap<Position, &Arrived> = HashMap::new();
+    let mut places: HashMap<Position, &Arrived> = HashMap::with_capacity(first.len());
     let mut once: Vec<&Arrived> = first
         .into_values()
         .filter(|r| r.position.is_some())
         .collect();
-    once.sort_by_key(|r| (&r.topic, r.partition, r.offset));
+    once.sort_unstable_by_key(|r| (r.offset, r.partition, &r.topic));
     for record in once {
         let taken = record
             .position

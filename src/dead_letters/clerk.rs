@@ -107,7 +107,7 @@ impl Clerk {
 
     /// Gives an order; only to a clerk that is free.
     pub fn order(&mut self, owner: Owner, order: Order) {
-        debug_assert!(self.is_free());
+        assert!(self.is_free());
         self.asked += 1;
         // The channel has room: the last answer was taken.
         self.waiting = self.orders.try_send((self.asked, owner, order)).is_ok();

@@ -48,11 +48,14 @@ impl World {
                 }
             })
             .collect();
-        let is_timely = |record: &&Arrived| !kafka.arrivals[record.offset as usize].is_late;
-        let timely: Vec<_> = all.iter().filter(is_timely).cloned().collect();
-        let mut verdict = judge(&committed, &timely);
-        let order = judge(&committed, &all);
-        verdict.replace(&[Fault::OutOfOrder], order);
+        let is_timely = |record: &Arrived| !kafka.arrivals[record.offset as usize].is_late;
+        let mut verdict = judge(&committed, &all);
+        let count = all.len();
+        let timely: Vec<_> = all.into_iter().filter(is_timely).collect();
+        if timely.len() < count {
+            let order = std::mem::replace(&mut verdict, judge(&committed, &timely));
+            verdict.replace(&[Fault::OutOfOrder], order);
+        }
         // Where rows were removed, a table that is published again leaves them out.
         let has_table_rows = timely.iter().any(|record| record.position.is_none());
         if has_table_rows && !self.postgres.disk.removed.is_empty() {

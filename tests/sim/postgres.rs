@@ -149,7 +149,7 @@ fn time(clock: Duration) -> i64 {
 }
 
 fn frame(at: u64, clock: Duration, data: &[&[u8]]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(200);
+    let mut frame = BytesMut::with_capacity(25 + data.iter().map(|part| part.len()).sum::<usize>());
     frame.put_u8(b'w');
     frame.put_u64(at);
     frame.put_u64(at);
@@ -183,7 +183,8 @@ fn relation(id: u32, name: &str) -> Vec<u8> {
 }
 
 fn row(id: u32, number: usize, event: &Event) -> Vec<u8> {
-    let mut bytes = b"I".to_vec();
+    let mut bytes = Vec::with_capacity(100);
+    bytes.put_u8(b'I');
     bytes.put_u32(id);
     bytes.put_u8(b'N');
     bytes.put_slice(&tuple(number, event));
@@ -192,7 +193,8 @@ fn row(id: u32, number: usize, event: &Event) -> Vec<u8> {
 
 /// The columns of an event's row.
 pub fn tuple(number: usize, event: &Event) -> Vec<u8> {
-    let mut bytes = (Role::ALL.len() as u16).to_be_bytes().to_vec();
+    let mut bytes = Vec::with_capacity(100);
+    bytes.put_u16(Role::ALL.len() as u16);
     let number = number.to_string();
     for role in Role::ALL {
         let text = match role {
