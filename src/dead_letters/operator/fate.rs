@@ -19,8 +19,10 @@ pub struct Fared {
 /// Those of the letters that are no longer being replayed.
 pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fared>, Error> {
     let letters = book.letters();
+    // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
-        "SELECT id, status, error_text, error_class = 'passing' FROM {letters} WHERE id = ANY ($1) AND status <> 'replaying' ORDER BY id"
+        "SELECT id, status, error_text, status = 'pending' AND error_class IN ('passing', 'resend')
+        FROM {letters} WHERE id = ANY ($1) AND status <> 'replaying' ORDER BY id"
     );
     let rows = client
         .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
