@@ -30,6 +30,7 @@ pub mod judge;
 pub mod record;
 pub mod session;
 pub mod sql;
+mod turns;
 
 pub use self::{
     batch::{Done, Settings},

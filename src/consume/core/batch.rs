@@ -38,7 +38,7 @@ pub struct Done {
     pub applied: u64,
     pub duplicates: u64,
     pub held: u64,
-    /// Events that became letters by a failure, and why.
+    /// Events that became letters other than held ones, and why. The guard counts them.
     pub failed: Vec<(String, Fault)>,
 }
 
@@ -60,7 +60,10 @@ impl<'a> Batch<'a> {
                 self.repeated.push(record);
             }
             Verdict::Keep(wait) => {
-                self.done.held += 1;
+                match wait.fault() {
+                    Some(fault) => self.done.failed.push((record.event_id.clone(), fault)),
+                    None => self.done.held += 1,
+                }
                 known.hold(record);
                 self.letters.push(NewLetter {
                     record,

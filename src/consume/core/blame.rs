@@ -13,6 +13,8 @@ pub struct Health {
     answered: u64,
     /// Calls in a row that were not.
     silence: u32,
+    /// When the limit alone last blamed an event. It starts again for all others, or a long outage would blame them together.
+    limit_used: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub struct Suspect {
     /// The last call that had begun when it first failed: an answer to one of these may be older than the failure.
     last_before: u64,
     since: Instant,
+    /// It stays blamed if the transaction of its letter is rolled back.
+    is_blamed: bool,
 }
 
 impl Health {
@@ -42,32 +46,32 @@ impl Health {
         self.silence >= TRIES
     }
 
-    /// Others get answers, and it had its tries; or nothing helped for as long as `limit`.
-    pub fn blames(&self, suspect: &Suspect, now: Instant, limit: Duration) -> bool {
-        let is_alone = suspect.has_had_its_tries() && self.answered > suspect.last_before;
-        is_alone || now.saturating_duration_since(suspect.since) >= limit
-    }
-}
-
-impl Health {
-    /// A call gets no answer, or one that may be better later.
-    pub fn fails(&mut self, before: Option<&Suspect>, now: Instant) -> Suspect {
+    /// A call gets no answer, or one that may be better later. Its event is blamed if it had its tries while others got answers, or
+    /// if nothing helped for as long as `limit`.
+    pub fn fails(&mut self, before: Option<&Suspect>, now: Instant, limit: Duration) -> Suspect {
         self.silence += 1;
-        match before {
-            Some(before) => Suspect {
-                tries: before.tries + 1,
-                ..*before
-            },
-            None => Suspect {
-                tries: 1,
-                last_before: self.begun,
-                since: now,
-            },
+        let mut suspect = before.copied().unwrap_or(Suspect {
+            tries: 0,
+            last_before: self.begun,
+            since: now,
+            is_blamed: false,
+        });
+        suspect.tries += 1;
+        suspect.is_blamed |= suspect.has_had_its_tries() && self.answered > suspect.last_before;
+        let since = suspect.since.max(self.limit_used.unwrap_or(suspect.since));
+        if !suspect.is_blamed && now.saturating_duration_since(since) >= limit {
+            suspect.is_blamed = true;
+            self.limit_used = Some(now);
         }
+        suspect
     }
 }
 
 impl Suspect {
+    pub fn is_blamed(&self) -> bool {
+        self.is_blamed
+    }
+
     pub fn tries(&self) -> u32 {
         self.tries
     }

@@ -14,8 +14,12 @@ use super::{
     judge::{Known, Verdict},
     record::Record,
     session::{Answer, LetterEnd, Look, Owned, Session},
+    turns::Turns,
 };
-use crate::core::{Random, dead_letter::model::Fault};
+use crate::{
+    backoff::Backoff,
+    core::{Random, dead_letter::model::Fault},
+};
 
 /// Records that a look asks about, for each call that may be under way.
 const LOOKED_AT: usize = 8;
@@ -48,9 +52,10 @@ pub struct Lane {
     concurrency: usize,
     queue: VecDeque<Entry>,
     letters: HashMap<i64, Running>,
-    /// Letters that found no answer; they are looked for again after a pause.
-    suspects: HashMap<i64, Suspect>,
-    letters_until: Option<Instant>,
+    turns: Turns,
+    /// While nothing gets an answer, no call begins before this.
+    until: Option<Instant>,
+    backoff: Backoff,
     after_letter: bool,
     health: Health,
     random: Random,
@@ -102,8 +107,9 @@ impl Lane {
             concurrency,
             queue: VecDeque::new(),
             letters: HashMap::new(),
-            suspects: HashMap::new(),
-            letters_until: None,
+            turns: Turns::default(),
+            until: None,
+            backoff: Backoff::new(PAUSE.0, PAUSE.1),
             after_letter: false,
             health: Health::default(),
             random: Random::new(seed),
@@ -126,6 +132,12 @@ impl Lane {
         has_ended || self.queue.iter().any(Entry::is_unwritten)
     }
 
+    /// A record or a letter has failed, and is still being tried.
+    pub fn is_failing(&self) -> bool {
+        let fails = |entry: &Entry| entry.suspect.is_some() && !entry.is_settled();
+        self.turns.is_failing() || self.queue.iter().any(fails)
+    }
+
     /// Records that are not settled and written.
     pub fn waiting(&self) -> usize {
         self.queue.len()
@@ -146,14 +158,14 @@ impl Lane {
         if self.has_answers() {
             return self.write(session).await;
         }
-        let free = self.free();
+        let free = self.free(now);
         let records = match free {
             0 => Vec::new(),
             _ => self.candidates(now, free),
         };
-        let may_run = free > 0 && self.letters_until.is_none_or(|until| until <= now);
+        let may_run = free > 0 && self.turns.may_run(now);
         if records.is_empty() || may_run && !self.after_letter {
-            self.after_letter = true;
+            self.after_letter |= may_run;
             let step = self.run_letter(session, may_run).await?;
             if records.is_empty() || !matches!(step, Step::Idle) {
                 return Ok(step);
@@ -169,6 +181,15 @@ impl Lane {
 
     /// The answer to a call. The handler may say how long it wants to be left alone.
     pub fn answers(&mut self, of: For, answer: Answer, pause: Option<Duration>, now: Instant) {
+        if let Answer::Passing(_) = answer {
+            // Calls that were under way together lengthen the pause once.
+            let running = self.until.filter(|until| now < *until);
+            let until = running.unwrap_or_else(|| now + self.random.up_to(self.backoff.longest()));
+            self.until = Some(until.max(now + pause.unwrap_or_default()));
+        } else {
+            self.until = None;
+            self.backoff.reset();
+        }
         match of {
             For::Offset(offset) => self.record_answers(offset, answer, pause, now),
             For::Letter(id) => self.letter_answers(id, answer, pause, now),
@@ -176,11 +197,12 @@ impl Lane {
     }
 
     /// Calls that may begin. While nothing gets an answer, one at a time asks whether the handler is back.
-    fn free(&self) -> usize {
+    fn free(&self, now: Instant) -> usize {
         let entries = self.queue.iter();
         let calling = entries.filter(|entry| matches!(entry.state, State::Calling(_)));
         let under_way = calling.count() + self.letters.len();
         let most = match self.health.is_silent() {
+            true if self.until.is_some_and(|until| now < until) => 0,
             true => 1,
             false => self.concurrency,
         };
@@ -314,14 +336,18 @@ impl Lane {
     ) -> Result<Step, S::Lost> {
         match session.rest(&self.owned).await? {
             None => return Ok(Step::Fenced),
-            Some(has_letter) if !(has_letter && may_run) => return Ok(Step::Idle),
-            Some(_) => {}
+            Some(false) => {
+                self.turns.none_is_due();
+                return Ok(Step::Idle);
+            }
+            Some(true) if !may_run => return Ok(Step::Idle),
+            Some(true) => {}
         }
         if !session.begin(&self.owned).await? {
             return Ok(Step::Fenced);
         }
         let running: Vec<_> = self.letters.keys().copied().collect();
-        let Some(letter) = session.letter(&running).await? else {
+        let Some(letter) = self.turns.next(session, &running).await? else {
             session.rollback().await?;
             return Ok(Step::Idle);
         };
@@ -359,9 +385,10 @@ impl Lane {
                 State::Failed(fault)
             }
             Answer::Passing(fault) => {
-                let suspect = self.health.fails(entry.suspect.as_ref(), now);
+                let limit = self.settings.retry_limit;
+                let suspect = self.health.fails(entry.suspect.as_ref(), now, limit);
                 entry.suspect = Some(suspect);
-                match self.health.blames(&suspect, now, self.settings.retry_limit) {
+                match suspect.is_blamed() {
                     true => State::Failed(fault),
                     false => State::New(Some(now + wait(&suspect, pause, &mut self.random))),
                 }
@@ -377,7 +404,7 @@ impl Lane {
             Answer::Done => {
                 self.health.answers(letter.call);
                 letter.end = Some(LetterEnd::Resolved);
-                self.suspects.remove(&id);
+                self.turns.ends(id);
                 return;
             }
             Answer::Refused(fault) => {
@@ -385,18 +412,19 @@ impl Lane {
                 fault
             }
             Answer::Passing(fault) => {
-                let suspect = self.health.fails(self.suspects.get(&id), now);
-                if !self.health.blames(&suspect, now, self.settings.retry_limit) {
+                let limit = self.settings.retry_limit;
+                let suspect = self.health.fails(self.turns.suspect(id), now, limit);
+                if !suspect.is_blamed() {
                     // An operator may ignore it meanwhile, so its status is read again before the next try.
-                    self.suspects.insert(id, suspect);
                     self.letters.remove(&id);
-                    self.letters_until = Some(now + wait(&suspect, pause, &mut self.random));
+                    let until = now + wait(&suspect, pause, &mut self.random);
+                    self.turns.fails(id, suspect, until);
                     return;
                 }
                 fault
             }
         };
-        self.suspects.remove(&id);
+        self.turns.ends(id);
         let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
         letter.end = Some(LetterEnd::Failed(fault, pause));
     }

@@ -43,6 +43,19 @@ pub enum Wait {
     OlderThanInbox,
 }
 
+impl Wait {
+    /// What the letter reports. A held one has no fault of its own.
+    pub fn fault(self) -> Option<Fault> {
+        let text = "the event occurred before the oldest one in walpost.inbox, so whether it was applied is not known: \
+            replay it if it was not, else ignore it";
+        (self == Wait::OlderThanInbox).then(|| Fault {
+            class: "event",
+            code: "older_than_inbox".into(),
+            text: text.into(),
+        })
+    }
+}
+
 /// Why there is a letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {

@@ -11,6 +11,7 @@ use super::{
     judge::Verdict,
     record::Record,
     session::{Answer, Letter, LetterEnd, Owned, Session},
+    turns::Turns,
 };
 use crate::{
     backoff::Backoff,
@@ -49,17 +50,12 @@ pub struct Lane {
     singly_to: Option<i64>,
     /// The next batch ends before a record that failed: its place is at the head.
     cut: Option<usize>,
+    /// Records before this offset failed like the head, until the time was up. The next transaction tries those after them.
+    probe_from: i64,
     /// Letters and records take turns.
     after_letter: bool,
-    letters: LetterPause,
-}
-
-/// A letter that finds no answer keeps no record waiting.
-#[derive(Debug)]
-struct LetterPause {
-    suspect: Option<(i64, Suspect)>,
-    backoff: Backoff,
-    until: Option<Instant>,
+    letters: Turns,
+    letter_backoff: Backoff,
 }
 
 impl Lane {
@@ -76,11 +72,9 @@ impl Lane {
             singly_to: None,
             cut: None,
             after_letter: false,
-            letters: LetterPause {
-                suspect: None,
-                backoff,
-                until: None,
-            },
+            probe_from: 0,
+            letters: Turns::default(),
+            letter_backoff: backoff,
         }
     }
 
@@ -111,7 +105,7 @@ impl Lane {
         session: &mut S,
         now: impl Fn() -> Instant,
     ) -> Result<Step, S::Lost> {
-        let may_run = self.letters.until.is_none_or(|until| until <= now());
+        let may_run = self.letters.may_run(now());
         if self.queue.is_empty() {
             match session.rest(&self.owned).await? {
                 None => return Ok(Step::Fenced),
@@ -124,7 +118,7 @@ impl Lane {
         }
         if may_run
             && (!self.after_letter || self.queue.is_empty())
-            && let Some(letter) = session.letter(&[]).await?
+            && let Some(letter) = self.letters.next(session, &[]).await?
         {
             self.after_letter = true;
             return self.run(session, letter, now()).await;
@@ -188,12 +182,17 @@ impl Lane {
     ) -> Result<(Step, bool), S::Lost> {
         let mut known = session.claim(&records.iter().collect::<Vec<_>>()).await?;
         let mut batch = Batch::default();
-        let (began, limit) = (now(), self.settings.retry_limit);
+        let (mut began, limit) = (now(), self.settings.retry_limit);
         // The first record, if it had its tries and it isn't known whether others do better: they are asked.
         let mut doubted = None;
+        let probe_from = std::mem::take(&mut self.probe_from);
         for (index, record) in records.iter().enumerate() {
+            if doubted.is_some() && record.offset < probe_from {
+                continue;
+            }
             if index > 0 && now().saturating_duration_since(began) > self.settings.transaction {
                 if doubted.is_some() {
+                    self.probe_from = record.offset;
                     break;
                 }
                 return self.again(session, Some(index)).await;
@@ -208,14 +207,16 @@ impl Lane {
                 Answer::Passing(_) if doubted.is_some() => continue,
                 Answer::Passing(fault) => {
                     let before = self.suspects.get(&record.offset);
-                    let suspect = self.health.fails(before, now());
+                    let suspect = self.health.fails(before, now(), limit);
                     self.suspects.insert(record.offset, suspect);
-                    if !self.health.blames(&suspect, now(), limit) {
+                    if !suspect.is_blamed() {
                         if index > 0 {
                             return self.again(session, Some(index)).await;
                         }
                         doubted = Some(fault);
                         if suspect.has_had_its_tries() {
+                            // A head that ran into its timeout has used up the time.
+                            began = now();
                             continue;
                         }
                         break;
@@ -232,7 +233,8 @@ impl Lane {
                 }
             };
             if doubted.is_some() {
-                return self.again(session, None).await;
+                // The head has its last try alone, so that it is committed however long that takes.
+                return self.again(session, Some(1)).await;
             }
             match fault {
                 None => batch.done.applied += 1,
@@ -311,15 +313,12 @@ impl Lane {
                 )
             }
             Answer::Passing(fault) => {
-                let before = self.letters.suspect.filter(|(id, _)| *id == letter.id);
-                let suspect = self
-                    .health
-                    .fails(before.map(|(_, suspect)| suspect).as_ref(), now);
-                self.letters.suspect = Some((letter.id, suspect));
-                if !self.health.blames(&suspect, now, self.settings.retry_limit) {
+                let before = self.letters.suspect(letter.id);
+                let suspect = self.health.fails(before, now, self.settings.retry_limit);
+                if !suspect.is_blamed() {
+                    let pause = self.random.up_to(self.letter_backoff.longest());
+                    self.letters.fails(letter.id, suspect, now + pause);
                     session.rollback().await?;
-                    let longest = self.letters.backoff.longest();
-                    self.letters.until = Some(now + self.random.up_to(longest));
                     return Ok(Step::Worked(Done::default()));
                 }
                 LetterEnd::Failed(
@@ -330,8 +329,8 @@ impl Lane {
         };
         session.end_letter(letter.id, &end).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
-        self.letters.suspect = None;
-        self.letters.backoff.reset();
+        self.letters.ends(letter.id);
+        self.letter_backoff.reset();
         Ok(Step::Worked(done))
     }
 }

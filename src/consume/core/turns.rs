@@ -1,0 +1,67 @@
+//! Letters that fail for passing reasons stay due. They take turns with the others: each is tried once in a round.
+
+use std::{collections::HashMap, time::Instant};
+
+use super::{
+    blame::Suspect,
+    session::{Letter, Session},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    /// By the letter's id.
+    suspects: HashMap<i64, Suspect>,
+    /// Letters that failed in this round.
+    tried: Vec<i64>,
+    /// No letter is run before this. Records don't wait for it.
+    until: Option<Instant>,
+}
+
+impl Turns {
+    pub fn may_run(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| until <= now)
+    }
+
+    pub fn is_failing(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    pub fn suspect(&self, id: i64) -> Option<&Suspect> {
+        self.suspects.get(&id)
+    }
+
+    /// Locks the next letter of this round, or the first of the next round. Not one of `running`.
+    pub async fn next<S: Session>(
+        &mut self,
+        session: &mut S,
+        running: &[i64],
+    ) -> Result<Option<Letter>, S::Lost> {
+        loop {
+            let except = [running, &self.tried].concat();
+            if let Some(letter) = session.letter(&except).await? {
+                return Ok(Some(letter));
+            }
+            // The others did not come up in a whole round: an operator has closed them.
+            self.suspects.retain(|id, _| except.contains(id));
+            if self.tried.is_empty() {
+                return Ok(None);
+            }
+            self.tried.clear();
+        }
+    }
+
+    pub fn fails(&mut self, id: i64, suspect: Suspect, until: Instant) {
+        self.suspects.insert(id, suspect);
+        self.tried.push(id);
+        self.until = self.until.max(Some(until));
+    }
+
+    pub fn ends(&mut self, id: i64) {
+        self.suspects.remove(&id);
+    }
+
+    pub fn none_is_due(&mut self) {
+        self.suspects.clear();
+        self.tried.clear();
+    }
+}
