@@ -26,8 +26,10 @@ CREATE TABLE walpost.consumer_position (
   token bigint NOT NULL,
   -- The inbox may have forgotten events that occurred up to then.
   forgotten timestamptz,
-  -- When the partition was added to the topic; NULL: it was there at the first start. Keys have moved into it.
+  -- When the partition was added, or its topic recreated; NULL: it was there at the first start. Keys have moved between all partitions.
   added_at timestamptz,
+  -- Kafka did not have the next offset. It stays set until --accept-gap, because a truncated log grows back with other records.
+  has_gap boolean NOT NULL DEFAULT false,
   updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
   PRIMARY KEY (consumer, partition)
 );

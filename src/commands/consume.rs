@@ -20,7 +20,7 @@ use crate::{
         consumer::{Consumer, reader},
         driver::{Driver, Ended},
         http::routes,
-        progress::Progress,
+        progress::{Progress, Source},
         start::{self, agree, check, connect},
     },
     core::dead_letter::circuit_breaker::Guard,
@@ -87,6 +87,7 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
             progress: progress.clone(),
             guard: Guard::new(guard.count, guard.within),
             max_held: config.dead_letters.max_held_rows,
+            not_ready_after: config.http.not_ready_after,
             revoke_within: session / 3,
             stop_within: config.delivery.shutdown_grace,
         };
@@ -150,13 +151,13 @@ async fn begin(
         let begun = begun.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let error = match begun.map_err(start::sorted) {
             Ok(()) => {
-                progress.lock().database = None;
+                progress.works(Source::Start);
                 return Ok(());
             }
             Err(Failure::Stop(stop)) => return Err(stop.into()),
             Err(Failure::Passing(error)) => format!("{error:#}"),
         };
-        if progress.database_fails(error.clone()) {
+        if progress.fails(Source::Start, error.clone()) {
             warn!("{error}; trying again");
         }
         sleep(backoff.pause()).await;

@@ -28,6 +28,11 @@ const COUNT_EVERY: Duration = Duration::from_secs(10);
 const COUNT: &str = "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter
     WHERE consumer = $1 AND status IN ('pending', 'replaying', 'held', 'dead') GROUP BY status";
 
+/// A key that is being replayed is left out: `max_held_rows` must not end the process that works it off.
+const STUCK: &str = "SELECT coalesce(pg_catalog.sum(held), 0)::bigint FROM (
+      SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND status IN ('replaying', 'held')
+      GROUP BY key HAVING pg_catalog.bool_and(status = 'held')) AS keys";
+
 /// Rows that one transaction removes: the partition stands still meanwhile.
 const BATCH: i64 = 5000;
 
@@ -106,7 +111,10 @@ impl Cleanup {
             let count: i64 = row.try_get(1)?;
             letters.count(row.try_get(0)?, count.unsigned_abs());
         }
-        self.progress.lock().letters = Some(letters);
+        let rows = ask(client, STUCK, &values).await?;
+        let stuck: i64 = rows.first().context("no answer")?.try_get(0)?;
+        let mut seen = self.progress.lock();
+        (seen.letters, seen.stuck) = (Some(letters), stuck.unsigned_abs());
         Ok(())
     }
 

@@ -25,8 +25,8 @@ use super::{
     consumer::{Consumer, Handler},
     core::{
         Answer, Cause, Known, Letter, LetterEnd, Look, NewLetter, Owned, Record, Session, Token,
-        judge::Wait,
     },
+    start,
 };
 use crate::{
     core::dead_letter::{
@@ -82,7 +82,11 @@ impl Connection {
         let (client, task) = sql::connect_to_abort(info, &name, &settings).await?;
         // A function whose caller is gone needn't run to its end. Not every platform can tell.
         let check = "SET client_connection_check_interval = '5s'";
-        let _ = client.batch_execute(check).await;
+        if timeout(SILENCE, client.batch_execute(check)).await.is_err() {
+            task.abort();
+            let error = anyhow::anyhow!("PostgreSQL does not answer on a new connection");
+            return Err(Failure::Passing(error));
+        }
         Ok(Connection {
             client,
             consumer,
@@ -120,6 +124,16 @@ impl Connection {
         Ok(self.answer(1, self.client.batch_execute(text)).await??)
     }
 
+    /// Records that Kafka does not have this offset.
+    pub async fn refused(&self, partition: i32, offset: i64) -> Result<(), Lost> {
+        let values: [Typed<'_>; 3] = [
+            (&self.consumer.name, Type::TEXT),
+            (&partition, Type::INT4),
+            (&offset, Type::INT8),
+        ];
+        self.query(statements::REFUSED, &values).await.map(drop)
+    }
+
     async fn known(&self, partition: i32, records: &[&Record]) -> Result<Known, Lost> {
         let (ids, keys) = names(records);
         let values: [Typed<'_>; 4] = [
@@ -135,15 +149,9 @@ impl Connection {
     async fn insert(&self, letter: &NewLetter<'_>) -> Result<(), Lost> {
         let record = letter.record;
         let headers = headers_to_json(&record.headers);
-        let older = || Fault {
-            class: "event",
-            code: "older_than_inbox".into(),
-            text: statements::OLDER.into(),
-        };
         let fault = match &letter.cause {
             Cause::Failed(fault) => Some(fault.clone()),
-            Cause::Waits(Wait::OlderThanInbox) => Some(older()),
-            Cause::Waits(Wait::Held) => None,
+            Cause::Waits(wait) => wait.fault(),
         };
         let is_held = fault.is_none();
         let class = fault.as_ref().map(|fault| fault.class);
@@ -255,6 +263,10 @@ impl Session for Connection {
             )
         };
         let row = rows.first().ok_or_else(gone)?;
+        if row.try_get(1)? {
+            let why = format!("partition {partition}{}", start::REFUSED);
+            return Err(Lost(start::missing(&self.consumer, &why, start::GO_ON)));
+        }
         Ok(Owned {
             partition,
             token: Token(token),

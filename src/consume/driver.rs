@@ -7,12 +7,11 @@ use rdkafka::{
     ClientConfig, Message as _, Offset, TopicPartitionList,
     consumer::{CommitMode, Consumer as _},
     error::KafkaError,
-    types::RDKafkaErrorCode as Code,
 };
 use tokio::{
     sync::mpsc::{Receiver, UnboundedReceiver, UnboundedSender, unbounded_channel},
     task::{JoinHandle, JoinSet, block_in_place},
-    time::{Instant, interval, interval_at, timeout},
+    time::{Instant, interval, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -23,8 +22,8 @@ use super::{
     group::{self, Change, Member},
     owner::{News, Owner},
     pool::Pool,
-    progress::Progress,
-    records::{Records, is_final},
+    progress::{Progress, Source},
+    records::{Records, is_final, is_gap},
     start,
 };
 use crate::{
@@ -41,8 +40,12 @@ const COPY_EVERY: Duration = Duration::from_secs(5);
 /// How long Kafka may take to read from another offset.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A topic that is recreated while its events are read may look like the old one: it is asked for its id.
+/// A topic that is recreated while its events are read may look like the old one: it is asked for its id. The client learns
+/// the ends of partitions only by fetching, so this also shows that records wait which it cannot fetch.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
+
+/// After a comparison that failed, because the process isn't ready until one succeeds.
+const COMPARE_AGAIN: Duration = Duration::from_secs(5);
 
 /// How long it may take to leave the group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,6 +58,7 @@ pub struct Driver {
     pub guard: Guard,
     /// Events that may wait behind dead letters of their keys.
     pub max_held: u64,
+    pub not_ready_after: Duration,
     /// How long owners may take to finish when the group wants a partition back, and when the process ends.
     pub revoke_within: Duration,
     pub stop_within: Duration,
@@ -89,6 +93,8 @@ struct Run {
     news: UnboundedSender<News>,
     /// Partitions whose owners finish, to be given back then.
     revoking: JoinSet<Vec<i32>>,
+    /// Comparisons with the topic. One that returns ends the run.
+    comparing: JoinSet<Stop>,
 }
 
 impl Driver {
@@ -116,9 +122,10 @@ impl Driver {
             hands: BTreeMap::new(),
             news,
             revoking: JoinSet::new(),
+            comparing: JoinSet::new(),
         };
         let mut copy = interval(COPY_EVERY);
-        let mut compare = interval_at(Instant::now() + COMPARE_EVERY, COMPARE_EVERY);
+        run.compares(false);
         let result = loop {
             let next = tokio::select! {
                 biased;
@@ -134,10 +141,7 @@ impl Driver {
                     copy_positions(&member, &run.driver, CommitMode::Async);
                     run.counts_held()
                 }
-                _ = compare.tick() => {
-                    run.compares(false);
-                    Ok(())
-                }
+                Some(Ok(stop)) = run.comparing.join_next() => Err(stop),
                 message = member.recv() => match message {
                     Ok(message) => Err(stop!(
                         Exit::Error,
@@ -240,15 +244,7 @@ impl Run {
     }
 
     fn gives_back(&mut self, partitions: &[i32]) -> Result<(), Stop> {
-        for partition in partitions {
-            self.driver.progress.lock().partitions.remove(partition);
-        }
-        // Troubles of partitions that others have now.
-        let mut seen = self.driver.progress.lock();
-        if seen.partitions.is_empty() {
-            (seen.database, seen.handler) = (None, None);
-        }
-        drop(seen);
+        self.driver.progress.keeps(|one| !partitions.contains(one));
         self.member
             .incremental_unassign(&self.list(partitions, Offset::Invalid)?)
             .map_err(|error| broken(&error))
@@ -286,72 +282,76 @@ impl Run {
         Ok(())
     }
 
-    fn fails(&self, error: &KafkaError) -> Result<(), Stop> {
+    fn fails(&mut self, error: &KafkaError) -> Result<(), Stop> {
         if is_final(error) {
             return Err(broken(error));
         }
-        let code = error.rdkafka_error_code();
-        if matches!(code, Some(Code::AutoOffsetReset | Code::OffsetOutOfRange)) {
+        if is_gap(error) {
             self.compares(true);
             return Ok(());
         }
-        self.driver.progress.kafka_fails(error.to_string());
+        self.driver.progress.fails(Source::Kafka, error.to_string());
         debug!(%error, "the client library goes on by itself");
         Ok(())
     }
 
     /// Whether the topic still has what comes next. `is_refused`: Kafka has said that it doesn't, and no longer reads a partition.
-    fn compares(&self, is_refused: bool) {
-        let Driver {
-            info,
-            kafka,
-            consumer,
-            ..
-        } = &self.driver;
-        let (info, kafka, consumer) = (info.clone(), kafka.clone(), consumer.clone());
-        let news = self.news.clone();
-        tokio::spawn(async move {
-            let compared = async {
-                let client = start::connect(&info, &consumer).await?;
-                let compared = start::compare(&client, &kafka, &consumer).await?;
-                // What retention removes meanwhile may have been read before.
-                match is_refused || compared.is_recreated() {
-                    true => compared.judge(&consumer),
-                    false => Ok(()),
-                }
-            };
-            let compared = timeout(start::PATIENCE, compared).await;
-            let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            let stop = match compared.map_err(start::sorted) {
-                Err(Failure::Stop(stop)) => stop,
-                _ if !is_refused => return,
-                Ok(()) => stop!(
-                    Exit::Error,
-                    "Kafka refused an offset that the topic has: start again"
-                ),
-                Err(Failure::Passing(error)) => stop!(
-                    Exit::Error,
-                    "cannot find out which events are missing: {error:#}"
-                ),
-            };
-            let _ = news.send(News::Ends(stop));
+    /// Otherwise it is compared regularly.
+    fn compares(&mut self, is_refused: bool) {
+        let driver = &self.driver;
+        let (info, kafka) = (driver.info.clone(), driver.kafka.clone());
+        let (consumer, progress) = (driver.consumer.clone(), driver.progress.clone());
+        let every = driver.not_ready_after.clamp(COMPARE_AGAIN, COMPARE_EVERY);
+        let mut pause = if is_refused { Duration::ZERO } else { every };
+        self.comparing.spawn(async move {
+            loop {
+                sleep(pause).await;
+                let compared = async {
+                    let client = start::connect(&info, &consumer).await?;
+                    let compared = start::compare(&client, &kafka, &consumer).await?;
+                    compared.store(&client, &consumer).await?;
+                    for ends in &compared.topic.partitions {
+                        progress.sees_end(ends.partition, ends.end);
+                    }
+                    // What retention removes meanwhile may have been read before.
+                    match is_refused || compared.is_recreated() {
+                        true => compared.judge(&consumer),
+                        false => Ok(()),
+                    }
+                };
+                let compared = timeout(start::PATIENCE, compared).await;
+                let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
+                pause = match compared.map_err(start::sorted) {
+                    Err(Failure::Stop(stop)) => return stop,
+                    Ok(()) if is_refused => {
+                        let why = "Kafka refused an offset that the consumer has passed";
+                        return stop!(Exit::Error, "{why}: start again");
+                    }
+                    Ok(()) => {
+                        progress.works(Source::Comparison);
+                        every
+                    }
+                    Err(Failure::Passing(error)) => {
+                        let why = format!("cannot compare the positions with the topic: {error:#}");
+                        if progress.fails(Source::Comparison, why.clone()) {
+                            warn!("{why}; trying again");
+                        }
+                        COMPARE_AGAIN
+                    }
+                };
+            }
         });
     }
 
     fn counts_held(&self) -> Result<(), Stop> {
-        let held = self
-            .driver
-            .progress
-            .lock()
-            .letters
-            .map_or(0, |letters| letters.held);
+        let held = self.driver.progress.lock().stuck;
         let most = self.driver.max_held;
         if held <= most {
             return Ok(());
         }
         Err(stop!(
             Exit::Policy,
-            "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: replay or ignore the dead letters with status dead"
+            "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: replay or ignore the dead letters that they wait for"
         ))
     }
 
@@ -382,7 +382,7 @@ impl Run {
         // Where no broker answers it takes long, and the session ends by itself.
         let leaving = tokio::task::spawn_blocking(move || {
             copy_positions(&member, &driver, CommitMode::Sync);
-            driver.progress.lock().partitions.clear();
+            driver.progress.keeps(|_| false);
             group::leave(member);
         });
         let _ = timeout(LEAVE_TIMEOUT, leaving).await;

@@ -19,7 +19,7 @@ use rdkafka::{
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
-use super::progress::Progress;
+use super::progress::{Progress, Source};
 use crate::kafka::said::{Said, failure};
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
@@ -92,7 +92,7 @@ impl ClientContext for Context {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let reason = last.clone().unwrap_or_else(|| failure(reason).into_owned());
-        self.progress.kafka_fails(reason);
+        self.progress.fails(Source::Kafka, reason);
     }
 
     fn stats(&self, statistics: Statistics) {

@@ -19,8 +19,8 @@ use super::{
     database::Lost,
     driver::broken,
     pool::Pool,
-    progress::Progress,
-    records::{Records, is_final},
+    progress::{Progress, Source},
+    records::{Records, is_final, is_gap},
     start::sorted,
 };
 use crate::{
@@ -95,7 +95,8 @@ impl Owner {
 
     fn complains(&self, error: &anyhow::Error) {
         let text = format!("{error:#}");
-        if self.progress.database_fails(text.clone()) {
+        let source = Source::Database(self.partition);
+        if self.progress.fails(source, text.clone()) {
             warn!("{text}; trying again");
         }
     }
@@ -130,6 +131,22 @@ impl Owner {
         }
     }
 
+    /// Kafka's refusal may be the only sign of a truncated log, so it is stored before the process ends.
+    async fn store_gap(&self, offset: i64, backoff: &mut Backoff) -> Result<(), Failure> {
+        loop {
+            let stored = async {
+                let session = self.pool.borrow().await?;
+                let stored = session.refused(self.partition, offset).await;
+                stored.map_err(|lost| sorted(lost.0))
+            };
+            match stored.await {
+                Err(Failure::Passing(error)) => self.complains(&error),
+                stored => return stored,
+            }
+            sleep(backoff.pause()).await;
+        }
+    }
+
     fn takes(
         &self,
         next: KafkaResult<Record>,
@@ -144,6 +161,7 @@ impl Owner {
                 work.push(record);
             }
             Err(error) if is_final(&error) => return Err(Failure::Stop(broken(&error))),
+            Err(error) if is_gap(&error) => waits.refused = Some(error),
             Err(error) => {
                 let _ = self.news.send(News::Refused(error));
             }
@@ -154,6 +172,7 @@ impl Owner {
     /// Until the partition isn't as it was left.
     async fn apply(&self, owned: Owned, backoff: &mut Backoff) -> Result<(), Failure> {
         let partition = self.partition;
+        self.progress.moves(partition, owned.position, None);
         self.begin(owned.position).await;
         let mut waits = Waiting::new(owned.position);
         let mut work = Work::new(owned, &self.consumer);
@@ -163,6 +182,9 @@ impl Owner {
                 && let Some(next) = self.records.ready()
             {
                 self.takes(next, &mut work, &mut waits)?;
+            }
+            if waits.refused.is_some() {
+                break;
             }
             self.progress
                 .moves(partition, work.position(), waits.oldest());
@@ -181,7 +203,7 @@ impl Owner {
                 }
             };
             backoff.reset();
-            self.progress.lock().database = None;
+            self.progress.works(Source::Database(partition));
             match next {
                 Next::Fenced => {
                     warn!(
@@ -194,19 +216,22 @@ impl Owner {
                 }
                 Next::Again(done) => {
                     if done != Done::default() {
-                        self.progress.lock().handler = None;
+                        self.progress.works(Source::Handler(partition));
                         self.progress.has_done(&done);
                         let _ = self.news.send(News::Settled(done));
                     }
                 }
                 Next::Wait(pause, why) => {
                     let why = format!("{} fails: {why}", self.consumer.handler);
-                    if self.progress.handler_fails(why.clone()) {
+                    if self.progress.fails(Source::Handler(partition), why.clone()) {
                         warn!("{why}; trying again");
                     }
                     self.rest(pause).await;
                 }
                 Next::Rest => {
+                    if !work.is_failing() {
+                        self.progress.works(Source::Handler(partition));
+                    }
                     // Records that wait for another try have pauses of their own.
                     let look = if work.waiting() == 0 {
                         LOOK
@@ -231,6 +256,13 @@ impl Owner {
                 }
             }
         }
+        if let Some(error) = waits.refused {
+            self.store_gap(waits.next.max(work.position()), backoff)
+                .await?;
+            // The driver reports what is missing, and ends the process.
+            let _ = self.news.send(News::Refused(error));
+            self.stop.cancelled().await;
+        }
         while work.finish().await {
             let mut session = self.pool.borrow().await?;
             let written = work.step(&mut session).await;
@@ -252,6 +284,8 @@ struct Waiting {
     bytes: usize,
     /// No earlier offset comes.
     next: i64,
+    /// Kafka does not have what comes next.
+    refused: Option<KafkaError>,
 }
 
 impl Waiting {
@@ -260,6 +294,7 @@ impl Waiting {
             records: VecDeque::new(),
             bytes: 0,
             next: position,
+            refused: None,
         }
     }
 

@@ -15,7 +15,7 @@ use crate::core::dead_letter::model::LetterCounts;
 const HANDLER_PATIENCE: Duration = Duration::from_secs(2);
 
 /// One partition that this process has.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Partition {
     /// The first offset that is not settled.
     pub position: i64,
@@ -23,12 +23,33 @@ pub struct Partition {
     pub end: Option<i64>,
     /// When the oldest event that waits here occurred, in milliseconds since 1970.
     pub oldest: Option<i64>,
+    /// Since when records wait, here or in Kafka, while the position has not moved.
+    stands_since: Option<Instant>,
 }
 
 impl Partition {
     pub fn lag(&self) -> Option<i64> {
         self.end.map(|end| (end - self.position).max(0))
     }
+
+    fn watch(&mut self) {
+        let waits = self.oldest.is_some() || self.lag() > Some(0);
+        self.stands_since = waits.then(|| self.stands_since.unwrap_or_else(Instant::now));
+    }
+}
+
+/// What can fail. Each is cleared only by its own success, so that a busy partition does not hide a stuck one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// The checks before the group is joined.
+    Start,
+    /// For this partition.
+    Database(i32),
+    Handler(i32),
+    /// The connections to the brokers.
+    Kafka,
+    /// The regular comparison of the positions with the topic.
+    Comparison,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -40,14 +61,12 @@ pub struct Seen {
     pub failed: u64,
     /// Of all processes.
     pub letters: Option<LetterCounts>,
-    /// Why nothing is applied: of the database, of the handler, of Kafka; and since when.
-    pub database: Option<(String, Instant)>,
-    pub handler: Option<(String, Instant)>,
-    pub kafka: Option<(String, Instant)>,
+    /// Held letters of keys that have no letter in replay.
+    pub stuck: u64,
+    /// Why events are not applied, and since when.
+    failures: BTreeMap<Source, (String, Instant)>,
     /// The group has given it partitions, or none are left for it.
     pub has_joined: bool,
-    /// When the last event was settled, or the first one came.
-    pub settled_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +79,6 @@ impl Progress {
 
     pub fn has_done(&self, done: &Done) {
         let mut seen = self.lock();
-        seen.settled_at = Some(Instant::now());
         seen.applied += done.applied;
         seen.duplicates += done.duplicates;
         seen.held += done.held;
@@ -69,76 +87,83 @@ impl Progress {
 
     pub fn moves(&self, partition: i32, position: i64, oldest: Option<i64>) {
         let mut seen = self.lock();
-        let end = seen.partitions.get(&partition).and_then(|seen| seen.end);
-        // Nothing waited before.
-        if oldest.is_some() && seen.partitions.values().all(|other| other.oldest.is_none()) {
-            seen.settled_at = Some(Instant::now());
+        let seen = seen.partitions.entry(partition).or_default();
+        if position != seen.position {
+            seen.stands_since = None;
         }
-        let now = Partition {
-            position,
-            end,
-            oldest,
-        };
-        seen.partitions.insert(partition, now);
+        // After a gap was accepted the log may be shorter.
+        if position < seen.position {
+            seen.end = None;
+        }
+        (seen.position, seen.oldest) = (position, oldest);
+        seen.watch();
     }
 
-    pub fn kafka_fails(&self, why: String) {
-        fails(&mut self.lock().kafka, why);
+    /// The largest end counts: a client that may not fetch keeps reporting an old one.
+    pub fn sees_end(&self, partition: i32, end: i64) {
+        if let Some(seen) = self.lock().partitions.get_mut(&partition) {
+            seen.end = seen.end.max(Some(end));
+            seen.watch();
+        }
     }
 
-    /// Whether it is news.
-    pub fn handler_fails(&self, why: String) -> bool {
-        fails(&mut self.lock().handler, why)
+    /// Forgets the partitions that this process no longer has.
+    pub fn keeps(&self, is_kept: impl Fn(&i32) -> bool) {
+        let mut seen = self.lock();
+        seen.partitions.retain(|partition, _| is_kept(partition));
+        seen.failures.retain(|source, _| match source {
+            Source::Database(partition) | Source::Handler(partition) => is_kept(partition),
+            _ => true,
+        });
     }
 
-    pub fn database_fails(&self, why: String) -> bool {
-        fails(&mut self.lock().database, why)
+    /// Whether the reason is new, and so worth a line in the log.
+    pub fn fails(&self, source: Source, why: String) -> bool {
+        let failures = &mut self.lock().failures;
+        let is_news = failures.values().all(|(known, _)| *known != why);
+        let since = failures.get(&source).map(|(_, since)| *since);
+        failures.insert(source, (why, since.unwrap_or_else(Instant::now)));
+        is_news
+    }
+
+    pub fn works(&self, source: Source) {
+        self.lock().failures.remove(&source);
     }
 
     /// What the client library knows of the ends of partitions.
     pub fn sees_ends(&self, statistics: &Statistics) {
-        let mut seen = self.lock();
-        if statistics
-            .brokers
-            .values()
-            .any(|broker| broker.state == "UP")
-        {
-            seen.kafka = None;
+        let mut brokers = statistics.brokers.values();
+        if brokers.any(|broker| broker.state == "UP") {
+            self.works(Source::Kafka);
         }
         let topics = statistics.topics.values();
         for (number, partition) in topics.flat_map(|topic| &topic.partitions) {
             // With `read_committed` nothing behind the last stable offset can be read.
-            let end = partition.ls_offset;
-            if let Some(seen) = seen.partitions.get_mut(number).filter(|_| end >= 0) {
-                seen.end = Some(end);
+            if partition.ls_offset >= 0 {
+                self.sees_end(*number, partition.ls_offset);
             }
         }
     }
 }
 
-fn fails(what: &mut Option<(String, Instant)>, why: String) -> bool {
-    let is_news = what.as_ref().is_none_or(|(last, _)| *last != why);
-    let since = what.as_ref().map_or_else(Instant::now, |(_, since)| *since);
-    *what = Some((why, since));
-    is_news
-}
-
 impl Seen {
     /// Why it isn't ready.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
-        // A lost lock is no outage.
-        let lasts = |(_, since): &&(String, Instant)| since.elapsed() >= HANDLER_PATIENCE;
-        let handler = self.handler.as_ref().filter(lasts);
-        let troubles = [self.database.as_ref(), handler, self.kafka.as_ref()];
-        let trouble = troubles.into_iter().flatten().next();
-        let trouble = trouble.map(|(why, _)| why.clone());
-        let mut partitions = self.partitions.values();
-        let waits = partitions.any(|partition| partition.oldest.is_some());
-        let since = self.settled_at.map(|at| at.elapsed());
-        let stands = since.filter(|since| waits && *since >= not_ready_after);
-        let stands = stands.map(|since| {
-            let seconds = since.as_secs();
-            format!("events wait, and none was settled for {seconds} s")
+        let trouble = self.failures.iter().find_map(|(source, (why, since))| {
+            // A lost lock is no outage.
+            let is_brief =
+                matches!(source, Source::Handler(_)) && since.elapsed() < HANDLER_PATIENCE;
+            (!is_brief).then(|| why.clone())
+        });
+        let stands = self.partitions.iter().find_map(|(number, partition)| {
+            let stood = partition.stands_since?.elapsed();
+            let what = match partition.oldest {
+                Some(_) => "its position has not moved",
+                None => "Kafka has delivered none",
+            };
+            let seconds = stood.as_secs();
+            (stood >= not_ready_after)
+                .then(|| format!("events wait in partition {number}, and {what} for {seconds} s"))
         });
         let joins = || "waiting for partitions from the group".to_owned();
         trouble

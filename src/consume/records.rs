@@ -39,6 +39,12 @@ pub fn is_final(error: &KafkaError) -> bool {
     is_damaged || matches!(error, KafkaError::MessageConsumptionFatal(_))
 }
 
+/// Kafka does not have the offset that comes next, and the client no longer reads the partition.
+pub fn is_gap(error: &KafkaError) -> bool {
+    let code = error.rdkafka_error_code();
+    matches!(code, Some(Code::AutoOffsetReset | Code::OffsetOutOfRange))
+}
+
 pub struct Records {
     queue: StreamPartitionQueue<Context>,
     member: Arc<Member>,

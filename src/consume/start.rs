@@ -26,6 +26,12 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 /// How long Kafka may take to say where a partition begins and ends.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Why a partition with `has_gap` is not read.
+pub const REFUSED: &str = ": Kafka did not have the next record earlier, so the log was truncated";
+
+/// What `--accept-gap` does about a gap.
+pub const GO_ON: &str = "To go on with what the topic has";
+
 /// Where a partition of the topic begins and ends now.
 #[derive(Clone, Copy, Debug)]
 pub struct Ends {
@@ -158,10 +164,11 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
 struct Stored {
     position: i64,
     topic_id: Option<String>,
+    has_gap: bool,
 }
 
 async fn stored(client: &Client, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, Stored>> {
-    let text = "SELECT partition, next_offset, topic_id, topic FROM walpost.consumer_position WHERE consumer = $1";
+    let text = "SELECT partition, next_offset, topic_id, topic, has_gap FROM walpost.consumer_position WHERE consumer = $1";
     let values = [(&consumer.name as _, Type::TEXT)];
     let rows = client.query_typed(text, &values).await.map_err(explain)?;
     let stored = rows.iter().map(|row| {
@@ -175,14 +182,15 @@ async fn stored(client: &Client, consumer: &Consumer) -> anyhow::Result<BTreeMap
             .into());
         }
         let (position, topic_id) = (row.try_get(1)?, row.try_get(2)?);
-        Ok((row.try_get(0)?, Stored { position, topic_id }))
+        let stored = Stored { position, topic_id, has_gap: row.try_get(4)? };
+Ok((row.try_get(0)?, stored))
     });
     stored.collect()
 }
 
 /// What the topic has, held against the positions.
 pub struct Compared {
-    topic: Topic,
+    pub topic: Topic,
     /// There are no positions yet.
     is_first: bool,
     gaps: Vec<Gap>,
@@ -219,7 +227,7 @@ pub async fn compare(
     } else if gaps.is_empty() {
         None
     } else {
-        Some((whys.join("; "), "To go on with what the topic has"))
+        Some((whys.join("; "), GO_ON))
     };
     Ok(Compared {
         topic,
@@ -240,13 +248,36 @@ impl Compared {
         let Some((why, what)) = &self.missing else {
             return Ok(());
         };
-        let name = &consumer.name;
-        Err(stop!(
-            Exit::Slot,
-            "events of consumer {name} are missing: {why}. {what}: `walpost consume {name} --accept-gap`"
-        )
-        .into())
+        Err(missing(consumer, why, what))
     }
+
+    /// Records which partitions end before their positions: a later comparison misses that once they have grown.
+    pub async fn store(&self, client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+        // A position that went back meanwhile belongs to a gap that was accepted.
+        let text = "UPDATE walpost.consumer_position SET has_gap = true WHERE consumer = $1 AND partition = $2 AND next_offset > $3";
+        for gap in &self.gaps {
+            let Some(end) = gap.truncated_to else {
+                continue;
+            };
+            let values = [
+                (&consumer.name as _, Type::TEXT),
+                (&gap.partition as _, Type::INT4),
+                (&end as _, Type::INT8),
+            ];
+            client.query_typed(text, &values).await.map_err(explain)?;
+        }
+        Ok(())
+    }
+}
+
+/// Ends the process. `what`: what `--accept-gap` does.
+pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
+    let name = &consumer.name;
+    stop!(
+        Exit::Slot,
+        "events of consumer {name} are missing: {why}. {what}: `walpost consume {name} --accept-gap`"
+    )
+    .into()
 }
 
 /// Makes sure that there are positions, and that the topic has what comes next. With `accept` the consumer goes on without that.
@@ -258,6 +289,7 @@ pub async fn agree(
 ) -> anyhow::Result<()> {
     let compared = compare(client, settings, consumer).await?;
     if !accept {
+        compared.store(client, consumer).await?;
         compared.judge(consumer)?;
     }
     let topic = &compared.topic;
@@ -309,7 +341,10 @@ struct Gap {
     position: i64,
     /// Where the topic goes on.
     beginning: i64,
+    /// Other records may have the offsets of those that were read.
     is_recreated: bool,
+    /// The partition's end, if that is before the position.
+    truncated_to: Option<i64>,
     why: String,
 }
 
@@ -323,13 +358,14 @@ fn gaps(before: &BTreeMap<i32, Stored>, after: &BTreeMap<i32, Stored>, topic: &T
             position,
             beginning,
             is_recreated,
+            truncated_to: None,
             why: format!("partition {partition}{why}"),
         };
         let was = before.get(&partition).map_or(0, |before| before.position);
         let mut found = topic.partitions.iter();
         let Some(ends) = found.find(|ends| ends.partition == partition) else {
             // Once that is accepted its row stands at 0, with the new id.
-            let is_gap = was > 0 || other_id(stored) == Some(true);
+            let is_gap = was > 0 || stored.has_gap || other_id(stored) == Some(true);
             return is_gap.then(|| gap(0, is_other, " doesn't exist any more".into()));
         };
         let (beginning, end) = (ends.beginning, ends.end);
@@ -343,9 +379,14 @@ fn gaps(before: &BTreeMap<i32, Stored>, after: &BTreeMap<i32, Stored>, topic: &T
             Some(gap(beginning, false, why))
         } else if was > end {
             let why = format!(
-                ": the next record is {was}, but the partition ends at {end}: the topic was recreated"
+                ": the next record is {was}, but the partition ends at {end}: the log was truncated, or the topic recreated"
             );
-            Some(gap(beginning, true, why))
+            Some(Gap {
+                truncated_to: Some(end),
+                ..gap(beginning, true, why)
+            })
+        } else if stored.has_gap {
+            Some(gap(beginning, true, REFUSED.into()))
         } else {
             None
         }
@@ -355,21 +396,23 @@ fn gaps(before: &BTreeMap<i32, Stored>, after: &BTreeMap<i32, Stored>, topic: &T
 
 /// Moves positions to the end of their gaps, unless somebody else has moved them. An owner that still has such a partition finds
 /// another token. An event without an id is known by its place in the topic. A recreated topic has other events there, so the old ones
-/// get another name.
+/// get another name. Only the owner of a partition runs its letters, so those of a partition that is gone move to partition 0.
 const PASS: &str = r#"WITH gap AS MATERIALIZED (
-      SELECT p.partition, g.beginning, g.is_recreated, '@' || coalesce(p.topic_id, '') AS suffix
+      SELECT p.partition, g.beginning, g.is_recreated, '@' || pg_catalog.to_hex($4) AS suffix
       FROM walpost.consumer_position p
         JOIN ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($7), pg_catalog.unnest($8)) AS g (partition, beginning, is_recreated, position) USING (partition)
-      WHERE p.consumer = $1 AND (p.next_offset = g.position OR p.topic_id IS DISTINCT FROM $6) FOR UPDATE OF p
+      WHERE p.consumer = $1 AND (p.next_offset = g.position OR p.has_gap OR p.topic_id IS DISTINCT FROM $6) FOR UPDATE OF p
     ), moved AS (
-      UPDATE walpost.consumer_position p SET next_offset = g.beginning, token = $4, topic_id = $6, updated_at = pg_catalog.clock_timestamp()
+      UPDATE walpost.consumer_position p SET next_offset = g.beginning, token = $4, topic_id = $6, updated_at = pg_catalog.clock_timestamp(),
+        has_gap = false, added_at = CASE WHEN p.topic_id <> $6 THEN pg_catalog.clock_timestamp() ELSE p.added_at END
       FROM gap g WHERE p.consumer = $1 AND p.partition = g.partition
     ), claims AS (
       UPDATE walpost.inbox i SET event_id = i.event_id || g.suffix FROM gap g
       WHERE i.consumer = $1 AND i.partition = g.partition AND g.is_recreated AND i.event_id = i.partition || '/' || i."offset"
     ), letters AS (
-      UPDATE walpost.consumer_dead_letter d SET event_id = d.event_id || g.suffix FROM gap g
-      WHERE d.consumer = $1 AND d.partition = g.partition AND g.is_recreated AND d.event_id = d.partition || '/' || d."offset"
+      UPDATE walpost.consumer_dead_letter d SET partition = CASE WHEN d.partition < $9 THEN d.partition ELSE 0 END,
+        event_id = d.event_id || CASE WHEN d.event_id = d.partition || '/' || d."offset" THEN g.suffix ELSE '' END
+      FROM gap g WHERE d.consumer = $1 AND d.partition = g.partition AND (g.is_recreated OR d.partition >= $9)
     )
     INSERT INTO walpost.audit_log (verb, detail) VALUES ('accept-gap', pg_catalog.jsonb_build_object('consumer', $1, 'gap', $5))"#;
 
@@ -385,6 +428,7 @@ async fn pass(
     let positions: Vec<_> = gaps.iter().map(|gap| gap.position).collect();
     let recreated: Vec<_> = gaps.iter().map(|gap| gap.is_recreated).collect();
     let token: i64 = rand::random();
+    let count = topic.partitions.len() as i64;
     let values = [
         (&consumer.name as _, Type::TEXT),
         (&partitions as _, Type::INT4_ARRAY),
@@ -394,6 +438,7 @@ async fn pass(
         (&topic.id as _, Type::TEXT),
         (&recreated as _, Type::BOOL_ARRAY),
         (&positions as _, Type::INT8_ARRAY),
+        (&count as _, Type::INT8),
     ];
     client.query_typed(PASS, &values).await.map_err(explain)?;
     warn!("gap accepted: {whys}");

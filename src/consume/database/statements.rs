@@ -6,7 +6,10 @@ pub const TAKE_OVER: &str = r#"INSERT INTO walpost.consumer_position AS p (consu
     SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
     WHERE EXISTS (SELECT FROM walpost.consumer_position WHERE consumer = $1)
     ON CONFLICT (consumer, partition) DO UPDATE SET token = excluded.token, updated_at = pg_catalog.clock_timestamp()
-    RETURNING p.next_offset"#;
+    RETURNING p.next_offset, p.has_gap"#;
+
+/// A process that was paused may ask for an offset that the consumer has long passed: that is no gap.
+pub const REFUSED: &str = "UPDATE walpost.consumer_position SET has_gap = true WHERE consumer = $1 AND partition = $2 AND next_offset <= $3";
 
 pub const LOCK: &str = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $3 FOR UPDATE";
 
@@ -24,11 +27,10 @@ pub const CLAIM: &str = r#"INSERT INTO walpost.inbox (consumer, event_id, partit
 
 pub const UNCLAIM: &str = "DELETE FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($2)";
 
-/// Events from before a partition was added may have been in any other one.
+/// Adding a partition also moves keys between the old ones: from then on an event may have been in any partition.
 pub const KNOWN: &str = "SELECT
-    (SELECT (extract(epoch FROM greatest(p.forgotten, CASE WHEN p.added_at IS NOT NULL THEN
-        (SELECT pg_catalog.max(o.forgotten) FROM walpost.consumer_position o WHERE o.consumer = $1) END)) * 1000)::bigint
-      FROM walpost.consumer_position p WHERE p.consumer = $1 AND p.partition = $2),
+    (SELECT (extract(epoch FROM pg_catalog.max(p.forgotten)) * 1000)::bigint FROM walpost.consumer_position p WHERE p.consumer = $1
+      AND (p.partition = $2 OR EXISTS (SELECT FROM walpost.consumer_position o WHERE o.consumer = $1 AND o.added_at IS NOT NULL))),
     (SELECT (extract(epoch FROM pg_catalog.max(forgotten)) * 1000)::bigint FROM walpost.consumer_position WHERE consumer = $1),
     ARRAY(SELECT event_id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = ANY ($3)),
     ARRAY(SELECT DISTINCT key FROM walpost.consumer_dead_letter
@@ -42,10 +44,6 @@ pub fn look() -> String {
     FROM walpost.consumer_position mine WHERE mine.consumer = $1 AND mine.partition = $2 AND mine.token = $5"
     )
 }
-
-/// The text of letters that were never tried, because it is not known whether their events were applied.
-pub const OLDER: &str = "the event occurred before the oldest one in walpost.inbox, so whether it was applied is not known: \
-    replay it if it was not, else ignore it";
 
 /// What holds a key may have been closed since it was looked for. Its letter is locked: after partitions were added, another owner may
 /// be about to close it, and would release none that it doesn't see.

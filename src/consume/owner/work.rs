@@ -73,6 +73,11 @@ impl Work {
         }
     }
 
+    /// At rest: whether something that has failed is still being tried.
+    pub fn is_failing(&self) -> bool {
+        matches!(self, Work::Http(calls) if calls.lane.is_failing())
+    }
+
     pub fn position(&self) -> i64 {
         match self {
             Work::Sql(lane) => lane.position(),
@@ -139,22 +144,26 @@ impl Calls {
                 Next::Again(Done::default())
             }
             http::Step::Idle => match self.silence.take() {
-                Some(why) => Next::Wait(Duration::ZERO, why),
-                None => Next::Rest,
+                Some(why) if self.lane.is_failing() => Next::Wait(Duration::ZERO, why),
+                _ => Next::Rest,
             },
         })
     }
 
+    /// Waits for an answer, and takes all that are in: they are written in one transaction.
     async fn hear(&mut self) {
-        match self.under_way.join_next().await {
-            Some(Ok((of, (answer, pause)))) => {
-                if let Answer::Passing(fault) = &answer {
-                    self.silence = Some(format!("{} ({})", fault.text, fault.code));
+        let mut next = self.under_way.join_next().await;
+        while let Some(ended) = next {
+            match ended {
+                Ok((of, (answer, pause))) => {
+                    if let Answer::Passing(fault) = &answer {
+                        self.silence = Some(format!("{} ({})", fault.text, fault.code));
+                    }
+                    self.lane.answers(of, answer, pause, Instant::now());
                 }
-                self.lane.answers(of, answer, pause, Instant::now());
+                Err(_) => self.is_broken = true,
             }
-            Some(Err(_)) => self.is_broken = true,
-            None => {}
+            next = self.under_way.try_join_next();
         }
     }
 }
