@@ -8,6 +8,7 @@
 mod application;
 mod database;
 mod history;
+mod pace;
 mod topic;
 mod verdict;
 mod world;

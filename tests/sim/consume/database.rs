@@ -214,8 +214,11 @@ impl World {
         let forgets = self.has(Rule::OlderThanInbox);
         let anywhere = forgotten.iter().copied().max().flatten();
         // Events from before a partition was added may have been in any other one.
-        let moved = self.added[part].filter(|_| self.has(Rule::MovedKeys));
-        let moved = moved.and(anywhere);
+        let has_moved = match self.added[part] {
+            Some(_) => self.has(Rule::MovedKeys),
+            None => self.has_grown() && self.has(Rule::MovedBetweenOld),
+        };
+        let moved = anywhere.filter(|_| has_moved);
         Known {
             duplicates,
             with_letter: letters.keys().map(usize::to_string).collect(),

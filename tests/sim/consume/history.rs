@@ -72,7 +72,9 @@ fn often(rule: Option<Rule>) -> &'static [Fault] {
         Some(Rule::LookWithToken) => &[Fault::Restore],
         Some(Rule::Recheck) => &[Fault::Operator],
         Some(Rule::KeepAbovePosition) => &[Fault::CleanUp, Fault::Kill],
-        Some(Rule::MovedKeys) => &[Fault::Grow, Fault::CleanUp, Fault::Repeat],
+        Some(Rule::MovedKeys | Rule::MovedBetweenOld) => {
+            &[Fault::Grow, Fault::CleanUp, Fault::Repeat]
+        }
         Some(Rule::BoundAfterClaim) => &[Fault::CleanUp, Fault::Repeat],
         _ => &[],
     }

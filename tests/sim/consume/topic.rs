@@ -40,7 +40,9 @@ impl World {
             0 => self.dice.pick(&[Kind::Flaky, Kind::Bad]),
             _ => Kind::Good,
         };
-        let key = self.dice.pick(&[Some("a"), Some("b"), Some("b"), None]);
+        // A third partition takes b, and moves c from one old partition to the other.
+        let keys = [Some("a"), Some("b"), Some("c"), Some("c"), None];
+        let key = self.dice.pick(&keys);
         // Some clocks are ahead.
         let ahead = match self.dice.one_in(12) {
             true => self.dice.below(300) as i64,

@@ -51,6 +51,7 @@ rules! {
     Outage
     GapStops
     MovedKeys
+    MovedBetweenOld
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,236 @@
+//! What histories do not judge: how soon a lane goes on, how often it calls, and when it reports trouble.
+
+use std::{
+    cell::Cell,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use futures_util::FutureExt as _;
+use walpost::{
+    consume::{
+        core::{
+            Answer, Known, Letter, LetterEnd, Look, NewLetter, Owned, Record, Session, Settings,
+            Token, http, sql,
+        },
+        progress::{Progress, Source},
+    },
+    core::dead_letter::model::Fault,
+};
+
+const OWNED: Owned = Owned {
+    partition: 0,
+    token: Token(0),
+    position: 0,
+};
+const TIMEOUT: Duration = Duration::from_secs(30);
+const TICK: Duration = Duration::from_millis(100);
+
+fn settings() -> Settings {
+    Settings {
+        batch_rows: 500,
+        retry_limit: Duration::from_secs(3600),
+        transaction: TIMEOUT,
+        retry_after: Vec::new(),
+    }
+}
+
+fn record(offset: i64) -> Record {
+    Record {
+        offset,
+        event_id: offset.to_string(),
+        key: Some(offset.to_string().into()),
+        ..Record::default()
+    }
+}
+
+/// A database without faults, and a handler that fails for the first offsets. A letter's id is its offset.
+struct Bench {
+    clock: Rc<Cell<Instant>>,
+    fails_below: i64,
+    due: Vec<i64>,
+    new_letters: Vec<i64>,
+}
+
+impl Bench {
+    fn new(fails_below: i64, due: &[i64]) -> Bench {
+        Bench {
+            clock: Rc::new(Cell::new(Instant::now())),
+            fails_below,
+            due: due.to_vec(),
+            new_letters: Vec::new(),
+        }
+    }
+
+    fn pass(&self, time: Duration) {
+        self.clock.set(self.clock.get() + time);
+    }
+
+    fn answer(&self, record: &Record) -> Answer {
+        match record.offset < self.fails_below {
+            true => Answer::Passing(Fault {
+                class: "event",
+                code: "timeout".into(),
+                text: String::new(),
+            }),
+            false => Answer::Done,
+        }
+    }
+
+    fn run_sql(&mut self, lane: &mut sql::Lane, seconds: u64) {
+        let clock = self.clock.clone();
+        let end = clock.get() + Duration::from_secs(seconds);
+        while clock.get() < end {
+            let step = lane.step(self, || clock.get());
+            step.now_or_never().unwrap().unwrap();
+            self.pass(TICK);
+        }
+    }
+
+    /// Returns the number of calls.
+    fn run_http(&mut self, lane: &mut http::Lane, seconds: u64, pause: Option<Duration>) -> usize {
+        let end = self.clock.get() + Duration::from_secs(seconds);
+        let mut count = 0;
+        while self.clock.get() < end {
+            let now = self.clock.get();
+            if let http::Step::Calls(calls) = lane.step(self, now).now_or_never().unwrap().unwrap()
+            {
+                count += calls.len();
+                for (of, record) in calls {
+                    lane.answers(of, self.answer(&record), pause, now);
+                }
+            }
+            self.pass(TICK);
+        }
+        count
+    }
+}
+
+impl Session for Bench {
+    type Lost = ();
+
+    async fn take_over(&mut self, _: i32) -> Result<Owned, ()> {
+        Ok(OWNED)
+    }
+
+    async fn begin(&mut self, _: &Owned) -> Result<bool, ()> {
+        Ok(true)
+    }
+
+    async fn rest(&mut self, _: &Owned) -> Result<Option<bool>, ()> {
+        Ok(Some(!self.due.is_empty()))
+    }
+
+    async fn claim(&mut self, _: &[&Record]) -> Result<Known, ()> {
+        Ok(Known::default())
+    }
+
+    async fn unclaim(&mut self, _: &[&Record]) -> Result<(), ()> {
+        Ok(())
+    }
+
+    async fn call(&mut self, records: &[&Record]) -> Result<Answer, ()> {
+        let answer = self.answer(records[0]);
+        if answer != Answer::Done {
+            self.pass(TIMEOUT + TICK);
+        }
+        Ok(answer)
+    }
+
+    async fn letter(&mut self, except: &[i64]) -> Result<Option<Letter>, ()> {
+        let first = self.due.iter().find(|id| !except.contains(id));
+        Ok(first.map(|&id| Letter {
+            id,
+            attempts: 0,
+            record: record(id),
+        }))
+    }
+
+    async fn end_letter(&mut self, id: i64, _: &LetterEnd) -> Result<(), ()> {
+        self.due.retain(|due| *due != id);
+        Ok(())
+    }
+
+    async fn commit(&mut self, _: &Owned, letters: &[NewLetter<'_>]) -> Result<Token, ()> {
+        let offsets = letters.iter().map(|letter| letter.record.offset);
+        self.new_letters.extend(offsets);
+        Ok(Token(0))
+    }
+
+    async fn rollback(&mut self) -> Result<(), ()> {
+        Ok(())
+    }
+}
+
+impl Look for Bench {
+    async fn look(&mut self, _: &Owned, _: &[&Record]) -> Result<Option<Known>, ()> {
+        Ok(Some(Known::default()))
+    }
+}
+
+#[test]
+fn slow_events_become_letters_long_before_the_limit() {
+    for slow in 1..=3 {
+        let mut bench = Bench::new(slow, &[]);
+        let mut lane = sql::Lane::new(OWNED, settings(), 0);
+        (0..5).for_each(|offset| lane.push(record(offset)));
+        bench.run_sql(&mut lane, 900);
+        assert_eq!(bench.new_letters, Vec::from_iter(0..slow));
+        assert_eq!(lane.position(), 5);
+    }
+}
+
+#[test]
+fn a_slow_head_that_the_limit_blames_is_committed() {
+    let mut bench = Bench::new(5, &[]);
+    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    (0..5).for_each(|offset| lane.push(record(offset)));
+    bench.run_sql(&mut lane, 4000);
+    assert_eq!(bench.new_letters, [0]);
+}
+
+#[test]
+fn an_outage_pauses_all_keys_and_the_limit_blames_one_event() {
+    let mut bench = Bench::new(30, &[]);
+    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    (0..30).for_each(|offset| lane.push(record(offset)));
+    assert_eq!(bench.run_http(&mut lane, 29, Some(TIMEOUT)), 4);
+    let calls = bench.run_http(&mut lane, 4500, None);
+    assert!((450..1500).contains(&calls), "{calls} calls");
+    assert_eq!(bench.new_letters.len(), 1);
+    bench.fails_below = 0;
+    bench.run_http(&mut lane, 15, None);
+    assert_eq!(lane.position(), 30);
+}
+
+#[test]
+fn letters_that_keep_failing_leave_turns_to_later_ones() {
+    let mut bench = Bench::new(2, &[0, 1, 2]);
+    bench.run_sql(&mut sql::Lane::new(OWNED, settings(), 0), 600);
+    assert!(bench.due.is_empty(), "sql: {:?}", bench.due);
+    let mut bench = Bench::new(2, &[0, 1, 2]);
+    bench.run_http(&mut http::Lane::new(OWNED, settings(), 1, 0), 600, None);
+    assert!(bench.due.is_empty(), "http: {:?}", bench.due);
+}
+
+#[test]
+fn a_busy_partition_does_not_hide_one_that_stands() {
+    let progress = Progress::default();
+    progress.lock().has_joined = true;
+    let trouble = || progress.lock().trouble(Duration::ZERO);
+    progress.moves(1, 7, None);
+    progress.sees_end(1, 7);
+    assert_eq!(trouble(), None);
+    // The comparison sees the new end, and the client that cannot fetch repeats the old one.
+    progress.sees_end(1, 9);
+    progress.sees_end(1, 7);
+    progress.moves(0, 100, None);
+    assert!(trouble().is_some_and(|why| why.contains("partition 1")));
+    progress.moves(1, 9, None);
+    assert_eq!(trouble(), None);
+    progress.fails(Source::Database(1), "locked".into());
+    progress.works(Source::Database(0));
+    assert_eq!(trouble().as_deref(), Some("locked"));
+    progress.keeps(|partition| *partition == 0);
+    assert_eq!(trouble(), None);
+}
