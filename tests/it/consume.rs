@@ -2,6 +2,8 @@
 
 mod crashes;
 mod http;
+mod reports;
+mod stops;
 
 use std::{collections::HashMap, time::Duration};
 
@@ -15,7 +17,12 @@ use rdkafka::{
 use rustix::process::Signal;
 
 use crate::harness::{
-    Dice, Run, Scene, Walpost, block_on, pass, postgres::url, proxy::Proxy, until,
+    Dice, Run, Scene, Walpost, block_on,
+    kafka::Kafka,
+    pass,
+    postgres::{Cluster, url},
+    proxy::{Proxy, Side},
+    until,
 };
 
 /// A topic, and a handler that writes down each event; the payload's `fails` is a SQLSTATE.
@@ -50,6 +57,8 @@ pub async fn send(producer: &FutureProducer, topic: &str, event: &str, key: &str
     sent.expect("an acknowledgement");
 }
 
+const FUNCTION: &str = "function = \"public.on_event\"";
+
 const HANDLER: &str =
     "CREATE TABLE public.effect (n bigint GENERATED ALWAYS AS IDENTITY, event text, key text);
     CREATE TABLE public.mended (event text);
@@ -63,7 +72,7 @@ const HANDLER: &str =
 
 impl Shop {
     fn new(partitions: i32) -> Shop {
-        Shop::with(partitions, "function = \"public.on_event\"")
+        Shop::with(partitions, FUNCTION)
     }
 
     fn with(partitions: i32, handler: &str) -> Shop {
@@ -71,7 +80,10 @@ impl Shop {
     }
 
     fn from(partitions: i32, from: &str, handler: &str) -> Shop {
-        let scene = Scene::new();
+        Shop::on(Scene::new(), partitions, from, handler)
+    }
+
+    fn on(scene: Scene, partitions: i32, from: &str, handler: &str) -> Shop {
         scene.create_topic("order", partitions, &[]);
         let mut walpost = scene.walpost();
         walpost.outbox(format!(
@@ -111,6 +123,26 @@ impl Shop {
     async fn sent(&self, event: &str, key: &str, payload: &str) {
         let topic = self.scene.topic("order");
         send(&self.producer, &topic, event, key, payload).await;
+    }
+
+    /// To this partition, with its id as its key. Without a payload it is a tombstone.
+    fn send_to(&self, partition: i32, event: &str, payload: Option<&str>) {
+        let topic = self.scene.topic("order");
+        let headers = OwnedHeaders::new().insert(Header {
+            key: "event_id",
+            value: Some(event),
+        });
+        let mut record = FutureRecord::to(&topic).key(event).headers(headers);
+        (record.partition, record.payload) = (Some(partition), payload);
+        let sent = block_on(self.producer.send(record, Duration::from_secs(60)));
+        sent.expect("an acknowledgement");
+    }
+
+    #[track_caller]
+    fn wait_letters(&self, expected: &[&str]) {
+        until(format_args!("letters {expected:?}"), 60, || {
+            (self.letters() == expected).then_some(())
+        });
     }
 
     fn consume(&self) -> Run {
@@ -335,7 +367,7 @@ fn a_topic_that_is_recreated_has_other_events_at_the_same_places_on_every_versio
 /// What came since the first start would be passed over.
 #[test]
 fn a_database_that_has_forgotten_the_first_start_does_not_begin_at_the_end_again() {
-    let shop = Shop::from(1, "latest", "function = \"public.on_event\"");
+    let shop = Shop::from(1, "latest", FUNCTION);
     let mut run = shop.consume();
     until("it has begun", 60, || {
         let text = "SELECT 1 FROM walpost.consumer_position";
@@ -382,7 +414,9 @@ fn a_database_that_falls_silent_is_asked_over_new_connections() {
     let url = server.url_at("127.0.0.1", proxy.port, &shop.scene.tag);
     shop.walpost.set("postgres.url", url);
     shop.send("1", "a", "{}");
+    proxy.trap_one("SET client_connection_check_interval", Side::Before);
     let mut run = shop.consume();
+    run.wait_says("does not answer on a new connection", 60);
     shop.wait_effects(&["1"]);
     proxy.swallow();
     shop.send("2", "a", "{}");
@@ -475,6 +509,35 @@ fn a_database_that_is_put_back_gets_the_effects_again() {
         UPDATE walpost.consumer_position SET (next_offset, token) = (SELECT next_offset, token FROM backup); COMMIT",
     );
     shop.wait_effects(&["1", "2", "3"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_backup_that_is_restored_while_events_are_applied_gets_each_effect_once() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let shop = Shop::on(scene, 1, "earliest", &format!("{FUNCTION}\nbatch_rows = 5"));
+    shop.scene.sql.run(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.01); RETURN NEW; END';
+        CREATE TRIGGER slow BEFORE INSERT ON effect FOR EACH ROW EXECUTE FUNCTION slow()",
+    );
+    let events: Vec<_> = (0..200).map(|number| number.to_string()).collect();
+    let begin = |from: usize| {
+        let part = events[from..from + 100].iter();
+        block_on(join_all(part.map(|id| shop.sent(id, "a", "{}"))));
+        until("the first of them are applied", 60, || {
+            (shop.effects().len() > from).then_some(())
+        });
+    };
+    let mut run = shop.consume();
+    begin(0);
+    let backup = cluster.backup();
+    begin(100);
+    cluster.restore(backup);
+    shop.send("last", "a", "{}");
+    let all = events.iter().map(String::as_str).chain(["last"]);
+    shop.wait_effects(&all.collect::<Vec<_>>());
+    assert!(run.says("the database was put back"));
     run.stop(0);
 }
 

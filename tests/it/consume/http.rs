@@ -8,6 +8,7 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{Arc, Mutex},
     thread,
+    time::{Duration, Instant},
 };
 
 use openssl::ssl::{SslAcceptor, SslMethod};
@@ -24,6 +25,8 @@ type Request = (HashMap<String, String>, String);
 struct Receiver {
     seen: Arc<Mutex<Vec<Request>>>,
     statuses: Arc<Mutex<HashMap<String, u16>>>,
+    /// When it answered 429, which asks for a pause of a second.
+    throttled: Arc<Mutex<Vec<Instant>>>,
 }
 
 impl Receiver {
@@ -66,7 +69,12 @@ impl Receiver {
             if status == 204 {
                 self.seen.lock().unwrap().push((headers, body));
             }
-            let answer = format!("HTTP/1.1 {status} Said\r\nContent-Length: 0\r\n\r\n");
+            let mut pause = "";
+            if status == 429 {
+                self.throttled.lock().unwrap().push(Instant::now());
+                pause = "Retry-After: 1\r\n";
+            }
+            let answer = format!("HTTP/1.1 {status} Said\r\n{pause}Content-Length: 0\r\n\r\n");
             if reader.get_mut().write_all(answer.as_bytes()).is_err() {
                 return;
             }
@@ -176,6 +184,52 @@ fn a_refused_event_holds_its_key_and_an_outage_makes_no_dead_letters_on_every_ve
     shop.walpost.wait_ready();
     run.stop(0);
     assert_eq!(receiver.events().len(), 6);
+}
+
+#[test]
+fn requests_have_their_headers_and_pauses_and_a_failure_that_is_over_leaves_it_ready() {
+    let (receiver, url) = Receiver::start();
+    let secret = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&secret, "Bearer one\n").expect("write a file");
+    let handler = format!(
+        "handler = \"http\"\nurl = \"{url}\"\nheaders.x-team = \"stock\"\nheader_files.authorization = \"{}\"",
+        secret.path().display()
+    );
+    let shop = Shop::with(1, &handler);
+    receiver.set("1", 429);
+    shop.send("1", "a", "{}");
+    let mut run = shop.consume();
+    run.wait_says("(429)", 60);
+    shop.send_to(0, "2", None);
+    let (headers, body) = until("the tombstone arrives", 60, || {
+        receiver.seen.lock().unwrap().pop()
+    });
+    assert_eq!(body, "");
+    for (name, value) in [
+        ("x-team", "stock"),
+        ("authorization", "Bearer one"),
+        ("walpost-header-event_id", "2"),
+        ("walpost-key", "2"),
+        ("walpost-position", "0/1"),
+        ("walpost-tombstone", "true"),
+    ] {
+        assert_eq!(headers[name], value, "{name}");
+    }
+    shop.wait_letters(&["1 pending"]);
+    let calls = receiver.throttled.lock().unwrap().clone();
+    assert!(calls[1] - calls[0] >= Duration::from_secs(1));
+    shop.walpost.wait_ready();
+    shop.scene.sql.run("SELECT walpost.consumer_replay(1)");
+    until("it isn't ready", 60, || {
+        (shop.walpost.ready() == Some(503)).then_some(())
+    });
+    // No later event comes whose success would clear the failure.
+    shop.scene
+        .sql
+        .run("UPDATE walpost.consumer_dead_letter SET replaying_since = '2000-01-01'");
+    shop.scene.sql.run("SELECT walpost.consumer_ignore(1, 'x')");
+    shop.walpost.wait_ready();
+    run.stop(0);
 }
 
 #[test]

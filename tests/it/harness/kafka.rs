@@ -8,11 +8,12 @@ use std::{
 };
 
 use rdkafka::{
-    ClientConfig,
+    ClientConfig, Offset, TopicPartitionList,
     admin::{
         AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication,
     },
     client::DefaultClientContext,
+    consumer::{BaseConsumer, Consumer as _},
 };
 
 use super::{
@@ -158,6 +159,31 @@ impl Kafka {
             .operation_timeout(Some(Duration::from_secs(5)))
             .request_timeout(Some(Duration::from_secs(5)));
         let _ = block_on(self.admin.delete_topics(&names, &options));
+    }
+
+    /// Removes the first records of partition 0, as retention does.
+    pub fn delete_records(&self, topic: &str, before: i64) {
+        let mut list = TopicPartitionList::new();
+        let added = list.add_partition_offset(topic, 0, Offset::Offset(before));
+        added.expect("an offset");
+        let options = AdminOptions::new().operation_timeout(Some(LIMIT));
+        block_on(self.admin.delete_records(&list, &options)).expect("delete records");
+    }
+
+    /// Waits until a group has committed this offset of partition 0.
+    pub fn wait_committed(&self, group: &str, topic: &str, offset: i64) {
+        let client: BaseConsumer = ClientConfig::new()
+            .set("bootstrap.servers", &self.brokers)
+            .set("group.id", group)
+            .create()
+            .expect("a client");
+        until(format_args!("the group's offset is {offset}"), 60, || {
+            let mut list = TopicPartitionList::new();
+            list.add_partition(topic, 0);
+            let found = client.committed_offsets(list, LIMIT).ok()?;
+            let found = found.find_partition(topic, 0)?.offset();
+            (found == Offset::Offset(offset)).then_some(())
+        });
     }
 
     /// Lets a user write to the topic.

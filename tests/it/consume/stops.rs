@@ -1,0 +1,130 @@
+//! What ends a consumer, and how an operator gets it going again.
+
+use super::{FUNCTION, Shop};
+use crate::harness::{always, until};
+
+const FAILS: &str = r#"{"fails": "P0001"}"#;
+
+impl Shop {
+    /// As if it had read so far. A running owner finds another token, and reads from there.
+    fn set_position(&self, partition: i32, offset: i64) {
+        let (name, topic) = (&self.scene.tag, self.scene.topic("order"));
+        self.scene.sql.run(&format!(
+            "INSERT INTO walpost.consumer_position (consumer, partition, topic, next_offset, token) VALUES ('{name}', {partition}, '{topic}', {offset}, 0)
+            ON CONFLICT (consumer, partition) DO UPDATE SET next_offset = {offset}, token = 0"
+        ));
+    }
+
+    #[track_caller]
+    fn ends(&self, code: i32, words: &[&str]) {
+        self.walpost.command(&["consume"]).expect(code, words);
+    }
+}
+
+#[test]
+fn a_wrong_function_or_the_name_of_another_topic_is_refused() {
+    let shop = Shop::with(1, "function = \"public.other\"");
+    let sql = &shop.scene.sql;
+    sql.run("CREATE FUNCTION public.other(text) RETURNS void LANGUAGE sql AS ''");
+    shop.ends(2, &["there is no function"]);
+    sql.run("CREATE FUNCTION public.other(walpost.event) RETURNS int LANGUAGE sql AS 'SELECT 1'");
+    shop.ends(2, &["let it return void"]);
+    sql.run("DROP FUNCTION other(walpost.event); ALTER FUNCTION on_event RENAME TO other");
+    shop.set_position(0, 0);
+    sql.run("UPDATE walpost.consumer_position SET topic = 'invoice'");
+    shop.ends(2, &["belongs to topic invoice"]);
+}
+
+#[test]
+fn a_truncated_log_stays_a_gap_when_it_has_grown_back_on_every_version() {
+    let shop = Shop::new(1);
+    shop.send("1", "a", "{}");
+    shop.set_position(0, 2);
+    shop.ends(4, &["the partition ends at 1"]);
+    shop.send("2", "a", "{}");
+    shop.send("3", "a", "{}");
+    shop.ends(4, &["truncated", "--accept-gap"]);
+    let mut run = shop.walpost.spawn(&["consume", "--accept-gap"]);
+    shop.wait_effects(&["1", "2", "3"]);
+    // Kafka refuses offset 4. When the topic is compared, the position is within the log again.
+    shop.scene.sql.run(
+        "CREATE FUNCTION back() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE walpost.consumer_position SET next_offset = 3; RETURN NULL; END';
+        CREATE TRIGGER back AFTER UPDATE ON walpost.consumer_position FOR EACH ROW WHEN (NEW.next_offset = 4 AND NEW.token <> 0) EXECUTE FUNCTION back()",
+    );
+    shop.set_position(0, 4);
+    run.expect_end(4, &["did not have the next record earlier"], 60);
+    shop.ends(4, &["truncated"]);
+}
+
+#[test]
+fn records_that_were_removed_are_a_gap() {
+    let shop = Shop::new(1);
+    for event in ["1", "2", "3"] {
+        shop.send(event, "a", "{}");
+    }
+    shop.set_position(0, 0);
+    let topic = shop.scene.topic("order");
+    shop.scene.kafka.delete_records(&topic, 2);
+    shop.ends(4, &["records 0 to 1 were removed"]);
+    let mut run = shop.walpost.spawn(&["consume", "--accept-gap"]);
+    shop.wait_effects(&["3"]);
+    shop.set_position(0, 1);
+    run.expect_end(4, &["records 1 to 1 were removed"], 60);
+}
+
+#[test]
+fn a_deleted_topic_is_reported_and_letters_of_its_partitions_still_run() {
+    let mut shop = Shop::new(2);
+    shop.walpost.set("http.not_ready_after", "5s");
+    shop.send_to(1, "1", Some(FAILS));
+    let mut run = shop.consume();
+    shop.wait_letters(&["1 pending"]);
+    shop.scene.kafka.delete(&[shop.scene.topic("order")]);
+    run.wait_says("cannot compare the positions with the topic", 60);
+    assert_eq!(shop.walpost.ready(), Some(503));
+    run.stop(0);
+    shop.recreate_topic();
+    let replay = "INSERT INTO mended VALUES ('1'); SELECT walpost.consumer_replay(1)";
+    shop.scene.sql.run(replay);
+    let mut run = shop.walpost.spawn(&["consume", "--accept-gap"]);
+    shop.wait_effects(&["1"]);
+    run.stop(0);
+}
+
+/// With the third partition, keys have moved from partition 1 to partition 0.
+#[test]
+fn late_repeats_of_moved_keys_are_not_applied_and_count_for_the_guard_on_every_version() {
+    let guard = "[dead_letters.guard]\ncount = 1\nwithin = \"1h\"";
+    let shop = Shop::with(3, &format!("{FUNCTION}\n{guard}"));
+    (0..3).for_each(|partition| shop.set_position(partition, 0));
+    shop.send_to(0, "1", Some("{}"));
+    shop.send_to(0, "2", Some("{}"));
+    shop.scene.sql.run(
+        "UPDATE walpost.consumer_position SET forgotten = now() + interval '1 hour' WHERE partition = 1;
+        UPDATE walpost.consumer_position SET added_at = now() WHERE partition = 2",
+    );
+    let words = ["became a dead letter", "older_than_inbox", "guard"];
+    shop.ends(5, &words);
+    assert!(shop.effects().is_empty());
+}
+
+#[test]
+fn too_many_held_events_stop_it_unless_they_are_being_replayed() {
+    // With a short `keep`, letters are counted every second.
+    let mut shop = Shop::with(1, &format!("{FUNCTION}\nkeep = \"4s\""));
+    shop.walpost.set("dead_letters.max_held_rows", 1);
+    for (event, payload) in [("1", FAILS), ("2", "{}"), ("3", "{}")] {
+        shop.send(event, "a", payload);
+    }
+    shop.ends(5, &["2 events wait", "max_held_rows"]);
+    let sql = &shop.scene.sql;
+    sql.run("INSERT INTO mended VALUES ('1'); SELECT walpost.consumer_replay(1)");
+    // The replay lasts until the limit has been checked, which happens every 5 s.
+    sql.run("BEGIN; LOCK effect");
+    let mut run = shop.consume();
+    until("it answers", 60, || shop.walpost.ready());
+    always("it runs", 6, || run.alive());
+    sql.run("COMMIT");
+    shop.wait_effects(&["1", "2", "3"]);
+    run.stop(0);
+}
