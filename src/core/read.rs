@@ -1,6 +1,6 @@
 //! What the stream brings: messages → the ledger's rows and boundaries.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use crate::{
         pgoutput::{Change, Tuple, message::ServerMessage},
         position::{Lsn, Position},
         record::{
-            emitted,
+            GIANT, emitted,
             relation::{Shape, Table},
         },
         send::Enqueue,
@@ -20,9 +20,6 @@ use crate::{
     error::{Exit, Failure},
     stop,
 };
-
-/// In bytes: a longer row is looked at only once the message that brought it is gone, as both take memory.
-const GIANT: usize = 1 << 20;
 
 impl<P: Enqueue> Core<P> {
     /// One CopyData message. A row without room stays in `held`, and reading stops until it has.
@@ -43,7 +40,15 @@ impl<P: Enqueue> Core<P> {
             } => {
                 let change = Change::parse(data).map_err(|e| misread(&e))?;
                 let has_room = match change {
-                    Change::Insert { relation, tuple } => self.on_insert(now, relation, tuple)?,
+                    Change::Insert { relation, tuple } => {
+                        let tuple = tuple.bytes();
+                        let start = tuple.as_ptr().addr() - frame.as_ptr().addr();
+                        let tuple = start..start + tuple.len();
+                        if self.on_insert(now, relation, frame, tuple)? {
+                            self.ledger.receive(wal_start);
+                        }
+                        return Ok(());
+                    }
                     Change::Message {
                         transactional: true,
                         prefix: emitted::PREFIX,
@@ -63,8 +68,15 @@ impl<P: Enqueue> Core<P> {
         }
     }
 
-    /// `false`: the row is ours and has no room.
-    fn on_insert(&mut self, now: Now, relation: u32, tuple: Tuple<'_>) -> Result<bool, Failure> {
+    /// `at`: where the frame has the tuple. `false`: the row is ours and has no room, so the frame is held.
+    fn on_insert(
+        &mut self,
+        now: Now,
+        relation: u32,
+        frame: Bytes,
+        at: Range<usize>,
+    ) -> Result<bool, Failure> {
+        let tuple = Tuple::from_bytes(&frame[at.clone()]);
         let table = self.relations.table(relation);
         let shape = match table {
             Some(Table::Other) => None,
@@ -75,7 +87,8 @@ impl<P: Enqueue> Core<P> {
                 )));
             }
         };
-        if shape.is_some() && !self.ledger.has_room(tuple.bytes().len()) {
+        if shape.is_some() && !self.ledger.has_room(at.len()) {
+            self.session.held = Some(frame);
             return Ok(false);
         }
         let position = self.ledger.next_position().map_err(|e| misread(&e))?;
@@ -83,7 +96,7 @@ impl<P: Enqueue> Core<P> {
             && !crate::faults::strikes(crate::faults::LOSE_AT_CHANGE)
             && let Some(letter) = self.unsettled(position, &shape, tuple)
         {
-            self.open_row(now, shape, tuple.bytes().into(), letter)?;
+            self.open_row(now, shape, owned(frame, at), letter)?;
         }
         Ok(true)
     }
@@ -131,6 +144,7 @@ impl<P: Enqueue> Core<P> {
         tuple: Box<[u8]>,
         letter: Option<i64>,
     ) -> Result<(), Failure> {
+        // A giant logical message is still in memory beside its row, so the next turn sends it.
         let is_giant = tuple.len() > GIANT;
         let opened = self.ledger.open_row(shape, tuple);
         let seq = opened.map_err(|e| misread(&e))?;
@@ -180,6 +194,16 @@ impl<P: Enqueue> Core<P> {
         };
         turn.map_err(|e| misread(&e))
     }
+}
+
+/// A part of the frame. A giant frame has a buffer of its own, which the part takes over.
+fn owned(frame: Bytes, at: Range<usize>) -> Box<[u8]> {
+    if at.len() <= GIANT {
+        return frame[at].into();
+    }
+    let part = frame.slice(at);
+    drop(frame);
+    Vec::from(part).into()
 }
 
 /// The stream isn't what the protocol says: ours or the server's fault, and no reason to guess.

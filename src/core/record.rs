@@ -20,3 +20,6 @@ mod tracing_context;
 
 #[cfg(test)]
 pub mod tests;
+
+/// In bytes: a longer row or value is moved instead of copied, and its buffer is not used again.
+pub const GIANT: usize = 1 << 20;

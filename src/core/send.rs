@@ -231,6 +231,7 @@ impl<P: Enqueue> Sender<P> {
         }
         match result {
             Ok(state) => {
+                self.mapper.shrink();
                 ledger.set_state(seq, state);
                 Sent::Gone
             }

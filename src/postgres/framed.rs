@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::poll_read_buf;
+use tracing::warn;
 
 use super::abridged::{Abridged, BEGINNING, HEAD, abridged, cut};
 use crate::error::Failure;
@@ -23,6 +24,11 @@ const READ_SIZE: usize = 256 << 10;
 /// In bytes, before the stream begins. Whoever answers on the server's port may announce any length;
 /// libpq has the same bound.
 const LONGEST_BEFORE_STREAM: usize = 30_000;
+
+/// In bytes: a longer row is logged before it is read, because a process that runs out of memory cannot say why.
+const LONGEST_UNLOGGED: usize = 16 << 20;
+
+const MEMORY_FIX: &str = "raise the memory limit of this process or leave the row out, see docs/incidents.md#a-row-is-too-large-for-the-memory";
 
 pub struct Framed<S> {
     stream: S,
@@ -177,9 +183,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
             let mut room = Vec::new();
             room.try_reserve_exact(whole).map_err(|error| {
                 Failure::Passing(anyhow!(
-                    "not enough memory for a row of {whole} bytes: raise the memory limit of this process ({error})"
+                    "not enough memory for a row of {whole} bytes: {MEMORY_FIX} ({error})"
                 ))
             })?;
+            if whole > LONGEST_UNLOGGED {
+                warn!("reading a row of {whole} bytes; if memory runs out now, {MEMORY_FIX}");
+            }
             room.extend_from_slice(&self.incoming);
             self.incoming = BytesMut::from(Bytes::from(room));
         }

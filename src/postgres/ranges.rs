@@ -5,7 +5,7 @@ use std::vec;
 
 use anyhow::Context as _;
 use jiff::Timestamp;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     core::table::{RowPlace, TableRow},
@@ -30,13 +30,14 @@ const TIMESTAMPTZ: u32 = 1184;
 const TIMESTAMP: u32 = 1114;
 const DATE: u32 = 1082;
 
-/// Rows that are read as they are taken, a range ahead.
+/// Rows that are read as they are taken, up to two ranges ahead, but not beyond a giant row.
 pub struct Ranges {
     ranges: mpsc::Receiver<anyhow::Result<Range>>,
     rows: vec::IntoIter<Vec<u8>>,
     /// The last row of the range that is being taken.
     last: Option<RowPlace>,
     is_end: bool,
+    brake: Option<oneshot::Sender<()>>,
 }
 
 #[derive(Default)]
@@ -44,6 +45,18 @@ struct Range {
     rows: Vec<Vec<u8>>,
     last: Option<RowPlace>,
     is_end: bool,
+    /// The next range is read only after this is dropped.
+    brake: Option<oneshot::Sender<()>>,
+}
+
+impl Range {
+    /// Giant rows that are read ahead would add up in memory, so a range with one gets a brake.
+    fn brake(&mut self) -> Option<oneshot::Receiver<()>> {
+        self.rows.last().filter(|row| row.len() > BYTES)?;
+        let (brake, released) = oneshot::channel();
+        self.brake = Some(brake);
+        Some(released)
+    }
 }
 
 impl Ranges {
@@ -54,6 +67,7 @@ impl Ranges {
             ranges: mpsc::channel(1).1,
             rows: rows.into_iter(),
             is_end: true,
+            brake: None,
             last: None,
         }
     }
@@ -67,9 +81,10 @@ impl Ranges {
             if self.is_end {
                 return Ok(None);
             }
+            self.brake = None;
             let range = self.ranges.recv().await;
             let range = range.context("internal error: the task that reads the table ended")??;
-            (self.is_end, self.last) = (range.is_end, range.last);
+            (self.is_end, self.last, self.brake) = (range.is_end, range.last, range.brake);
             self.rows = range.rows.into_iter();
         }
     }
@@ -245,11 +260,16 @@ impl Reader {
         tokio::spawn(async move {
             let mut limit = FIRST_ROWS;
             loop {
-                let range = self.short_range(&mut start, &mut limit).await;
+                let mut range = self.short_range(&mut start, &mut limit).await;
+                let released = range.as_mut().ok().and_then(Range::brake);
                 let is_end = range.as_ref().map_or(true, |range| range.is_end);
                 // Nobody reads on when the command ends.
                 if ranges.send(range).await.is_err() || is_end {
                     return;
+                }
+                if let Some(released) = released {
+                    // Nothing is ever sent: the error is the signal.
+                    let _ = released.await;
                 }
             }
         });
@@ -258,6 +278,7 @@ impl Reader {
             rows: Vec::new().into_iter(),
             last: None,
             is_end: false,
+            brake: None,
         }
     }
 
@@ -308,16 +329,20 @@ impl Reader {
         );
         let reads_nulls = start.is_among_nulls();
         let mut lines = self.copy(&select).await?;
-        let (mut range, mut bytes) = (Range::default(), 0);
-        while let Some(line) = lines.line().await? {
+        let (mut read, mut bytes) = (Vec::new(), 0);
+        while bytes < BYTES
+            && let Some(line) = lines.line().await?
+        {
+            bytes += line.len();
+            read.push(line);
+        }
+        // What the server sends beyond this is read again. Until the drop, the client library would queue it.
+        drop(lines);
+        let mut range = Range::default();
+        for line in read {
             let (columns, place) = split(&line, 1 + self.ties.len())?;
             range.rows.push(tuple(columns)?);
             range.last = Some(place);
-            bytes += line.len();
-            // What the server sends of it beyond this is read again.
-            if bytes >= BYTES {
-                break;
-            }
         }
         let is_full = bytes >= BYTES || range.rows.len() == *limit;
         if let Some(last) = &range.last {

@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio_postgres::{Client, CopyOutStream, error::SqlState, types::Type};
 
@@ -300,7 +300,6 @@ impl Reader {
         let stream = self.client.copy_out(&text).await.map_err(explain)?;
         Ok(Rows {
             stream: Box::pin(stream),
-            read: BytesMut::new(),
         })
     }
 }
@@ -324,7 +323,6 @@ fn no_order(mapping: &Mapping) -> Stop {
 /// Rows of the table, as they arrive.
 pub struct Rows {
     stream: Pin<Box<CopyOutStream>>,
-    read: BytesMut,
 }
 
 impl Rows {
@@ -333,30 +331,24 @@ impl Rows {
         self.line().await?.map(|line| tuple(&line)).transpose()
     }
 
-    pub(super) async fn line(&mut self) -> anyhow::Result<Option<BytesMut>> {
-        loop {
-            // A line's end within a value is written as \n.
-            if let Some(end) = self.read.iter().position(|b| *b == b'\n') {
-                let line = self.read.split_to(end);
-                self.read.advance(1);
-                return Ok(Some(line));
-            }
-            match self.chunk().await {
-                Some(chunk) => self.read.extend_from_slice(&chunk.map_err(explain)?),
-                None => return Ok(None),
-            }
-        }
-    }
-
-    async fn chunk(&mut self) -> Option<Result<Bytes, tokio_postgres::Error>> {
-        self.stream.next().await
+    /// The protocol has one message for each row, so a line needs no copy.
+    pub(super) async fn line(&mut self) -> anyhow::Result<Option<Bytes>> {
+        let Some(mut line) = self.stream.next().await.transpose().map_err(explain)? else {
+            return Ok(None);
+        };
+        anyhow::ensure!(line.ends_with(b"\n"), "a line of COPY has no end");
+        line.truncate(line.len() - 1);
+        Ok(Some(line))
     }
 }
 
 /// A line of COPY's text format as the tuple of an Insert.
 /// <https://www.postgresql.org/docs/current/sql-copy.html>
 pub(super) fn tuple(line: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let mut tuple = vec![0, 0];
+    // A giant tuple must not grow by doubling.
+    let tabs = line.iter().filter(|b| **b == b'\t').count();
+    let mut tuple = Vec::with_capacity(2 + 5 + 4 * tabs + line.len());
+    tuple.extend([0, 0]);
     let mut count = 0u16;
     for value in line.split(|b| *b == b'\t') {
         count += 1;

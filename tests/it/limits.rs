@@ -114,6 +114,7 @@ fn a_row_of_50_mb_is_sent_alone_within_a_memory_bound() {
     walpost.set("kafka.properties.message.max.bytes", 80_000_000);
     walpost.init();
     let mut run = scene.started(&walpost);
+    let before = run.peak_memory();
     let row = |megabytes: u64| {
         let payload = format!("repeat('0123456789', {})", megabytes * 100_000);
         scene.insert_row(&[("payload", &payload)])
@@ -125,9 +126,10 @@ fn a_row_of_50_mb_is_sent_alone_within_a_memory_bound() {
         let peak = run.peak_memory();
         (scene.confirmed() >= target).then_some(peak)
     });
-    println!("peak {} MiB", peak >> 20);
-    // Once from the socket, once in the ledger, once in the client, and its compressed form.
-    assert!(peak < 320 << 20, "peak {} MiB", peak >> 20);
+    // Once in the ledger, once in the client, and its compressed form, which is small.
+    let cost = peak - before;
+    assert!(run.says("if memory runs out now, raise the memory limit"));
+    assert!(cost < 125_000_000, "{cost} bytes");
     let records = scene.records();
     let sizes: Vec<_> = records
         .iter()

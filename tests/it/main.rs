@@ -20,6 +20,7 @@ mod dead_letters_verbs;
 mod faults;
 mod formats;
 mod generated;
+mod giant;
 mod halted;
 mod hostage;
 mod init;

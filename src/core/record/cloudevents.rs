@@ -105,18 +105,14 @@ impl CloudEvents {
             let name = std::str::from_utf8(name).unwrap_or_default();
             json::string(event.key(name), value.unwrap_or_default(), name)?;
         }
-        if let Some(Payload { bytes, content }) = payload {
+        if let Some(payload) = payload {
             if self.attributes.get(DATA_CONTENT_TYPE).is_none() {
-                json::text(event.key(DATA_CONTENT_TYPE), media_type(*content));
+                json::text(event.key(DATA_CONTENT_TYPE), media_type(payload.content));
             }
-            match content {
-                Content::Json => {
-                    let text = json::utf8(bytes, "payload")?;
-                    event.key("data").extend(text.as_bytes());
-                }
-                Content::Text => json::string(event.key("data"), bytes, "payload")?,
-                Content::Bytes => json::base64(event.key("data_base64"), bytes),
-            }
+            payload.write_json(event.key(match payload.content {
+                Content::Json | Content::Text => "data",
+                Content::Bytes => "data_base64",
+            }))?;
         }
         event.end();
         headers.push(CONTENT_TYPE, STRUCTURED.as_bytes());

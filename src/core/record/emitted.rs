@@ -127,7 +127,7 @@ impl Messages {
         if line.payload == Some(Kind::Json) && !is_json {
             return Err("has a payload that is not JSON".into());
         }
-        let tuple = self.tuple(shape, &line, payload);
+        let tuple = self.tuple(shape, &line, payload, content.len());
         Ok((shape.clone(), tuple))
     }
 
@@ -140,12 +140,13 @@ impl Messages {
         if let Some(fault) = &mut shape.fault {
             fault.text = format!("{} ({length} bytes)", fault.text);
         }
-        let tuple = self.tuple(&shape, &line, b"");
+        let tuple = self.tuple(&shape, &line, b"", 0);
         Ok((Arc::new(shape), tuple))
     }
 
-    fn tuple(&self, shape: &Shape, line: &Line<'_>, payload: &[u8]) -> Box<[u8]> {
-        let mut tuple = Tuple::new(shape.columns.len(), payload.len()).null();
+    /// `room`: bytes to reserve for the values.
+    fn tuple(&self, shape: &Shape, line: &Line<'_>, payload: &[u8], room: usize) -> Box<[u8]> {
+        let mut tuple = Tuple::new(shape.columns.len(), room).null();
         for role in roles(&shape.mapping) {
             tuple = match role {
                 Role::EventId => tuple.string(line.event_id.as_deref()),

@@ -65,15 +65,11 @@ pub fn write(
             json::value(envelope.key(one.name()), value, field.form, &one.column)?;
         }
     }
-    if let Some(Payload { bytes, content }) = payload {
-        match content {
-            Content::Json => {
-                let text = json::utf8(bytes, "payload")?;
-                envelope.key("payload").extend(text.as_bytes());
-            }
-            Content::Text => json::string(envelope.key("payload"), bytes, "payload")?,
-            Content::Bytes => json::base64(envelope.key(PAYLOAD_BASE64), bytes),
-        }
+    if let Some(payload) = payload {
+        payload.write_json(envelope.key(match payload.content {
+            Content::Json | Content::Text => "payload",
+            Content::Bytes => PAYLOAD_BASE64,
+        }))?;
     }
     envelope.end();
     Ok(())

@@ -1,11 +1,12 @@
 //! OutboxRow → Record: topic, key, headers, timestamp, partition, value. The mapper's buffers are
-//! used again for every row, so nothing is allocated once they have grown.
+//! used again for every row, so nothing is allocated once they have grown. Giant ones are given back.
 
 use std::{io::Write as _, sync::Arc};
 
 use jiff::Timestamp;
 
 use super::{
+    GIANT,
     cloudevents::CloudEvents,
     envelope,
     headers::Headers,
@@ -159,6 +160,23 @@ impl Mapper {
             timestamp: kept.timestamp,
             partition: kept.partition,
             payload: kept.payload.as_deref(),
+        }
+    }
+
+    /// Takes the buffer that holds these bytes of the last record, if one does.
+    pub fn take_buffer(&mut self, bytes: *const [u8]) -> Option<Vec<u8>> {
+        let mut buffers = [&mut self.value, &mut self.payload].into_iter();
+        buffers
+            .find(|buffer| std::ptr::eq(buffer.as_slice(), bytes))
+            .map(std::mem::take)
+    }
+
+    /// Frees the buffers that a giant row has grown.
+    pub fn shrink(&mut self) {
+        for buffer in [&mut self.key, &mut self.payload, &mut self.value] {
+            if buffer.capacity() > GIANT {
+                *buffer = Vec::new();
+            }
         }
     }
 
@@ -316,7 +334,7 @@ fn key<'a>(row: &OutboxRow<'a>, buffer: &'a mut Vec<u8>) -> Result<Option<&'a [u
 }
 
 /// The number that a column gives; whether the topic has such a partition, the producer says.
-fn partition(row: &OutboxRow<'_>) -> Result<Option<i32>, Unmappable> {
+pub fn partition(row: &OutboxRow<'_>) -> Result<Option<i32>, Unmappable> {
     let mapping = &row.shape.mapping;
     let mut columns = mapping.additional.iter().zip(&row.shape.additional);
     let Some((one, field)) = columns.find(|(one, _)| one.placement == Placement::Partition) else {

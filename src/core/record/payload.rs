@@ -1,6 +1,7 @@
 //! A row's payload: its bytes, and what they are.
 
 use super::{
+    GIANT, json,
     relation::{Field, Role},
     row::{OutboxRow, Unmappable},
 };
@@ -17,6 +18,36 @@ pub enum Content {
 pub struct Payload<'a> {
     pub bytes: &'a [u8],
     pub content: Content,
+}
+
+impl Payload<'_> {
+    /// Appends it as the last value of a JSON object.
+    pub fn write_json(&self, to: &mut Vec<u8>) -> Result<(), Unmappable> {
+        if self.bytes.len() > GIANT {
+            // Without room for the closing brace the buffer would double.
+            to.reserve_exact(self.json_length() + 1);
+        }
+        match self.content {
+            Content::Json => to.extend(json::utf8(self.bytes, "payload")?.as_bytes()),
+            Content::Text => json::string(to, self.bytes, "payload")?,
+            Content::Bytes => json::base64(to, self.bytes),
+        }
+        Ok(())
+    }
+
+    /// In bytes, as a JSON value.
+    fn json_length(&self) -> usize {
+        let escaped = |byte: &u8| match byte {
+            b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 8 | 12 => 2,
+            ..b' ' => 6,
+            _ => 1,
+        };
+        match self.content {
+            Content::Json => self.bytes.len(),
+            Content::Text => 2 + self.bytes.iter().map(escaped).sum::<usize>(),
+            Content::Bytes => 2 + self.bytes.len().div_ceil(3) * 4,
+        }
+    }
 }
 
 /// The row's payload; `None`: it is NULL, or the role is switched off. `buffer` takes what has to be written anew.
@@ -54,6 +85,7 @@ pub fn payload<'a>(
     let is_pruned = content == Content::Json && (mapping.drop_nulls || mapping.drop_empty_arrays);
     if is_pruned {
         buffer.clear();
+        buffer.reserve(text.len());
         pruner.prune(text, mapping.drop_nulls, mapping.drop_empty_arrays, buffer);
     }
     let bytes = match is_decoded || is_pruned {
@@ -102,4 +134,19 @@ pub fn decode_bytea(text: &[u8], to: &mut Vec<u8>) -> Option<()> {
         to.push(digit(pair[0])? << 4 | digit(pair[1])?);
     }
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_giant_payload_gets_exactly_the_room_that_its_json_takes() {
+        let bytes: Vec<u8> = (0..128).cycle().take(GIANT + 1).collect();
+        for content in [Content::Json, Content::Text, Content::Bytes] {
+            let (bytes, mut to) = (&bytes[..], b"{".to_vec());
+            Payload { bytes, content }.write_json(&mut to).unwrap();
+            assert_eq!(to.capacity(), to.len() + 1, "{content:?}");
+        }
+    }
 }

@@ -5,7 +5,10 @@ use crate::core::{
     dead_letter::stored::{Kept, Raw},
     ledger::{Content, Ledger, Row, Seq},
     pgoutput::Tuple,
-    record::row::{OutboxRow, Unmappable},
+    record::{
+        GIANT, mapper,
+        row::{OutboxRow, Unmappable},
+    },
 };
 
 /// What a row is kept with: a record, or the raw row where none could be made of it.
@@ -18,10 +21,26 @@ pub struct Parts {
 }
 
 impl<P: Enqueue> Sender<P> {
+    /// The row's record with bytes of its own.
+    fn kept(&mut self, row: &Row) -> Result<Kept, Unmappable> {
+        let mut record = map(&mut self.mapper, row)?;
+        let giant = record.payload.take_if(|payload| payload.len() > GIANT);
+        let mut kept = Kept::of(&record);
+        if let Some(giant) = giant.map(std::ptr::from_ref) {
+            kept.payload = match self.mapper.take_buffer(giant) {
+                Some(buffer) => Some(buffer),
+                // The bytes are the row's own, and the ledger keeps those.
+                None => map(&mut self.mapper, row)?.payload.map(<[u8]>::to_vec),
+            };
+        }
+        Ok(kept)
+    }
+
     pub(super) fn parts(&mut self, row: &Row) -> Parts {
-        let unmappable = match map(&mut self.mapper, row) {
-            Ok(record) => {
-                let kept = Kept::of(&record);
+        let kept = self.kept(row);
+        self.mapper.shrink();
+        let unmappable = match kept {
+            Ok(kept) => {
                 return Parts {
                     topic: kept.topic.clone(),
                     key: kept.key.clone(),
@@ -42,25 +61,35 @@ impl<P: Enqueue> Sender<P> {
         if let Content::Tuple { shape, tuple } = &row.content {
             let tuple = Tuple::from_bytes(tuple);
             parts.raw = Some(Raw::of(shape, tuple));
-            if let Ok(row) = OutboxRow::new(shape, tuple) {
-                parts.topic = self.mapper.topic(&row).unwrap_or_default().to_owned();
-                parts.key = self.mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
-            }
+            (parts.topic, parts.key, _) = self.address(row);
         }
         parts
+    }
+
+    /// Topic, key and chosen partition, as far as the row has them. Does not touch the payload, which may be giant.
+    fn address(&mut self, row: &Row) -> (String, Option<Vec<u8>>, Option<i32>) {
+        let row = match &row.content {
+            Content::Kept(kept) => return (kept.topic.clone(), kept.key.clone(), kept.partition),
+            Content::Tuple { shape, tuple } => OutboxRow::new(shape, Tuple::from_bytes(tuple)),
+        };
+        let Ok(row) = row else {
+            return Default::default();
+        };
+        let topic = self.mapper.topic(&row).unwrap_or_default().to_owned();
+        let key = self.mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
+        (topic, key, mapper::partition(&row).ok().flatten())
     }
 
     /// An open row by its names, and what it waits for.
     pub fn named(&mut self, ledger: &Ledger, seq: Seq) -> Option<String> {
         let row = ledger.row(seq)?;
-        let parts = self.parts(row);
-        let number = self.topics.number(&parts.topic);
-        let chosen = parts.kept.as_ref().and_then(|kept| kept.partition);
-        let partition = self.topics.partition(number, parts.key.as_deref(), chosen);
+        let (topic, key, chosen) = self.address(row);
+        let number = self.topics.number(&topic);
+        let partition = self.topics.partition(number, key.as_deref(), chosen);
         let partition = partition.filter(|_| self.topics.partitions(number) > 0);
         let partition = partition.map_or(String::new(), |number| format!("partition {number} of "));
         let event_id = event_id_of(row).unwrap_or_else(|| "without an id".into());
-        let (position, topic) = (row.position, &parts.topic);
+        let position = row.position;
         Some(format!(
             "event {event_id} at {position} waits for {partition}topic {topic}"
         ))

@@ -180,10 +180,17 @@ impl Run {
 
     /// `None` when it has ended.
     pub fn try_peak_memory(&self) -> Option<u64> {
+        self.memory_of("VmHWM:")
+    }
+
+    /// Resident now, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.memory_of("VmRSS:").expect("a running process")
+    }
+
+    fn memory_of(&self, field: &str) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.pid())).ok()?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
         let kilobytes: u64 = line.trim().trim_end_matches(" kB").parse().ok()?;
         Some(kilobytes << 10)
     }
