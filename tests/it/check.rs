@@ -106,6 +106,22 @@ fn a_table_whose_rows_are_updated_is_told() {
     scene.sql.run("UPDATE outbox SET payload = payload");
     // PostgreSQL counts a moment later.
     until("check tells of the update", 60, || told().then_some(()));
+
+    walpost
+        .command(&["check"])
+        .expect(0, &["any-table.md#refuse-updates"]);
+    scene.sql.run(crate::manual::sql(
+        walpost::docs::Page::AnyTable,
+        "Refuse updates",
+    ));
+    let completed = format!(
+        "{}; UPDATE outbox SET payload = '1' WHERE payload IS NULL",
+        scene.row(&[("payload", "NULL")])
+    );
+    let refused = scene.sql.try_rows(&completed).expect_err("the trigger");
+    assert!(crate::harness::sql::explain(&refused).contains("is not published"));
+    // Clean-up still works.
+    scene.sql.run("DELETE FROM outbox");
 }
 
 #[test]

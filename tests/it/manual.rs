@@ -33,6 +33,13 @@ fn create_table(name: &str) -> &'static str {
     &text[..text.find("\n);").expect("its end") + 3]
 }
 
+/// The first block of SQL below a heading.
+pub fn sql(page: walpost::docs::Page, heading: &str) -> &'static str {
+    let block = page.section(heading).split_once("```sql");
+    let block = block.and_then(|(_, rest)| rest.split_once("```"));
+    block.expect("a block of SQL").0
+}
+
 fn text(record: &Record) -> &str {
     std::str::from_utf8(record.value.as_deref().expect("a value")).expect("UTF-8")
 }

@@ -277,14 +277,21 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     run.stop(0);
 
     // Somebody else may be allowed to look, and nothing else.
+    let grants = crate::manual::sql(walpost::docs::Page::Install, "A role for monitors");
     scene.sql.run(&format!(
         "CREATE ROLE monitor LOGIN PASSWORD 'x'; SET ROLE app_owner; GRANT CONNECT ON DATABASE {tag} TO monitor; RESET ROLE; SET ROLE walpost;
-         GRANT USAGE ON SCHEMA walpost TO monitor; GRANT SELECT ON ALL TABLES IN SCHEMA walpost TO monitor; RESET ROLE"
+         {grants} RESET ROLE"
     ));
     let (host, port) = scene.server.address();
     let mut looking = walpost.twin();
     looking.set("postgres.url", url("monitor", "x", &host, port, &tag));
     looking.command(&["status"]).expect(0, &[&tag]);
+    let letters = |who: &Walpost| who.command(&["status", "--json"]).json()["dead_letters"].take();
+    let counted = letters(&looking);
+    assert!(counted.is_object(), "{counted}");
+    assert_eq!(counted, letters(&walpost));
+    let readable = "SELECT c FROM unnest('{payload,headers,raw}'::text[]) c WHERE has_column_privilege('monitor', 'walpost.dead_letter', c, 'SELECT')";
+    assert_eq!(scene.sql.column(readable), [""; 0]);
     looking
         .command(&["uninstall", "--yes"])
         .expect(1, &["permission|must be", "42501"]);
