@@ -222,3 +222,26 @@ impl ProducerContext<NoCustomPartitioner> for Context {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_counted_as_failed_if_the_task_that_publishes_has_ended() {
+        let (failed, reasons) = std::sync::mpsc::channel();
+        let failed: Failed = Box::new(move |reason| failed.send(reason.to_owned()).unwrap());
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let settings: Settings = Box::new(|| Ok(ClientConfig::new()));
+        let copies = runtime.block_on(async { Copies::to("copies", settings, failed) });
+        drop(runtime);
+        copies.publish(Copy {
+            key: None,
+            headers: Vec::new(),
+            value: None,
+        });
+        assert_eq!(reasons.try_recv().unwrap(), "no_producer");
+    }
+}

@@ -53,6 +53,16 @@ fn a_refused_kafka_password_is_waited_out_and_the_new_one_in_the_file_is_taken()
         (walpost.ready() == Some(200)).then_some(())
     });
     run.assert_alive();
+    run.wait_says("accepts records again, or at least one broker does", 60);
+    let log = run.log();
+    let start = log.lines().find(|line| line.contains("walpost starts"));
+    let brokers = services::setting("KAFKA_SASL_BROKERS");
+    for word in [env!("CARGO_PKG_VERSION"), &scene.tag, "sslmode", &brokers] {
+        assert!(
+            start.is_some_and(|line| line.contains(word)),
+            "{word}: {log}"
+        );
+    }
     for secret in ["outdated-9182", "alice-secret"] {
         assert!(!run.says(secret), "a password is in the log");
     }

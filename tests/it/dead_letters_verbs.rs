@@ -679,6 +679,15 @@ fn verbs_over_http_do_what_the_command_does() {
         (code, ids(&full), &full[0]["payload"]),
         (200, vec![dead], &json!(r#"{"secret": 1}"#))
     );
+    let set = |payload: &str| {
+        scene.sql.run(&format!(
+            "UPDATE walpost.dead_letter SET payload = {payload} WHERE id = {dead}"
+        ))
+    };
+    set("convert_to(repeat('x', 17000000), 'UTF8')");
+    assert_eq!(get("event_id=e2&payload=true").0, 413);
+    assert_eq!(get("event_id=e2").0, 200);
+    set(r#"'{"secret": 1}'"#);
     assert_eq!(ids(&get("status=held,resolved").1), [held]);
     assert_eq!(ids(&get("limit=1&all").1).len(), 3);
     for bad in ["limit=x", "nothing=1", "status=lost", "since=soon", "id=x"] {
@@ -815,6 +824,10 @@ fn changes_need_the_token_which_is_printed_nowhere() {
         );
         said += &text;
     }
+    assert_eq!(
+        walpost.metric("walpost_refused_requests_total", "401"),
+        Some(3.0)
+    );
     assert_eq!(walpost.get("/api/dead-letters").expect("an answer").0, 200);
     assert_eq!(
         walpost

@@ -167,14 +167,19 @@ fn each(lists: &[&[&'static str]]) -> impl Iterator<Item = (&'static str, Side)>
 #[test]
 fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version() {
     let kafka = Breakable::take();
-    let init = ["init", "--create-table"];
-    for (words, side) in each(&[INIT]) {
+    for (index, (words, side)) in each(&[INIT]).enumerate() {
         println!("{side:?} {words:?}");
         let place = Place::new(&kafka);
         let (scene, walpost) = (&place.scene, &place.walpost);
+        let (mut init, mut wanted) = (vec!["init", "--create-table"], Vec::new());
+        // Every other time the table has a row already. The flag adds no statement, so no place to be killed at.
+        if index % 2 == 1 && words != INIT[INIT.len() - 1] {
+            scene.create_table("jsonb");
+            wanted = scene.insert("a", 1);
+            init.push("--include-existing");
+        }
         place.kill_at(&init, words, side);
         // The slot is all that an event needs, once it is ready.
-        let mut wanted = Vec::new();
         match place.state().as_deref() {
             Some("ready") => wanted.extend(scene.insert("a", 1)),
             _ => {

@@ -74,3 +74,21 @@ fn marks_of_a_restored_dump_mean_nothing_and_recover_asks() {
     let _run = scene.started(&walpost);
     scene.judge(3);
 }
+
+#[test]
+fn a_mark_more_than_two_billion_transactions_back_hides_no_row() {
+    let scene = Scene::new();
+    let (mark, next) = (3_000_000_000_u64, 6_000_000_000_u64);
+    // No test can use up that many numbers, so the server's snapshot and the rows are made up.
+    let is_recent = walpost::postgres::mark::is_recent(mark).replace(
+        "pg_catalog.pg_current_snapshot()",
+        &format!("'{next}:{next}:'"),
+    );
+    for (xid, wanted) in [(mark - 1, "f"), (mark, "t"), (next - 1, "t")] {
+        let text = format!(
+            "SELECT {is_recent} FROM (SELECT '{}'::xid AS xmin) r",
+            xid as u32
+        );
+        assert_eq!(scene.sql.column(&text), [wanted], "{xid}");
+    }
+}

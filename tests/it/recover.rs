@@ -437,3 +437,49 @@ fn a_table_that_is_being_rewritten_is_not_taken_for_an_empty_one() {
         assert_eq!(counted.join().expect("a count"), 10);
     });
 }
+
+#[test]
+fn the_letter_of_a_row_of_the_table_tells_no_position() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    let bad = scene.insert_row(&[("headers", "'[1]'")]);
+    let mut walpost = scene.walpost();
+    walpost
+        .command(&["init", "--include-existing"])
+        .expect(0, &[]);
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    // It can be mapped without its headers.
+    walpost.outbox(format!("[[outbox]]\ntable = \"public.outbox\"\ntopic = \"{}\"\n[outbox.columns]\nheaders = false\n", scene.topic("order")));
+    let _run = scene.started(&walpost);
+    walpost
+        .command(&["dead-letters", "replay", "--all"])
+        .expect(0, &[]);
+    let released = &scene.wait_records(1)[0];
+    assert_eq!(released.event_id(), bad);
+    assert_eq!(released.header("walpost_replay"), Some("dead-letter"));
+    assert_eq!(released.header("wal_position"), None);
+}
+
+#[test]
+fn a_row_of_a_configured_child_is_not_published_as_its_parents_too() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    scene.insert("a", 1);
+    scene.sql.run(&format!(
+        "SET ROLE {}; CREATE TABLE child () INHERITS (outbox); RESET ROLE;
+         INSERT INTO child (seq, aggregate_type, event_type) VALUES (1, 'order', 'T')",
+        scene.server.publisher_name()
+    ));
+    let mut walpost = scene.walpost();
+    walpost.tables(&["public.outbox", "public.child"]);
+    walpost
+        .command(&["init", "--include-existing"])
+        .expect(0, &[]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(scene.records().len(), 2);
+}

@@ -2,7 +2,13 @@
 
 use std::process::{Child, Command};
 
-use walpost::core::position::Lsn;
+use walpost::{
+    core::position::Lsn,
+    postgres::{
+        schema::{MIGRATIONS, VERSION},
+        setup::schema_sql,
+    },
+};
 
 use crate::harness::{
     Scene,
@@ -140,20 +146,31 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_refused_otherwise() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
-    // What `init` of a later version may do under a publisher.
-    scene.sql.run(
-        "BEGIN; ALTER TABLE walpost.slot ADD later text; ALTER TABLE walpost.dead_letter ADD later text; UPDATE walpost.meta SET version = 9999, readable_from = 1; COMMIT",
+    // This program is the newer binary: it has one more migration, and applies it as `init` does.
+    let later = "ALTER TABLE walpost.slot ADD later integer DEFAULT 7; ALTER TABLE walpost.dead_letter ADD later text;";
+    let (role, walsender) = (scene.server.publisher_name(), scene.walsender());
+    for step in schema_sql(&[MIGRATIONS, &[later]].concat(), VERSION, true) {
+        scene
+            .sql
+            .run(&format!("SET ROLE {role}; {step} RESET ROLE"));
+    }
+    let seen =
+        "SELECT concat_ws(' ', version, readable_from, later) FROM walpost.meta, walpost.slot";
+    assert_eq!(
+        scene.sql.column(seen),
+        [format!("{} {VERSION} 7", VERSION + 1)]
     );
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     scene.wait_confirmed(60);
+    assert_eq!((scene.records().len(), scene.walsender()), (1, walsender));
     run.stop(0);
     let mut run = scene.started(&walpost);
     walpost.command(&["dead-letters", "list"]).expect(0, &[]);
     walpost.command(&["init"]).expect(0, &[]);
     scene
         .sql
-        .run("UPDATE walpost.meta SET readable_from = NULL");
+        .run("UPDATE walpost.meta SET version = 9999, readable_from = NULL");
     run.expect_end(2, &["9999"], 60);
     let before = scene.confirmed();
     for command in ["run", "status"] {
