@@ -60,7 +60,7 @@ use crate::{
         dead_letter::{
             copy::Copy,
             model::{LetterCounts, Owner},
-            orders::{Done, Order, Trouble},
+            requests::{Reply, Request, RequestError},
         },
         ledger::{ConfirmedLsn, Ledger, Seq},
         pgoutput::message::StatusUpdate,
@@ -132,7 +132,7 @@ pub enum Event<P> {
     /// `asked`: the answer to [`Command::Check`]; otherwise news of the side connection.
     Slot { asked: bool, news: Box<SlotNews> },
     /// What became of [`Command::Letters`].
-    Letters(Box<Result<Done, Trouble>>),
+    Letters(Box<Result<Reply, RequestError>>),
     /// The answer to [`Command::MakeProducer`].
     Producer(Source, Box<anyhow::Result<P>>),
     /// What a client of Kafka says of itself.
@@ -160,8 +160,8 @@ pub enum Command<P> {
     Check(Note),
     /// Write down how far the table is; one note at a time.
     NoteRows(Reached),
-    /// An order to the task that writes dead letters; one at a time.
-    Letters(Owner, Order),
+    /// A request to the task that writes dead letters; one at a time.
+    Letters(Owner, Request),
     /// Publish a copy of a dead letter.
     Copy(Copy),
     /// `batch_size`: smaller than the configured one, in bytes.
@@ -219,7 +219,7 @@ impl<P: Enqueue> Core<P> {
         seed: u64,
     ) -> Self {
         let mut random = Random::new(seed);
-        sender.parking.random = Random::new(random.number());
+        sender.dead_letters.random = Random::new(random.number());
         Core {
             ledger: Ledger::new(settings.in_flight_rows, settings.in_flight_bytes),
             relations: Relations::new(mappings),
@@ -377,8 +377,8 @@ impl<P: Enqueue> Core<P> {
             && table.is_none_or(Reading::wants_row)
             && self.ledger.has_room(0)
             && self.sender.poison().is_none()
-            && !self.sender.parking.pauses_reading()
-            && !self.sender.parking.finishes_repeating(&self.ledger)
+            && !self.sender.dead_letters.pauses_reading()
+            && !self.sender.dead_letters.finishes_repeating(&self.ledger)
             && self.session.may(now).read
     }
 

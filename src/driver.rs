@@ -4,6 +4,7 @@
 //! The loop never waits for Kafka or for SQL: a full producer leaves its row in the ledger, checks are made
 //! by a task of their own, and status updates go on while reading is paused.
 
+mod filter;
 mod letters;
 mod notices;
 mod observe;
@@ -11,7 +12,6 @@ mod pace;
 mod rate;
 mod replay;
 mod rows;
-mod sieve;
 mod table;
 
 use std::{
@@ -26,15 +26,15 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
+pub use self::{
+    filter::Filter,
+    pace::Pace,
+    replay::{Replay, Summary, Teller},
+    table::{Locks, Table},
+};
 use self::{
     observe::Observer,
     rows::{Given, Rows},
-};
-pub use self::{
-    pace::Pace,
-    replay::{Replay, Tally, Teller},
-    sieve::Sieve,
-    table::{Locks, Table},
 };
 use crate::{
     config::{Config, kafka::PARTITIONER},
@@ -50,8 +50,8 @@ use crate::{
         },
     },
     dead_letters::{
-        clerk::Clerk,
         copies::{Copies, ROOM_KIBIBYTES},
+        writer::Writer,
     },
     error::{Exit, Failure, Stop},
     kafka::{
@@ -65,10 +65,10 @@ use crate::{
     },
     observe::{metrics::Metrics, snapshot::State},
     postgres::{
+        monitor::{Answer, Monitor, Question},
         publication::Missed,
         server_error::ServerError,
         slot::SlotFacts,
-        watch::{Answer, Question, Watch},
     },
     shutdown::Shutdown,
     stop,
@@ -92,7 +92,7 @@ pub struct Driver {
     clients: Clients,
     metadata: Metadata,
     limits: TopicLimits,
-    clerk: Clerk,
+    writer: Writer,
     /// Of dead letters, where a topic for them is configured.
     copies: Option<Copies>,
     ticks: Interval,
@@ -126,7 +126,7 @@ impl Driver {
         metrics: Arc<Metrics>,
         mappings: Vec<Arc<Mapping>>,
         properties: &[(String, String)],
-        clerk: Clerk,
+        writer: Writer,
     ) -> anyhow::Result<Self> {
         let deliveries = Arc::new(Deliveries::default());
         let clients = Clients::new(config.clone(), properties, deliveries.clone());
@@ -142,7 +142,7 @@ impl Driver {
             make(Source::Main)?,
             make(Source::Probe)?,
             Partitioner::named(property("partitioner").unwrap_or(PARTITIONER)),
-            config.dead_letters.parking(&config.delivery),
+            config.dead_letters.dead_letters(&config.delivery),
             clock(),
         );
         let copies = &config.dead_letters.topic;
@@ -179,7 +179,7 @@ impl Driver {
             clients,
             metadata,
             limits: TopicLimits::default(),
-            clerk,
+            writer,
             copies,
             ticks,
             dropping: JoinSet::new(),
@@ -194,12 +194,12 @@ impl Driver {
         &mut self,
         source: impl Rows,
         start: Start,
-        watch: &mut Watch,
+        monitor: &mut Monitor,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
         // A check of an older stream says nothing of this one.
-        while watch.is_waiting() {
-            if let (false, Answer::Broken(stop)) = watch.answer().await {
+        while monitor.is_waiting() {
+            if let (false, Answer::Broken(stop)) = monitor.answer().await {
                 return Err(stop.into());
             }
         }
@@ -208,7 +208,7 @@ impl Driver {
         let now = clock();
         self.observer.begin(&self.core, now);
         self.core.begin(now, start);
-        let result = self.publish(source, Some(watch), shutdown).await;
+        let result = self.publish(source, Some(monitor), shutdown).await;
         self.core.end();
         self.drop_unsent();
         self.observer.end(&mut self.core);
@@ -218,7 +218,7 @@ impl Driver {
     async fn publish(
         &mut self,
         mut source: impl Rows,
-        mut watch: Option<&mut Watch>,
+        mut monitor: Option<&mut Monitor>,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
         let mut commands = Vec::new();
@@ -233,8 +233,8 @@ impl Driver {
                     }
                     Command::NoteRows(reached) => source.note(reached),
                     Command::Check(note) => {
-                        if let Some(watch) = &mut watch {
-                            watch.ask(Question::Check(Some(note)));
+                        if let Some(monitor) = &mut monitor {
+                            monitor.ask(Question::Check(Some(note)));
                         }
                     }
                     command => self.carry_out(command),
@@ -251,7 +251,7 @@ impl Driver {
                 () = shutdown.forced.cancelled() => return Err(self.core.unconfirmed("second stop signal")),
                 () = shutdown.requested.cancelled(), if !is_told => self.core.handle(clock(), Event::Stop)?,
                 input = self.next() => self.take(input, &source)?,
-                (asked, answer) = answer(&mut watch) => {
+                (asked, answer) = answer(&mut monitor) => {
                     let news = Box::new(news(answer));
                     self.core.handle(clock(), Event::Slot { asked, news })?;
                 }
@@ -280,7 +280,7 @@ impl Driver {
                 Input::Event(event)
             }
             answers = self.limits.answered() => Input::Event(Event::Limits(answers)),
-            done = self.clerk.answer(), if !self.clerk.is_free() => Input::Event(Event::Letters(Box::new(done))),
+            done = self.writer.answer(), if !self.writer.is_free() => Input::Event(Event::Letters(Box::new(done))),
             _ = self.ticks.tick() => Input::Tick,
         }
     }
@@ -401,7 +401,7 @@ impl Driver {
 
     fn carry_out(&mut self, command: Command<Producer>) {
         match command {
-            Command::Letters(owner, order) => self.clerk.order(owner, order),
+            Command::Letters(owner, request) => self.writer.request(owner, request),
             Command::Copy(copy) => {
                 if let Some(copies) = &self.copies {
                     copies.publish(copy);
@@ -446,7 +446,7 @@ impl Driver {
 
     /// An operator has seen that too many events failed.
     pub fn forget_failures(&mut self) {
-        self.core.sender.parking.forget_failures();
+        self.core.sender.dead_letters.forget_failures();
     }
 
     /// How far the last stream confirmed, at most.
@@ -488,9 +488,9 @@ impl Driver {
 }
 
 /// What the side connection says; without one nothing ever.
-async fn answer(watch: &mut Option<&mut Watch>) -> (bool, Answer) {
-    match watch {
-        Some(watch) => watch.answer().await,
+async fn answer(monitor: &mut Option<&mut Monitor>) -> (bool, Answer) {
+    match monitor {
+        Some(monitor) => monitor.answer().await,
         None => std::future::pending().await,
     }
 }

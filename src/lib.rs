@@ -15,7 +15,7 @@
 //! | [`core::send`](crate::core::send): `Sender::pump` → [`kafka::producer`]: `enqueue` | a copy in librdkafka that carries the `Seq` |
 //! | [`kafka::context`]: the delivery callback | `Settled { seq, outcome }` |
 //! | [`core::send`](crate::core::send): `Sender::settled` → `Ledger::settle` | the row is settled, or goes back to be sent again |
-//! | [`mod@core`]'s checks, [`postgres::watch`], [`postgres::verdict`] | slot and publication are as they must be up to here |
+//! | [`mod@core`]'s checks, [`postgres::monitor`], [`postgres::health`] | slot and publication are as they must be up to here |
 //! | [`core::ledger`](crate::core::ledger): `Ledger::confirmed` | `ConfirmedLsn` |
 //! | [`core::pgoutput::message`](crate::core::pgoutput::message): `StatusUpdate` → `Stream::queue_status` | the server's `confirmed_flush_lsn` |
 //!

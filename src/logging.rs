@@ -17,7 +17,7 @@ use tracing_subscriber::{
 
 use crate::{
     cli::{LogFormat, LogLevel},
-    commands::say::shown,
+    commands::output::shown,
 };
 
 /// Libraries whose lines below `info` may hold what is nobody's business: tokio-postgres logs

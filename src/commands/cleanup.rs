@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::say::{Out, agreed};
+use super::output::{Out, agreed};
 use crate::{
     cli,
     config::{Config, Mode, Outbox, mappings},
@@ -20,12 +20,12 @@ use crate::{
             vacuum::{self, Advice},
         },
         conninfo::ConnInfo,
+        health::{health, unmoved},
         quote::table,
         record, setup,
         slot::Names,
         sql,
         table::Reader,
-        verdict::{unmoved, verdict},
     },
     shutdown::Shutdown,
     stop,
@@ -71,7 +71,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
     }
     let client = sql::connect(&info, APPLICATION).await?;
     let facts = setup::look(&client, &names, &info.user).await?;
-    verdict(&facts, &names)?;
+    health(&facts, &names)?;
     unmoved(&facts, &names)?;
     let mut cleaners = Vec::new();
     // Nothing goes before everything is known to be right.
@@ -236,7 +236,7 @@ impl Cleaned {
     }
 
     fn say(&self, out: Out, options: &cli::Cleanup) -> anyhow::Result<()> {
-        let did = match options.dry_run {
+        let report = match options.dry_run {
             true => "would remove",
             false => "removed",
         };
@@ -265,7 +265,7 @@ impl Cleaned {
             Some(kept) => format!("left: {}", kept.join(", ")),
         };
         out.say(&format!(
-            "{}: {did} {} rows; {kept}",
+            "{}: {report} {} rows; {kept}",
             self.outbox, self.removed_rows
         ))?;
         if self.horizon.is_none() && has_rows {

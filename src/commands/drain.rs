@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::{Client, types::Type};
 
-use super::{say::Out, status::publisher};
+use super::{output::Out, status::publisher};
 use crate::{
     cli,
     config::Config,
@@ -18,7 +18,7 @@ use crate::{
     postgres::{
         conninfo::ConnInfo,
         setup::{self, explain},
-        slot::{Names, SlotFacts, verdict},
+        slot::{Names, SlotFacts, health},
         sql,
     },
     stop,
@@ -176,7 +176,7 @@ impl Drain<'_> {
             let text = "the server is a standby: run `walpost drain` against the primary";
             return Err(stop!(Exit::Error, "{text}").into());
         }
-        verdict(&facts, self.names)?;
+        health(&facts, self.names)?;
         let publisher = publisher(self.listen, self.names, &facts).await;
         Ok(Seen {
             facts,

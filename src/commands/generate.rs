@@ -14,7 +14,7 @@ use clap_mangen::{
     roff::{Roff, bold, roman},
 };
 
-use super::say::TO_STDOUT;
+use super::output::TO_STDOUT;
 use crate::{cli::Cli, docs::Page};
 
 pub fn completions(shell: Shell) -> anyhow::Result<()> {

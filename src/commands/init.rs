@@ -1,8 +1,8 @@
 //! `walpost init`: publication, schema, slot, in this order; whole or not at all.
 
 mod consumers;
-mod did;
 mod print;
+mod report;
 mod slot;
 
 use std::time::Duration;
@@ -10,11 +10,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
-use self::did::{Did, Initialised};
+use self::report::{Initialised, Report};
 pub(super) use self::slot::held;
 use crate::{
     cli,
-    commands::{progress::follow, say::Out},
+    commands::{output::Out, progress::follow},
     config::{Config, mappings},
     core::{position::Lsn, record::row::Reread},
     dead_letters::operator,
@@ -26,8 +26,9 @@ use crate::{
         conninfo::ConnInfo,
         create_slot::Within,
         failure::ON_MANAGED,
+        health::{health, is_complete, possible_failover, tables},
         lock,
-        lost::is_recorded,
+        lost_position::is_recorded,
         mark,
         publication::{covers, wider},
         quote::{literal, table},
@@ -38,7 +39,6 @@ use crate::{
         sql,
         table::Reader,
         timeline::History,
-        verdict::{is_complete, possible_failover, tables, verdict},
     },
     stop,
 };
@@ -60,10 +60,10 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     }
     let init = Init::open(names, conninfo, options.timeout, "walpost init", out).await?;
     init.lock().await?;
-    let did = init.go(config, options).await?;
+    let report = init.go(config, options).await?;
     init.note_before(config).await?;
     let facts = init.facts().await?;
-    out.object(&Initialised::of(&init.names, &facts, did))?;
+    out.object(&Initialised::of(&init.names, &facts, report))?;
     if options.include_existing && !options.detach {
         follow(&init.client, &init.names, &init.conninfo.user).await?;
     }
@@ -138,7 +138,7 @@ impl Init {
         }
     }
 
-    async fn go(&self, config: &Config, options: &cli::Init) -> anyhow::Result<Did> {
+    async fn go(&self, config: &Config, options: &cli::Init) -> anyhow::Result<Report> {
         let facts = self.facts().await?;
         let session = self.session().await?;
         possible(&facts, &session)?;
@@ -169,23 +169,23 @@ impl Init {
             let accepted = options.accept_publication && self.accept(&self.facts().await?).await?;
             let facts = self.facts().await?;
             if let Some(requests) = &requests {
-                warn_all(verdict(&facts, &self.names)?);
+                warn_all(health(&facts, &self.names)?);
                 backfill::request(&self.client, &self.names.slot, requests).await?;
             }
             let changed = self.failover(&facts).await? || accepted || requests.is_some();
             if !changed {
                 self.ready(&facts, migrated).await?;
             }
-            return Ok(Did {
+            return Ok(Report {
                 changed: changed || migrated,
                 requested_rows: self.requested(readers).await?,
-                ..Did::default()
+                ..Report::default()
             });
         }
         self.new_slot(&facts, requests.as_deref()).await?;
         self.strays().await?;
         let is_left_out = self.facts().await?.to_publish().is_none();
-        Ok(Did {
+        Ok(Report {
             changed: true,
             requested_rows: self.requested(readers).await?,
             left_out_rows: match is_left_out {
@@ -408,7 +408,7 @@ impl Init {
 
     /// The slot was made before, and is left as it is.
     async fn ready(&self, facts: &SlotFacts, migrated: bool) -> anyhow::Result<()> {
-        warn_all(verdict(facts, &self.names)?);
+        warn_all(health(facts, &self.names)?);
         if !is_complete(facts) {
             record::accept(&self.client, facts, &self.names).await?;
         }

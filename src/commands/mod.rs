@@ -7,18 +7,18 @@ mod dead_letters;
 pub mod drain;
 mod generate;
 pub mod init;
+pub(crate) mod output;
 pub mod preview;
 mod progress;
 pub mod recover;
 pub mod replay;
 pub mod resume;
 pub mod run;
-pub(crate) mod say;
 pub mod skip;
 pub mod status;
 pub mod uninstall;
 
-pub use say::is_closed_pipe;
+pub use output::is_closed_pipe;
 
 use crate::{
     cli::{Cli, Command},
@@ -38,7 +38,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     match &cli.command {
         Command::Docs { page } => {
             let text = page.map_or_else(docs::list, |page| page.text().trim_end().to_owned());
-            return say::print(&text).map(|()| Exit::Done);
+            return output::print(&text).map(|()| Exit::Done);
         }
         Command::Completions { shell } => {
             return generate::completions(*shell).map(|()| Exit::Done);

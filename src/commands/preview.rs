@@ -33,6 +33,7 @@ use crate::{
     error::Exit,
     postgres::{
         conninfo::ConnInfo,
+        health::health,
         quote::literal,
         replication,
         server_error::ServerError,
@@ -42,7 +43,6 @@ use crate::{
         table::known_types,
         tls::Stream as Socket,
         today::known_tables,
-        verdict::verdict,
         wire::{Event, Replication, Stream},
     },
     stop,
@@ -107,7 +107,7 @@ fn possible(facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
         let text = "the server is a standby: run `walpost preview` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
     }
-    for warning in verdict(facts, names)? {
+    for warning in health(facts, names)? {
         warn!("{warning}");
     }
     let standbys = &facts.server.synchronous_standby_names;

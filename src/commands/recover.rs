@@ -16,8 +16,8 @@ use crate::{
     cli,
     commands::{
         init::{Init, possible},
+        output::Out,
         progress::follow,
-        say::Out,
     },
     config::Config,
     core::position::Lsn,

@@ -14,24 +14,24 @@ use self::topics::{Topic, Topics};
 use super::recover::gone::{Gone, named};
 use crate::{
     cli,
-    commands::{progress::Progress, say::Out},
+    commands::{output::Out, progress::Progress},
     config::{Config, Outbox, kafka::producer_settings, mappings},
     core::{dead_letter::model::Owner, position::Lsn, record::mapping::OnPoison, table::TableRow},
     dead_letters::store::{self, Refused},
-    driver::{Driver, Pace, Replay, Sieve, Tally, Teller},
+    driver::{Driver, Filter, Pace, Replay, Summary, Teller},
     env::Env,
     error::Exit,
     observe::{metrics::Metrics, snapshot::State},
     postgres::{
         conninfo::ConnInfo,
-        numbers::Numbers,
+        health::initialised,
         quote::table,
         ranges::Start,
+        sequence_gaps::Numbers,
         setup::{self, explain},
         slot::Names,
         sql,
         table::{Order, Reader},
-        verdict::initialised,
     },
     shutdown::Shutdown,
     stop,
@@ -88,7 +88,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         caught_up(&client, &names.slot).await?;
     }
     // Now letters tell of each of the rows that is not published.
-    let sieve = sieve(&client, &names.slot, outbox).await?;
+    let filter = filter(&client, &names.slot, outbox).await?;
     let told = Told {
         out,
         outbox,
@@ -96,7 +96,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         nulls,
     };
     if options.dry_run {
-        return told.dry_run(config, reader, sieve).await;
+        return told.dry_run(config, reader, filter).await;
     }
     let config = Arc::new(config.clone());
     let (state, teller) = (Arc::new(State::default()), Teller::default());
@@ -106,20 +106,20 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         Arc::new(Metrics::new()),
         mappings,
         &producer_settings(&config.kafka)?,
-        teller.clerk(),
+        teller.writer(),
     )?;
     let from = Replay {
         shape: reader.shape.clone(),
         rows: reader.ranges(Start::First),
-        sieve,
+        filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
         teller,
     };
     let shutdown = Shutdown::on_signals()?;
     let mut progress = Progress::new(total)?;
     let done = driver
-        .replay(from, &shutdown, |tally| {
-            progress.tell(tally.held + tally.letters + state.lock().settled_rows);
+        .replay(from, &shutdown, |summary| {
+            progress.tell(summary.held + summary.letters + state.lock().settled_rows);
         })
         .await;
     progress.end();
@@ -213,7 +213,7 @@ async fn caught_up(client: &Client, slot: &str) -> anyhow::Result<()> {
 }
 
 /// Rows that are a matter of the publisher's letters.
-async fn sieve(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<Sieve> {
+async fn filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<Filter> {
     let owner = Owner {
         slot: slot.to_owned(),
         epoch: 0,
@@ -232,7 +232,7 @@ async fn sieve(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<S
     let keys = loaded.keys.into_iter();
     let keys = keys.filter(|key| key.outbox == name && (holds || key.holds));
     let held: HashSet<_> = keys.map(|key| (key.topic, key.key)).collect();
-    Ok(Sieve::new(held, loaded.with_letter))
+    Ok(Filter::new(held, loaded.with_letter))
 }
 
 /// What `--json` prints.
@@ -280,14 +280,14 @@ impl Told<'_> {
         self,
         config: &Config,
         reader: Reader,
-        mut sieve: Sieve,
+        mut filter: Filter,
     ) -> anyhow::Result<Exit> {
-        let (mut tally, mut would) = (Tally::default(), 0);
+        let (mut summary, mut would) = (Summary::default(), 0);
         let mut topics = Topics::default();
         let shape = reader.shape.clone();
         let mut rows = reader.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
-            if tally.takes(sieve.look(&shape, &tuple)) {
+            if summary.takes(filter.look(&shape, &tuple)) {
                 would += 1;
                 topics.count(&shape, &tuple);
             }
@@ -295,8 +295,8 @@ impl Told<'_> {
         let name = table(&self.outbox.table);
         self.out.say(&format!(
             "`walpost replay` would publish {would} of {} rows found in {name}{}",
-            tally.rows,
-            self.left_out(&tally)
+            summary.rows,
+            self.left_out(&summary)
         ))?;
         let topics = topics.look(config).await;
         for topic in &topics {
@@ -304,17 +304,17 @@ impl Told<'_> {
         }
         self.say_gone()?;
         self.out.say("nothing was published")?;
-        self.print("would_publish", &tally, None, Some(topics))?;
+        self.print("would_publish", &summary, None, Some(topics))?;
         Ok(Exit::Done)
     }
 
-    fn done(self, tally: Tally) -> anyhow::Result<Exit> {
+    fn done(self, summary: Summary) -> anyhow::Result<Exit> {
         let name = table(&self.outbox.table);
         self.out.say(&format!(
             "published {} of {} rows found in {name}{}",
-            tally.published,
-            tally.rows,
-            self.left_out(&tally)
+            summary.published,
+            summary.rows,
+            self.left_out(&summary)
         ))?;
         self.say_gone()?;
         for Row {
@@ -323,15 +323,15 @@ impl Told<'_> {
             error_code,
             error_text,
             ..
-        } in failures(&tally)
+        } in failures(&summary)
         {
             let event = event_id.unwrap_or("without an id");
             self.out.say(&format!(
                 "event {event} for topic {topic:?} was not published: {error_text} ({error_code})"
             ))?;
         }
-        self.print("published", &tally, Some(tally.published), None)?;
-        match tally.failures.rows {
+        self.print("published", &summary, Some(summary.published), None)?;
+        match summary.failures.rows {
             0 => Ok(Exit::Done),
             failed => Err(stop!(
                 Exit::Error,
@@ -341,11 +341,11 @@ impl Told<'_> {
         }
     }
 
-    fn left_out(&self, tally: &Tally) -> String {
+    fn left_out(&self, summary: &Summary) -> String {
         let Nulls { columns, rows } = &self.nulls;
         [
-            (tally.held, "of held keys are left out".to_owned()),
-            (tally.letters, "that are dead letters are left out".into()),
+            (summary.held, "of held keys are left out".to_owned()),
+            (summary.letters, "that are dead letters are left out".into()),
             (*rows, format!("with NULL in column {columns} are left out")),
         ]
         .iter()
@@ -371,7 +371,7 @@ impl Told<'_> {
     fn print(
         self,
         outcome: &str,
-        tally: &Tally,
+        summary: &Summary,
         published: Option<u64>,
         topics: Option<Vec<Topic>>,
     ) -> anyhow::Result<()> {
@@ -379,21 +379,21 @@ impl Told<'_> {
         self.out.object(&Replayed {
             table: name.clone(),
             outcome,
-            rows: tally.rows,
+            rows: summary.rows,
             published,
             topics,
-            held: tally.held,
-            dead_letters: tally.letters,
+            held: summary.held,
+            dead_letters: summary.letters,
             without_value: self.nulls.rows,
-            failed: tally.failures.rows,
-            failures: failures(tally).collect(),
+            failed: summary.failures.rows,
+            failures: failures(summary).collect(),
             numbers: self.numbers.ok().map(|numbers| Gone::of(name, numbers)),
         })
     }
 }
 
-fn failures(tally: &Tally) -> impl Iterator<Item = Row<'_>> {
-    tally.failures.first.iter().map(|failed| Row {
+fn failures(summary: &Summary) -> impl Iterator<Item = Row<'_>> {
+    summary.failures.first.iter().map(|failed| Row {
         event_id: failed.event_id.as_deref(),
         topic: &failed.topic,
         error_class: failed.fault.class,

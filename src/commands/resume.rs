@@ -4,11 +4,11 @@ use serde_json::json;
 
 use crate::{
     cli,
-    commands::say::Out,
+    commands::output::Out,
     config::Config,
     env::Env,
     error::Exit,
-    postgres::{conninfo::ConnInfo, halt, setup::look, slot::Names, sql, verdict::initialised},
+    postgres::{conninfo::ConnInfo, halt, health::initialised, setup::look, slot::Names, sql},
 };
 
 pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow::Result<Exit> {

@@ -27,7 +27,7 @@ use crate::{
         position::Lsn,
         record::relation::{Mapping, Types},
     },
-    dead_letters::{clerk::Clerk, operator},
+    dead_letters::{operator, writer::Writer},
     driver::Driver,
     env::Env,
     error::{Exit, Failure, Stop},
@@ -39,13 +39,13 @@ use crate::{
     },
     postgres::{
         conninfo::ConnInfo,
+        health::unmoved,
+        monitor::{Answer, Monitor, Question},
         replication,
         slot::{Found, Names, SlotFacts},
         table::types as types_sql,
         tls::Stream,
         today,
-        verdict::unmoved,
-        watch::{Answer, Question, Watch},
         wire::Replication,
     },
     shutdown::Shutdown,
@@ -92,11 +92,11 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         metrics.clone(),
         mappings.clone(),
         &properties,
-        Clerk::of(&config, &info),
+        Writer::of(&config, &info),
     )?;
     let seen = wal::seen(state.clone(), names.slot.clone(), &config);
-    let (watch, refresh) = Watch::spawn(info.clone(), names.clone(), seen);
-    let desk = info.clone();
+    let (monitor, refresh) = Monitor::spawn(info.clone(), names.clone(), seen);
+    let operator = info.clone();
     let serving = listener.map(|listener| {
         let shared = http::Shared {
             state: state.clone(),
@@ -107,8 +107,8 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
                 Box::pin(async move { refresh.facts().await })
             }),
             not_ready_after: config.http.not_ready_after,
-            desk: Arc::new(http::Desk::new(
-                desk,
+            operator: Arc::new(http::OperatorSession::new(
+                operator,
                 names.slot.clone(),
                 operator::holding(&config),
             )),
@@ -133,7 +133,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         state,
         metrics,
         driver,
-        watch,
+        monitor,
         shutdown,
         stuck: None,
         newest: None,
@@ -168,7 +168,7 @@ struct Publisher {
     state: Arc<State>,
     metrics: Arc<Metrics>,
     driver: Driver,
-    watch: Watch,
+    monitor: Monitor,
     shutdown: Shutdown,
     /// A transaction that the server cannot decode, while it is tried again.
     stuck: Option<Stuck>,
@@ -220,7 +220,7 @@ impl Publisher {
                     let stream = connection.into_stream(self.driver.longest_message());
                     match self
                         .driver
-                        .run(stream, start, &mut self.watch, &self.shutdown)
+                        .run(stream, start, &mut self.monitor, &self.shutdown)
                         .await
                     {
                         Ok(confirmed) => {
@@ -337,7 +337,7 @@ impl Publisher {
             stands: confirmed,
             after: record.and_then(|record| record.epoch).unwrap_or_default(),
         };
-        let epoch = match self.watch.ask_now(take_over).await {
+        let epoch = match self.monitor.ask_now(take_over).await {
             Answer::TakenOver { epoch } => epoch,
             other => return Err(unanswered(other)),
         };
@@ -411,7 +411,7 @@ impl Publisher {
     }
 
     async fn check(&mut self) -> Result<SlotFacts, Failure> {
-        match self.watch.ask_now(Question::Check(None)).await {
+        match self.monitor.ask_now(Question::Check(None)).await {
             Answer::Fine(facts) => Ok(*facts),
             other => Err(unanswered(other)),
         }

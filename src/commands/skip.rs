@@ -9,7 +9,7 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
     cli,
-    commands::say::Out,
+    commands::output::Out,
     config::{Config, Mode},
     core::{
         pgoutput::{
@@ -27,7 +27,7 @@ use crate::{
         replication,
         server_error::ServerError,
         setup::{self, explain},
-        slot::{Names, verdict},
+        slot::{Names, health},
         sql, tls,
         wire::{Event, Stream},
     },
@@ -50,7 +50,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
         let text = "the server is a standby: run `walpost skip` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
     }
-    verdict(&facts, &names)?;
+    health(&facts, &names)?;
     let slot = facts.slot.as_ref();
     let confirmed = slot.and_then(|slot| slot.confirmed_flush_lsn);
     let skip = Skip {

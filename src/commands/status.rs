@@ -21,7 +21,7 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
-    commands::say::{TO_STDOUT, shown},
+    commands::output::{TO_STDOUT, shown},
     config::Config,
     core::{dead_letter::model::LetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
@@ -33,13 +33,13 @@ use crate::{
     },
     postgres::{
         conninfo::ConnInfo,
+        health::{health, unmoved},
         quote::ident,
         schema,
         setup::{self, explain},
         slot::{Names, SlotFacts},
         sql,
         timeline::History,
-        verdict::{unmoved, verdict},
     },
 };
 
@@ -187,7 +187,7 @@ fn judge(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         );
         return Ok(());
     }
-    let warnings = verdict(facts, names)?;
+    let warnings = health(facts, names)?;
     warnings
         .iter()
         .for_each(|warning| tracing::warn!("{warning}"));

@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio_postgres::{Client, types::Type};
 
 use self::left::Left;
-use super::say::{Out, agreed};
+use super::output::{Out, agreed};
 use crate::{
     cli,
     config::Config,
@@ -17,14 +17,14 @@ use crate::{
     error::{Exit, Stop},
     postgres::{
         conninfo::ConnInfo,
-        lost,
+        health::ours,
+        lost_position,
         quote::{ident, table},
         reading::{self, or_more},
         record, schema,
         setup::{self, MADE_BY_US, explain},
         slot::{Names, SlotFacts},
         sql,
-        verdict::ours,
     },
     stop,
 };
@@ -265,7 +265,7 @@ impl Uninstall {
             .as_ref()
             .and_then(|slot| slot.confirmed_flush_lsn);
         let events = match confirmed {
-            Some(_) => lost::events_after(&self.client, &self.names, facts).await,
+            Some(_) => lost_position::events_after(&self.client, &self.names, facts).await,
             None => None,
         };
         match confirmed {

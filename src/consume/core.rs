@@ -36,5 +36,5 @@ pub use self::{
     batch::{Done, Settings},
     judge::{Cause, Known, NewLetter},
     record::Record,
-    session::{Answer, Letter, LetterEnd, Look, Owned, Session, Token},
+    session::{Answer, DeadLetter, LetterEnd, Look, Owned, Session, Token},
 };

@@ -24,7 +24,7 @@ use tokio_postgres::{
 use super::{
     consumer::{Consumer, Handler},
     core::{
-        Answer, Cause, Known, Letter, LetterEnd, Look, NewLetter, Owned, Record, Session, Token,
+        Answer, Cause, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session, Token,
     },
     start,
 };
@@ -381,7 +381,7 @@ impl Session for Connection {
         Ok(answer)
     }
 
-    async fn letter(&mut self, except: &[i64]) -> Result<Option<Letter>, Lost> {
+    async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Lost> {
         let partition = self.open.unwrap_or_default();
         let values: [Typed<'_>; 3] = [
             (&self.consumer.name, Type::TEXT),
@@ -393,7 +393,7 @@ impl Session for Connection {
         };
         let headers: Value = row.try_get("headers")?;
         let attempts: i32 = row.try_get("attempts")?;
-        Ok(Some(Letter {
+        Ok(Some(DeadLetter {
             id: row.try_get("id")?,
             attempts: attempts.unsigned_abs(),
             record: Record {

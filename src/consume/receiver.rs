@@ -295,7 +295,7 @@ fn answer(status: StatusCode, text: &str) -> Answer {
             text => text.to_owned(),
         },
     };
-    // Credentials, a path or a deployment may be wrong for a while: of that no event is guilty.
+    // Credentials, a path or a deployment may be wrong for a while: that is no event's fault.
     match status.as_u16() {
         401 | 403 | 404 | 408 | 425 | 429 | 500.. => Answer::Passing(fault),
         _ => Answer::Refused(fault),

@@ -197,7 +197,7 @@ impl<P: Enqueue> Core<P> {
         // A change that is committed and not visible yet may have left out rows below what
         // was received. The next check looks again.
         if !found.is_changing {
-            self.ledger.raise_ceiling(pending.boundary);
+            self.ledger.verify_to(pending.boundary);
         }
         self.ledger.reserve(found.reserved.unwrap_or(Lsn::ZERO));
         if found.is_at_work {
@@ -343,7 +343,7 @@ impl<P: Enqueue> Core<P> {
 
     /// A position is settled and checked, and beyond what is recorded as ours.
     fn is_held_by_reserve(&self) -> bool {
-        let next = self.ledger.frontier().min(self.ledger.ceiling());
+        let next = self.ledger.settled_lsn().min(self.ledger.verified_lsn());
         next.is_some_and(|next| next > self.ledger.reserved())
     }
 

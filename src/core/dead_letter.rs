@@ -17,5 +17,5 @@ pub mod circuit_breaker;
 pub mod copy;
 pub mod hold_key;
 pub mod model;
-pub mod orders;
+pub mod requests;
 pub mod stored;

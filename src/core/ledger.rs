@@ -14,8 +14,8 @@ use std::{
 
 use crate::core::{
     dead_letter::{
-        hold_key::Identity,
-        stored::{Kept, Place},
+        hold_key::HoldKey,
+        stored::{LogPosition, StoredRecord},
     },
     position::{Lsn, PgTime, Position},
     record::{relation::Shape, row::Origin},
@@ -72,7 +72,7 @@ pub enum RowState {
     /// In the second producer, as the only record of its topic.
     Alone,
     /// What became of it is being written into the table of dead letters.
-    Parked,
+    Storing,
 }
 
 /// What a row's record is made of.
@@ -82,7 +82,7 @@ pub enum Content {
     /// its own copy, so that it pins no read buffer.
     Tuple { shape: Arc<Shape>, tuple: Box<[u8]> },
     /// A record as a dead letter keeps it.
-    Kept(Box<Kept>),
+    StoredRecord(Box<StoredRecord>),
 }
 
 impl Content {
@@ -90,21 +90,21 @@ impl Content {
     fn weight(&self) -> usize {
         match self {
             Content::Tuple { tuple, .. } => tuple.len(),
-            Content::Kept(kept) => kept.weight(),
+            Content::StoredRecord(stored) => stored.weight(),
         }
     }
 }
 
 /// A dead letter that is sent.
 #[derive(Debug)]
-pub struct Letter {
+pub struct DeadLetter {
     pub id: i64,
     /// How often it was sent before.
     pub attempts: i32,
     pub outbox: Box<str>,
     pub event_id: Option<String>,
     /// `None`: an operator sends an event once more.
-    pub place: Option<Place>,
+    pub place: Option<LogPosition>,
     /// The held key that it was taken of.
     pub taken: Option<Taken>,
     /// Sent once more for an operator.
@@ -116,7 +116,7 @@ pub struct Letter {
 /// The hold that a letter was taken of.
 #[derive(Debug)]
 pub struct Taken {
-    pub identity: Identity,
+    pub hold_key: HoldKey,
     pub born: u64,
     pub generation: u64,
 }
@@ -130,14 +130,14 @@ pub struct Row {
     /// Of a row of the table: when it was read.
     pub committed_at: PgTime,
     pub content: Content,
-    pub letter: Option<Box<Letter>>,
+    pub letter: Option<Box<DeadLetter>>,
     /// The number of its topic, known once it was mapped.
     pub topic: Option<usize>,
     /// Bytes of key and value in Kafka, known once it was enqueued.
     pub sent_bytes: u64,
     pub state: RowState,
     /// The newest boundary before its transaction.
-    floor: Option<Lsn>,
+    boundary_before: Option<Lsn>,
 }
 
 /// What a row costs beside its bytes: its slot here and the allocation's overhead.
@@ -200,13 +200,13 @@ pub struct Ledger {
     rows_to: Option<Lsn>,
     received: Lsn,
     /// The newest boundary that a check of slot and publication vouches for.
-    ceiling: Option<Lsn>,
+    verified_lsn: Option<Lsn>,
     /// No position beyond it is confirmed before the server's own record of it is raised.
     reserved: Lsn,
     /// Boundaries before rows that are in the table of dead letters, and where the log stood when
     /// that was durable. A position that passes such a row is at or above the latter: a standby that has the position has
     /// the letter too. Both rise from one to the next: there may be very many while one row waits.
-    kept: VecDeque<(Option<Lsn>, Lsn)>,
+    stored: VecDeque<(Option<Lsn>, Lsn)>,
     confirmed: Option<ConfirmedLsn>,
 }
 
@@ -230,9 +230,9 @@ impl Ledger {
             boundary: None,
             rows_to: None,
             received: Lsn::ZERO,
-            ceiling: None,
+            verified_lsn: None,
             reserved: Lsn::ZERO,
-            kept: VecDeque::new(),
+            stored: VecDeque::new(),
             confirmed: None,
         }
     }
@@ -334,7 +334,7 @@ impl Ledger {
         origin: Origin,
         committed_at: PgTime,
         content: Content,
-        letter: Letter,
+        letter: DeadLetter,
         state: RowState,
     ) -> Seq {
         let nowhere = Position {
@@ -371,7 +371,7 @@ impl Ledger {
             topic: None,
             sent_bytes: 0,
             state: RowState::Waiting,
-            floor: self.boundary,
+            boundary_before: self.boundary,
         }));
         self.shorten_window();
         seq
@@ -415,7 +415,7 @@ impl Ledger {
             self.reach(wal_end);
             if crate::faults::is_on(crate::faults::CONFIRM_KEEPALIVES) {
                 let rows = self.window.iter_mut().flatten();
-                rows.for_each(|row| row.floor = self.boundary);
+                rows.for_each(|row| row.boundary_before = self.boundary);
             }
         }
     }
@@ -454,24 +454,27 @@ impl Ledger {
     /// when the log stood at `durable`.
     pub fn settle_written(&mut self, seq: Seq, durable: Lsn) -> Option<Row> {
         let row = self.settle(seq)?;
-        let mut last = (row.floor, durable);
+        let mut last = (row.boundary_before, durable);
         // One that was durable later and has an earlier boundary says all that they do.
-        while let Some((floor, at)) = self.kept.back()
-            && (*floor >= last.0 || *at >= last.1)
+        while let Some((boundary_before, at)) = self.stored.back()
+            && (*boundary_before >= last.0 || *at >= last.1)
         {
-            last = (last.0.min(*floor), last.1.max(*at));
-            self.kept.pop_back();
+            last = (last.0.min(*boundary_before), last.1.max(*at));
+            self.stored.pop_back();
         }
-        self.kept.push_back(last);
+        self.stored.push_back(last);
         Some(row)
     }
 
     /// The row counted last is a dead letter since an earlier stream; that was durable when the log stood at
     /// `durable`, which no letter written since is below.
     pub fn pass_letter(&mut self, durable: Lsn) {
-        let first = self.kept.front().map(|(floor, _)| *floor);
+        let first = self
+            .stored
+            .front()
+            .map(|(boundary_before, _)| *boundary_before);
         if first.is_none_or(|first| self.boundary < first) {
-            self.kept.push_front((self.boundary, durable));
+            self.stored.push_front((self.boundary, durable));
         }
     }
 
@@ -607,15 +610,16 @@ impl Ledger {
     }
 
     /// The newest boundary with every row before it settled.
-    pub fn frontier(&self) -> Option<Lsn> {
+    pub fn settled_lsn(&self) -> Option<Lsn> {
         for (fault, passed) in [
             (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::Enqueued),
-            (crate::faults::CONFIRM_UNWRITTEN, RowState::Parked),
+            (crate::faults::CONFIRM_UNWRITTEN, RowState::Storing),
         ] {
             if crate::faults::is_on(fault) {
                 let mut rows = self.stragglers.values().chain(self.window.iter().flatten());
                 let oldest = rows.find(|row| row.state != passed);
-                return self.before_letters(oldest.map_or(self.boundary, |row| row.floor));
+                return self
+                    .before_letters(oldest.map_or(self.boundary, |row| row.boundary_before));
             }
         }
         self.before_letters(self.settled_to())
@@ -623,7 +627,8 @@ impl Ledger {
 
     /// As far as open rows let it.
     fn settled_to(&self) -> Option<Lsn> {
-        self.oldest().map_or(self.boundary, |row| row.floor)
+        self.oldest()
+            .map_or(self.boundary, |row| row.boundary_before)
     }
 
     /// The slot waits until the stream has come to where dead letters were written.
@@ -632,35 +637,37 @@ impl Ledger {
         self.before_letters(settled) < settled
     }
 
-    /// As far as letters let it: see `kept`.
+    /// As far as letters let it: see `stored`.
     fn before_letters(&self, mut position: Option<Lsn>) -> Option<Lsn> {
         loop {
             let is_durable = |(_, durable): &(_, Lsn)| position >= Some(*durable);
-            let next = self.kept.partition_point(is_durable);
-            match self.kept.get(next) {
-                Some((floor, _)) if *floor < position => position = *floor,
+            let next = self.stored.partition_point(is_durable);
+            match self.stored.get(next) {
+                Some((boundary_before, _)) if *boundary_before < position => {
+                    position = *boundary_before
+                }
                 _ => return position,
             }
         }
     }
 
     /// A check of slot and publication that began when `boundary` was the newest one succeeded.
-    pub fn raise_ceiling(&mut self, boundary: Option<Lsn>) {
+    pub fn verify_to(&mut self, boundary: Option<Lsn>) {
         assert!(
             boundary <= self.boundary,
             "{boundary:?} was not received: {:?}",
             self.boundary
         );
-        self.ceiling = self.ceiling.max(boundary);
+        self.verified_lsn = self.verified_lsn.max(boundary);
     }
 
-    pub fn ceiling(&self) -> Option<Lsn> {
-        self.ceiling
+    pub fn verified_lsn(&self) -> Option<Lsn> {
+        self.verified_lsn
     }
 
     /// Something is settled that no check vouches for yet.
     pub fn wants_check(&self) -> bool {
-        self.frontier() > self.ceiling
+        self.settled_lsn() > self.verified_lsn
     }
 
     pub fn reserved(&self) -> Lsn {
@@ -676,7 +683,7 @@ impl Ledger {
     /// all before the lower one is settled.
     pub fn confirmed(&mut self) -> Option<ConfirmedLsn> {
         let now = self
-            .before_letters(self.frontier().min(self.ceiling))
+            .before_letters(self.settled_lsn().min(self.verified_lsn))
             .map(ConfirmedLsn);
         if now.is_some_and(|now| now.lsn() > self.reserved) {
             return self.confirmed;
@@ -687,10 +694,10 @@ impl Ledger {
             self.confirmed
         );
         self.confirmed = now;
-        while let Some((_, durable)) = self.kept.front()
+        while let Some((_, durable)) = self.stored.front()
             && now.is_some_and(|now| now.lsn() >= *durable)
         {
-            self.kept.pop_front();
+            self.stored.pop_front();
         }
         now
     }

@@ -124,12 +124,12 @@ impl<P: Enqueue> Core<P> {
         shape: &Shape,
         tuple: Tuple<'_>,
     ) -> Option<Option<i64>> {
-        let parking = &self.sender.parking;
-        let is_known = parking.is_known(position);
-        let left = parking.leaves(shape, tuple).filter(|_| !is_known);
+        let dead_letters = &self.sender.dead_letters;
+        let is_known = dead_letters.is_known(position);
+        let left = dead_letters.leaves(shape, tuple).filter(|_| !is_known);
         let stays = crate::faults::is_on(crate::faults::KEEP_PLACES) && left.is_some();
         if is_known || left == Some(Left::Ignored) || stays {
-            self.ledger.pass_letter(parking.known_durable);
+            self.ledger.pass_letter(dead_letters.known_durable);
             return None;
         }
         let letter = left.and_then(Left::open);

@@ -1,4 +1,4 @@
-//! When dead letters are written, looked for and read: what is next for the task that does it, one order at
+//! When dead letters are written, looked for and read: what is next for the task that does it, one request at
 //! a time, and what follows from its answers.
 
 use std::{
@@ -14,9 +14,9 @@ use crate::{
     core::{
         dead_letter::{
             copy::{Copy, Told},
-            hold_key::Identity,
-            model::{self, Fate, Fault, LetterCounts, Looked, Noted, Owner, Park, Write},
-            orders::{Done, Order, Trouble, Written},
+            hold_key::HoldKey,
+            model::{self, Fate, Fault, LetterCounts, Looked, NewLetter, Noted, Owner, Write},
+            requests::{Reply, Request, RequestError, Written},
         },
         ledger::{Row, Seq},
         send::{Enqueue, Named},
@@ -51,7 +51,7 @@ const SEEN_WITHIN: Duration = Duration::from_secs(60);
 const RETIRE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reading pauses no longer than this for the last letters of a key.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const FINAL_RELEASE: Duration = Duration::from_secs(5);
 
 /// Writes in one transaction: few enough that a slow server is through in time.
 const BATCH: usize = 500;
@@ -79,8 +79,8 @@ pub struct Schedule {
     owner: Option<Owner>,
     doing: Doing,
     /// The rows of what is being written, in order.
-    writing: Vec<(Seq, Option<Identity>)>,
-    /// The last order was to write.
+    writing: Vec<(Seq, Option<HoldKey>)>,
+    /// The last request was to write.
     wrote: bool,
     /// What could not be written and is tried again.
     again: Option<Vec<Write>>,
@@ -104,7 +104,7 @@ pub struct Schedule {
     retired_at: Option<Instant>,
     /// The letter up to which closed ones were removed.
     retire_after: i64,
-    hand_over_since: Option<Instant>,
+    final_release_since: Option<Instant>,
     pauses: Backoff,
     pause_until: Instant,
     is_failing: bool,
@@ -133,7 +133,7 @@ impl Schedule {
             opening: Vec::new(),
             retired_at: None,
             retire_after: 0,
-            hand_over_since: None,
+            final_release_since: None,
             pauses: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
             pause_until: now,
             is_failing: false,
@@ -142,7 +142,7 @@ impl Schedule {
         }
     }
 
-    /// An order is being carried out.
+    /// A request is being carried out.
     pub fn is_busy(&self) -> bool {
         self.doing != Doing::Nothing
     }
@@ -152,7 +152,7 @@ impl Schedule {
         self.writing.clear();
         self.again = None;
         self.fetch.clear();
-        (self.doing, self.hand_over_since) = (Doing::Nothing, None);
+        (self.doing, self.final_release_since) = (Doing::Nothing, None);
         (self.trouble, self.counts) = (None, None);
         self.look = true;
         self.owner = owner;
@@ -197,56 +197,56 @@ impl<P: Enqueue> Core<P> {
         self.schedule.restart(owner);
     }
 
-    fn order(&mut self, doing: Doing, order: Order) {
+    fn request(&mut self, doing: Doing, request: Request) {
         if let Some(owner) = self.schedule.owner.clone() {
             self.schedule.doing = doing;
-            self.commands.push(Command::Letters(owner, order));
+            self.commands.push(Command::Letters(owner, request));
         }
     }
 
-    /// Orders what is next. Writing comes first. But rows of a held key may come as fast as they are written, and
+    /// Requests what is next. Writing comes first. But rows of a held key may come as fast as they are written, and
     /// it would never be free: where only rows are left, something else has its turn after each write.
     /// `only_writes`: only what lets the slot pass.
     pub(super) fn order_letters(&mut self, now: Now, only_writes: bool) {
-        self.watch_hand_over(now);
+        self.watch_final_release(now);
         let schedule = &mut self.schedule;
         let is_free = schedule.doing == Doing::Nothing && schedule.owner.is_some();
         if !is_free || now.instant < schedule.pause_until {
             return;
         }
         if let Some(writes) = schedule.again.take() {
-            return self.order(Doing::Writing, Order::Write(writes));
+            return self.request(Doing::Writing, Request::Write(writes));
         }
-        let parking = &self.sender.parking;
-        let writes = parking.has_tasks();
+        let dead_letters = &self.sender.dead_letters;
+        let writes = dead_letters.has_tasks();
         let wrote = std::mem::take(&mut schedule.wrote);
-        if !only_writes && (!writes || (wrote && parking.has_only_rows())) {
+        if !only_writes && (!writes || (wrote && dead_letters.has_only_rows())) {
             self.order_other(now);
         }
         if writes && self.schedule.doing == Doing::Nothing {
             let schedule = &mut self.schedule;
             schedule.wrote = true;
-            let tasks = self.sender.parking.take_tasks(BATCH);
+            let tasks = self.sender.dead_letters.take_tasks(BATCH);
             let writes = tasks.into_iter().map(|task| {
-                schedule.writing.push((task.seq, task.identity));
+                schedule.writing.push((task.seq, task.hold_key));
                 task.write
             });
             let writes = writes.collect();
-            self.order(Doing::Writing, Order::Write(writes));
+            self.request(Doing::Writing, Request::Write(writes));
         }
     }
 
     /// What operators wait for comes last.
     fn order_other(&mut self, now: Now) {
         if let Some(take) = self.sender.next_take(&self.ledger) {
-            return self.order(Doing::Taking, Order::Take(take));
+            return self.request(Doing::Taking, Request::Take(take));
         }
         let schedule = &mut self.schedule;
         if let Some((ids, max_bytes)) = self.sender.next_fetch(&self.ledger, &schedule.fetch) {
-            return self.order(Doing::Fetching, Order::Fetch { ids, max_bytes });
+            return self.request(Doing::Fetching, Request::Fetch { ids, max_bytes });
         }
         let since = now.since(schedule.looked_at);
-        let again = self.sender.parking.looks_again() && since >= LOOK_AGAIN;
+        let again = self.sender.dead_letters.looks_again() && since >= LOOK_AGAIN;
         let is_due = schedule.due.is_some_and(|due| now.instant >= due);
         let wanted = schedule.is_called(now) || is_due || again || since >= LOOK_INTERVAL;
         // Whatever calls for it, a look takes at most a part of the time.
@@ -259,43 +259,43 @@ impl<P: Enqueue> Core<P> {
                 .retain(|(_, at)| now.since(*at) < SEEN_WITHIN);
             let acted_on = schedule.acted_on.iter().map(|(id, _)| *id).collect();
             let look = self.sender.next_look(schedule.look_after, acted_on);
-            return self.order(Doing::Looking, Order::Look(look));
+            return self.request(Doing::Looking, Request::Look(look));
         }
         let opened = self.sender.topics.take_opened();
         schedule.opening.extend(opened.map(|topic| (topic, 0)));
         if let Some((topic, after)) = schedule.opening.first() {
-            let order = Order::Opened(topic.to_string(), *after);
-            return self.order(Doing::Opening, order);
+            let request = Request::Opened(topic.to_string(), *after);
+            return self.request(Doing::Opening, request);
         }
         let retired = schedule.retired_at.map(|at| now.since(at));
         if schedule.retire_after > 0 || retired.is_none_or(|since| since >= RETIRE_INTERVAL) {
             schedule.retired_at = Some(now.instant);
-            let order = Order::Retire(self.settings.keep_resolved, schedule.retire_after);
-            self.order(Doing::Retiring, order);
+            let request = Request::Retire(self.settings.keep_resolved, schedule.retire_after);
+            self.request(Doing::Retiring, request);
         }
     }
 
-    fn watch_hand_over(&mut self, now: Now) {
+    fn watch_final_release(&mut self, now: Now) {
         let schedule = &mut self.schedule;
-        if !self.sender.parking.pauses_reading() {
-            schedule.hand_over_since = None;
+        if !self.sender.dead_letters.pauses_reading() {
+            schedule.final_release_since = None;
             return;
         }
-        let since = *schedule.hand_over_since.get_or_insert(now.instant);
-        if now.since(since) >= HAND_OVER {
-            schedule.hand_over_since = None;
-            self.sender.parking.give_up_hand_over();
+        let since = *schedule.final_release_since.get_or_insert(now.instant);
+        if now.since(since) >= FINAL_RELEASE {
+            schedule.final_release_since = None;
+            self.sender.dead_letters.give_up_final_release();
             schedule.pause_until = now.instant + LOOK_AGAIN;
         }
     }
 
-    /// What became of an order.
-    pub(super) fn on_letters(&mut self, now: Now, done: Result<Done, Trouble>) {
+    /// What became of a request.
+    pub(super) fn on_letters(&mut self, now: Now, done: Result<Reply, RequestError>) {
         let doing = std::mem::replace(&mut self.schedule.doing, Doing::Nothing);
         let done = match done {
             Ok(done) => done,
-            Err(Trouble::Fenced) => return self.supersede(now),
-            Err(Trouble::Passing(error, writes)) => {
+            Err(RequestError::Fenced) => return self.supersede(now),
+            Err(RequestError::Passing(error, writes)) => {
                 self.letters_fail(now, doing, &error);
                 let forgets = crate::faults::is_on(crate::faults::FORGET_WRITES);
                 self.schedule.again = writes.filter(|_| !forgets);
@@ -316,9 +316,9 @@ impl<P: Enqueue> Core<P> {
             info!("dead letters can be written and read again");
         }
         match done {
-            Done::Written(written) => self.on_written(&written),
-            Done::Taken(taken) => self.sender.taken(&mut self.ledger, &self.relations, taken),
-            Done::Fetched(letters) => {
+            Reply::Written(written) => self.on_written(&written),
+            Reply::Taken(taken) => self.sender.taken(&mut self.ledger, &self.relations, taken),
+            Reply::Fetched(letters) => {
                 // The others found no room yet, or are no longer to be sent.
                 let left = &mut self.schedule.fetch;
                 left.retain(|named| letters.iter().all(|letter| letter.id != named.id));
@@ -329,15 +329,15 @@ impl<P: Enqueue> Core<P> {
                 self.sender
                     .fetched(&mut self.ledger, &self.relations, letters);
             }
-            Done::Looked(looked) => self.on_looked(now, &looked),
-            Done::Opened(next) => {
+            Reply::Looked(looked) => self.on_looked(now, &looked),
+            Reply::Opened(next) => {
                 let (topic, _) = self.schedule.opening.remove(0);
                 self.schedule
                     .opening
                     .extend(next.map(|after| (topic, after)));
                 self.schedule.look = true;
             }
-            Done::Retired { gone, next } => {
+            Reply::Retired { gone, next } => {
                 self.schedule.retire_after = next.unwrap_or(0);
                 if gone > 0 {
                     debug!(
@@ -347,14 +347,14 @@ impl<P: Enqueue> Core<P> {
                 }
             }
             // Only asked for before a stream.
-            Done::Loaded(_) => {}
+            Reply::Loaded(_) => {}
         }
     }
 
     fn on_written(&mut self, written: &Written) {
         let rows = std::mem::take(&mut self.schedule.writing);
         let writes = written.writes.iter().zip(&written.fates);
-        for ((seq, identity), (write, fate)) in rows.iter().zip(writes) {
+        for ((seq, hold_key), (write, fate)) in rows.iter().zip(writes) {
             let noted = match fate {
                 Fate::Written(noted) => noted,
                 Fate::Refused(why) => {
@@ -363,14 +363,14 @@ impl<P: Enqueue> Core<P> {
                 }
             };
             match write {
-                Write::Park(park) => {
-                    if let (Some(fault), Some(noted)) = (&park.fault, noted) {
-                        tell_kept(park, fault, noted.id);
+                Write::NewLetter(new_letter) => {
+                    if let (Some(fault), Some(noted)) = (&new_letter.fault, noted) {
+                        tell_kept(new_letter, fault, noted.id);
                     }
-                    self.schedule.look |= park.behind.is_none();
+                    self.schedule.look |= new_letter.behind.is_none();
                     // A look counts what else changes.
                     if let Some(counts) = &mut self.schedule.counts {
-                        counts.held += u64::from(park.behind.is_some() && noted.is_some());
+                        counts.held += u64::from(new_letter.behind.is_some() && noted.is_some());
                     }
                 }
                 Write::Fail(failure) => {
@@ -383,7 +383,7 @@ impl<P: Enqueue> Core<P> {
                 }
                 Write::Return { .. } | Write::Move { .. } => {}
             }
-            let (of, durable) = (identity.as_ref(), written.durable);
+            let (of, durable) = (hold_key.as_ref(), written.durable);
             let row = self
                 .sender
                 .written(&mut self.ledger, *seq, of, write, durable);
@@ -409,23 +409,25 @@ impl<P: Enqueue> Core<P> {
             topic: "",
             partition: None,
             key: None,
-            kept: None,
+            stored: None,
             raw: None,
             fault,
             noted,
         };
         let copy = match write {
-            Write::Park(park) if noted.is_new() => {
-                let Some(fault) = &park.fault else { return };
+            Write::NewLetter(new_letter) if noted.is_new() => {
+                let Some(fault) = &new_letter.fault else {
+                    return;
+                };
                 Copy::of(&Told {
-                    event_id: park.event_id.as_deref(),
-                    place: Some(park.place),
-                    topic: &park.topic,
-                    partition: park.partition,
-                    key: park.key.as_deref(),
-                    kept: park.kept.as_ref(),
-                    raw: park.raw.as_ref().map(|raw| &raw.columns),
-                    ..told(&park.outbox, fault)
+                    event_id: new_letter.event_id.as_deref(),
+                    place: Some(new_letter.place),
+                    topic: &new_letter.topic,
+                    partition: new_letter.partition,
+                    key: new_letter.key.as_deref(),
+                    stored: new_letter.stored.as_ref(),
+                    raw: new_letter.raw.as_ref().map(|raw| &raw.columns),
+                    ..told(&new_letter.outbox, fault)
                 })
             }
             Write::Fail(failure) if noted.is_new() || failure.is_dead => {
@@ -436,7 +438,7 @@ impl<P: Enqueue> Core<P> {
                     place: letter.place,
                     topic: &parts.topic,
                     key: parts.key.as_deref(),
-                    kept: parts.kept.as_ref(),
+                    stored: parts.stored.as_ref(),
                     raw: parts.raw.as_ref().map(|raw| &raw.columns),
                     ..told(&letter.outbox, &failure.fault)
                 })
@@ -489,11 +491,11 @@ impl<P: Enqueue> Core<P> {
 }
 
 /// Of a closed topic only the topic is told, as all its events become letters.
-fn tell_kept(park: &Park, fault: &Fault, id: i64) {
-    let event_id = park.event_id.as_deref().unwrap_or("without an id");
+fn tell_kept(new_letter: &NewLetter, fault: &Fault, id: i64) {
+    let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
     let Fault { class, code, text } = fault;
-    let position = park.place.position;
-    let topic = &park.topic;
+    let position = new_letter.place.position;
+    let topic = &new_letter.topic;
     match *class {
         "setup" => {
             debug!(id, event_id, %position, topic, code, "dead letter: its topic does not accept records");

@@ -5,12 +5,12 @@
 //! waits in the lane of its topic ([`crate::core::send::lane`]). After a failure the walk begins again at the
 //! oldest open row, and rows that failed by their own or a neighbour's fault (suspects) go alone.
 
+mod dead_letters;
 pub mod fault;
 mod landing;
 pub mod lane;
 mod lives;
 pub mod outcomes;
-mod parking;
 pub mod partitioner;
 mod partitions;
 mod parts;
@@ -40,14 +40,14 @@ use crate::core::{
 };
 
 use self::{
+    dead_letters::Storing,
     lives::{Main, Second},
-    parking::Parked,
     poison::{Refusal, partition_exists, refusal, setup_fault, unmappable},
     suspicion::Suspicions,
     unavailable::unavailable,
 };
 pub use self::{
-    parking::{Parking, Task},
+    dead_letters::{LetterState, Task},
     parts::Parts,
     poison::{MAX_HELD_ROWS, Poison},
     releasing::Named,
@@ -112,7 +112,7 @@ pub struct Sender<P> {
     oversized_rows: usize,
     /// All records of a batch that was too large were taken alone.
     batches_too_large: bool,
-    pub parking: Parking,
+    pub dead_letters: LetterState,
     suspicions: Suspicions,
     /// How many records got the time of their sending, and the topic of the last one.
     stamped: (u64, usize),
@@ -124,7 +124,13 @@ pub struct Sender<P> {
 const MANY_SUSPECTS: usize = 256;
 
 impl<P: Enqueue> Sender<P> {
-    pub fn new(main: P, probe: P, partitioner: Partitioner, parking: Parking, now: Now) -> Self {
+    pub fn new(
+        main: P,
+        probe: P,
+        partitioner: Partitioner,
+        dead_letters: LetterState,
+        now: Now,
+    ) -> Self {
         Sender {
             mapper: Mapper::default(),
             topics: Topics::new(partitioner),
@@ -135,7 +141,7 @@ impl<P: Enqueue> Sender<P> {
             poison: None,
             oversized_rows: 0,
             batches_too_large: false,
-            parking,
+            dead_letters,
             suspicions: Suspicions::default(),
             stamped: (0, 0),
             now,
@@ -145,13 +151,13 @@ impl<P: Enqueue> Sender<P> {
     /// Sends what can be sent now, if anything may be.
     pub fn pump(&mut self, ledger: &mut Ledger, now: Now, may_send: bool) {
         self.now = now;
-        self.parking.end_repeating(ledger);
+        self.dead_letters.end_repeating(ledger);
         if !may_send {
             return;
         }
         self.advance(ledger);
         self.walk(ledger);
-        self.hold_crowd(ledger);
+        self.hold_overflow(ledger);
     }
 
     /// Sends the rows that were read since, or puts them into their lanes.
@@ -179,7 +185,7 @@ impl<P: Enqueue> Sender<P> {
             while self.topics.is_waiting(number) {
                 let is_done = |seq| {
                     let state = ledger.row(seq).map(|row| row.state);
-                    matches!(state, None | Some(RowState::Parked))
+                    matches!(state, None | Some(RowState::Storing))
                 };
                 self.topics.line_up(number, is_done);
                 let Some(seq) = self.topics.first_waiting(number) else {
@@ -246,7 +252,7 @@ impl<P: Enqueue> Sender<P> {
                 self.letter_returns(ledger, seq);
                 Sent::Gone
             }
-            Err(Refusal::Held) => sent(self.park(ledger, seq, None, None)),
+            Err(Refusal::Held) => sent(self.dead_letter(ledger, seq, None, None)),
             Err(Refusal::Fault(fault)) => sent(self.fails(ledger, seq, *fault, None)),
             Err(Refusal::Closed(state)) => {
                 let Some((number, _)) = topic else {
@@ -254,8 +260,8 @@ impl<P: Enqueue> Sender<P> {
                 };
                 self.topics.close(number, state);
                 let topic = self.topics.get(number);
-                let parks = topic.parking && !self.stays_in_slot(number);
-                if topic.is_closed() && (is_letter || parks) {
+                let stores = topic.has_letters && !self.stays_in_slot(number);
+                if topic.is_closed() && (is_letter || stores) {
                     let fault = setup_fault(topic);
                     return sent(self.fails(ledger, seq, fault, None));
                 }
@@ -283,12 +289,12 @@ impl<P: Enqueue> Sender<P> {
         let number = self.topics.number(record.topic);
         let stamped = self.topics.stamp(number, &mut record, self.now.time);
         let refused = |refusal| (Some((number, 0)), Err(refusal));
-        if self.parking.goes_behind(row) {
+        if self.dead_letters.goes_behind(row) {
             return refused(Refusal::Behind);
         }
         let topic = self.topics.get(number);
-        if self.parking.holds(row, number, record.key) {
-            let stays = topic.is_closed() && self.parking.room_for_letters(topic) == 0;
+        if self.dead_letters.holds(row, number, record.key) {
+            let stays = topic.is_closed() && self.dead_letters.room_for_letters(topic) == 0;
             return refused(if stays { Refusal::Waits } else { Refusal::Held });
         }
         let is_suspect = row.state == RowState::Suspect;
@@ -302,7 +308,7 @@ impl<P: Enqueue> Sender<P> {
         // A letter tries a closed topic although rows wait there, but not before an earlier one.
         let tries = row.letter.is_some()
             && topic.is_closed()
-            && !self.parking.comes_too_early(ledger, topic, row);
+            && !self.dead_letters.comes_too_early(ledger, topic, row);
         let has_turn = is_first
             || topic.waiting.is_empty()
             || tries
@@ -376,7 +382,7 @@ impl<P: Enqueue> Sender<P> {
         let news = self.topics.answer(number, state);
         if self.topics.get(number).is_closed() {
             self.expel_letters(ledger, number);
-            if self.topics.get(number).parking {
+            if self.topics.get(number).has_letters {
                 self.give_up(ledger, number, None);
             }
         }
@@ -443,21 +449,21 @@ impl<P: Enqueue> Sender<P> {
                 waited.as_secs(),
             );
         }
-        let mut room = self.parking.room_for_letters(topic);
+        let mut room = self.dead_letters.room_for_letters(topic);
         let is_taken = |_| {
             let taken = room > 0;
             room -= u64::from(taken);
             taken
         };
         for seq in self.topics.take_waiting(number, is_taken) {
-            if self.fails(ledger, seq, fault.clone(), None) == Parked::Stop {
+            if self.fails(ledger, seq, fault.clone(), None) == Storing::Stop {
                 // It waits on, for what it is told with.
                 self.topics.wait_first(number, seq);
                 return;
             }
         }
         let letters = self.topics.get(number).letters;
-        self.topics.park(number, letters);
+        self.topics.set_letters(number, letters);
     }
 
     pub fn main(&self) -> Option<&P> {
@@ -486,18 +492,18 @@ impl<P: Enqueue> Sender<P> {
     }
 }
 
-fn sent(parked: Parked) -> Sent {
+fn sent(parked: Storing) -> Sent {
     match parked {
-        Parked::Yes => Sent::Gone,
-        Parked::Stop => Sent::Poison,
+        Storing::Yes => Sent::Gone,
+        Storing::Stop => Sent::Poison,
     }
 }
 
 fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappable> {
     match &row.content {
-        Content::Kept(kept) => {
+        Content::StoredRecord(stored) => {
             let resend = row.letter.as_ref().is_some_and(|letter| letter.resend);
-            Ok(mapper.kept(kept, resend))
+            Ok(mapper.stored(stored, resend))
         }
         Content::Tuple { shape, tuple } => {
             let mapped = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;

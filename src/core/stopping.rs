@@ -97,7 +97,7 @@ impl Stopping {
         }
         let oldest = ledger.first_from(Seq(0));
         let flushed = oldest.is_none_or(|seq| stuck.is_some_and(|stuck| seq >= stuck));
-        let frontier = ledger.frontier();
+        let settled_lsn = ledger.settled_lsn();
         if self.reads && (ledger.in_transaction() || ledger.is_held_back()) {
             Stage::Reading
         } else if !flushed {
@@ -105,14 +105,14 @@ impl Stopping {
         } else if told.is_noting {
             Stage::Confirming
         } else if matches!(self.why, Why::Undecodable(_))
-            && frontier <= ledger.ceiling()
-            && frontier.is_none_or(|f| f <= ledger.reserved())
+            && settled_lsn <= ledger.verified_lsn()
+            && settled_lsn.is_none_or(|f| f <= ledger.reserved())
         {
             // A stream that ended tells the server nothing: the slot is advanced by SQL.
             Stage::Done
-        } else if frontier <= ledger.ceiling()
-            && told.confirmed == frontier
-            && frontier.is_none_or(|f| told.stands >= Some(f))
+        } else if settled_lsn <= ledger.verified_lsn()
+            && told.confirmed == settled_lsn
+            && settled_lsn.is_none_or(|f| told.stands >= Some(f))
         {
             Stage::Done
         } else {
@@ -268,7 +268,7 @@ impl<P: Enqueue> Core<P> {
         // What the last check covers may still be confirmed; the rest is sent again.
         let covered = match &self.session.table {
             Some(table) => self.ledger.rows() == 0 && !table.is_noting(),
-            None => self.ledger.frontier() >= self.ledger.ceiling(),
+            None => self.ledger.settled_lsn() >= self.ledger.verified_lsn(),
         };
         let covered = covered || (!self.session.may(now).send && self.ledger.enqueued() == 0);
         let is_late = now.since(since) >= self.settings.server_shutdown_grace

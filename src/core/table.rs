@@ -131,16 +131,16 @@ impl<P: Enqueue> Core<P> {
         let Some(table) = &mut self.session.table else {
             return;
         };
-        let (shape, parking) = (&table.requested.shape, &mut self.sender.parking);
+        let (shape, dead_letters) = (&table.requested.shape, &mut self.sender.dead_letters);
         let tuple = Tuple::from_bytes(&row.tuple);
         let order_by = OutboxRow::new(shape, tuple)
             .ok()
             .and_then(|row| row.order_by());
         let order_by = order_by.map(String::from_utf8_lossy);
-        let left = parking.leaves(shape, tuple);
+        let left = dead_letters.leaves(shape, tuple);
         let letter = left.and_then(Left::open);
         let position = table.ranks.next(order_by.as_deref(), letter);
-        parking.reach(position);
+        dead_letters.reach(position);
         table.rows += 1;
         if left.is_none() {
             let content = Content::Tuple {

@@ -11,7 +11,7 @@ use crate::{
     core::{
         dead_letter::{
             model::{Fate, Loaded, Looked, Owner},
-            orders::{Done, Order, Written},
+            requests::{Reply, Request, Written},
         },
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
         send::{
@@ -153,9 +153,15 @@ impl Run {
             batch_size: 1 << 20,
         };
         let producer = Fake::default();
-        let parking = DeadLetters::default().parking(&Delivery::default());
+        let dead_letters = DeadLetters::default().dead_letters(&Delivery::default());
         let partitioner = Partitioner::named("murmur2_random");
-        let sender = Sender::new(producer.clone(), Fake::default(), partitioner, parking, now);
+        let sender = Sender::new(
+            producer.clone(),
+            Fake::default(),
+            partitioner,
+            dead_letters,
+            now,
+        );
         let mapping = "table = \"s.t\"\ntopic = \"{aggregate_type}\"";
         let mappings = vec![crate::core::record::tests::mapping(mapping)];
         let mut run = Run {
@@ -302,10 +308,10 @@ impl Run {
                     assert!(producer.0.borrow().records.is_empty(), "it owes reports");
                 }
                 Command::NoteRows(reached) => self.notes.push(reached),
-                Command::Letters(_, order) => {
-                    let done = match order {
-                        Order::Look(_) => Done::Looked(Looked::default()),
-                        Order::Retire(..) => Done::Retired {
+                Command::Letters(_, request) => {
+                    let done = match request {
+                        Request::Look(_) => Reply::Looked(Looked::default()),
+                        Request::Retire(..) => Reply::Retired {
                             gone: 0,
                             next: None,
                         },
@@ -704,13 +710,13 @@ fn a_stop_reads_on_until_the_slot_may_pass_the_last_dead_letters() {
     run.core.schedule.wake(run.now, b"");
     let mut commands = Vec::new();
     run.core.turn(run.now, &mut commands).unwrap();
-    let order = commands.into_iter().find_map(|command| match command {
-        Command::Letters(_, order) => Some(order),
+    let request = commands.into_iter().find_map(|command| match command {
+        Command::Letters(_, request) => Some(request),
         _ => None,
     });
     run.arrived.extend(0..ROWS);
     let durable = Lsn::new(end_of(0).bytes() + 100);
-    let done = written(order.unwrap(), durable);
+    let done = written(request.unwrap(), durable);
     run.handle(Event::Letters(Box::new(Ok(done))));
 
     run.handle(Event::Stop);
@@ -786,12 +792,12 @@ fn what_is_new_is_read_once_all_that_came_again_is_done() {
 }
 
 /// An order to write dead letters was carried out, when the log stood there.
-fn written(order: Order, durable: Lsn) -> Done {
-    let Order::Write(writes) = order else {
-        panic!("{order:?}");
+fn written(request: Request, durable: Lsn) -> Reply {
+    let Request::Write(writes) = request else {
+        panic!("{request:?}");
     };
     let fates = writes.iter().map(|_| Fate::Written(None)).collect();
-    Done::Written(Written {
+    Reply::Written(Written {
         durable,
         writes,
         fates,
@@ -802,20 +808,20 @@ fn written(order: Order, durable: Lsn) -> Done {
 fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() {
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);
-    let (mut order, mut count, mut looks) = (None, 0, 0);
+    let (mut request, mut count, mut looks) = (None, 0, 0);
     for number in 0..10 {
         // Their topic's name isn't one.
         for frame in transaction_to("no topic", number) {
             run.handle(Event::Frame(frame));
         }
-        let done = match order.take() {
-            Some(Order::Write(writes)) => {
+        let done = match request.take() {
+            Some(Request::Write(writes)) => {
                 count += writes.len();
-                Some(written(Order::Write(writes), Lsn::ZERO))
+                Some(written(Request::Write(writes), Lsn::ZERO))
             }
-            Some(Order::Look(_)) => {
+            Some(Request::Look(_)) => {
                 looks += 1;
-                Some(Done::Looked(Looked::default()))
+                Some(Reply::Looked(Looked::default()))
             }
             Some(other) => panic!("{other:?}"),
             None => None,
@@ -827,8 +833,8 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
         run.core.schedule.wake(run.now, b"");
         let mut commands = Vec::new();
         run.core.turn(run.now, &mut commands).unwrap();
-        order = commands.into_iter().find_map(|command| match command {
-            Command::Letters(_, order) => Some(order),
+        request = commands.into_iter().find_map(|command| match command {
+            Command::Letters(_, request) => Some(request),
             _ => None,
         });
     }
@@ -848,11 +854,11 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
         run.core.turn(run.now, &mut commands).unwrap();
         for command in commands {
             let done = match command {
-                Command::Letters(_, Order::Look(_)) => {
+                Command::Letters(_, Request::Look(_)) => {
                     looks += 1;
-                    Done::Looked(Looked::default())
+                    Reply::Looked(Looked::default())
                 }
-                Command::Letters(_, Order::Retire(..)) => Done::Retired {
+                Command::Letters(_, Request::Retire(..)) => Reply::Retired {
                     gone: 0,
                     next: None,
                 },

@@ -15,7 +15,7 @@ pub use act::{Outcome, Refusal, Standing, Verb, act};
 pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
 pub use fate::{Fared, fared, held_behind, is_read};
-pub use letter::{Content, Deed, Letter, Listed, deeds, one};
+pub use letter::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use select::{Selection, Status, content_bytes, ids, moment, page};
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};

@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(30);
 /// A statement that takes longer is ended by the server.
 const STATEMENT_TIMEOUT: &str = "SET statement_timeout = '9s'";
 
-pub struct Desk {
+pub struct OperatorSession {
     info: ConnInfo,
     pub slot: String,
     /// Tables whose letters hold their keys.
@@ -47,9 +47,9 @@ pub struct Session {
     kept: Place,
 }
 
-impl Desk {
-    pub fn new(info: ConnInfo, slot: String, holding: Vec<String>) -> Desk {
-        Desk {
+impl OperatorSession {
+    pub fn new(info: ConnInfo, slot: String, holding: Vec<String>) -> OperatorSession {
+        OperatorSession {
             info,
             slot,
             holding,
@@ -154,11 +154,11 @@ mod tests {
             ..config::Postgres::default()
         };
         let info = ConnInfo::resolve(&postgres, &Env::default()).unwrap();
-        let desk = Arc::new(Desk::new(info, "s".into(), Vec::new()));
+        let operator = Arc::new(OperatorSession::new(info, "s".into(), Vec::new()));
         let mut open = Vec::new();
         for is_operator in [false, true] {
-            let desk = desk.clone();
-            tokio::spawn(async move { desk.session(is_operator).await.map(drop) });
+            let operator = operator.clone();
+            tokio::spawn(async move { operator.session(is_operator).await.map(drop) });
             let arrives = timeout(Duration::from_secs(5), silent.accept()).await;
             open.push(arrives.expect("it waits for the other one").unwrap());
         }

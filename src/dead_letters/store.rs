@@ -12,7 +12,7 @@ mod write;
 
 use tokio_postgres::{Client, Transaction};
 
-use crate::core::dead_letter::stored::Place;
+use crate::core::dead_letter::stored::LogPosition;
 use crate::core::{
     dead_letter::model::Owner,
     position::{Lsn, Position},
@@ -98,12 +98,12 @@ fn lsn(text: Option<String>) -> Option<Lsn> {
     text?.parse().ok()
 }
 
-fn place(life: Option<i32>, commit: Option<String>, ordinal: Option<i32>) -> Option<Place> {
+fn place(life: Option<i32>, commit: Option<String>, ordinal: Option<i32>) -> Option<LogPosition> {
     let position = Position {
         commit: lsn(commit)?,
         ordinal: u32::try_from(ordinal?).ok()?,
     };
-    Some(Place {
+    Some(LogPosition {
         life: life?,
         position,
     })

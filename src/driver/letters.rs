@@ -8,7 +8,7 @@ use crate::{
         OwnLetters,
         dead_letter::{
             model::Owner,
-            orders::{Done, Order, Trouble},
+            requests::{Reply, Request, RequestError},
         },
         position::Lsn,
     },
@@ -24,23 +24,23 @@ impl Driver {
         confirmed: Lsn,
         repeats_to: Option<Lsn>,
     ) -> Result<OwnLetters, Failure> {
-        let order = Order::Load {
+        let request = Request::Load {
             confirmed,
             repeats_to,
         };
-        match self.clerk.order_now(owner.clone(), order).await {
-            Ok(Done::Loaded(loaded)) => Ok(OwnLetters {
+        match self.writer.order_now(owner.clone(), request).await {
+            Ok(Reply::Loaded(loaded)) => Ok(OwnLetters {
                 owner,
                 loaded: *loaded,
             }),
             Ok(_) => Err(Failure::Passing(anyhow!(
                 "internal error: the reply does not match the request"
             ))),
-            Err(Trouble::Passing(error, _)) => Err(Failure::Passing(
+            Err(RequestError::Passing(error, _)) => Err(Failure::Passing(
                 error.context("cannot read walpost.dead_letter"),
             )),
             // Our locks went with a connection whose end is not seen yet.
-            Err(Trouble::Fenced) => Err(Failure::Passing(anyhow!(
+            Err(RequestError::Fenced) => Err(Failure::Passing(anyhow!(
                 "another publisher took over slot {} before the stream started",
                 self.config.postgres.slot
             ))),

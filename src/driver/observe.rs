@@ -133,7 +133,7 @@ impl Observer {
             Report::Failed(failed) => {
                 let code = code_name(*failed);
                 debug!(seq = settled.seq.0, code, "not delivered");
-                // A refused batch fails all its records, of which one may be guilty: an event's own failure is counted once
+                // A refused batch fails all its records, of which one may be the cause: an event's own failure is counted once
                 // it is certain.
                 if failed.class() == Class::Passing && *failed != Code::PurgeQueue {
                     self.metrics.delivery_failure(Class::Passing.name(), &code);
@@ -186,7 +186,7 @@ impl Observer {
         self.count_replaced_times(core);
         let dropped = core.sender.take_dropped_headers();
         self.metrics.dropped_headers.inc_by(dropped);
-        for (class, code) in core.sender.parking.take_failures() {
+        for (class, code) in core.sender.dead_letters.take_failures() {
             self.metrics.delivery_failure(class, &code);
         }
         let now = now.instant;
@@ -207,8 +207,8 @@ impl Observer {
             state.behind.progress(now);
             stream.waits = None;
         }
-        if let Some(frontier) = ledger.frontier() {
-            state.behind.pass(frontier, now);
+        if let Some(settled_lsn) = ledger.settled_lsn() {
+            state.behind.pass(settled_lsn, now);
         }
         if oldest.is_some() && state.behind.waits(now).is_none() {
             state.behind.reach(ledger.received(), now);
@@ -226,7 +226,7 @@ impl Observer {
         stream.last_server_message = core.last_message_at();
         stream.waiting_topics = waiting;
         stream.dead_letters = core.letter_counts();
-        stream.held_keys = core.sender.parking.held_keys() as u64;
+        stream.held_keys = core.sender.dead_letters.held_keys() as u64;
         copy(&mut stream.letter_trouble, core.letter_trouble());
         if let Some(error) = core.take_error() {
             state.error(error);
@@ -295,7 +295,7 @@ impl Observer {
         let mut waiting = Vec::new();
         for (number, topic) in core.sender.topics.to_ask() {
             let since = topic.since.or(topic.closed_since);
-            let letters = if topic.parking { topic.letters } else { 0 };
+            let letters = if topic.has_letters { topic.letters } else { 0 };
             let rows = topic.waiting.len() + letters as usize;
             let (Some(since), 1..) = (since, rows) else {
                 continue;
@@ -348,7 +348,7 @@ impl Observer {
             if topic.state == TopicState::Open {
                 info!(topic = %topic.name, "the topic accepts records again");
             }
-            topic.is_closed() && (topic.parking || !topic.waiting.is_empty())
+            topic.is_closed() && (topic.has_letters || !topic.waiting.is_empty())
                 || topic.state == TopicState::Unasked
         });
         waiting

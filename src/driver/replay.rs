@@ -11,15 +11,15 @@ use tracing::warn;
 
 use super::{
     Driver, Given, Rows, clock,
+    filter::{Filter, Filtered},
     pace::Pace,
-    sieve::{Sieve, Sieved},
 };
 use crate::{
     core::{
         Event, OwnLetters, Start, TICK,
         dead_letter::{
-            model::{Fate, Fault, Loaded, Looked, Owner, Park, Taken, Write},
-            orders::{Done, Order, Written},
+            model::{Fate, Fault, Loaded, Looked, NewLetter, Owner, Taken, Write},
+            requests::{Reply, Request, Written},
         },
         position::Lsn,
         record::{
@@ -28,7 +28,7 @@ use crate::{
         },
         table::{Reached, Requested, TableRow},
     },
-    dead_letters::clerk::Clerk,
+    dead_letters::writer::Writer,
     error::{Exit, Failure},
     postgres::ranges::Ranges,
     shutdown::Shutdown,
@@ -37,7 +37,7 @@ use crate::{
 
 /// What became of the rows.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct Summary {
     /// All that were read.
     pub rows: u64,
     pub published: u64,
@@ -65,16 +65,16 @@ pub struct Failed {
 /// So many are named.
 const NAMED: usize = 100;
 
-impl Tally {
+impl Summary {
     /// `true`: the row is to be published.
-    pub fn takes(&mut self, sieved: Sieved) -> bool {
+    pub fn takes(&mut self, filtered: Filtered) -> bool {
         self.rows += 1;
-        match sieved {
-            Sieved::Passes => {}
-            Sieved::Held => self.held += 1,
-            Sieved::Letter => self.letters += 1,
+        match filtered {
+            Filtered::Passes => {}
+            Filtered::Held => self.held += 1,
+            Filtered::DeadLetter => self.letters += 1,
         }
-        sieved == Sieved::Passes
+        filtered == Filtered::Passes
     }
 }
 
@@ -82,7 +82,7 @@ impl Tally {
 pub struct Replay {
     pub rows: Ranges,
     pub shape: Arc<Shape>,
-    pub sieve: Sieve,
+    pub filter: Filter,
     pub pace: Pace,
     pub teller: Teller,
 }
@@ -92,16 +92,18 @@ pub struct Replay {
 pub struct Teller(Arc<Mutex<Failures>>);
 
 impl Failures {
-    fn add(&mut self, park: &Park) {
-        let Some(fault) = &park.fault else { return };
-        let event_id = park.event_id.as_deref().unwrap_or("without an id");
-        let (topic, code) = (&park.topic, &fault.code);
+    fn add(&mut self, new_letter: &NewLetter) {
+        let Some(fault) = &new_letter.fault else {
+            return;
+        };
+        let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
+        let (topic, code) = (&new_letter.topic, &fault.code);
         warn!(event_id, topic, code, "row not published: {}", fault.text);
         self.rows += 1;
         if self.first.len() < NAMED {
             self.first.push(Failed {
-                event_id: park.event_id.clone(),
-                topic: park.topic.clone(),
+                event_id: new_letter.event_id.clone(),
+                topic: new_letter.topic.clone(),
                 fault: fault.clone(),
             });
         }
@@ -109,43 +111,43 @@ impl Failures {
 }
 
 impl Teller {
-    pub fn clerk(&self) -> Clerk {
+    pub fn writer(&self) -> Writer {
         let teller = self.clone();
-        Clerk::answering(move |order| teller.answer(order))
+        Writer::answering(move |request| teller.answer(request))
     }
 
     fn failures(&self) -> MutexGuard<'_, Failures> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answer(&self, order: Order) -> Done {
-        match order {
-            Order::Write(writes) => {
-                let parks = writes.iter().filter_map(|write| match write {
-                    Write::Park(park) => Some(park),
+    fn answer(&self, request: Request) -> Reply {
+        match request {
+            Request::Write(writes) => {
+                let stores = writes.iter().filter_map(|write| match write {
+                    Write::NewLetter(new_letter) => Some(new_letter),
                     _ => None,
                 });
-                parks.for_each(|park| self.failures().add(park));
-                Done::Written(Written {
+                stores.for_each(|new_letter| self.failures().add(new_letter));
+                Reply::Written(Written {
                     durable: Lsn::ZERO,
                     fates: writes.iter().map(|_| Fate::Written(None)).collect(),
                     writes,
                 })
             }
-            Order::Load { .. } => Done::Loaded(Box::default()),
-            Order::Take(_) => Done::Taken(Taken {
+            Request::Load { .. } => Reply::Loaded(Box::default()),
+            Request::Take(_) => Reply::Taken(Taken {
                 letters: Vec::new(),
                 left: 0,
                 waits_for: None,
             }),
             // As if they had letters: their next rows don't wait once more.
-            Order::Look(look) => Done::Looked(Looked {
+            Request::Look(look) => Reply::Looked(Looked {
                 closed_topics: look.topics.into_iter().map(|topic| (topic, 1)).collect(),
                 ..Looked::default()
             }),
-            Order::Fetch { .. } => Done::Fetched(Vec::new()),
-            Order::Opened(..) => Done::Opened(None),
-            Order::Retire(..) => Done::Retired {
+            Request::Fetch { .. } => Reply::Fetched(Vec::new()),
+            Request::Opened(..) => Reply::Opened(None),
+            Request::Retire(..) => Reply::Retired {
                 gone: 0,
                 next: None,
             },
@@ -156,7 +158,7 @@ impl Teller {
 /// The rows as a source.
 struct Source<'a, F> {
     from: Replay,
-    tally: &'a mut Tally,
+    summary: &'a mut Summary,
     /// A row that is to be published, once it is its turn.
     next: Option<TableRow>,
     /// The core's last note is to be answered: nobody goes on from there.
@@ -168,12 +170,12 @@ struct Source<'a, F> {
 
 impl<F> Source<'_, F> {
     fn sift(&mut self, row: TableRow) {
-        let sieved = self.from.sieve.look(&self.from.shape, &row.tuple);
-        self.next = Some(row).filter(|_| self.tally.takes(sieved));
+        let filtered = self.from.filter.look(&self.from.shape, &row.tuple);
+        self.next = Some(row).filter(|_| self.summary.takes(filtered));
     }
 }
 
-impl<F: FnMut(&Tally)> Rows for Source<'_, F> {
+impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
     async fn next(&mut self, reading: bool) -> Result<Given, Failure> {
         let event = loop {
             if std::mem::take(&mut self.is_noted) {
@@ -185,7 +187,7 @@ impl<F: FnMut(&Tally)> Rows for Source<'_, F> {
             tokio::select! {
                 biased;
                 _ = self.ticks.tick() => {
-                    (self.told)(self.tally);
+                    (self.told)(self.summary);
                     // Nobody else can have these rows to publish.
                     break Event::Locked(Instant::now());
                 }
@@ -223,15 +225,15 @@ impl Driver {
         &mut self,
         from: Replay,
         shutdown: &Shutdown,
-        told: impl FnMut(&Tally),
-    ) -> anyhow::Result<Tally> {
+        told: impl FnMut(&Summary),
+    ) -> anyhow::Result<Summary> {
         let teller = from.teller.clone();
-        self.core.sender.parking.keep_only();
+        self.core.sender.dead_letters.keep_only();
         self.core.begin(clock(), start(&from.shape));
-        let mut tally = Tally::default();
+        let mut summary = Summary::default();
         let rows = Source {
             from,
-            tally: &mut tally,
+            summary: &mut summary,
             next: None,
             is_noted: false,
             ticks: interval(TICK),
@@ -247,18 +249,21 @@ impl Driver {
             ).into()),
             done = self.publish(rows, None, &never) => done,
         };
-        if !self.clerk.is_free() {
+        if !self.writer.is_free() {
             // Its rows are not settled yet.
-            let done = self.clerk.answer().await;
+            let done = self.writer.answer().await;
             self.core.handle(clock(), Event::Letters(Box::new(done)))?;
         }
-        tally.failures = std::mem::take(&mut *teller.failures());
-        tally.published = self.core.settled_rows().saturating_sub(tally.failures.rows);
+        summary.failures = std::mem::take(&mut *teller.failures());
+        summary.published = self
+            .core
+            .settled_rows()
+            .saturating_sub(summary.failures.rows);
         match done {
-            Ok(_) => Ok(tally),
+            Ok(_) => Ok(summary),
             Err(failure) => Err(anyhow::Error::from(failure).context(format!(
                 "stopped after {} rows were published",
-                tally.published
+                summary.published
             ))),
         }
     }

@@ -24,7 +24,7 @@ use crate::{
     env::{Env, Secret},
     observe::status::PublisherPart,
     postgres::{
-        conninfo::ConnInfo, ranges::Ranges, slot::tests::facts, watch::scripted, wire::Stream,
+        conninfo::ConnInfo, monitor::scripted, ranges::Ranges, slot::tests::facts, wire::Stream,
     },
 };
 
@@ -51,9 +51,9 @@ fn driver(config: Config) -> (Driver, Arc<State>) {
     let info = ConnInfo::resolve(&config.postgres, &Env::default()).unwrap();
     let mappings = crate::config::mappings(&config).unwrap();
     let state = Arc::new(State::default());
-    let clerk = Clerk::of(&config, &info);
+    let writer = Writer::of(&config, &info);
     let (config, metrics) = (Arc::new(config), Arc::default());
-    let mut driver = Driver::new(config, state.clone(), metrics, mappings, &[], clerk).unwrap();
+    let mut driver = Driver::new(config, state.clone(), metrics, mappings, &[], writer).unwrap();
     // The mock cluster does not answer questions about settings.
     for topic in [TOPIC, SICK] {
         let number = driver.core.sender.topics.number(topic);
@@ -181,7 +181,7 @@ async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
     // More checks than fit into the timeout.
     let checks = Arc::new(AtomicU32::new(0));
     let counted = checks.clone();
-    let mut watch = scripted::watch(move || {
+    let mut monitor = scripted::monitor(move || {
         let mut facts = good();
         let is_at_work = counted.fetch_add(1, Ordering::Relaxed) < 12;
         facts.holder.as_mut().unwrap().at_work = is_at_work;
@@ -189,7 +189,7 @@ async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
     });
     let (stream, _server) = Script::default().write().await;
     let ended = driver
-        .run(stream, start(0), &mut watch, &Shutdown::default())
+        .run(stream, start(0), &mut monitor, &Shutdown::default())
         .await;
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("receive_timeout"), "{text}");
@@ -203,8 +203,8 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
     let brokers = kafka.bootstrap_servers();
     let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
     let shutdown = Shutdown::default();
-    let watch = |epoch| {
-        scripted::watch(move || {
+    let monitor = |epoch| {
+        scripted::monitor(move || {
             let mut facts = good();
             facts.record.as_mut().unwrap().epoch = Some(epoch);
             facts
@@ -214,8 +214,8 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
     for (epoch, sent) in [(1, 3), (2, 3), (3, 3), (5, 6), (6, 6)] {
         let script = Script::default().begin(100).rows(TOPIC, 3).fails();
         let (stream, _server) = script.write().await;
-        let mut watch = watch(epoch);
-        let ended = driver.run(stream, start(epoch), &mut watch, &shutdown);
+        let mut monitor = monitor(epoch);
+        let ended = driver.run(stream, start(epoch), &mut monitor, &shutdown);
         let text = ended.await.unwrap_err().to_string();
         assert!(text.contains("22P05"), "{text}");
         assert_eq!(
@@ -227,9 +227,9 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
     // The cause was repaired: what is behind those rows arrives, and they don't.
     let script = Script::default().begin(100).rows(TOPIC, 5).commit(100);
     let (stream, _server) = script.write().await;
-    let mut watch = watch(7);
+    let mut monitor = monitor(7);
     tokio::select! {
-        ended = driver.run(stream, start(7), &mut watch, &shutdown) => panic!("{ended:?}"),
+        ended = driver.run(stream, start(7), &mut monitor, &shutdown) => panic!("{ended:?}"),
         () = settled(&state, 8) => {}
     }
 }
@@ -240,7 +240,7 @@ async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
     kafka.create_topic(TOPIC, 1, 1).unwrap();
     let brokers = kafka.bootstrap_servers();
     let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
-    let (mut watch, shutdown) = (scripted::watch(good), Shutdown::default());
+    let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     // In a batch, and alone.
     let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD;
     kafka.request_errors(RDKafkaApiKey::Produce, &[refusal; 20]);
@@ -252,7 +252,7 @@ async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
         }
         shutdown.requested.cancel();
     };
-    let run = driver.run(stream, start(0), &mut watch, &shutdown);
+    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     match tokio::join!(run, signal).0 {
         Err(Failure::Stop(stop)) => assert_eq!(stop.exit, Exit::Policy, "{stop}"),
         other => panic!("{other:?}"),
@@ -270,7 +270,7 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
         config.kafka.brokers = brokers;
     }));
     let seen = state.clone();
-    let mut watch = scripted::answering(move || match in_flight(&seen) {
+    let mut monitor = scripted::answering(move || match in_flight(&seen) {
         0 => Answer::Lost(anyhow!("no answer")),
         _ => Answer::ServerStopping,
     });
@@ -283,7 +283,7 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
         server.write_all(&script.0).await.unwrap();
     };
     let shutdown = Shutdown::default();
-    let run = driver.run(stream, start(0), &mut watch, &shutdown);
+    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     let text = tokio::join!(run, rows).0.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(state.lock().settled_rows, 0);
@@ -341,7 +341,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
     };
     let is_ready = || told(&state).0.is_none().then_some(());
     let (stream, mut server) = Script::default().keepalive(100).write().await;
-    let (mut watch, shutdown) = (scripted::watch(good), Shutdown::default());
+    let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let states = async {
         state.lock().role = crate::observe::snapshot::Role::Publisher;
         until(is_ready).await;
@@ -379,7 +379,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         assert!(state.lock().settled_rows > 0);
         drop(server);
     };
-    let run = driver.run(stream, start(0), &mut watch, &shutdown);
+    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     assert!(tokio::join!(run, states).0.is_err());
     let (reason, seconds) = told(&state);
     assert_eq!(reason.as_deref(), Some("no replication stream"));
@@ -395,14 +395,14 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
 async fn a_side_connection_to_another_server_vouches_for_nothing() {
     let (mut driver, _) = driver(config(|_| {}));
     // The one that was promoted while the old one still streams.
-    let mut watch = scripted::watch(|| {
+    let mut monitor = scripted::monitor(|| {
         let mut facts = good();
         facts.server.timeline += 1;
         facts
     });
     let (stream, _server) = Script::default().write().await;
     let shutdown = Shutdown::default();
-    let run = driver.run(stream, start(0), &mut watch, &shutdown);
+    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     let ended = tokio::time::timeout(Duration::from_secs(60), run).await;
     let text = ended.expect("it goes on").unwrap_err().to_string();
     assert!(text.contains("different server"), "{text}");
@@ -414,7 +414,7 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     let topics = &mut driver.core.sender.topics;
     let number = topics.number(TOPIC);
     topics.answer(number, TopicState::Open);
-    let mut watch = scripted::answering(move || match in_flight(&state) {
+    let mut monitor = scripted::answering(move || match in_flight(&state) {
         0 => Answer::Noted,
         _ => Answer::ServerStopping,
     });
@@ -423,7 +423,7 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     let mut start = start(0);
     start.checked -= Duration::from_secs(10);
     let shutdown = Shutdown::default();
-    let ended = driver.run(stream, start, &mut watch, &shutdown).await;
+    let ended = driver.run(stream, start, &mut monitor, &shutdown).await;
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(
@@ -455,7 +455,7 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
     kafka.create_topic(TOPIC, 1, 1).unwrap();
     let brokers = kafka.bootstrap_servers();
     let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
-    let (mut watch, shutdown) = (scripted::watch(good), Shutdown::default());
+    let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let script = Script::default().begin(100).rows(TOPIC, 1).commit(100);
     let (stream, mut server) = script.write().await;
     let ends = async {
@@ -470,7 +470,7 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
         tokio::time::sleep(4 * TICK).await;
         drop(server);
     };
-    let run = driver.run(stream, start(0), &mut watch, &shutdown);
+    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     assert!(tokio::join!(run, ends).0.is_err());
     // Their connection breaks, and the client would send them once more.
     kafka.broker_down(1).unwrap();
@@ -502,19 +502,19 @@ async fn rows_that_are_replayed_to_a_missing_topic_all_have_an_outcome() {
         .topics
         .answer(number, TopicState::Missing);
     let teller = Teller::default();
-    driver.clerk = teller.clerk();
+    driver.writer = teller.writer();
     let replay = Replay {
         rows: Ranges::of(vec![tuple(TOPIC, Some("k"), "{}"); 5]),
         shape: shape_of("skip").0,
-        sieve: Sieve::default(),
+        filter: Filter::default(),
         pace: Pace::new(None, Instant::now()),
         teller,
     };
     let shutdown = Shutdown::default();
     let done = driver.replay(replay, &shutdown, |_| {});
     let done = tokio::time::timeout(Duration::from_secs(60), done).await;
-    let tally = done.expect("rows wait for ever").unwrap();
-    assert_eq!((tally.rows, tally.failures.rows), (5, 5));
+    let summary = done.expect("rows wait for ever").unwrap();
+    assert_eq!((summary.rows, summary.failures.rows), (5, 5));
 }
 
 #[tokio::test]
@@ -522,14 +522,14 @@ async fn a_topic_that_stays_missing_is_told_as_long_as_it_has_letters() {
     let (mut driver, _) = driver(config(|_| {}));
     let topics = &mut driver.core.sender.topics;
     let number = topics.number("gone");
-    topics.park(number, 5);
+    topics.set_letters(number, 5);
     topics.answer(number, TopicState::Missing);
     topics.watch_closed(clock());
     let [waiting] = &driver.observer.waiting_topics(&driver.core, Instant::now())[..] else {
         panic!("not told");
     };
     assert_eq!((waiting.topic.as_str(), waiting.rows), ("gone", 5));
-    driver.core.sender.topics.keep_parking(&[]);
+    driver.core.sender.topics.keep_letters(&[]);
     assert!(
         driver
             .observer

@@ -2,6 +2,7 @@
 //! positions in the WAL: a record is known by its row's sequence number.
 
 pub mod clients;
+pub mod cluster;
 pub mod context;
 pub mod credential_files;
 pub mod errors;
@@ -10,7 +11,6 @@ mod poller;
 pub mod producer;
 pub mod said;
 pub mod settings;
-pub mod survey;
 pub mod tools;
 pub mod topic_id;
 pub mod topic_limits;

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use crate::dead_letters::operator_session::Desk;
+pub use crate::dead_letters::operator_session::OperatorSession;
 use axum::{
     Extension, Json, Router,
     extract::{Query, State as Handed},
@@ -116,7 +116,7 @@ pub struct Shared {
     pub names: Arc<Names>,
     pub refresh: Refresh,
     pub not_ready_after: Duration,
-    pub desk: Arc<Desk>,
+    pub operator: Arc<OperatorSession>,
     pub guard: Arc<Guard>,
     pub anybody: Arc<Anybody>,
 }
@@ -165,7 +165,7 @@ impl Shared {
         }
         let (fresh, counted) = tokio::join!(
             timeout(REFRESH_TIMEOUT, (self.refresh)()),
-            timeout(REFRESH_TIMEOUT, self.desk.count(COUNT_TIMEOUT)),
+            timeout(REFRESH_TIMEOUT, self.operator.count(COUNT_TIMEOUT)),
         );
         let counted = counted.ok().and_then(Result::ok).flatten();
         let now = (fresh.ok().flatten(), counted);

@@ -16,8 +16,8 @@ use super::snapshot::{Role, Snapshot, State};
 use crate::{
     config::Config,
     postgres::{
+        monitor::Seen,
         slot::{Backfill, SlotFacts, Transaction},
-        watch::Seen,
     },
 };
 

@@ -4,9 +4,9 @@ use crate::{
     core::position::Lsn,
     error::{Exit, Stop},
     postgres::{
+        health::recover,
         quote::{ident, table},
         slot::{Child, Column, Found, Names, Outbox, Publication, Published, SlotFacts, Table},
-        verdict::recover,
     },
     stop,
 };

@@ -10,8 +10,8 @@ use tokio_postgres::{
     types::{FromSql, ToSql, Type},
 };
 
-pub use super::verdict::verdict;
-use super::{backfill::Since, halt::Halt, quote::table, schema, verdict::MISSED_AFTER};
+pub use super::health::health;
+use super::{backfill::Since, halt::Halt, health::MISSED_AFTER, quote::table, schema};
 use crate::{
     core::{position::Lsn, record::mapping::Mapping},
     table_name::TableName,

@@ -118,7 +118,7 @@ fn ledger(count: u64) {
         ledger.set_topic(seq, 0, 400);
         ledger.set_state(seq, RowState::Enqueued);
         ledger.commit(Lsn::new(n * 1000 + 8)).expect("in turn");
-        ledger.raise_ceiling(ledger.boundary());
+        ledger.verify_to(ledger.boundary());
         if n > WINDOW {
             black_box(ledger.settle(Seq(seq.0 - WINDOW)));
         }

@@ -8,7 +8,7 @@ use walpost::{
     core::{
         dead_letter::{
             model::{Body, Failure, Fault, Owner, Tables, Take, Write},
-            stored::Place,
+            stored::LogPosition,
         },
         ledger::{ConfirmedLsn, Ledger},
         position::{Lsn, Position},
@@ -17,24 +17,24 @@ use walpost::{
     env::Env,
     postgres::{
         conninfo::ConnInfo,
+        monitor::{Answer, Monitor, Question, Refresh},
         slot::Names,
-        watch::{Answer, Question, Refresh, Watch},
     },
 };
 
 use crate::harness::{Scene, Walpost, block_on, sql::Sql, sql::connect, until};
 
-fn watch(walpost: &Walpost) -> Watch {
+fn monitor(walpost: &Walpost) -> Monitor {
     watch_and_refresh(walpost).0
 }
 
 /// With the way by which `/api/status` asks.
-fn watch_and_refresh(walpost: &Walpost) -> (Watch, Refresh) {
+fn watch_and_refresh(walpost: &Walpost) -> (Monitor, Refresh) {
     let text = std::fs::read_to_string(walpost.file()).expect("the configuration");
     let config: Config = toml::from_str(&text).expect("a configuration");
     let info = ConnInfo::resolve(&config.postgres, &Env::default()).expect("an address");
     let names = Names::of(&config).expect("names");
-    block_on(async { Watch::spawn(info, names, Box::new(|_| {})) })
+    block_on(async { Monitor::spawn(info, names, Box::new(|_| {})) })
 }
 
 /// A position as a publisher confirms it.
@@ -42,7 +42,7 @@ fn settled(end: Lsn) -> ConfirmedLsn {
     let mut ledger = Ledger::new(1, 1);
     ledger.restart(Lsn::ZERO, Lsn::new(u64::MAX));
     ledger.keepalive(end);
-    ledger.raise_ceiling(Some(end));
+    ledger.verify_to(Some(end));
     ledger.confirmed().expect("a position")
 }
 
@@ -52,7 +52,7 @@ fn all_of_key_k(topic: &str) -> Take {
         tables: Tables::default(),
         topic: topic.into(),
         key: b"k".to_vec(),
-        below: Place {
+        below: LogPosition {
             life: 1,
             position: Position {
                 commit: Lsn::new(u64::MAX),
@@ -70,8 +70,8 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     let scene = Scene::new();
     let walpost = scene.walpost();
     walpost.init();
-    let mut watch = watch(&walpost);
-    let mut ask = |question| block_on(watch.ask_now(question));
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
     let epoch = || scene.sql.number("SELECT epoch FROM walpost.slot");
     let (first, stands) = (epoch(), scene.confirmed());
 
@@ -274,14 +274,14 @@ fn a_lost_side_connection_is_told_whoever_notices_it() {
     let scene = Scene::new();
     let walpost = scene.walpost();
     walpost.init();
-    let (mut watch, refresh) = watch_and_refresh(&walpost);
-    block_on(watch.ask_now(Question::Connect));
+    let (mut monitor, refresh) = watch_and_refresh(&walpost);
+    block_on(monitor.ask_now(Question::Connect));
     scene.sql.run(&format!(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'walpost:{}'",
         scene.tag
     ));
     block_on(refresh.facts());
-    let told = block_on(async { timeout(Duration::from_secs(20), watch.answer()).await });
+    let told = block_on(async { timeout(Duration::from_secs(20), monitor.answer()).await });
     let is_told = matches!(told, Ok((false, Answer::Reconnected | Answer::Lost(_))));
     assert!(is_told, "{told:?}");
 }
@@ -291,8 +291,8 @@ fn what_is_asked_in_a_flood_of_notifications_is_done() {
     let scene = Scene::new();
     let walpost = scene.walpost();
     walpost.init();
-    let mut watch = watch(&walpost);
-    let mut ask = |question| block_on(watch.ask_now(question));
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
     ask(Question::Connect);
     scene.sql.run(&format!(
         "SELECT pg_notify('walpost.slot', '{} 99' || g) FROM generate_series(1, 300) g",
@@ -312,8 +312,8 @@ fn a_standby_writes_no_position_over_that_of_the_publisher_before_it() {
     let mut run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.wait_confirmed(60);
-    let mut watch = watch(&walpost);
-    let mut ask = |question| block_on(watch.ask_now(question));
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
     let looked = ask(Question::Check(None));
     assert!(matches!(looked, Answer::Fine(_)), "{looked:?}");
     run.stop(0);

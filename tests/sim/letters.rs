@@ -7,10 +7,10 @@ use walpost::{
         dead_letter::{
             again::{Cause, Known, Left, RANK, Rank},
             model::{
-                Body, Fate, HeldKey, Letter, LetterCounts, Loaded, Look, Looked, Noted, Take,
+                Body, DeadLetter, Fate, HeldKey, LetterCounts, Loaded, Look, Looked, Noted, Take,
                 Taken, Wanted, Write,
             },
-            stored::{Kept, Place, Raw},
+            stored::{LogPosition, Raw, StoredRecord},
         },
         position::{Lsn, PgTime, Position},
         record::{column_types::TEXT, row::Origin},
@@ -51,14 +51,14 @@ impl Status {
 pub struct Stored {
     pub event: usize,
     pub status: Status,
-    place: Place,
+    place: LogPosition,
     order_by: Option<String>,
     topic: String,
     key: Option<Vec<u8>>,
     class: Option<&'static str>,
     attempts: i32,
     retry_at: Option<Duration>,
-    kept: Option<Kept>,
+    stored: Option<StoredRecord>,
     raw: Option<Raw>,
     committed_at: PgTime,
 }
@@ -131,7 +131,7 @@ impl Letters {
         let place = |(id, letter): (&i64, &mut Stored)| {
             let commit = Lsn::new(places.next().expect("no end") * RANK);
             let position = Position { commit, ordinal: 0 };
-            letter.place = Place { life, position };
+            letter.place = LogPosition { life, position };
             (*id, letter.event.to_string().into())
         };
         open.into_iter().map(place).collect()
@@ -213,9 +213,9 @@ impl Letters {
 
     fn write_one(&mut self, write: &Write, clock: Duration) -> Fate {
         let id = match write {
-            Write::Park(park) => {
+            Write::NewLetter(new_letter) => {
                 let mut known = self.rows.iter();
-                let known = known.find(|(_, letter)| letter.place == park.place);
+                let known = known.find(|(_, letter)| letter.place == new_letter.place);
                 let id = match known {
                     Some((_, letter)) if letter.status != Status::Resolved => {
                         return Fate::Written(None);
@@ -226,26 +226,26 @@ impl Letters {
                         self.last
                     }
                 };
-                let status = match park.behind {
+                let status = match new_letter.behind {
                     Some(_) => Status::Held,
                     None => Status::Pending,
                 };
-                let event = park.event_id.as_ref().and_then(|id| id.parse().ok());
+                let event = new_letter.event_id.as_ref().and_then(|id| id.parse().ok());
                 self.rows.insert(
                     id,
                     Stored {
                         event: event.expect("each event has its number as id"),
                         status,
-                        place: park.place,
-                        order_by: park.order_by.clone(),
-                        topic: park.topic.clone(),
-                        key: park.key.clone(),
-                        class: park.fault.as_ref().map(|fault| fault.class),
+                        place: new_letter.place,
+                        order_by: new_letter.order_by.clone(),
+                        topic: new_letter.topic.clone(),
+                        key: new_letter.key.clone(),
+                        class: new_letter.fault.as_ref().map(|fault| fault.class),
                         attempts: 0,
-                        retry_at: park.retry_after.map(|after| clock + after),
-                        kept: park.kept.clone(),
-                        raw: park.raw.clone(),
-                        committed_at: park.committed_at,
+                        retry_at: new_letter.retry_after.map(|after| clock + after),
+                        stored: new_letter.stored.clone(),
+                        raw: new_letter.raw.clone(),
+                        committed_at: new_letter.committed_at,
                     },
                 );
                 id
@@ -260,11 +260,11 @@ impl Letters {
             }
             return Fate::Written(None);
         }
-        if !matches!(write, Write::Park(_)) && letter.status != Status::Replaying {
+        if !matches!(write, Write::NewLetter(_)) && letter.status != Status::Replaying {
             return Fate::Written(None);
         }
         match write {
-            Write::Park(_) | Write::Move { .. } => {}
+            Write::NewLetter(_) | Write::Move { .. } => {}
             Write::Resolve { .. } => {
                 letter.status = Status::Resolved;
                 letter.attempts += 1;
@@ -332,21 +332,21 @@ impl Letters {
         (letter.status, letter.retry_at) = (status, None);
     }
 
-    fn letter(&self, id: i64) -> Letter {
+    fn letter(&self, id: i64) -> DeadLetter {
         let letter = &self.rows[&id];
-        let body = match (&letter.kept, &letter.raw) {
-            (Some(kept), _) => Body::Kept(kept.clone()),
+        let body = match (&letter.stored, &letter.raw) {
+            (Some(stored), _) => Body::StoredRecord(stored.clone()),
             (None, Some(raw)) => {
                 let (names, tuple) = raw.tuple().expect("a row as it was kept");
                 Body::Row {
                     columns: names.into_iter().map(|name| (name, TEXT)).collect(),
                     tuple,
-                    origin: Origin::Letter,
+                    origin: Origin::DeadLetter,
                 }
             }
             (None, None) => Body::Broken(String::new()),
         };
-        Letter {
+        DeadLetter {
             id,
             outbox: OUTBOX.into(),
             topic: letter.topic.clone(),
@@ -361,7 +361,7 @@ impl Letters {
         }
     }
 
-    pub fn fetch(&self, ids: &[i64]) -> Vec<Letter> {
+    pub fn fetch(&self, ids: &[i64]) -> Vec<DeadLetter> {
         let is_wanted = |id: &&i64| {
             let letter = self.rows.get(*id);
             letter.is_some_and(|letter| letter.status == Status::Replaying)

@@ -19,12 +19,12 @@ use walpost::{
         dead_letter::{
             circuit_breaker::Guard,
             model::{Owner, Write},
-            orders::{Done, Order, Trouble, Written},
+            requests::{Reply, Request, RequestError, Written},
         },
         position::Lsn,
         record::{column_types::Types, mapping::Mapping, today::Today},
         send::{
-            Enqueue, Parking, Sender,
+            Enqueue, LetterState, Sender,
             outcomes::{Settled, Source},
             partitioner::Partitioner,
             topic_settings::{Limit, Window},
@@ -44,9 +44,9 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// As `pg/watch.rs` gives up a question, and `dead_letters/clerk.rs` an order.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-const CLERK_TIMEOUT: Duration = Duration::from_secs(20);
+/// As `postgres/monitor.rs` gives up a question, and `dead_letters/writer.rs` a request.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(10);
+const WRITER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// While a table is read: `HOLDS_LOCKS` of `commands/run.rs`.
 pub const HOLDS_LOCKS: Duration = Duration::from_secs(30);
@@ -133,8 +133,8 @@ pub struct Process {
     pub cut_off: Option<Duration>,
     pub link: Link,
     question: Question,
-    order: Option<(Owner, Order, Duration)>,
-    order_done: Option<Result<Done, Trouble>>,
+    request: Option<(Owner, Request, Duration)>,
+    reply: Option<Result<Reply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(usize, String)>>,
     makes: Vec<(Source, Duration)>,
@@ -164,8 +164,8 @@ impl Process {
             cut_off: None,
             link: Link::default(),
             question: Question::None,
-            order: None,
-            order_done: None,
+            request: None,
+            reply: None,
             topics: None,
             limits: None,
             makes: Vec::new(),
@@ -219,7 +219,7 @@ impl Process {
             copies: false,
             batch_size: 1 << 20,
         };
-        let parking = Parking::new(
+        let dead_letters = LetterState::new(
             vec![5 * SECOND; setup.retries],
             setup.max_held_rows,
             Guard::new(1000, 60 * SECOND),
@@ -232,7 +232,7 @@ impl Process {
             make(Source::Main),
             make(Source::Probe),
             Partitioner::named("murmur2_random"),
-            parking,
+            dead_letters,
             now,
         );
         let mapping = MAPPINGS[usize::from(setup.stops_at_poison)].clone();
@@ -249,10 +249,10 @@ impl Process {
     /// The process ends at once.
     pub fn kill(&mut self, outside: &mut Outside, until: Duration) {
         if self.core.take().is_some() {
-            if let Some((owner, mut order, _)) = self.order.take()
+            if let Some((owner, mut request, _)) = self.request.take()
                 && outside.dice.one_in(2)
             {
-                let _ = carry_out(outside, &owner, &mut order);
+                let _ = carry_out(outside, &owner, &mut request);
             }
             outside.kafka.borrow_mut().kill(self.number, outside.dice);
             self.close(outside);
@@ -409,13 +409,13 @@ impl Process {
                 Stage::Load
             }
             Stage::Load => {
-                // An order of the last stream is carried out first, or was not heard of.
-                if let Some((owner, mut order, _)) = self.order.take()
+                // A request of the last stream is carried out first, or was not heard of.
+                if let Some((owner, mut request, _)) = self.request.take()
                     && outside.dice.one_in(2)
                 {
-                    let _ = carry_out(outside, &owner, &mut order);
+                    let _ = carry_out(outside, &owner, &mut request);
                 }
-                self.order_done = None;
+                self.reply = None;
                 if self.begin_table(outside) {
                     return true;
                 }
@@ -565,7 +565,7 @@ impl Process {
         self.question = match std::mem::replace(&mut self.question, Question::None) {
             Question::None => return false,
             Question::Asked(note, since) if self.cut_off.is_some() => {
-                if clock - since < WATCH_TIMEOUT {
+                if clock - since < MONITOR_TIMEOUT {
                     self.question = Question::Asked(note, since);
                     return false;
                 }
@@ -605,33 +605,33 @@ impl Process {
         self.hint(outside, Hint::Reconnected);
     }
 
-    /// Dead letters: an order is carried out, or its answer comes.
+    /// Dead letters: a request is carried out, or its answer comes.
     fn write(&mut self, outside: &mut Outside) -> bool {
-        if let Some(done) = self.order_done.take_if(|_| self.asleep.is_none()) {
+        if let Some(done) = self.reply.take_if(|_| self.asleep.is_none()) {
             if self.streams() {
                 self.handle(outside, Event::Letters(Box::new(done)));
                 self.turn(outside);
             }
             return true;
         }
-        let Some((owner, mut order, since)) = self.order.take() else {
+        let Some((owner, mut request, since)) = self.request.take() else {
             return false;
         };
         if !self.can_reach(outside) {
-            if self.cut_off.is_some() && outside.clock - since < CLERK_TIMEOUT {
-                self.order = Some((owner, order, since));
+            if self.cut_off.is_some() && outside.clock - since < WRITER_TIMEOUT {
+                self.request = Some((owner, request, since));
                 return false;
             }
-            self.order_done = Some(Err(failed(order)));
+            self.reply = Some(Err(failed(request)));
             return true;
         }
-        let done = carry_out(outside, &owner, &mut order);
+        let done = carry_out(outside, &owner, &mut request);
         let is_lost = outside.setup.loses_answers && outside.dice.one_in(20);
-        self.order_done = Some(match done {
-            Ok(Done::Written(mut written)) if is_lost => {
-                Err(failed(Order::Write(std::mem::take(&mut written.writes))))
+        self.reply = Some(match done {
+            Ok(Reply::Written(mut written)) if is_lost => {
+                Err(failed(Request::Write(std::mem::take(&mut written.writes))))
             }
-            Ok(_) if is_lost => Err(failed(order)),
+            Ok(_) if is_lost => Err(failed(request)),
             done => done,
         });
         true
@@ -772,11 +772,11 @@ impl Process {
             Command::Confirm(_) | Command::Copy(_) => {}
             Command::NoteRows(reached) => self.note_rows(reached),
             Command::Check(note) => self.question = Question::Asked(note, clock),
-            Command::Letters(owner, order) => {
-                if self.order.is_some() || self.order_done.is_some() {
+            Command::Letters(owner, request) => {
+                if self.request.is_some() || self.reply.is_some() {
                     outside.blame("orders: two at a time".into());
                 }
-                self.order = Some((owner, order, clock));
+                self.request = Some((owner, request, clock));
             }
             Command::MakeProducer { source, after, .. } => self.makes.push((source, clock + after)),
             Command::EndProducer(_, producer) => outside.kafka.borrow_mut().end(&producer),
@@ -830,19 +830,19 @@ impl Process {
     }
 }
 
-fn failed(order: Order) -> Trouble {
-    let writes = match order {
-        Order::Write(writes) => Some(writes),
+fn failed(request: Request) -> RequestError {
+    let writes = match request {
+        Request::Write(writes) => Some(writes),
         _ => None,
     };
-    Trouble::Passing(anyhow!("lost"), writes)
+    RequestError::Passing(anyhow!("lost"), writes)
 }
 
 fn tell(write: &Write) -> String {
     match write {
-        Write::Park(park) => {
-            let event = park.event_id.as_deref().unwrap_or_default();
-            let status = if park.behind.is_some() {
+        Write::NewLetter(new_letter) => {
+            let event = new_letter.event_id.as_deref().unwrap_or_default();
+            let status = if new_letter.behind.is_some() {
                 "held"
             } else {
                 "failed"
@@ -856,32 +856,36 @@ fn tell(write: &Write) -> String {
     }
 }
 
-fn carry_out(outside: &mut Outside, owner: &Owner, order: &mut Order) -> Result<Done, Trouble> {
+fn carry_out(
+    outside: &mut Outside,
+    owner: &Owner,
+    request: &mut Request,
+) -> Result<Reply, RequestError> {
     let clock = outside.clock;
     let disk = &mut outside.postgres.disk;
     if owner.epoch != disk.epoch {
-        return Err(Trouble::Fenced);
+        return Err(RequestError::Fenced);
     }
-    if let Order::Retire(..) = order {
+    if let Request::Retire(..) = request {
         let gone = outside.postgres.retire();
-        return Ok(Done::Retired { gone, next: None });
+        return Ok(Reply::Retired { gone, next: None });
     }
     let letters = &mut disk.letters;
-    Ok(match order {
-        Order::Write(writes) => {
+    Ok(match request {
+        Request::Write(writes) => {
             let fates = letters.write(writes, clock);
             outside.trace.say(clock, "dead letters", || {
                 let told: Vec<_> = writes.iter().map(tell).collect();
                 told.join(", ")
             });
             disk.end += 200;
-            Done::Written(Written {
+            Reply::Written(Written {
                 durable: Lsn::new(disk.end),
                 writes: std::mem::take(writes),
                 fates,
             })
         }
-        Order::Take(take) => {
+        Request::Take(take) => {
             let taken = letters.take(take);
             outside.trace.say(clock, "dead letters", || {
                 let ids: Vec<_> = taken.letters.iter().map(|letter| letter.id).collect();
@@ -891,15 +895,15 @@ fn carry_out(outside: &mut Outside, owner: &Owner, order: &mut Order) -> Result<
                     take.topic, taken.left
                 )
             });
-            Done::Taken(taken)
+            Reply::Taken(taken)
         }
-        Order::Look(look) => Done::Looked(letters.look(look, clock)),
-        Order::Fetch { ids, .. } => Done::Fetched(letters.fetch(ids)),
-        Order::Opened(topic, _) => {
+        Request::Look(look) => Reply::Looked(letters.look(look, clock)),
+        Request::Fetch { ids, .. } => Reply::Fetched(letters.fetch(ids)),
+        Request::Opened(topic, _) => {
             letters.opened(topic, clock, outside.dice);
-            Done::Opened(None)
+            Reply::Opened(None)
         }
-        Order::Retire(..) | Order::Load { .. } => {
+        Request::Retire(..) | Request::Load { .. } => {
             unreachable!("done above, or asked for before a stream alone")
         }
     })

@@ -14,8 +14,8 @@ use crate::{
         start::{self, Topic, compare},
     },
     kafka::{
+        cluster::{Cluster, Settings},
         settings::main_producer,
-        survey::{Settings, Survey},
     },
     postgres::conninfo::ConnInfo,
 };
@@ -95,10 +95,10 @@ async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, S
     properties.extend(read_property_files(&config.kafka)?);
     let brokers = &config.kafka.brokers;
     let producer = main_producer(brokers, &properties, &config.delivery, "walpost-check");
-    let survey = spawn_blocking(move || Survey::open(&producer)).await??;
-    let settings = survey.settings(&[&consumer.topic], PATIENCE).await;
+    let cluster = spawn_blocking(move || Cluster::open(&producer)).await??;
+    let settings = cluster.settings(&[&consumer.topic], PATIENCE).await;
     let settings = settings.unwrap_or_default().remove(&consumer.topic);
     // Ending a client waits for brokers.
-    spawn_blocking(move || drop(survey));
+    spawn_blocking(move || drop(cluster));
     Ok((topic, settings.unwrap_or_default()))
 }

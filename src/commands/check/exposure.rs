@@ -16,7 +16,7 @@ use crate::{
     postgres::{
         conninfo::{Address, ConnInfo, Root, SslMode},
         quote::ident,
-        surroundings::Surroundings,
+        server_settings::ServerSettings,
     },
 };
 
@@ -142,15 +142,15 @@ fn kafka(config: &Config, findings: &mut Findings) {
 }
 
 /// What every role may do in the database.
-pub fn messages(surroundings: &Surroundings, user: &str, findings: &mut Findings) {
-    let functions = surroundings.public_messages.join(", ");
+pub fn messages(server_settings: &ServerSettings, user: &str, findings: &mut Findings) {
+    let functions = server_settings.public_messages.join(", ");
     if functions.is_empty() {
         return;
     }
     let message = "server: every role that may connect can write messages of any size into the log, and each reader of the log gets them";
     // The functions of schema walpost run with the rights of its owner.
     let mut roles = vec![ident(user)];
-    roles.extend(surroundings.schema_owner.as_deref().map(ident));
+    roles.extend(server_settings.schema_owner.as_deref().map(ident));
     roles.dedup();
     let user = roles.join(", ");
     let fix = format!(

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 
 use super::report::report;
-use crate::commands::say::shown;
+use crate::commands::output::shown;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -194,9 +194,9 @@ pub fn split(text: &str) -> (String, String) {
 mod tests {
     use super::*;
     use crate::postgres::{
+        health::{health, not_waited_for, possible_failover, recover},
         schema,
         slot::tests::{facts, good, names},
-        verdict::{not_waited_for, possible_failover, recover, verdict},
     };
 
     #[test]
@@ -300,7 +300,7 @@ mod tests {
                 "run `walpost init`",
             ),
         ] {
-            let stop = verdict(&facts, &names()).expect_err(says);
+            let stop = health(&facts, &names()).expect_err(says);
             let (message, fix) = split(&stop.to_string());
             assert!(message.contains(says), "{message}");
             assert!(fix.starts_with(mends), "{fix}");

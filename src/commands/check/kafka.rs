@@ -20,8 +20,8 @@ use crate::{
     },
     core::send::lane::TopicState,
     kafka::{
+        cluster::{Cluster, Found, Settings},
         settings::main_producer,
-        survey::{Found, Settings, Survey},
         tools::Tools,
     },
 };
@@ -217,17 +217,17 @@ struct Looked {
 }
 
 fn look(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Looked> {
-    let survey = Survey::open(settings)?;
+    let cluster = Cluster::open(settings)?;
     let mut looked = Looked {
-        brokers: survey.brokers(PATIENCE),
-        warnings: survey.warnings(),
+        brokers: cluster.brokers(PATIENCE),
+        warnings: cluster.warnings(),
         fatal: None,
         topics: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
     if looked.brokers.is_ok() {
         for name in names {
-            let found = survey.topic(name, TOPIC_PATIENCE);
+            let found = cluster.topic(name, TOPIC_PATIENCE);
             let silent = found.is_err();
             looked
                 .topics
@@ -244,10 +244,10 @@ fn look(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Looked> {
         let open: Vec<&str> = open.map(|(name, _)| name.as_str()).collect();
         if !open.is_empty() {
             // Without the right to ask there is nothing to judge.
-            let asked = survey.settings(&open, TOPIC_PATIENCE);
+            let asked = cluster.settings(&open, TOPIC_PATIENCE);
             looked.settings = Handle::current().block_on(asked).unwrap_or_default();
         }
-        looked.fatal = survey.fatal();
+        looked.fatal = cluster.fatal();
     }
     Ok(looked)
 }

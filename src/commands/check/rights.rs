@@ -5,31 +5,31 @@ use super::finding::Findings;
 use crate::postgres::{
     publication::create_publication,
     quote::ident,
+    server_settings::{Owner, ServerSettings},
     slot::{Names, SlotFacts},
-    surroundings::{Owner, Surroundings},
 };
 
 /// Of a slot that was never initialised.
 pub fn check(
     facts: &SlotFacts,
-    surroundings: &Surroundings,
+    server_settings: &ServerSettings,
     role: &str,
     names: &Names,
     findings: &mut Findings,
 ) {
     if facts.schema_version.is_none() {
-        schema(surroundings, role, findings);
+        schema(server_settings, role, findings);
     }
     let are_there = facts.tables.iter().all(|found| found.table.is_some());
     if facts.publication.is_none() && are_there {
-        publication(facts, surroundings, names, findings);
+        publication(facts, server_settings, names, findings);
     }
 }
 
-fn schema(surroundings: &Surroundings, role: &str, findings: &mut Findings) {
+fn schema(server_settings: &ServerSettings, role: &str, findings: &mut Findings) {
     let (id, subject) = ("schema.rights", "schema walpost");
     let user = ident(role);
-    match surroundings.schema {
+    match server_settings.schema {
         Some(true) => findings.pass(
             id,
             subject,
@@ -41,7 +41,7 @@ fn schema(surroundings: &Surroundings, role: &str, findings: &mut Findings) {
             let fix = format!("`ALTER SCHEMA walpost OWNER TO {user}`");
             findings.fail(id, subject, message, &fix);
         }
-        None if surroundings.creates => {
+        None if server_settings.creates => {
             let message = format!("schema walpost: role {user} may create it");
             findings.pass(id, subject, message);
         }
@@ -56,14 +56,14 @@ fn schema(surroundings: &Surroundings, role: &str, findings: &mut Findings) {
 /// The owner of the tables creates it, who needs a right on the database for that.
 fn publication(
     facts: &SlotFacts,
-    surroundings: &Surroundings,
+    server_settings: &ServerSettings,
     names: &Names,
     findings: &mut Findings,
 ) {
     let name = &names.publication;
-    let owners = &surroundings.owners;
+    let owners = &server_settings.owners;
     let is_ours = owners.iter().all(|owner| owner.is_us);
-    if is_ours && surroundings.creates {
+    if is_ours && server_settings.creates {
         let message = format!("publication {name}: `walpost init` may create it");
         findings.pass("publication.there", name, message);
         return;
@@ -129,19 +129,19 @@ mod tests {
         creates: bool,
         owners: serde_json::Value,
     ) -> Vec<(String, String)> {
-        let surroundings = json!({
+        let server_settings = json!({
             "wal_level": "logical", "max_replication_slots": 10, "slots": 0, "wal_sender_timeout": 60000,
             "denied": [], "keyless": [], "public_messages": [], "updated": [], "moving": [],
             "creates": creates, "schema": schema, "owners": owners
         });
-        let surroundings = serde_json::from_value(surroundings).unwrap();
+        let server_settings = serde_json::from_value(server_settings).unwrap();
         let mut bare = good();
         for absent in ["publication", "record", "schema_version"] {
             bare[absent] = serde_json::Value::Null;
         }
         let bare: SlotFacts = serde_json::from_value(bare).unwrap();
         let mut findings = Findings::new(true);
-        check(&bare, &surroundings, "walpost", &names(), &mut findings);
+        check(&bare, &server_settings, "walpost", &names(), &mut findings);
         let wrong = findings
             .found()
             .iter()

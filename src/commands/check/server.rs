@@ -3,9 +3,9 @@
 use super::finding::Findings;
 use crate::postgres::{
     failure::ON_MANAGED,
+    health,
+    server_settings::ServerSettings,
     slot::{Names, SlotFacts},
-    surroundings::Surroundings,
-    verdict,
 };
 
 /// Below it the stream's protocol is another one.
@@ -15,15 +15,15 @@ const NEWEST: i32 = 190_000;
 
 pub fn check(
     facts: &SlotFacts,
-    surroundings: Option<&Surroundings>,
+    server_settings: Option<&ServerSettings>,
     names: &Names,
     findings: &mut Findings,
 ) {
     version(facts, findings);
     not_waited_for(facts, names, findings);
-    if let Some(surroundings) = surroundings {
-        settings(surroundings, findings);
-        free_place(facts, surroundings, names, findings);
+    if let Some(server_settings) = server_settings {
+        settings(server_settings, findings);
+        free_place(facts, server_settings, names, findings);
     }
 }
 
@@ -44,8 +44,8 @@ fn version(facts: &SlotFacts, findings: &mut Findings) {
     }
 }
 
-fn settings(surroundings: &Surroundings, findings: &mut Findings) {
-    let level = &surroundings.wal_level;
+fn settings(server_settings: &ServerSettings, findings: &mut Findings) {
+    let level = &server_settings.wal_level;
     let message = format!("server: wal_level is {level}");
     match level.as_str() {
         "logical" => findings.pass("postgres.wal_level", "wal_level", message),
@@ -56,7 +56,7 @@ fn settings(surroundings: &Surroundings, findings: &mut Findings) {
             findings.fail("postgres.wal_level", "wal_level", message, &fix);
         }
     }
-    match surroundings.wal_sender_timeout {
+    match server_settings.wal_sender_timeout {
         0 => {
             let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
             let fix = "`ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf()`";
@@ -79,7 +79,7 @@ fn not_waited_for(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let listed = &facts.server.synchronous_standby_names;
     let (id, subject) = ("postgres.synchronous", "synchronous_standby_names");
     let application = format!("walpost:{}", names.slot);
-    if let Err(stop) = verdict::not_waited_for(facts, names) {
+    if let Err(stop) = health::not_waited_for(facts, names) {
         findings.error(id, subject, &stop);
     } else if listed.contains('*') || listed.contains(&application) {
         let message = format!(
@@ -99,11 +99,11 @@ fn not_waited_for(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
 /// A slot that is missing has a place.
 fn free_place(
     facts: &SlotFacts,
-    surroundings: &Surroundings,
+    server_settings: &ServerSettings,
     names: &Names,
     findings: &mut Findings,
 ) {
-    let (slots, most) = (surroundings.slots, surroundings.max_replication_slots);
+    let (slots, most) = (server_settings.slots, server_settings.max_replication_slots);
     let (id, subject) = ("postgres.slots", "max_replication_slots");
     let message = format!("replication slots: {slots} of {most} used (max_replication_slots)");
     let fix = "drop an unused slot (`SELECT slot_name, active FROM pg_replication_slots`), or raise max_replication_slots and restart the server";

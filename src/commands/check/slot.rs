@@ -10,14 +10,14 @@ use super::{
 };
 use crate::postgres::{
     conninfo::ConnInfo,
+    health,
     publication::{create_publication, wider},
     quote::ident,
     schema,
+    server_settings::ServerSettings,
     setup::{explain, look},
     slot::{Names, Record, SlotFacts},
-    surroundings::Surroundings,
     timeline::History,
-    verdict,
 };
 
 /// What the server says of our things; `None` if it doesn't.
@@ -47,8 +47,8 @@ pub async fn check(
             "allow the role to replicate",
         );
     }
-    let surroundings = match Surroundings::look(client, names).await {
-        Ok(surroundings) => Some(surroundings),
+    let server_settings = match ServerSettings::look(client, names).await {
+        Ok(server_settings) => Some(server_settings),
         Err(error) => {
             let error = format!("cannot read the server's settings: {:#}", explain(error));
             let fix = "repair the cause that the server reports";
@@ -56,10 +56,10 @@ pub async fn check(
             None
         }
     };
-    server::check(&facts, surroundings.as_ref(), names, findings);
-    if let Some(surroundings) = &surroundings {
-        exposure::messages(surroundings, &info.user, findings);
-        updated(surroundings, findings);
+    server::check(&facts, server_settings.as_ref(), names, findings);
+    if let Some(server_settings) = &server_settings {
+        exposure::messages(server_settings, &info.user, findings);
+        updated(server_settings, findings);
     }
     if facts.server.in_recovery {
         let fix = "check the primary; with several hosts, add `target_session_attrs=primary` to `postgres.url`";
@@ -71,13 +71,13 @@ pub async fn check(
         Some(_) => Then::Nothing,
         None => Then::Run,
     };
-    initialised(&facts, surroundings.as_ref(), info, names, findings);
+    initialised(&facts, server_settings.as_ref(), info, names, findings);
     slot(&facts, names, findings);
     wal::check(&facts, names, findings);
     // Without its table nothing sensible can be said of a publication.
     let are_there = facts.tables.iter().all(|found| found.table.is_some());
     if are_there && (facts.publication.is_some() || !is_to_be_made(&facts)) {
-        publication(&facts, surroundings.as_ref(), names, findings);
+        publication(&facts, server_settings.as_ref(), names, findings);
     }
     Some(facts)
 }
@@ -91,7 +91,7 @@ pub fn is_to_be_made(facts: &SlotFacts) -> bool {
 /// The bookkeeping, and our right to it.
 fn initialised(
     facts: &SlotFacts,
-    surroundings: Option<&Surroundings>,
+    server_settings: Option<&ServerSettings>,
     info: &ConnInfo,
     names: &Names,
     findings: &mut Findings,
@@ -107,7 +107,7 @@ fn initialised(
         if version.is_none() {
             return;
         }
-        let denied = surroundings.map_or(&[][..], |surroundings| &surroundings.denied);
+        let denied = server_settings.map_or(&[][..], |server_settings| &server_settings.denied);
         let role = ident(&info.user);
         match denied {
             [] => {
@@ -128,8 +128,8 @@ fn initialised(
         }
     }
     if is_to_be_made(facts) {
-        if let Some(surroundings) = surroundings {
-            rights::check(facts, surroundings, &info.user, names, findings);
+        if let Some(server_settings) = server_settings {
+            rights::check(facts, server_settings, &info.user, names, findings);
         }
         let message = match facts.record {
             None => format!("slot {} was never initialised", names.slot),
@@ -141,7 +141,7 @@ fn initialised(
     findings.judge(
         "slot.initialised",
         &names.slot,
-        verdict::initialised(facts, names),
+        health::initialised(facts, names),
         |record| match record.life {
             Some(life) => format!("slot {}: initialised, life {life}", names.slot),
             None => format!("slot {}: initialised", names.slot),
@@ -150,8 +150,8 @@ fn initialised(
 }
 
 /// Some object mappers insert a row first and fill it afterwards.
-fn updated(surroundings: &Surroundings, findings: &mut Findings) {
-    for name in &surroundings.updated {
+fn updated(server_settings: &ServerSettings, findings: &mut Findings) {
+    for name in &server_settings.updated {
         let message = format!(
             "table {name}: rows were updated. An update publishes nothing, so events are sent as they were inserted; one that moves a row to another \
              partition publishes it once more"
@@ -159,7 +159,7 @@ fn updated(surroundings: &Surroundings, findings: &mut Findings) {
         let fix = "insert each event whole, in one statement, and let a trigger refuse updates (docs/any-table.md#refuse-updates); if only a relay marks rows as sent, nothing is wrong";
         findings.warn("table.updates", name, message, fix);
     }
-    for name in &surroundings.moving {
+    for name in &server_settings.moving {
         let message = format!(
             "table {name}: it is partitioned by a flag or a status. An update that changes it moves the row to another partition, and the event is \
              published once more"
@@ -174,7 +174,7 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     findings.judge(
         "slot.failover",
         name,
-        verdict::possible_failover(facts, names),
+        health::possible_failover(facts, names),
         |()| format!("slot {name}: server version supports failover_slot as configured"),
     );
     let Some(record) = facts.record.as_ref().filter(|_| !is_to_be_made(facts)) else {
@@ -183,8 +183,8 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
             findings.judge(
                 "slot.there",
                 name,
-                verdict::ours(slot, &facts.database, name)
-                    .and_then(|()| verdict::without_two_phase(slot, name)),
+                health::ours(slot, &facts.database, name)
+                    .and_then(|()| health::without_two_phase(slot, name)),
                 |()| format!("slot {name}: exists, with plugin pgoutput"),
             );
         }
@@ -193,7 +193,7 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let found = findings.judge(
         "slot.there",
         name,
-        verdict::slot(facts, names, record),
+        health::slot(facts, names, record),
         |slot| {
             let at = slot
                 .confirmed_flush_lsn
@@ -213,13 +213,10 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
         },
     );
     let Some(slot) = found else { return };
-    findings.judge(
-        "slot.position",
-        name,
-        verdict::unmoved(facts, names),
-        |()| format!("slot {name}: no other program has moved it"),
-    );
-    match verdict::pressure(slot, names) {
+    findings.judge("slot.position", name, health::unmoved(facts, names), |()| {
+        format!("slot {name}: no other program has moved it")
+    });
+    match health::pressure(slot, names) {
         Some(warning) => {
             let fix = "let the publisher catch up, or raise max_slot_wal_keep_size";
             findings.warn("slot.pressure", name, warning, fix);
@@ -230,10 +227,10 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
             findings.pass("slot.pressure", name, message);
         }
     }
-    if let Some(warning) = verdict::unsynchronised(facts, names) {
+    if let Some(warning) = health::unsynchronised(facts, names) {
         findings.warning("slot.synchronised", name, &warning);
     }
-    if let Some(warning) = verdict::changing(facts, names) {
+    if let Some(warning) = health::changing(facts, names) {
         let fix = "end that transaction, or start the standby that it waits for";
         findings.warn("publication.changing", &names.publication, warning, fix);
     }
@@ -242,7 +239,7 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
         findings.judge(
             "publication.unchanged",
             &names.publication,
-            verdict::unchanged(facts, record, slot, names),
+            health::unchanged(facts, record, slot, names),
             |()| {
                 format!(
                     "publication {}: unchanged since `walpost init` recorded it",
@@ -255,7 +252,7 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
 
 fn publication(
     facts: &SlotFacts,
-    surroundings: Option<&Surroundings>,
+    server_settings: Option<&ServerSettings>,
     names: &Names,
     findings: &mut Findings,
 ) {
@@ -283,12 +280,12 @@ fn publication(
             }
         }
     }
-    if let Some(surroundings) = surroundings
-        && !surroundings.keyless.is_empty()
+    if let Some(server_settings) = server_settings
+        && !server_settings.keyless.is_empty()
     {
         let message = format!(
             "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
-            surroundings.keyless.join(", ")
+            server_settings.keyless.join(", ")
         );
         let fix = format!(
             "`ALTER PUBLICATION {} SET (publish = 'insert')`",

@@ -25,13 +25,13 @@ use crate::{
     postgres::{
         catalogue,
         conninfo::ConnInfo,
+        health::missing_table,
         publication::{columns_are_there, covers_table},
         quote::table,
         setup::is_table,
         slot::{self, Found, Names, SlotFacts},
         sql,
         table::{COLLATE, Order, Reader},
-        verdict::missing_table,
     },
 };
 

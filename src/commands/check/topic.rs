@@ -6,7 +6,7 @@ use super::{finding::Findings, rows::Use};
 use crate::{
     core::send::{lane::TopicState, topic_settings::Window},
     kafka::{
-        survey::{Found, Settings},
+        cluster::{Found, Settings},
         tools::Tools,
     },
 };

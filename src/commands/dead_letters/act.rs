@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::Desk;
+use super::OperatorSession;
 use crate::{
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
-    commands::say::{TO_STDOUT, shown},
+    commands::output::{TO_STDOUT, shown},
     dead_letters::operator::{
         Book, Outcome, Selection, Status, Verb, act, fared, held_behind, ids, is_read, one,
     },
@@ -97,7 +97,7 @@ impl Report {
     }
 }
 
-impl Desk {
+impl OperatorSession {
     pub(super) async fn replay(&self, options: &Replay) -> anyhow::Result<Exit> {
         let mut report = Report::new(options.json);
         let letters = self

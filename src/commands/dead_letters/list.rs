@@ -6,11 +6,11 @@ use anyhow::Context as _;
 use comfy_table::{Table, presets};
 use jiff::Timestamp;
 
-use super::Desk;
+use super::OperatorSession;
 use crate::{
     cli::dead_letters::List,
-    commands::say::{TO_STDOUT, shown},
-    dead_letters::operator::{Letter, Listed, page},
+    commands::output::{TO_STDOUT, shown},
+    dead_letters::operator::{DeadLetter, Listed, page},
     error::{Exit, Stop},
     stop,
 };
@@ -18,7 +18,7 @@ use crate::{
 /// A table for people ends after so many unless more is asked for.
 const SHORT: u64 = 100;
 
-impl Desk {
+impl OperatorSession {
     pub(super) async fn list(&self, options: &List) -> anyhow::Result<Exit> {
         let mut selection = self.selection(&options.selectors);
         let asked = options.selectors.all || !options.selectors.ids.is_empty();
@@ -120,7 +120,7 @@ fn head() -> Table {
     table
 }
 
-fn row(letter: &Letter) -> [String; 9] {
+fn row(letter: &DeadLetter) -> [String; 9] {
     let text = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
     [
         letter.id.to_string(),
@@ -141,7 +141,7 @@ fn row(letter: &Letter) -> [String; 9] {
 }
 
 /// Commit LSN and ordinal, as header `wal_position` has them; of a consumer's, partition and offset.
-pub(super) fn position(letter: &Letter) -> Option<String> {
+pub(super) fn position(letter: &DeadLetter) -> Option<String> {
     if let (Some(partition), Some(offset)) = (letter.partition, letter.offset) {
         return Some(format!("{partition}/{offset}"));
     }
@@ -156,7 +156,7 @@ pub(super) fn seconds(at: Option<Timestamp>) -> Option<String> {
 }
 
 /// What happens to it next, or by whom it was acted on.
-pub(super) fn next(letter: &Letter) -> String {
+pub(super) fn next(letter: &DeadLetter) -> String {
     if let Some(at) = seconds(letter.next_retry_at) {
         return format!("retry at {at}");
     }

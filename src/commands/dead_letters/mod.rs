@@ -34,24 +34,24 @@ pub async fn dead_letters(
         return Err(stop!(Exit::Usage, "{why}").into());
     }
     prepare(&client, &info, &config.postgres.slot).await?;
-    let desk = Desk { client, info, book };
+    let operator = OperatorSession { client, info, book };
     match &options.verb {
-        Verb::List(options) => desk.list(options).await,
-        Verb::Show(options) => desk.show(options).await,
-        Verb::Replay(options) => desk.replay(options).await,
-        Verb::Ignore(options) => desk.ignore(options).await,
-        Verb::Resend(options) => desk.resend(options).await,
+        Verb::List(options) => operator.list(options).await,
+        Verb::Show(options) => operator.show(options).await,
+        Verb::Replay(options) => operator.replay(options).await,
+        Verb::Ignore(options) => operator.ignore(options).await,
+        Verb::Resend(options) => operator.resend(options).await,
     }
 }
 
 /// Where an operator works: a connection, and whose letters.
-struct Desk {
+struct OperatorSession {
     client: Client,
     info: ConnInfo,
     book: Book,
 }
 
-impl Desk {
+impl OperatorSession {
     fn selection(&self, selectors: &Selectors) -> Selection {
         let some = |list: &Vec<_>| (!list.is_empty()).then(|| list.clone());
         Selection {

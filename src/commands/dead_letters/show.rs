@@ -11,12 +11,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    Desk,
+    OperatorSession,
     list::{position, seconds},
 };
 use crate::{
     cli::dead_letters::Show,
-    commands::say::{TO_STDOUT, shown},
+    commands::output::{TO_STDOUT, shown},
     dead_letters::operator::{Content, Deed, Listed, deeds, one},
     error::Exit,
     stop,
@@ -32,7 +32,7 @@ struct Shown {
     audit_log: Vec<Deed>,
 }
 
-impl Desk {
+impl OperatorSession {
     pub(super) async fn show(&self, options: &Show) -> anyhow::Result<Exit> {
         let found = one(&self.client, &self.book, options.id, true).await;
         let Some(letter) = found.map_err(|error| self.trouble(error))? else {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::{
     cli,
-    commands::say::Out,
+    commands::output::Out,
     config::Config,
     env::Env,
     error::Exit,

@@ -9,12 +9,12 @@ use crate::{
     postgres::{
         backfill::Request,
         create_slot::{Made, blamed, blockers, create_slot, make_failover},
+        health::{lacks_failover, ours, without_two_phase},
         mark,
         quote::literal,
         record,
         setup::look_at_rest,
         slot::{Slot, SlotFacts},
-        verdict::{lacks_failover, ours, without_two_phase},
     },
     stop,
 };

@@ -8,7 +8,7 @@ use tracing::warn;
 
 use super::{APPLICATION, line::Lines};
 use crate::{
-    commands::say::print,
+    commands::output::print,
     config::{Config, mappings},
     core::{
         pgoutput::Tuple,
@@ -17,11 +17,11 @@ use crate::{
     },
     postgres::{
         conninfo::ConnInfo,
+        health::tables,
         quote::table,
         setup::{check_table, look},
         slot::Names,
         table::{Order, Reader},
-        verdict::tables,
     },
 };
 

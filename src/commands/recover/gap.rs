@@ -8,13 +8,13 @@ use crate::{
     error::{Exit, Stop},
     postgres::{
         backfill::{Request, Since},
-        lost::{is_recorded, lost_position},
+        health::{health, initialised, ours, publication, tables, unfinished, unmoved},
+        lost_position::{is_recorded, lost_position},
         mark::{self, Mark},
         publication::{covers, wider},
         schema,
         slot::SlotFacts,
         table::Reader,
-        verdict::{initialised, ours, publication, tables, unfinished, unmoved, verdict},
     },
     stop,
 };
@@ -36,7 +36,7 @@ impl Recovery<'_> {
             return initialised(facts, names).map(|_| None).map_err(Into::into);
         };
         if record.state == "ready" {
-            match verdict(facts, names).and_then(|_| unmoved(facts, names)) {
+            match health(facts, names).and_then(|_| unmoved(facts, names)) {
                 Ok(()) => return Ok(None),
                 Err(stop) if stop.exit == Exit::Slot => {}
                 Err(stop) => return Err(stop.into()),

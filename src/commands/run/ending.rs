@@ -14,12 +14,12 @@ use crate::{
     error::{Exit, Failure, Stop},
     observe::snapshot::Role,
     postgres::{
-        lost::at_stake,
+        lost_position::at_stake,
+        monitor::{Answer, Question},
         publication::{Missed, Unlogged},
         quote::literal,
         server_error::ServerError,
         slot::SlotFacts,
-        watch::{Answer, Question},
     },
 };
 
@@ -128,7 +128,7 @@ impl Publisher {
             None => return false,
         };
         let question = Question::Missed { after };
-        let answer = self.watch.ask_now(question).await;
+        let answer = self.monitor.ask_now(question).await;
         if !matches!(answer, Answer::Noted) {
             warn!(
                 ?answer,
@@ -161,7 +161,7 @@ impl Publisher {
     ) -> Failure {
         if let Some(to) = left.settled {
             let question = Question::Advance { epoch, to };
-            let answer = self.watch.ask_now(question).await;
+            let answer = self.monitor.ask_now(question).await;
             match answer {
                 Answer::Advanced => self.driver.slot_stands(to.lsn()),
                 answer => debug!(?answer, "the slot was not advanced"),

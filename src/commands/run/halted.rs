@@ -11,7 +11,7 @@ use super::Publisher;
 use crate::{
     error::{Exit, Failure, Stop},
     observe::snapshot::Role,
-    postgres::{halt, slot::SlotFacts, sql, verdict::unmoved},
+    postgres::{halt, health::unmoved, slot::SlotFacts, sql},
 };
 
 /// How soon a repair is noticed.

@@ -12,9 +12,9 @@ use crate::{
     observe::snapshot::Role,
     postgres::{
         lock,
+        monitor::{Answer, Question},
         server_error::ServerError,
         tls::Stream,
-        watch::{Answer, Question},
         wire::Replication,
     },
 };
@@ -170,7 +170,7 @@ impl Publisher {
         confirmed: Lsn,
     ) -> Result<(), Failure> {
         let question = Question::Release { epoch, confirmed };
-        match self.watch.ask_now(question).await {
+        match self.monitor.ask_now(question).await {
             Answer::Released => Ok(()),
             other => Err(unanswered(other)),
         }

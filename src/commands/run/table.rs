@@ -72,7 +72,7 @@ impl Publisher {
         };
         let rows = driver::Table::new(reader.ranges(from), work, &mut locks);
         self.driver
-            .run(rows, start, &mut self.watch, &self.shutdown)
+            .run(rows, start, &mut self.monitor, &self.shutdown)
             .await?;
         // The stream needs them at once; one that stops doesn't wait.
         tokio::select! {

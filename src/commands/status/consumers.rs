@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use super::{ASK_TIMEOUT, LOOK_TIMEOUT, WATCH_EVERY, ask};
 use crate::{
     cli,
-    commands::say::shown,
+    commands::output::shown,
     config::Config,
     consume::{
         consumer::{Consumer, reader},

@@ -30,7 +30,7 @@ pub enum For {
     /// The record at this offset.
     Offset(i64),
     /// The dead letter of this id.
-    Letter(i64),
+    DeadLetter(i64),
 }
 
 #[derive(Debug)]
@@ -192,7 +192,7 @@ impl Lane {
         }
         match of {
             For::Offset(offset) => self.record_answers(offset, answer, pause, now),
-            For::Letter(id) => self.letter_answers(id, answer, pause, now),
+            For::DeadLetter(id) => self.letter_answers(id, answer, pause, now),
         }
     }
 
@@ -358,7 +358,10 @@ impl Lane {
             end: None,
         };
         self.letters.insert(letter.id, running);
-        Ok(Step::Calls(vec![(For::Letter(letter.id), letter.record)]))
+        Ok(Step::Calls(vec![(
+            For::DeadLetter(letter.id),
+            letter.record,
+        )]))
     }
 
     fn record_answers(

@@ -52,7 +52,7 @@ pub enum Answer {
 
 /// A dead letter that is to be run.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct DeadLetter {
     pub id: i64,
     /// Failed ones since it became a letter.
     pub attempts: u32,
@@ -97,7 +97,7 @@ pub trait Session {
 
     /// Locks a letter of the partition that is due or was asked for, if it is the first open one of its key, and makes it
     /// `replaying`. Not one of `except`.
-    async fn letter(&mut self, except: &[i64]) -> Result<Option<Letter>, Self::Lost>;
+    async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Self::Lost>;
 
     /// What became of a letter, if it is still `replaying`.
     async fn end_letter(&mut self, id: i64, end: &LetterEnd) -> Result<(), Self::Lost>;

@@ -10,7 +10,7 @@ use super::{
     blame::{Health, Suspect},
     judge::Verdict,
     record::Record,
-    session::{Answer, Letter, LetterEnd, Owned, Session},
+    session::{Answer, DeadLetter, LetterEnd, Owned, Session},
     turns::Turns,
 };
 use crate::{
@@ -294,7 +294,7 @@ impl Lane {
     async fn run<S: Session>(
         &mut self,
         session: &mut S,
-        letter: Letter,
+        letter: DeadLetter,
         now: Instant,
     ) -> Result<Step, S::Lost> {
         let call = self.health.begin();

@@ -4,7 +4,7 @@ use std::{collections::HashMap, time::Instant};
 
 use super::{
     blame::Suspect,
-    session::{Letter, Session},
+    session::{DeadLetter, Session},
 };
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Turns {
         &mut self,
         session: &mut S,
         running: &[i64],
-    ) -> Result<Option<Letter>, S::Lost> {
+    ) -> Result<Option<DeadLetter>, S::Lost> {
         loop {
             let except = [running, &self.tried].concat();
             if let Some(letter) = session.letter(&except).await? {

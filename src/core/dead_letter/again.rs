@@ -8,7 +8,7 @@
 use std::{cmp::Ordering, collections::HashMap};
 
 use crate::core::{
-    dead_letter::stored::Place,
+    dead_letter::stored::LogPosition,
     position::{Lsn, PgTime, Position},
     record::{
         event_time::{is_later, own_time},
@@ -96,20 +96,20 @@ pub struct Rank {
 /// The first open dead letter of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cause {
-    pub place: Place,
+    pub place: LogPosition,
     /// Where the stream repeats rows, the letter's own may still come.
     pub rank: Option<Rank>,
 }
 
-impl From<Place> for Cause {
-    fn from(place: Place) -> Self {
+impl From<LogPosition> for Cause {
+    fn from(place: LogPosition) -> Self {
         Cause { place, rank: None }
     }
 }
 
 impl Cause {
     /// A row of the key waits for this dead letter. Otherwise it precedes it and is sent at once.
-    pub fn precedes(&self, place: Place, rank: Option<&Rank>) -> bool {
+    pub fn precedes(&self, place: LogPosition, rank: Option<&Rank>) -> bool {
         match (rank, &self.rank) {
             (Some(row), Some(letter))
                 if place.life != self.place.life && row.outbox == letter.outbox =>

@@ -1,5 +1,5 @@
 //! How many events failed by their own fault of late: when everything fails, something else is
-//! wrong, and the publisher stops before it has parked everything.
+//! wrong, and the publisher stops before it has made dead letters of everything.
 
 use std::{
     collections::VecDeque,

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::model::{Fault, Noted};
-use crate::core::dead_letter::stored::{Header, Kept, Place};
+use crate::core::dead_letter::stored::{Header, LogPosition, StoredRecord};
 use crate::core::record::headers::{Headers, trace_id};
 
 /// A record for the topic of copies.
@@ -21,13 +21,13 @@ pub struct Told<'a> {
     pub outbox: &'a str,
     pub event_id: Option<&'a str>,
     /// `None`: an operator sends an event once more.
-    pub place: Option<Place>,
+    pub place: Option<LogPosition>,
     /// Empty where no topic could be made of the row.
     pub topic: &'a str,
     pub partition: Option<i32>,
     pub key: Option<&'a [u8]>,
     /// `None`: no record could be made of the row.
-    pub kept: Option<&'a Kept>,
+    pub stored: Option<&'a StoredRecord>,
     pub raw: Option<&'a Value>,
     pub fault: &'a Fault,
     pub noted: &'a Noted,
@@ -36,7 +36,9 @@ pub struct Told<'a> {
 impl Copy {
     /// Without a record the value is the row: a JSON object of its columns' texts.
     pub fn of(told: &Told<'_>) -> Copy {
-        let mut headers = told.kept.map_or_else(Vec::new, |kept| kept.headers.clone());
+        let mut headers = told
+            .stored
+            .map_or_else(Vec::new, |stored| stored.headers.clone());
         let trace = trace(&headers);
         let (noted, fault) = (told.noted, told.fault);
         let mut tell = |name: &str, text: Option<String>| {
@@ -71,8 +73,8 @@ impl Copy {
         Copy {
             key: told.key.map(<[u8]>::to_vec),
             headers,
-            value: match told.kept {
-                Some(kept) => kept.payload.clone(),
+            value: match told.stored {
+                Some(stored) => stored.payload.clone(),
                 None => told.raw.map(|raw| raw.to_string().into_bytes()),
             },
         }
@@ -133,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_copy_is_the_record_with_what_is_known_of_its_letter() {
-        let kept = Kept {
+        let stored = StoredRecord {
             topic: "orders".into(),
             key: Some(b"K".to_vec()),
             headers: vec![
@@ -155,11 +157,11 @@ mod tests {
         let copy = Copy::of(&Told {
             outbox: "public.outbox",
             event_id: Some("e"),
-            place: Some(Place { life: 1, position }),
+            place: Some(LogPosition { life: 1, position }),
             topic: "orders",
             partition: Some(4),
-            key: kept.key.as_deref(),
-            kept: Some(&kept),
+            key: stored.key.as_deref(),
+            stored: Some(&stored),
             raw: None,
             fault: &fault(),
             noted: &noted(),
@@ -201,7 +203,7 @@ mod tests {
             topic: "",
             partition: None,
             key: None,
-            kept: None,
+            stored: None,
             raw: Some(&raw),
             fault: &fault(),
             noted: &noted(),

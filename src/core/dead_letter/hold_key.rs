@@ -1,17 +1,17 @@
-//! Held keys: behind a key's first open letter its later rows are parked, and released in order
+//! Held keys: behind a key's first open letter its later rows are held, and released in order
 //! when that letter is resolved or ignored. Only what is known in memory; no SQL, no clock.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use super::again::Cause;
-use crate::core::dead_letter::stored::Place;
+use crate::core::dead_letter::stored::LogPosition;
 
 /// Letters of a key that are taken at once, at most.
 pub const BATCH: usize = 500;
 
 /// Whose order counts: a key in one topic. A NULL key has no order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Identity {
+pub struct HoldKey {
     /// Rows of all tables with `on_poison = "hold-key"` wait for each other: 0. Each other table has a number of its own; it has
     /// held rows only from before it was configured so.
     pub group: usize,
@@ -34,12 +34,12 @@ enum Step {
 struct Hold {
     /// A key that was released and is held again is another hold.
     born: u64,
-    /// The first open letter: rows behind it are parked, one before it is a repetition.
+    /// The first open letter: rows behind it are held, one before it is a repetition.
     cause: Cause,
     /// Open letters in the table that are not in flight, as far as known.
     waiting: usize,
-    /// Parked, and not in the table yet.
-    unwritten: BTreeSet<Place>,
+    /// Held, and not in the table yet.
+    unwritten: BTreeSet<LogPosition>,
     flying: usize,
     /// Another one whenever a letter of the key fails: those taken before belong behind it.
     generation: u64,
@@ -49,9 +49,9 @@ struct Hold {
 /// A key to take letters of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Turn {
-    pub identity: Identity,
+    pub hold_key: HoldKey,
     /// Only letters before it: one behind is not in the table yet.
-    pub below: Option<Place>,
+    pub below: Option<LogPosition>,
     /// What is left may fit one batch: then the key is free once it is taken, provided that no row
     /// of it comes meanwhile.
     pub last: bool,
@@ -67,7 +67,7 @@ pub struct Held {
     /// By group and topic.
     lines: HashMap<(usize, usize), Line>,
     keys: usize,
-    ready: VecDeque<Identity>,
+    ready: VecDeque<HoldKey>,
     generation: u64,
 }
 
@@ -91,7 +91,7 @@ impl Held {
         self.lines.get(&(group, topic))?.get(key)
     }
 
-    fn get_mut(&mut self, of: &Identity) -> Option<&mut Hold> {
+    fn get_mut(&mut self, of: &HoldKey) -> Option<&mut Hold> {
         self.lines.get_mut(&(of.group, of.topic))?.get_mut(&of.key)
     }
 
@@ -100,7 +100,7 @@ impl Held {
         self.get(group, topic, key).map(|hold| &hold.cause)
     }
 
-    pub fn contains(&self, of: &Identity) -> bool {
+    pub fn contains(&self, of: &HoldKey) -> bool {
         self.get(of.group, of.topic, &of.key).is_some()
     }
 
@@ -110,14 +110,14 @@ impl Held {
     }
 
     /// A letter that was taken belongs behind another one that failed since.
-    pub fn is_behind(&self, of: &Identity, place: Place, generation: u64) -> bool {
+    pub fn is_behind(&self, of: &HoldKey, place: LogPosition, generation: u64) -> bool {
         let hold = self.get(of.group, of.topic, &of.key);
         hold.is_some_and(|hold| hold.generation > generation && place > hold.cause.place)
     }
 
     /// The key is held from now on, with `cause` as its first open letter if it is older than what
     /// is known.
-    fn hold(&mut self, of: &Identity, cause: Cause) -> &mut Hold {
+    fn hold(&mut self, of: &HoldKey, cause: Cause) -> &mut Hold {
         let line = self.lines.entry((of.group, of.topic)).or_default();
         let (keys, generation) = (&mut self.keys, &mut self.generation);
         let hold = line.entry(of.key.clone()).or_insert_with(|| {
@@ -143,12 +143,12 @@ impl Held {
     }
 
     /// As the table says at the start: the first open letter of an outbox table, and how many there are.
-    pub fn load(&mut self, of: &Identity, cause: Cause, waiting: usize) {
+    pub fn load(&mut self, of: &HoldKey, cause: Cause, waiting: usize) {
         self.hold(of, cause).waiting += waiting;
     }
 
     /// A row failed: the key is held from now on, and letters of it that were taken before belong behind it.
-    pub fn park_cause(&mut self, of: &Identity, cause: Cause) {
+    pub fn hold_cause(&mut self, of: &HoldKey, cause: Cause) {
         self.generation += 1;
         let (generation, place) = (self.generation, cause.place);
         let hold = self.hold(of, cause);
@@ -157,15 +157,15 @@ impl Held {
     }
 
     /// A row of a held key. What comes behind it waits for it, too, whatever its `order_by`.
-    pub fn park(&mut self, of: &Identity, place: Place) {
+    pub fn hold_row(&mut self, of: &HoldKey, place: LogPosition) {
         if let Some(hold) = self.get_mut(of) {
             hold.unwritten.insert(place);
             hold.cause.rank = None;
         }
     }
 
-    /// A parked row is in the table.
-    pub fn written(&mut self, of: &Identity, place: Place) {
+    /// A held row is in the table.
+    pub fn written(&mut self, of: &HoldKey, place: LogPosition) {
         if let Some(hold) = self.get_mut(of) {
             hold.waiting += usize::from(hold.unwritten.remove(&place));
         }
@@ -173,7 +173,7 @@ impl Held {
 
     /// A letter that was sent failed by its own fault: it is the cause now, and those of the key
     /// that were taken with it belong behind it. It stays in flight until that is written.
-    pub fn failed(&mut self, of: &Identity, place: Place) {
+    pub fn failed(&mut self, of: &HoldKey, place: LogPosition) {
         self.generation += 1;
         let generation = self.generation;
         let hold = self.hold(of, place.into());
@@ -182,7 +182,7 @@ impl Held {
 
     /// What became of a letter that was taken is in the table; `open`: it is an open one again.
     /// `born`: the hold that it was taken of.
-    pub fn landed(&mut self, of: &Identity, born: u64, open: bool) {
+    pub fn landed(&mut self, of: &HoldKey, born: u64, open: bool) {
         let Some(hold) = self.get_mut(of) else { return };
         hold.waiting += usize::from(open);
         if hold.born != born {
@@ -195,7 +195,7 @@ impl Held {
     }
 
     /// Its first open letter may be sent, or was closed.
-    pub fn make_ready(&mut self, of: &Identity) {
+    pub fn make_ready(&mut self, of: &HoldKey) {
         if let Some(hold) = self
             .get_mut(of)
             .filter(|hold| hold.step != Step::Ready && hold.flying == 0)
@@ -206,7 +206,7 @@ impl Held {
     }
 
     /// As [`Held::make_ready`], unless something is being done about it already.
-    pub fn wake(&mut self, of: &Identity) {
+    pub fn wake(&mut self, of: &HoldKey) {
         if self
             .get_mut(of)
             .is_some_and(|hold| hold.step == Step::Waits)
@@ -223,10 +223,10 @@ impl Held {
     /// The key whose turn it is.
     /// `batch`: letters that are taken at once.
     pub fn turn(&self, batch: usize) -> Option<Turn> {
-        let identity = self.ready.front()?;
-        let hold = self.get(identity.group, identity.topic, &identity.key)?;
+        let hold_key = self.ready.front()?;
+        let hold = self.get(hold_key.group, hold_key.topic, &hold_key.key)?;
         Some(Turn {
-            identity: identity.clone(),
+            hold_key: hold_key.clone(),
             below: hold.unwritten.first().copied(),
             last: hold.waiting + hold.unwritten.len() <= batch,
             is_empty: hold.waiting == 0,
@@ -239,15 +239,15 @@ impl Held {
         holds.any(|hold| hold.step != Step::Waits && hold.waiting + hold.flying > 0)
     }
 
-    pub fn has_unwritten(&self, of: &Identity) -> bool {
+    pub fn has_unwritten(&self, of: &HoldKey) -> bool {
         let hold = self.get(of.group, of.topic, &of.key);
         hold.is_some_and(|hold| !hold.unwritten.is_empty())
     }
 
     /// Its letters are being taken.
     pub fn take_turn(&mut self) {
-        if let Some(identity) = self.ready.pop_front()
-            && let Some(hold) = self.get_mut(&identity)
+        if let Some(hold_key) = self.ready.pop_front()
+            && let Some(hold) = self.get_mut(&hold_key)
         {
             hold.step = Step::Busy;
         }
@@ -262,7 +262,7 @@ impl Held {
 
     /// So many letters were taken, and so many open ones are left in the table. Returns the hold's
     /// number.
-    pub fn taken(&mut self, of: &Identity, taken: usize, left: usize) -> u64 {
+    pub fn taken(&mut self, of: &HoldKey, taken: usize, left: usize) -> u64 {
         self.get_mut(of).map_or(0, |hold| {
             (hold.flying, hold.waiting) = (taken, left);
             hold.step = Step::Busy;
@@ -272,7 +272,7 @@ impl Held {
 
     /// Nothing can be taken: the first open letter in the table waits itself. An earlier row that isn't there
     /// yet stays the cause.
-    pub fn waits_for(&mut self, of: &Identity, cause: Place) {
+    pub fn waits_for(&mut self, of: &HoldKey, cause: LogPosition) {
         if let Some(hold) = self.get_mut(of) {
             hold.step = Step::Waits;
             if hold.unwritten.first().is_none_or(|first| cause < *first) {
@@ -282,14 +282,14 @@ impl Held {
     }
 
     /// The stream has not been read so far: the next look wakes it.
-    pub fn waits_for_stream(&mut self, of: &Identity) {
+    pub fn waits_for_stream(&mut self, of: &HoldKey) {
         if let Some(hold) = self.get_mut(of) {
             hold.step = Step::Waits;
         }
     }
 
     /// Nothing can be taken yet.
-    pub fn not_yet(&mut self, of: &Identity) {
+    pub fn not_yet(&mut self, of: &HoldKey) {
         if let Some(hold) = self.get_mut(of) {
             hold.step = Step::Busy;
             hold.flying = 0;
@@ -298,7 +298,7 @@ impl Held {
     }
 
     /// The key is free: its rows follow its letters.
-    pub fn release(&mut self, of: &Identity) {
+    pub fn release(&mut self, of: &HoldKey) {
         if let Some(line) = self.lines.get_mut(&(of.group, of.topic)) {
             self.keys -= usize::from(line.remove(&of.key).is_some());
             if line.is_empty() {
@@ -318,14 +318,14 @@ impl Held {
     }
 
     /// The keys with the most letters, and how many those are.
-    pub fn largest(&self, count: usize) -> Vec<(Identity, usize)> {
+    pub fn largest(&self, count: usize) -> Vec<(HoldKey, usize)> {
         let lines = self.lines.iter();
         let mut keys: Vec<_> = lines
             .flat_map(|((group, topic), line)| {
                 line.iter().map(|(key, hold)| {
                     let (group, topic, key) = (*group, *topic, key.clone());
-                    let identity = Identity { group, topic, key };
-                    (identity, hold.waiting + hold.unwritten.len())
+                    let hold_key = HoldKey { group, topic, key };
+                    (hold_key, hold.waiting + hold.unwritten.len())
                 })
             })
             .collect();

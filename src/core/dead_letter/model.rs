@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::again::{Cause, WithLetter};
-use crate::core::dead_letter::stored::{Kept, Place, Raw};
+use crate::core::dead_letter::stored::{LogPosition, Raw, StoredRecord};
 use crate::core::{
     position::{Lsn, PgTime, Position},
     record::row::{Origin, Reread},
@@ -31,7 +31,7 @@ pub struct Fault {
 /// The bytes of a letter.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
-    Kept(Kept),
+    StoredRecord(StoredRecord),
     /// Columns with their types' OIDs, and the row in the tuple format of the stream: mapped again
     /// by today's configuration.
     Row {
@@ -47,7 +47,7 @@ impl Body {
     /// What it weighs in memory, in bytes.
     pub fn weight(&self) -> u64 {
         match self {
-            Body::Kept(kept) => kept.weight() as u64,
+            Body::StoredRecord(stored) => stored.weight() as u64,
             Body::Row { tuple, .. } => tuple.len() as u64,
             Body::Broken(_) => 0,
         }
@@ -56,12 +56,12 @@ impl Body {
 
 /// A letter to be sent.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct DeadLetter {
     pub id: i64,
     pub outbox: String,
     pub topic: String,
     pub key: Option<Vec<u8>>,
-    pub place: Option<Place>,
+    pub place: Option<LogPosition>,
     pub event_id: Option<String>,
     /// Of an event that an operator sends once more: now.
     pub committed_at: PgTime,
@@ -75,8 +75,8 @@ pub struct Letter {
 
 /// A row to be kept.
 #[derive(Debug)]
-pub struct Park {
-    pub place: Place,
+pub struct NewLetter {
+    pub place: LogPosition,
     pub outbox: String,
     pub event_id: Option<String>,
     /// The row's value of the column that orders its table.
@@ -86,13 +86,13 @@ pub struct Park {
     pub partition: Option<i32>,
     pub key: Option<Vec<u8>>,
     /// `None`: no record could be made of it.
-    pub kept: Option<Kept>,
+    pub stored: Option<StoredRecord>,
     pub raw: Option<Raw>,
     /// Why it was read from the table; `None`: it was read from the log.
     pub reread: Option<Reread>,
     pub fault: Option<Fault>,
     /// It waits behind this letter of its key.
-    pub behind: Option<Place>,
+    pub behind: Option<LogPosition>,
     /// Until it is sent again by itself.
     pub retry_after: Option<Duration>,
 }
@@ -116,7 +116,7 @@ pub struct Failure {
 /// What is written, in order, in one transaction.
 #[derive(Debug)]
 pub enum Write {
-    Park(Box<Park>),
+    NewLetter(Box<NewLetter>),
     Resolve {
         id: i64,
     },
@@ -124,12 +124,12 @@ pub enum Write {
     /// A letter of its key before it failed.
     Return {
         id: i64,
-        behind: Place,
+        behind: LogPosition,
     },
     /// Its row came again, and it takes the row's place.
     Move {
         id: i64,
-        place: Place,
+        place: LogPosition,
     },
 }
 
@@ -137,9 +137,9 @@ impl Write {
     /// About how many bytes go to the database.
     pub fn weight(&self) -> usize {
         match self {
-            Write::Park(park) => {
-                park.kept.as_ref().map_or(0, Kept::weight)
-                    + park.raw.as_ref().map_or(0, Raw::weight)
+            Write::NewLetter(new_letter) => {
+                new_letter.stored.as_ref().map_or(0, StoredRecord::weight)
+                    + new_letter.raw.as_ref().map_or(0, Raw::weight)
             }
             _ => 0,
         }
@@ -210,7 +210,7 @@ pub struct Wanted {
     pub outbox: String,
     pub topic: String,
     pub key: Option<Vec<u8>>,
-    pub place: Option<Place>,
+    pub place: Option<LogPosition>,
 }
 
 /// What a look needs to know.
@@ -259,11 +259,11 @@ pub struct Looked {
 /// The letters of one key that were taken.
 #[derive(Debug)]
 pub struct Taken {
-    pub letters: Vec<Letter>,
+    pub letters: Vec<DeadLetter>,
     /// Open ones that were not.
     pub left: usize,
     /// The first open letter, where it waits itself.
-    pub waits_for: Option<Place>,
+    pub waits_for: Option<LogPosition>,
 }
 
 /// The key whose letters are taken, and which.
@@ -273,7 +273,7 @@ pub struct Take {
     pub topic: String,
     pub key: Vec<u8>,
     /// Only letters before it: those behind may come too early.
-    pub below: Place,
+    pub below: LogPosition,
     pub max_rows: usize,
     pub max_bytes: u64,
     /// Letters in flight.

@@ -20,7 +20,7 @@ use crate::core::{
 /// Where an event stands. Positions of another life of the slot may repeat: those of an earlier one
 /// come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct LogPosition {
     pub life: i32,
     pub position: Position,
 }
@@ -30,7 +30,7 @@ pub type Header = (String, Option<Vec<u8>>);
 
 /// A record's bytes. Header names and values as they are sent, without what tells of a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct StoredRecord {
     pub topic: String,
     pub key: Option<Vec<u8>>,
     pub headers: Vec<Header>,
@@ -41,13 +41,13 @@ pub struct Kept {
     pub payload: Option<Vec<u8>>,
 }
 
-impl Kept {
+impl StoredRecord {
     pub fn of(record: &Record<'_>) -> Self {
         let headers = record.headers.iter().map(|(name, value)| {
             let name = String::from_utf8_lossy(name).into_owned();
             (name, value.map(<[u8]>::to_vec))
         });
-        Kept {
+        StoredRecord {
             topic: record.topic.to_owned(),
             key: record.key.map(<[u8]>::to_vec),
             headers: headers.collect(),
@@ -199,7 +199,7 @@ impl Raw {
 pub const DEAD_LETTER: &str = "dead-letter";
 
 /// Puts a letter's headers, with the reason of its replay at its place among the built-in ones.
-pub fn put_headers(kept: &[Header], reason: &str, with_position: bool, to: &mut Headers) {
+pub fn put_headers(stored: &[Header], reason: &str, with_position: bool, to: &mut Headers) {
     let mut told = false;
     let mut tell = |to: &mut Headers| {
         if !std::mem::replace(&mut told, true) {
@@ -207,7 +207,7 @@ pub fn put_headers(kept: &[Header], reason: &str, with_position: bool, to: &mut 
             to.end_built_in();
         }
     };
-    for (name, value) in kept {
+    for (name, value) in stored {
         match name.as_str() {
             WAL_POSITION => {
                 if with_position {
@@ -277,26 +277,26 @@ mod tests {
 
     #[test]
     fn the_reason_of_a_replay_stands_behind_the_position_once() {
-        let names = |kept: &[Header], with_position| {
+        let names = |stored: &[Header], with_position| {
             let mut headers = Headers::default();
-            put_headers(kept, "dead-letter", with_position, &mut headers);
+            put_headers(stored, "dead-letter", with_position, &mut headers);
             let text = |(name, value): (&[u8], Option<&[u8]>)| {
                 let value = String::from_utf8_lossy(value.unwrap_or(b"-"));
                 format!("{}={value}", String::from_utf8_lossy(name))
             };
             headers.iter().map(text).collect::<Vec<_>>().join(" ")
         };
-        let kept = [
+        let stored = [
             entry("event_id", Some(b"e")),
             entry("wal_position", Some(b"0/1:1")),
             entry("x", None),
         ];
         assert_eq!(
-            names(&kept, true),
+            names(&stored, true),
             "event_id=e wal_position=0/1:1 walpost_replay=dead-letter x=-"
         );
         assert_eq!(
-            names(&kept, false),
+            names(&stored, false),
             "event_id=e walpost_replay=dead-letter x=-"
         );
         let of_the_table = [entry("walpost_replay", Some(b"recover")), entry("x", None)];

@@ -45,12 +45,12 @@ fn run(script: &str) -> String {
             "commit" => ledger.commit(lsn()).unwrap(),
             "keepalive" => ledger.keepalive(lsn()),
             "settle" => drop(ledger.settle(seqs[argument])),
-            "check" => ledger.raise_ceiling(ledger.boundary()),
+            "check" => ledger.verify_to(ledger.boundary()),
             "unchecked" => checked = false,
             other => panic!("unknown step {other}"),
         }
         if checked {
-            ledger.raise_ceiling(ledger.boundary());
+            ledger.verify_to(ledger.boundary());
         }
         ledger.confirmed();
     }
@@ -176,11 +176,11 @@ fn any_number_of_letters_may_be_written_while_one_row_waits() {
         let seq = ledger.open_row(shape.clone(), Box::default()).unwrap();
         ledger.commit(Lsn::new(at + 5)).unwrap();
         ledger.settle_written(seq, Lsn::new(at + 7));
-        assert_eq!(ledger.frontier(), Some(Lsn::new(1)));
+        assert_eq!(ledger.settled_lsn(), Some(Lsn::new(1)));
     }
     ledger.settle(stuck);
     ledger.keepalive(Lsn::new(1_000_000));
-    assert_eq!(ledger.frontier(), Some(Lsn::new(1_000_000)));
+    assert_eq!(ledger.settled_lsn(), Some(Lsn::new(1_000_000)));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn any_number_of_letters_may_be_written_while_one_row_waits() {
 fn a_check_cannot_vouch_for_what_was_not_received() {
     let mut ledger = Ledger::new(10, 1000);
     ledger.keepalive(Lsn::new(5));
-    ledger.raise_ceiling(Some(Lsn::new(6)));
+    ledger.verify_to(Some(Lsn::new(6)));
 }
 
 /// The rule by its definition: every transaction kept, nothing merged.
@@ -197,7 +197,7 @@ struct Model {
     /// (boundary before, end or none yet, open rows) of every transaction.
     transactions: Vec<(Option<Lsn>, Option<Lsn>, Vec<Seq>)>,
     boundary: Option<Lsn>,
-    ceiling: Option<Lsn>,
+    verified_lsn: Option<Lsn>,
     /// Boundaries before letters, and where these were durable.
     letters: Vec<(Option<Lsn>, Lsn)>,
 }
@@ -208,10 +208,12 @@ impl Model {
         let mut position = self.settled();
         let passes = |position| {
             let mut letters = self.letters.iter();
-            letters.find(|(floor, durable)| position > *floor && position < Some(*durable))
+            letters.find(|(boundary_before, durable)| {
+                position > *boundary_before && position < Some(*durable)
+            })
         };
-        while let Some((floor, _)) = passes(position) {
-            position = *floor;
+        while let Some((boundary_before, _)) = passes(position) {
+            position = *boundary_before;
         }
         position
     }
@@ -223,7 +225,7 @@ impl Model {
             .find(|(_, _, open)| !open.is_empty());
         stuck
             .map_or(self.boundary, |(before, _, _)| *before)
-            .min(self.ceiling)
+            .min(self.verified_lsn)
     }
 }
 
@@ -317,8 +319,8 @@ proptest! {
                     model.letters.push((model.boundary, known));
                 }
                 Step::Check => {
-                    ledger.raise_ceiling(ledger.boundary());
-                    model.ceiling = model.boundary;
+                    ledger.verify_to(ledger.boundary());
+                    model.verified_lsn = model.boundary;
                 }
                 _ => {}
             }

@@ -214,7 +214,7 @@ fn names(mapping: &Mapping, mark: &str) -> Vec<String> {
 }
 
 /// The shape of a message that was kept as columns; `None`: these are the columns of a row.
-pub fn kept(mapping: &Arc<Mapping>, columns: &[(String, u32)]) -> Option<Shape> {
+pub fn stored(mapping: &Arc<Mapping>, columns: &[(String, u32)]) -> Option<Shape> {
     let names: Vec<_> = columns.iter().map(|(name, _)| name.clone()).collect();
     let has = |mark: &str| names.iter().any(|name| name == mark);
     if has(CONTENT) {

@@ -22,7 +22,7 @@ use crate::core::record::{
     topic_template::{TOPIC_NAMES, is_valid_topic},
 };
 use crate::core::{
-    dead_letter::stored::{DEAD_LETTER, Kept, put_headers},
+    dead_letter::stored::{DEAD_LETTER, StoredRecord, put_headers},
     position::{PgTime, Position},
     record::mapping::{Format, Placement},
 };
@@ -145,21 +145,21 @@ impl Mapper {
     }
 
     /// The record that a letter keeps, with the reason why it goes out once more.
-    pub fn kept<'a>(&'a mut self, kept: &'a Kept, resend: bool) -> Record<'a> {
+    pub fn stored<'a>(&'a mut self, stored: &'a StoredRecord, resend: bool) -> Record<'a> {
         let reason = if resend {
             Reread::Resend.name()
         } else {
             DEAD_LETTER
         };
         self.headers.clear();
-        put_headers(&kept.headers, reason, !resend, &mut self.headers);
+        put_headers(&stored.headers, reason, !resend, &mut self.headers);
         Record {
-            topic: &kept.topic,
-            key: kept.key.as_deref(),
+            topic: &stored.topic,
+            key: stored.key.as_deref(),
             headers: &mut self.headers,
-            timestamp: kept.timestamp,
-            partition: kept.partition,
-            payload: kept.payload.as_deref(),
+            timestamp: stored.timestamp,
+            partition: stored.partition,
+            payload: stored.payload.as_deref(),
         }
     }
 
@@ -209,7 +209,7 @@ impl Mapper {
                 headers.push_entry(name, value);
             }
         }
-        if mapping.tells_position() && matches!(origin, Origin::Stream | Origin::Letter) {
+        if mapping.tells_position() && matches!(origin, Origin::Stream | Origin::DeadLetter) {
             headers.push_with(
                 |to| to.extend_from_slice(WAL_POSITION.as_bytes()),
                 |to| position.append_to(to),
@@ -217,7 +217,7 @@ impl Mapper {
         }
         match origin {
             Origin::Stream => {}
-            Origin::Letter | Origin::TableLetter => {
+            Origin::DeadLetter | Origin::TableLetter => {
                 headers.push(WALPOST_REPLAY, DEAD_LETTER.as_bytes())
             }
             Origin::Table(reread) => headers.push(WALPOST_REPLAY, reread.name().as_bytes()),

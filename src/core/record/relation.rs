@@ -297,10 +297,10 @@ impl Relations {
 
     /// The shape of a row that was kept, of the outbox table with this name, by its columns' names
     /// and types; `None`: no such table is configured.
-    pub fn shape_of_kept(&self, outbox: &str, columns: &[(String, u32)]) -> Option<Arc<Shape>> {
+    pub fn shape_of_stored(&self, outbox: &str, columns: &[(String, u32)]) -> Option<Arc<Shape>> {
         let mut ours = self.ours.iter();
         let Ours { mapping, today } = ours.find(|ours| ours.mapping.table.to_string() == outbox)?;
-        if let Some(shape) = emitted::kept(mapping, columns) {
+        if let Some(shape) = emitted::stored(mapping, columns) {
             return Some(Arc::new(shape));
         }
         let column = |(name, type_oid): &(String, u32)| Column {

@@ -28,7 +28,7 @@ pub enum Origin {
     /// From the log: its record tells its position.
     Stream,
     /// From its dead letter: its record tells its position, and that it comes from there.
-    Letter,
+    DeadLetter,
     /// From the dead letter of a row that was read from the table, which has no position: its record
     /// tells only that it comes from there.
     TableLetter,

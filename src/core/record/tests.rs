@@ -12,7 +12,7 @@ use crate::core::record::mapper::{Mapper, Record};
 use crate::{
     config::Outbox,
     core::{
-        dead_letter::stored::Kept,
+        dead_letter::stored::StoredRecord,
         pgoutput::{Column, Relation, Tuple},
         position::{Lsn, PgTime, Position},
     },
@@ -230,9 +230,9 @@ fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_he
         assert_eq!(names(&record), expected);
     }
     // A letter keeps its own time, whatever time it was sent with.
-    let kept = Kept::of(&mapper.record(&row, Origin::Stream, AT, COMMITTED).unwrap());
+    let stored = StoredRecord::of(&mapper.record(&row, Origin::Stream, AT, COMMITTED).unwrap());
     for _ in 0..2 {
-        let mut record = mapper.kept(&kept, false);
+        let mut record = mapper.stored(&stored, false);
         assert_eq!(record.timestamp, 1_709_210_096_789);
         record.stamp(now);
         assert!(names(&record).contains("wal_position walpost_replay occurred_at traceparent ce_"));

@@ -23,7 +23,7 @@ use crate::{
             model::{
                 self, Body, HeldKey, LetterCounts, Loaded, Looked, Take, Taken, Wanted, Write,
             },
-            stored::{Kept, Place},
+            stored::{LogPosition, StoredRecord},
         },
         position::{Lsn, PgTime, Position},
         record::relation::{Relations, Shape},
@@ -64,7 +64,7 @@ struct Stored {
     status: Status,
     failed: bool,
     attempts: i32,
-    kept: Kept,
+    stored: StoredRecord,
 }
 
 /// What outlives the publisher.
@@ -117,15 +117,15 @@ fn commit_of(row: usize) -> Lsn {
     Lsn::new((row as u64 + 1) * STRIDE)
 }
 
-fn place_of(row: usize) -> Place {
+fn place_of(row: usize) -> LogPosition {
     let position = Position {
         commit: commit_of(row),
         ordinal: 1,
     };
-    Place { life: 1, position }
+    LogPosition { life: 1, position }
 }
 
-fn row_of(place: Place) -> usize {
+fn row_of(place: LogPosition) -> usize {
     (place.position.commit.bytes() / STRIDE) as usize - 1
 }
 
@@ -211,13 +211,13 @@ impl Run {
             max_held_rows: world.borrow().bound.unwrap_or(100_000),
             ..DeadLetters::default()
         };
-        let parking = config.parking(&Delivery::default());
+        let dead_letters = config.dead_letters(&Delivery::default());
         let partitioner = Partitioner::named("murmur2_random");
         let sender = Sender::new(
             main.clone(),
             probe.clone(),
             partitioner,
-            parking,
+            dead_letters,
             at_epoch(),
         );
         let mut run = Run {
@@ -285,7 +285,7 @@ impl Run {
 
     /// The next row of the stream, or a keepalive at its end.
     fn read(&mut self) -> bool {
-        if self.sender.parking.pauses_reading() || !self.ledger.has_room(100) {
+        if self.sender.dead_letters.pauses_reading() || !self.ledger.has_room(100) {
             return false;
         }
         let rows = self.world.borrow().rows.clone();
@@ -298,7 +298,7 @@ impl Run {
         let commit = commit_of(self.next);
         self.ledger.begin(commit, PgTime::new(0)).unwrap();
         let position = self.ledger.next_position().unwrap();
-        if !self.sender.parking.is_known(position) {
+        if !self.sender.dead_letters.is_known(position) {
             let tuple = super::tests::tuple(TOPIC, Some(KEYS[*key]), &self.next.to_string());
             self.ledger
                 .open_row(self.shapes[self.next % TABLES.len()].clone(), tuple.into())
@@ -415,7 +415,7 @@ impl Run {
     }
 
     fn confirm(&mut self) {
-        self.ledger.raise_ceiling(self.ledger.boundary());
+        self.ledger.verify_to(self.ledger.boundary());
         if let Some(confirmed) = self.ledger.confirmed() {
             let mut world = self.world.borrow_mut();
             let passed = (0..world.rows.len()).rfind(|row| commit_of(*row) < confirmed.lsn());
@@ -428,15 +428,15 @@ impl Run {
         if self.order.is_some() {
             return false;
         }
-        let parking = &self.sender.parking;
-        let writes = parking.has_tasks();
+        let dead_letters = &self.sender.dead_letters;
+        let writes = dead_letters.has_tasks();
         let wrote = std::mem::take(&mut self.wrote);
-        if !writes || (wrote && parking.has_only_rows()) {
+        if !writes || (wrote && dead_letters.has_only_rows()) {
             self.ask_other();
         }
         if writes && self.order.is_none() {
             self.wrote = true;
-            self.order = Some(Order::Write(self.sender.parking.take_tasks(3)));
+            self.order = Some(Order::Write(self.sender.dead_letters.take_tasks(3)));
         }
         self.order.is_some()
     }
@@ -447,7 +447,7 @@ impl Run {
         } else if let Some((ids, _)) = self.sender.next_fetch(&self.ledger, &self.fetch) {
             self.fetch.clear();
             Some(Order::Fetch(ids))
-        } else if std::mem::take(&mut self.look) || self.sender.parking.looks_again() {
+        } else if std::mem::take(&mut self.look) || self.sender.dead_letters.looks_again() {
             Some(Order::Look)
         } else {
             None
@@ -468,11 +468,11 @@ impl Run {
                 for task in &tasks {
                     let Task {
                         seq,
-                        identity,
+                        hold_key,
                         write,
                     } = task;
                     self.sender
-                        .written(&mut self.ledger, *seq, identity.as_ref(), write, durable);
+                        .written(&mut self.ledger, *seq, hold_key.as_ref(), write, durable);
                 }
                 self.look = true;
             }
@@ -499,20 +499,20 @@ impl Run {
         for task in tasks {
             match &task.write {
                 Write::Move { .. } => unreachable!("no row comes from a table"),
-                Write::Park(park) => {
-                    let row = row_of(park.place);
+                Write::NewLetter(new_letter) => {
+                    let row = row_of(new_letter.place);
                     let known = world.letters.get(&row).map(|letter| letter.status);
                     if known.is_none_or(|status| status == Status::Resolved) {
-                        let status = if park.behind.is_some() {
+                        let status = if new_letter.behind.is_some() {
                             Status::Held
                         } else {
                             Status::Pending
                         };
                         let letter = Stored {
                             status,
-                            failed: park.fault.is_some(),
+                            failed: new_letter.fault.is_some(),
                             attempts: 0,
-                            kept: park.kept.clone().unwrap(),
+                            stored: new_letter.stored.clone().unwrap(),
                         };
                         world.letters.insert(row, letter);
                     }
@@ -581,21 +581,21 @@ impl Run {
         taken
     }
 
-    fn letter(&self, row: usize) -> model::Letter {
+    fn letter(&self, row: usize) -> model::DeadLetter {
         let world = self.world.borrow();
         let letter = &world.letters[&row];
-        model::Letter {
+        model::DeadLetter {
             id: row as i64,
             outbox: outbox_of(row),
             topic: TOPIC.into(),
-            key: letter.kept.key.clone(),
+            key: letter.stored.key.clone(),
             place: Some(place_of(row)),
             event_id: None,
             committed_at: PgTime::new(0),
             attempts: letter.attempts,
             failed: letter.failed,
             resend: false,
-            body: Body::Kept(letter.kept.clone()),
+            body: Body::StoredRecord(letter.stored.clone()),
         }
     }
 
@@ -754,7 +754,7 @@ impl Run {
                 (self.look, moved) = (true, true);
             }
             if !moved {
-                let held = self.sender.parking.held_keys();
+                let held = self.sender.dead_letters.held_keys();
                 assert_eq!(held, 0, "no letter is open, and a key is held");
                 return;
             }
@@ -864,15 +864,15 @@ fn a_guilty_record_is_found_at_once_also_where_its_neighbours_are_told_apart() {
             world.is_refused(world.sent[seq])
         };
         let is_dead = *run.main.dead.borrow();
-        let (guilty, code) = match batch.iter().find(|seq| is_refused(seq)).copied() {
+        let (rejected, code) = match batch.iter().find(|seq| is_refused(seq)).copied() {
             _ if is_dead => (None, Some(Code::PurgeQueue)),
             None => (None, None),
-            guilty => (guilty, Some(Code::Other(-138))),
+            rejected => (rejected, Some(Code::Other(-138))),
         };
-        *run.main.dead.borrow_mut() |= guilty.is_some();
+        *run.main.dead.borrow_mut() |= rejected.is_some();
         for seq in batch {
             let outcome = match code {
-                _ if guilty == Some(seq) => Outcome::Failed(Code::InvalidRecord),
+                _ if rejected == Some(seq) => Outcome::Failed(Code::InvalidRecord),
                 Some(code) => Outcome::Failed(code),
                 None => Outcome::Delivered,
             };
@@ -1002,7 +1002,7 @@ proptest! {
             run.begins_again();
         }
         run.finish();
-        let verdict = judge(&run.world.borrow());
-        prop_assert!(verdict.is_ok(), "{}\narrived {:?}", verdict.unwrap_err(), run.world.borrow().arrived);
+        let health = judge(&run.world.borrow());
+        prop_assert!(health.is_ok(), "{}\narrived {:?}", health.unwrap_err(), run.world.borrow().arrived);
     }
 }

@@ -1,9 +1,9 @@
 //! Letters that were sent: how they fared, and what is written of that.
 
-use super::{Enqueue, Sender, parking::Task, unavailable::next_try};
+use super::{Enqueue, Sender, dead_letters::Task, unavailable::next_try};
 use crate::core::{
     dead_letter::{
-        hold_key::Identity,
+        hold_key::HoldKey,
         model::{Failure, Fault, Write},
     },
     ledger::{Ledger, Row, RowState, Seq},
@@ -20,24 +20,24 @@ impl<P: Enqueue> Sender<P> {
         let Some(letter) = &row.letter else {
             return;
         };
-        self.parking.count_failure(&fault);
+        self.dead_letters.count_failure(&fault);
         // An outage spends no attempt.
         let spends = fault.class != Class::Passing.name();
         let sent = usize::try_from(letter.attempts)
             .unwrap_or(usize::MAX)
             .saturating_add(usize::from(spends));
-        let retries = self.parking.retry_after.len();
+        let retries = self.dead_letters.retry_after.len();
         let is_dead = spends && (letter.resend || sent >= retries);
         let retry_after = match spends {
             _ if is_dead => None,
-            true => self.parking.pause(sent),
-            false => Some(next_try(&mut self.parking.random)),
+            true => self.dead_letters.pause(sent),
+            false => Some(next_try(&mut self.dead_letters.random)),
         };
         // An earlier row that failed since it was taken holds the key.
-        if !self.parking.goes_behind(row)
+        if !self.dead_letters.goes_behind(row)
             && let (Some(taken), Some(place)) = (&letter.taken, letter.place)
         {
-            self.parking.held.failed(&taken.identity, place);
+            self.dead_letters.held.failed(&taken.hold_key, place);
         }
         let write = Write::Fail(Box::new(Failure {
             id: letter.id,
@@ -54,7 +54,7 @@ impl<P: Enqueue> Sender<P> {
     /// The row of an open letter came again: the letter takes its place.
     pub fn takes_place(&mut self, ledger: &mut Ledger, seq: Seq, id: i64) {
         if let Some(row) = ledger.row(seq) {
-            let place = self.parking.place(row);
+            let place = self.dead_letters.place(row);
             self.task(ledger, seq, Write::Move { id, place });
         }
     }
@@ -65,8 +65,8 @@ impl<P: Enqueue> Sender<P> {
             return;
         };
         let cause = letter.taken.as_ref().and_then(|taken| {
-            let of = &taken.identity;
-            let cause = self.parking.held.cause(of.group, of.topic, &of.key);
+            let of = &taken.hold_key;
+            let cause = self.dead_letters.held.cause(of.group, of.topic, &of.key);
             cause.map(|cause| cause.place)
         });
         if let Some(behind) = cause {
@@ -84,12 +84,12 @@ impl<P: Enqueue> Sender<P> {
     }
 
     pub(super) fn task(&mut self, ledger: &mut Ledger, seq: Seq, write: Write) {
-        self.parking.tasks.push(Task {
+        self.dead_letters.tasks.push(Task {
             seq,
-            identity: None,
+            hold_key: None,
             write,
         });
-        ledger.set_state(seq, RowState::Parked);
+        ledger.set_state(seq, RowState::Storing);
     }
 
     /// A task was carried out; that was durable when the log stood at `durable`. The settled row.
@@ -97,36 +97,38 @@ impl<P: Enqueue> Sender<P> {
         &mut self,
         ledger: &mut Ledger,
         seq: Seq,
-        identity: Option<&Identity>,
+        hold_key: Option<&HoldKey>,
         write: &Write,
         durable: Lsn,
     ) -> Option<Row> {
         let row = ledger.settle_written(seq, durable)?;
         let open = match write {
-            Write::Park(park) => {
-                if let Some(identity) = identity {
-                    self.parking.held.written(identity, park.place);
+            Write::NewLetter(new_letter) => {
+                if let Some(hold_key) = hold_key {
+                    self.dead_letters.held.written(hold_key, new_letter.place);
                 }
                 return Some(row);
             }
             Write::Move { .. } => return Some(row),
             Write::Resolve { id } => {
-                self.parking.flying.remove(id);
+                self.dead_letters.flying.remove(id);
                 false
             }
             Write::Fail(failure) => {
-                self.parking.flying.remove(&failure.id);
+                self.dead_letters.flying.remove(&failure.id);
                 true
             }
             Write::Return { id, .. } => {
-                self.parking.flying.remove(id);
-                self.parking.held_rows += 1;
+                self.dead_letters.flying.remove(id);
+                self.dead_letters.held_rows += 1;
                 true
             }
         };
         let taken = row.letter.as_ref().and_then(|letter| letter.taken.as_ref());
         if let Some(taken) = taken {
-            self.parking.held.landed(&taken.identity, taken.born, open);
+            self.dead_letters
+                .held
+                .landed(&taken.hold_key, taken.born, open);
         }
         Some(row)
     }

@@ -113,7 +113,7 @@ pub struct Topic {
     /// Since when it is answered as closed without a break.
     pub closed_since: Option<Now>,
     /// It has dead letters for being closed: while it stays so, its new rows become letters at once.
-    pub parking: bool,
+    pub has_letters: bool,
     /// How many of them there are, about.
     pub letters: u64,
     /// A letter waits for its first answer.
@@ -146,7 +146,10 @@ impl Topic {
 
     /// Rows or letters wait for it.
     fn is_needed(&self) -> bool {
-        !self.waiting.is_empty() || !self.letters_alone.is_empty() || self.parking || self.wanted
+        !self.waiting.is_empty()
+            || !self.letters_alone.is_empty()
+            || self.has_letters
+            || self.wanted
     }
 
     /// The way of its next row. A letter tries a topic that refused records at once: that is what an
@@ -226,7 +229,7 @@ impl Topics {
             oversized: None,
             since: None,
             closed_since: None,
-            parking: false,
+            has_letters: false,
             letters: 0,
             wanted: false,
             limit: Limit::Unasked,
@@ -456,7 +459,7 @@ impl Topics {
         if state == TopicState::Open {
             topic.since = None;
         }
-        if state == TopicState::Open && std::mem::take(&mut topic.parking) {
+        if state == TopicState::Open && std::mem::take(&mut topic.has_letters) {
             self.opened.push(topic.name.clone());
         }
         topic.wanted = false;
@@ -480,23 +483,23 @@ impl Topics {
     pub fn seen(&mut self, number: usize, visible: bool) {
         let topic = &mut self.topics[number];
         let news = visible && !std::mem::replace(&mut topic.visible, visible);
-        if news && topic.parking {
+        if news && topic.has_letters {
             self.opened.push(topic.name.clone());
         }
     }
 
     /// Has so many dead letters for being closed.
-    pub fn park(&mut self, number: usize, letters: u64) {
+    pub fn set_letters(&mut self, number: usize, letters: u64) {
         let topic = &mut self.topics[number];
-        (topic.parking, topic.letters) = (true, letters);
+        (topic.has_letters, topic.letters) = (true, letters);
     }
 
     /// Only these have dead letters for being closed, and so many; rows of the others wait again.
-    pub fn keep_parking(&mut self, closed: &[(String, u64)]) {
-        for topic in self.topics.iter_mut().filter(|topic| topic.parking) {
+    pub fn keep_letters(&mut self, closed: &[(String, u64)]) {
+        for topic in self.topics.iter_mut().filter(|topic| topic.has_letters) {
             let found = closed.iter().find(|(name, _)| **name == *topic.name);
             topic.letters = found.map_or(0, |(_, letters)| *letters);
-            topic.parking = found.is_some();
+            topic.has_letters = found.is_some();
         }
     }
 
@@ -705,7 +708,7 @@ mod tests {
             topics.answer(topic, TopicState::Missing);
         }
         topics.wait(rows, Seq(1), now);
-        topics.park(letters, 1);
+        topics.set_letters(letters, 1);
         topics.watch_closed(now);
         now.instant += MISSED_FOR;
         topics.watch_closed(now);

@@ -135,7 +135,7 @@ impl<P: Enqueue> Sender<P> {
             return Report::Failed(code);
         }
         match (source, class, topic) {
-            // Alone and refused: guilty.
+            // Alone and refused: the fault is its own.
             (Source::Probe, Class::Event, _) => {
                 self.suspect_like(ledger, seq, code);
                 if let Some(number) = topic.filter(|_| is_size(code)) {

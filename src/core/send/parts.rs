@@ -2,7 +2,7 @@
 
 use super::{Enqueue, Sender, map};
 use crate::core::{
-    dead_letter::stored::{Kept, Raw},
+    dead_letter::stored::{Raw, StoredRecord},
     ledger::{Content, Ledger, Row, Seq},
     pgoutput::Tuple,
     record::{
@@ -15,36 +15,36 @@ use crate::core::{
 pub struct Parts {
     pub topic: String,
     pub key: Option<Vec<u8>>,
-    pub kept: Option<Kept>,
+    pub stored: Option<StoredRecord>,
     pub raw: Option<Raw>,
     pub(super) unmappable: Option<Unmappable>,
 }
 
 impl<P: Enqueue> Sender<P> {
     /// The row's record with bytes of its own.
-    fn kept(&mut self, row: &Row) -> Result<Kept, Unmappable> {
+    fn stored(&mut self, row: &Row) -> Result<StoredRecord, Unmappable> {
         let mut record = map(&mut self.mapper, row)?;
         let giant = record.payload.take_if(|payload| payload.len() > GIANT);
-        let mut kept = Kept::of(&record);
+        let mut stored = StoredRecord::of(&record);
         if let Some(giant) = giant.map(std::ptr::from_ref) {
-            kept.payload = match self.mapper.take_buffer(giant) {
+            stored.payload = match self.mapper.take_buffer(giant) {
                 Some(buffer) => Some(buffer),
                 // The bytes are the row's own, and the ledger keeps those.
                 None => map(&mut self.mapper, row)?.payload.map(<[u8]>::to_vec),
             };
         }
-        Ok(kept)
+        Ok(stored)
     }
 
     pub(super) fn parts(&mut self, row: &Row) -> Parts {
-        let kept = self.kept(row);
+        let stored = self.stored(row);
         self.mapper.shrink();
-        let unmappable = match kept {
-            Ok(kept) => {
+        let unmappable = match stored {
+            Ok(stored) => {
                 return Parts {
-                    topic: kept.topic.clone(),
-                    key: kept.key.clone(),
-                    kept: Some(kept),
+                    topic: stored.topic.clone(),
+                    key: stored.key.clone(),
+                    stored: Some(stored),
                     raw: None,
                     unmappable: None,
                 };
@@ -54,7 +54,7 @@ impl<P: Enqueue> Sender<P> {
         let mut parts = Parts {
             topic: String::new(),
             key: None,
-            kept: None,
+            stored: None,
             raw: None,
             unmappable: Some(unmappable),
         };
@@ -69,7 +69,9 @@ impl<P: Enqueue> Sender<P> {
     /// Topic, key and chosen partition, as far as the row has them. Does not touch the payload, which may be giant.
     fn address(&mut self, row: &Row) -> (String, Option<Vec<u8>>, Option<i32>) {
         let row = match &row.content {
-            Content::Kept(kept) => return (kept.topic.clone(), kept.key.clone(), kept.partition),
+            Content::StoredRecord(stored) => {
+                return (stored.topic.clone(), stored.key.clone(), stored.partition);
+            }
             Content::Tuple { shape, tuple } => OutboxRow::new(shape, Tuple::from_bytes(tuple)),
         };
         let Ok(row) = row else {
@@ -99,10 +101,10 @@ impl<P: Enqueue> Sender<P> {
     pub fn parts_of_letter(&mut self, row: &Row) -> Parts {
         match &row.content {
             // As it was kept, without what tells of its replay.
-            Content::Kept(kept) => Parts {
-                topic: kept.topic.clone(),
-                key: kept.key.clone(),
-                kept: Some(Kept::clone(kept)),
+            Content::StoredRecord(stored) => Parts {
+                topic: stored.topic.clone(),
+                key: stored.key.clone(),
+                stored: Some(StoredRecord::clone(stored)),
                 raw: None,
                 unmappable: None,
             },
@@ -115,7 +117,7 @@ pub(super) fn outbox_name(row: &Row) -> String {
     match (&row.letter, &row.content) {
         (Some(letter), _) => letter.outbox.to_string(),
         (None, Content::Tuple { shape, .. }) => shape.mapping.table.to_string(),
-        (None, Content::Kept(_)) => String::new(),
+        (None, Content::StoredRecord(_)) => String::new(),
     }
 }
 

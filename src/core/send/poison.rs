@@ -37,7 +37,7 @@ impl fmt::Display for Poison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "event {}", self.event_id)?;
         match self.origin {
-            Origin::Stream | Origin::Letter => write!(f, " at {}", self.position)?,
+            Origin::Stream | Origin::DeadLetter => write!(f, " at {}", self.position)?,
             Origin::TableLetter | Origin::Table(_) => write!(f, " of the table")?,
         }
         self.topic

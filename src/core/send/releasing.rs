@@ -4,17 +4,17 @@
 use std::collections::HashMap;
 
 use super::{
-    Enqueue, Main, Parking, Sender, Task,
-    parking::{Asked, Flight, nothing},
+    Enqueue, LetterState, Main, Sender, Task,
+    dead_letters::{Asked, Flight, nothing},
     poison::event_fault,
 };
 use crate::core::{
     dead_letter::{
-        hold_key::{Identity, Turn},
+        hold_key::{HoldKey, Turn},
         model::{self, Body, Look, Looked, Take, Taken, Wanted, Write},
-        stored::Place,
+        stored::LogPosition,
     },
-    ledger::{self, Content, Ledger, Letter, RowState},
+    ledger::{self, Content, DeadLetter, Ledger, RowState},
     record::{relation::Relations, row::Origin},
     send::lane::{TopicState, Topics},
 };
@@ -23,17 +23,20 @@ impl<P: Enqueue> Sender<P> {
     /// How many bytes of letters may be read from the table now; a larger one alone. `None`: those in
     /// memory come first.
     pub fn letter_room(&self, ledger: &Ledger) -> Option<u64> {
-        let room = self.parking.max_bytes.checked_sub(ledger.letter_bytes());
+        let room = self
+            .dead_letters
+            .max_bytes
+            .checked_sub(ledger.letter_bytes());
         room.filter(|room| *room > 0)
     }
 
     /// The first row that was read and is in no lane yet, letters aside.
-    fn first_unwalked(&self, ledger: &Ledger) -> Option<Place> {
+    fn first_unwalked(&self, ledger: &Ledger) -> Option<LogPosition> {
         let mut from = self.cursor;
         while let Some(seq) = ledger.first_from(from) {
             let row = ledger.row(seq)?;
             if row.letter.is_none() {
-                return Some(self.parking.place(row));
+                return Some(self.dead_letters.place(row));
             }
             from = seq.next();
         }
@@ -44,19 +47,19 @@ impl<P: Enqueue> Sender<P> {
     pub fn next_take(&mut self, ledger: &Ledger) -> Option<Take> {
         let max_bytes = self.letter_room(ledger)?;
         let unwalked = self.first_unwalked(ledger);
-        let parking = &mut self.parking;
-        if parking.asked.is_some() {
+        let dead_letters = &mut self.dead_letters;
+        if dead_letters.asked.is_some() {
             return None;
         }
-        parking.hand_over = None;
-        let mut turn = next_turn(parking, &mut self.topics, max_bytes)?;
-        let of = &turn.identity;
-        let Some(mut below) = parking.read(ledger) else {
-            parking.held.put_off();
+        dead_letters.final_release = None;
+        let mut turn = next_turn(dead_letters, &mut self.topics, max_bytes)?;
+        let of = &turn.hold_key;
+        let Some(mut below) = dead_letters.read(ledger) else {
+            dead_letters.held.put_off();
             return None;
         };
         let topic = self.topics.get(of.topic);
-        turn.last &= !parking.is_busy();
+        turn.last &= !dead_letters.is_busy();
         // Where the topic is closed they fail, and nothing is handed over.
         turn.last &= !topic.is_closed();
         if turn.last {
@@ -64,56 +67,56 @@ impl<P: Enqueue> Sender<P> {
             if !matches!(self.main, Main::Ready(_)) {
                 return None;
             }
-            parking.hand_over = Some(of.clone());
+            dead_letters.final_release = Some(of.clone());
             let is_walked = ledger.first_from(self.cursor).is_none();
-            if parking.held.has_unwritten(of) || !is_walked || !topic.waiting.is_empty() {
+            if dead_letters.held.has_unwritten(of) || !is_walked || !topic.waiting.is_empty() {
                 return None;
             }
         }
         // Rows that wait in the lane are not held yet, and come before those that are held since.
-        let waits = parking.first_waiting(ledger, topic);
-        let cause = parking.held.cause(of.group, of.topic, &of.key);
+        let waits = dead_letters.first_waiting(ledger, topic);
+        let cause = dead_letters.held.cause(of.group, of.topic, &of.key);
         if waits.is_some_and(|waits| cause.is_some_and(|cause| cause.place > waits)) {
             // The key stays ready: as many rows as may be held are no reason to stop then.
-            parking.held.put_off();
+            dead_letters.held.put_off();
             return None;
         }
         // A row that was read and found no way to the producer yet may come before the letters, too.
         let bounds = [turn.below, waits, unwalked].into_iter().flatten();
         if !crate::faults::is_on(crate::faults::TAKE_TOO_FAR) {
-            below = bounds.fold(below, Place::min);
+            below = bounds.fold(below, LogPosition::min);
         }
         let take = Take {
-            tables: parking.tables(of.group),
+            tables: dead_letters.tables(of.group),
             topic: self.topics.get(of.topic).name.to_string(),
             key: of.key.to_vec(),
             below,
-            max_rows: parking.batch.min(parking.free() / 2).max(1),
+            max_rows: dead_letters.batch.min(dead_letters.free() / 2).max(1),
             max_bytes: half(max_bytes),
-            except: parking.flying.keys().copied().collect(),
+            except: dead_letters.flying.keys().copied().collect(),
         };
-        parking.asked = Some(Asked {
-            of: turn.identity,
+        dead_letters.asked = Some(Asked {
+            of: turn.hold_key,
             last: turn.last,
-            generation: parking.held.generation(),
+            generation: dead_letters.held.generation(),
         });
-        parking.held.take_turn();
+        dead_letters.held.take_turn();
         Some(take)
     }
 
     /// They were not taken: the database didn't answer.
     pub fn not_taken(&mut self) {
-        if let Some(asked) = self.parking.asked.take() {
-            self.parking.held.not_yet(&asked.of);
+        if let Some(asked) = self.dead_letters.asked.take() {
+            self.dead_letters.held.not_yet(&asked.of);
         }
-        self.parking.hand_over = None;
+        self.dead_letters.final_release = None;
     }
 
     /// Letters of the key that was asked for.
     pub fn taken(&mut self, ledger: &mut Ledger, relations: &Relations, taken: Taken) {
-        let parking = &mut self.parking;
-        parking.hand_over = None;
-        let Some(asked) = parking.asked.take() else {
+        let dead_letters = &mut self.dead_letters;
+        dead_letters.final_release = None;
+        let Some(asked) = dead_letters.asked.take() else {
             return;
         };
         let Asked {
@@ -125,29 +128,33 @@ impl<P: Enqueue> Sender<P> {
         let alone = taken.letters.iter().any(|letter| letter.failed);
         // Without a letter nothing holds the key, whatever its topic does.
         let ends = last || taken.letters.is_empty();
-        let is_free = ends && !alone && taken.left == 0 && !parking.held.has_unwritten(&of);
+        let is_free = ends && !alone && taken.left == 0 && !dead_letters.held.has_unwritten(&of);
         let is_free = is_free || crate::faults::is_on(crate::faults::RELEASE_EARLY);
         if taken.letters.is_empty() {
             match taken.waits_for {
-                Some(cause) => parking.held.waits_for(&of, cause),
-                None if is_free => parking.held.release(&of),
+                Some(cause) => dead_letters.held.waits_for(&of, cause),
+                None if is_free => dead_letters.held.release(&of),
                 // It is handed over at its next turn.
                 None if taken.left == 0 => {
-                    parking.held.taken(&of, 0, 0);
-                    parking.held.not_yet(&of);
+                    dead_letters.held.taken(&of, 0, 0);
+                    dead_letters.held.not_yet(&of);
                 }
                 None => {
-                    parking.look_again = true;
-                    parking.held.waits_for_stream(&of);
+                    dead_letters.look_again = true;
+                    dead_letters.held.waits_for_stream(&of);
                 }
             }
             return;
         }
-        let born = parking.held.taken(&of, taken.letters.len(), taken.left);
-        parking.held_rows = parking.held_rows.saturating_sub(taken.letters.len() as u64);
+        let born = dead_letters
+            .held
+            .taken(&of, taken.letters.len(), taken.left);
+        dead_letters.held_rows = dead_letters
+            .held_rows
+            .saturating_sub(taken.letters.len() as u64);
         for letter in taken.letters {
             let from = ledger::Taken {
-                identity: of.clone(),
+                hold_key: of.clone(),
                 born,
                 generation,
             };
@@ -155,81 +162,82 @@ impl<P: Enqueue> Sender<P> {
             self.open_letter(ledger, relations, letter, Some(from), alone);
         }
         if is_free {
-            self.parking.held.release(&of);
+            self.dead_letters.held.release(&of);
         }
     }
 
     /// What the next look needs to know; `after`: letters up to this id could not be sent.
     pub fn next_look(&mut self, after: i64, acted_on: Vec<i64>) -> Look {
-        self.parking.begin_look();
-        let closed = self.topics.iter().filter(|(_, topic)| topic.parking);
+        self.dead_letters.begin_look();
+        let closed = self.topics.iter().filter(|(_, topic)| topic.has_letters);
         Look {
             after,
-            except: self.parking.flying.keys().copied().collect(),
+            except: self.dead_letters.flying.keys().copied().collect(),
             topics: closed.map(|(_, topic)| topic.name.to_string()).collect(),
-            most: i64::try_from(self.parking.max_held_rows).unwrap_or(i64::MAX),
+            most: i64::try_from(self.dead_letters.max_held_rows).unwrap_or(i64::MAX),
             acted_on,
-            tables: self.parking.tables(0),
+            tables: self.dead_letters.tables(0),
         }
     }
 
     /// Which of these letters to fetch now, and how many bytes of them; a larger one alone.
     pub fn next_fetch(&mut self, ledger: &Ledger, named: &[Named]) -> Option<(Vec<i64>, u64)> {
         let left = self.letter_room(ledger).filter(|_| !named.is_empty())?;
-        let crowds = self.parking.crowds(left);
+        let crowds = self.dead_letters.crowds(left);
         let ids = named.iter().filter(|letter| !crowds(letter.topic));
         let ids: Vec<i64> = ids.map(|letter| letter.id).collect();
-        self.parking.look_again |= ids.len() < named.len();
+        self.dead_letters.look_again |= ids.len() < named.len();
         (!ids.is_empty()).then(|| (ids, half(left)))
     }
 
     /// What there is to do in the table: keys wake up, and letters of keys that aren't held are named
     /// to be fetched.
     pub fn looked(&mut self, ledger: &Ledger, looked: &Looked) -> Vec<Named> {
-        self.parking.look_again = looked.next.is_some();
+        self.dead_letters.look_again = looked.next.is_some();
         // Rows that were held during the look are not written yet.
-        let is_held =
-            |task: &&Task| matches!(&task.write, Write::Park(park) if park.behind.is_some());
-        let unwritten = self.parking.tasks.iter().filter(is_held).count();
-        self.parking.held_rows = looked.counts.held + unwritten as u64;
-        // What is parked and not written yet is not in the table.
-        if !self.parking.has_tasks() {
-            self.topics.keep_parking(&looked.closed_topics);
+        let is_held = |task: &&Task| matches!(&task.write, Write::NewLetter(new_letter) if new_letter.behind.is_some());
+        let unwritten = self.dead_letters.tasks.iter().filter(is_held).count();
+        self.dead_letters.held_rows = looked.counts.held + unwritten as u64;
+        // What is held and not written yet is not in the table.
+        if !self.dead_letters.has_tasks() {
+            self.topics.keep_letters(&looked.closed_topics);
         }
         for wanted in looked.first.iter().chain(&looked.ignored) {
-            if !self.parking.leaves_out(&wanted.outbox)
-                && let Some(of) = self.identity(wanted)
-                && self.parking.held.contains(&of)
+            if !self.dead_letters.leaves_out(&wanted.outbox)
+                && let Some(of) = self.hold_key(wanted)
+                && self.dead_letters.held.contains(&of)
             {
-                self.parking.held.wake(&of);
+                self.dead_letters.held.wake(&of);
             }
         }
         let mut fetch = Vec::new();
-        let crowds = self.parking.crowds(self.letter_room(ledger).unwrap_or(0));
+        let crowds = self
+            .dead_letters
+            .crowds(self.letter_room(ledger).unwrap_or(0));
         // How many more of each topic may be named.
         let mut shares = HashMap::new();
         for wanted in &looked.replaying {
-            if self.parking.flying.contains_key(&wanted.id) {
+            if self.dead_letters.flying.contains_key(&wanted.id) {
                 continue;
             }
             // Letters that an operator made to send an event once more have no place and no order.
-            let is_placed = wanted.place.is_some() && !self.parking.leaves_out(&wanted.outbox);
-            let of = self.identity(wanted).filter(|_| is_placed);
-            if let Some(of) = of.filter(|of| self.parking.held.contains(of)) {
-                self.parking.held.wake(&of);
+            let is_placed = wanted.place.is_some() && !self.dead_letters.leaves_out(&wanted.outbox);
+            let of = self.hold_key(wanted).filter(|_| is_placed);
+            if let Some(of) = of.filter(|of| self.dead_letters.held.contains(of)) {
+                self.dead_letters.held.wake(&of);
                 continue;
             }
             if !self.is_read(ledger, wanted) {
-                self.parking.look_again = true;
+                self.dead_letters.look_again = true;
                 continue;
             }
             let topic = self.topics.number(&wanted.topic);
             let share = shares.entry(topic).or_insert_with(|| match crowds(topic) {
                 true => 0,
-                false => half(self.parking.free() as u64),
+                false => half(self.dead_letters.free() as u64),
             });
-            if *share == 0 || fetch.len() >= self.parking.free() {
-                self.parking.look_again = true;
+            if *share == 0 || fetch.len() >= self.dead_letters.free() {
+                self.dead_letters.look_again = true;
                 continue;
             }
             *share -= 1;
@@ -238,21 +246,21 @@ impl<P: Enqueue> Sender<P> {
         }
         // Behind these there may be some that make room for held rows.
         if looked.next.is_none() {
-            self.parking.end_look();
+            self.dead_letters.end_look();
         }
         fetch
     }
 
     /// Its row was read. What an operator sends once more has no place and waits for none.
     fn is_read(&self, ledger: &Ledger, wanted: &Wanted) -> bool {
-        let below = self.parking.read(ledger);
-        let below = below.filter(|_| !self.parking.leaves_out(&wanted.outbox));
+        let below = self.dead_letters.read(ledger);
+        let below = below.filter(|_| !self.dead_letters.leaves_out(&wanted.outbox));
         wanted.place.is_none_or(|place| Some(place) < below)
     }
 
-    pub(super) fn identity(&mut self, wanted: &Wanted) -> Option<Identity> {
-        Some(Identity {
-            group: self.parking.group_named(&wanted.outbox),
+    pub(super) fn hold_key(&mut self, wanted: &Wanted) -> Option<HoldKey> {
+        Some(HoldKey {
+            group: self.dead_letters.group_named(&wanted.outbox),
             topic: self.topics.number(&wanted.topic),
             key: wanted.key.as_deref()?.into(),
         })
@@ -263,10 +271,10 @@ impl<P: Enqueue> Sender<P> {
         &mut self,
         ledger: &mut Ledger,
         relations: &Relations,
-        letters: Vec<model::Letter>,
+        letters: Vec<model::DeadLetter>,
     ) {
         for letter in letters {
-            if !self.parking.flying.contains_key(&letter.id) {
+            if !self.dead_letters.flying.contains_key(&letter.id) {
                 // What was published before may go with others.
                 let alone = letter.failed || !letter.resend;
                 self.open_letter(ledger, relations, letter, None, alone);
@@ -279,27 +287,31 @@ impl<P: Enqueue> Sender<P> {
         &mut self,
         ledger: &mut Ledger,
         relations: &Relations,
-        letter: model::Letter,
+        letter: model::DeadLetter,
         taken: Option<ledger::Taken>,
         alone: bool,
     ) {
         let (id, topic) = (letter.id, self.topics.number(&letter.topic));
         let before = ledger.letter_bytes();
         let (origin, content, broken) = match letter.body {
-            Body::Kept(mut kept) => {
+            Body::StoredRecord(mut stored) => {
                 // Kept is also where a record failed that its key had sent there.
                 let mapping = relations.mapping_of(&letter.outbox);
-                kept.partition = kept
+                stored.partition = stored
                     .partition
                     .filter(|_| mapping.is_some_and(|mapping| mapping.chooses_partition()));
-                (Origin::Letter, Content::Kept(Box::new(kept)), None)
+                (
+                    Origin::DeadLetter,
+                    Content::StoredRecord(Box::new(stored)),
+                    None,
+                )
             }
-            Body::Broken(text) => (Origin::Letter, nothing(), Some(text)),
+            Body::Broken(text) => (Origin::DeadLetter, nothing(), Some(text)),
             Body::Row {
                 columns,
                 tuple,
                 origin,
-            } => match relations.shape_of_kept(&letter.outbox, &columns) {
+            } => match relations.shape_of_stored(&letter.outbox, &columns) {
                 Some(shape) => {
                     let tuple = tuple.into();
                     (origin, Content::Tuple { shape, tuple }, None)
@@ -317,7 +329,7 @@ impl<P: Enqueue> Sender<P> {
             RowState::Waiting
         };
         let committed_at = letter.committed_at;
-        let letter = Letter {
+        let letter = DeadLetter {
             id: letter.id,
             attempts: letter.attempts,
             outbox: letter.outbox.into(),
@@ -329,7 +341,7 @@ impl<P: Enqueue> Sender<P> {
         };
         let seq = ledger.open_letter(origin, committed_at, content, letter, state);
         let bytes = ledger.letter_bytes() - before;
-        self.parking.flying.insert(id, Flight { topic, bytes });
+        self.dead_letters.flying.insert(id, Flight { topic, bytes });
         if let Some(text) = broken {
             let fault = event_fault("letter_broken", text);
             self.letter_fails(ledger, seq, fault);
@@ -350,28 +362,28 @@ fn half(left: u64) -> u64 {
 }
 
 /// The next key whose topic was asked for; what cannot be routed has none to ask for.
-fn next_turn(parking: &mut Parking, topics: &mut Topics, bytes_left: u64) -> Option<Turn> {
-    if parking.held.ready() == 0 {
+fn next_turn(dead_letters: &mut LetterState, topics: &mut Topics, bytes_left: u64) -> Option<Turn> {
+    if dead_letters.held.ready() == 0 {
         return None;
     }
-    let (crowded, crowds) = (parking.is_crowded(), parking.crowds(bytes_left));
-    for _ in 0..parking.held.ready() {
-        let turn = parking.held.turn(parking.batch)?;
+    let (crowded, crowds) = (dead_letters.overflows(), dead_letters.crowds(bytes_left));
+    for _ in 0..dead_letters.held.ready() {
+        let turn = dead_letters.held.turn(dead_letters.batch)?;
         // What is released makes room among held rows and takes some in memory; to free a key does neither.
         let has_room = match turn.is_empty {
             true => !crowded,
-            false => !crowds(turn.identity.topic),
+            false => !crowds(turn.hold_key.topic),
         };
-        let held = &mut parking.held;
+        let held = &mut dead_letters.held;
         if !has_room {
             held.put_off();
             continue;
         }
-        let topic = topics.get(turn.identity.topic);
+        let topic = topics.get(turn.hold_key.topic);
         if topic.state != TopicState::Unasked || topic.name.is_empty() {
             return Some(turn);
         }
-        topics.want(turn.identity.topic);
+        topics.want(turn.hold_key.topic);
         held.put_off();
     }
     None

@@ -1,4 +1,4 @@
-//! The walk against a model of brokers: batches refused for one guilty record, brokers that know
+//! The walk against a model of brokers: batches refused for one rejected record, brokers that know
 //! nothing of a producer, topics that come, go and deny, producers that end, streams that start again. Seeds are printed by proptest.
 
 use std::{
@@ -17,7 +17,7 @@ use crate::{
         dead_letter::{
             circuit_breaker::Guard,
             model::{self, Write},
-            stored::Kept,
+            stored::StoredRecord,
         },
         pgoutput::{Column, Relation},
         position::{Lsn, PgTime},
@@ -65,8 +65,8 @@ pub fn at_epoch() -> Now {
     at(jiff::Timestamp::UNIX_EPOCH)
 }
 
-fn parking() -> Parking {
-    DeadLetters::default().parking(&Delivery::default())
+fn dead_letters() -> LetterState {
+    DeadLetters::default().dead_letters(&Delivery::default())
 }
 
 fn partitioner() -> Partitioner {
@@ -79,7 +79,7 @@ struct World {
     /// Events in the order in which they arrived.
     arrived: Vec<Event>,
     closed: HashMap<usize, TopicState>,
-    guilty: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     sent: HashMap<Seq, Event>,
     /// Purged while they were in the second producer: every other one was on its way already.
     purged: HashSet<Seq>,
@@ -181,7 +181,7 @@ impl Run {
         let (main_handle, probe_queue) = (main.handle(), probe.queue.clone());
         Run {
             ledger: Ledger::new(8, 1 << 20),
-            sender: Sender::new(main, probe, partitioner(), parking(), at_epoch()),
+            sender: Sender::new(main, probe, partitioner(), dead_letters(), at_epoch()),
             main: main_handle,
             probe: probe_queue,
             shape: shape(),
@@ -190,15 +190,15 @@ impl Run {
         }
     }
 
-    fn open(&mut self, topic: usize, key: usize, guilty: bool) {
+    fn open(&mut self, topic: usize, key: usize, rejected: bool) {
         if !self.ledger.has_room(100) || self.sender.poison().is_some() {
             return;
         }
         let number = self.events.len() as u64;
         let event = Event { topic, key, number };
         self.events.push(event);
-        if guilty {
-            self.world.borrow_mut().guilty.insert(number);
+        if rejected {
+            self.world.borrow_mut().rejected.insert(number);
         }
         self.open_event(event);
     }
@@ -265,9 +265,9 @@ impl Run {
             TopicState::Denied => Some(Code::TopicAuthorizationFailed),
             TopicState::Unsupported => Some(Code::UnsupportedForMessageFormat),
             _ => {
-                let mut guilty = events.map(|event| world.guilty.contains(&event.number));
-                guilty
-                    .any(|guilty| guilty)
+                let mut rejected = events.map(|event| world.rejected.contains(&event.number));
+                rejected
+                    .any(|rejected| rejected)
                     .then_some(Code::MessageSizeTooLarge)
             }
         }
@@ -317,7 +317,7 @@ impl Run {
                 TopicState::Missing => Outcome::Failed(Code::UnknownPartition),
                 TopicState::Denied => Outcome::Failed(Code::TopicAuthorizationFailed),
                 TopicState::Unsupported => Outcome::Failed(Code::UnsupportedForMessageFormat),
-                _ if world.guilty.contains(&event.number) => {
+                _ if world.rejected.contains(&event.number) => {
                     Outcome::Failed(Code::MessageSizeTooLarge)
                 }
                 _ => Outcome::Delivered,
@@ -509,8 +509,8 @@ fn a_record_that_was_refused_for_its_time_goes_with_the_time_of_sending() {
 }
 
 /// One whose order doesn't count; its event's number is 100 higher.
-fn letter(id: i64, topic: &str) -> model::Letter {
-    model::Letter {
+fn letter(id: i64, topic: &str) -> model::DeadLetter {
+    model::DeadLetter {
         id,
         outbox: "s.t".into(),
         topic: topic.into(),
@@ -521,7 +521,7 @@ fn letter(id: i64, topic: &str) -> model::Letter {
         attempts: 0,
         failed: true,
         resend: false,
-        body: model::Body::Kept(Kept {
+        body: model::Body::StoredRecord(StoredRecord {
             topic: topic.into(),
             key: None,
             headers: Vec::new(),
@@ -579,7 +579,7 @@ fn a_topic_that_acknowledges_nothing_holds_up_no_suspects_and_no_letters_of_othe
 fn a_template_that_names_one_missing_topic_after_another_stops_at_the_guard() {
     let mut run = Run::new();
     run.shape = shape_of("hold-key").0;
-    run.sender.parking.guard = Guard::new(2, Duration::from_secs(60));
+    run.sender.dead_letters.guard = Guard::new(2, Duration::from_secs(60));
     for topic in [0, 0, 0, 1, 2] {
         run.open(topic, topic, false);
     }
@@ -626,8 +626,8 @@ fn letters_that_wait_for_a_broker_leave_room_for_those_of_other_topics() {
             let fitting = (bytes / size).max(1) as usize;
             let letters = ids.into_iter().take(fitting).map(|id| {
                 let mut letter = letter(id, topic(id));
-                if let model::Body::Kept(kept) = &mut letter.body {
-                    kept.payload = Some(vec![b'x'; size as usize]);
+                if let model::Body::StoredRecord(stored) = &mut letter.body {
+                    stored.payload = Some(vec![b'x'; size as usize]);
                 }
                 letter
             });
@@ -673,7 +673,7 @@ fn a_letter_of_a_topic_that_refuses_records_holds_up_no_other_letter() {
         .map(|e| e.number)
         .collect();
     assert_eq!(arrived, [102]);
-    let tasks = run.sender.parking.take_tasks(9);
+    let tasks = run.sender.dead_letters.take_tasks(9);
     let fails = |task: &Task| matches!(&task.write, Write::Fail(failure) if failure.id == 1);
     assert!(tasks.iter().any(fails), "it goes back to the table");
 }
@@ -684,8 +684,8 @@ fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_t
     let relations = shape_of("stop").1;
     let keyed = |id, key: usize| {
         let mut letter = letter(id, "t0");
-        if let model::Body::Kept(kept) = &mut letter.body {
-            kept.key = KEYS[key].map(Into::into);
+        if let model::Body::StoredRecord(stored) = &mut letter.body {
+            stored.key = KEYS[key].map(Into::into);
         }
         letter
     };
@@ -733,7 +733,7 @@ fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_t
     let mut arrived: Vec<u64> = arrived.iter().map(|event| event.number).collect();
     arrived.sort_unstable();
     assert_eq!(arrived, [0, 1, 103]);
-    let tasks = run.sender.parking.take_tasks(9);
+    let tasks = run.sender.dead_letters.take_tasks(9);
     let back = tasks.iter().filter_map(|task| match &task.write {
         Write::Fail(failure) => Some((failure.id, failure.spends, failure.is_dead)),
         _ => None,
@@ -774,7 +774,7 @@ enum Step {
     Open {
         topic: usize,
         key: usize,
-        guilty: bool,
+        rejected: bool,
     },
     MainBatch(usize, bool),
     ProbeReport,
@@ -790,7 +790,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => (0..TOPICS, 0..KEYS.len(), prop::bool::weighted(0.01))
-            .prop_map(|(topic, key, guilty)| Step::Open { topic, key, guilty }),
+            .prop_map(|(topic, key, rejected)| Step::Open { topic, key, rejected }),
         8 => (1usize..4, any::<bool>()).prop_map(|(size, pipelined)| Step::MainBatch(size, pipelined)),
         4 => Just(Step::ProbeReport),
         4 => Just(Step::AnswerTopics),
@@ -806,14 +806,14 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// Whatever fails: every event before the first guilty one arrives, first arrivals of a key are
-    /// in commit order, and of the guilty one's key nothing behind it arrives.
+    /// Whatever fails: every event before the first rejected one arrives, first arrivals of a key are
+    /// in commit order, and of the rejected one's key nothing behind it arrives.
     #[test]
     fn everything_arrives_in_order_up_to_the_first_guilty_event(steps in prop::collection::vec(step(), 1..150)) {
         let mut run = Run::new();
         for step in steps {
             match step {
-                Step::Open { topic, key, guilty } => run.open(topic, key, guilty),
+                Step::Open { topic, key, rejected } => run.open(topic, key, rejected),
                 Step::MainBatch(size, pipelined) => run.main_batch(size, pipelined),
                 Step::ProbeReport => run.probe_report(),
                 Step::AnswerTopics => run.answer_topics(),
@@ -829,7 +829,7 @@ proptest! {
         run.finish();
         let world = run.world.borrow();
         let poison = run.sender.poison().map(|p| p.position.commit.bytes() - 1);
-        prop_assert_eq!(poison, world.guilty.first().copied());
+        prop_assert_eq!(poison, world.rejected.first().copied());
         let wanted = |event: &Event| poison.is_none_or(|poison| event.number < poison);
         for event in run.events.iter().filter(|event| wanted(event)) {
             prop_assert!(world.arrived.contains(event), "{:?} is lost", event);

@@ -11,7 +11,7 @@ use crate::{core::position::Lsn, postgres::slot::FromJson};
 
 /// What is listed of a letter.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub struct Letter {
+pub struct DeadLetter {
     pub id: i64,
     pub slot: String,
     /// The outbox table, with its schema; empty where it is not known.
@@ -54,7 +54,7 @@ pub struct Content {
 /// A letter in the form of `dead-letters list --json`: with its content if that was asked for.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listed {
-    pub letter: Letter,
+    pub letter: DeadLetter,
     pub content: Option<Content>,
 }
 
@@ -199,7 +199,7 @@ pub mod tests {
 
     use super::*;
 
-    pub fn letter() -> Letter {
+    pub fn letter() -> DeadLetter {
         serde_json::from_value(json!({
             "id": 7, "slot": "s", "outbox": "public.outbox", "event_id": "e", "position_lsn": "0/16B3748", "position_ordinal": 3,
             "committed_at": "2026-01-02T03:04:05.5+00:00", "topic": "t", "partition": null, "record_ms": 5, "status": "pending",

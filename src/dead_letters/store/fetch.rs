@@ -4,9 +4,9 @@ use serde_json::Value;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use super::{BY_PLACE, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
-use crate::core::dead_letter::stored::{Kept, Raw, headers_from_json};
+use crate::core::dead_letter::stored::{Raw, StoredRecord, headers_from_json};
 use crate::core::{
-    dead_letter::model::{Body, Letter, Owner},
+    dead_letter::model::{Body, DeadLetter, Owner},
     position::PgTime,
     record::row::{Origin, Reread},
 };
@@ -19,7 +19,7 @@ pub async fn fetch(
     ids: &[i64],
     max_bytes: u64,
     moved: &Moved,
-) -> Result<Vec<Letter>, Refused> {
+) -> Result<Vec<DeadLetter>, Refused> {
     let transaction = begin(client, owner, Commit::Local).await?;
     let which = "slot = $1 AND id = ANY ($2) AND status = 'replaying'";
     let sizes = format!(
@@ -48,7 +48,7 @@ pub(super) async fn letters(
     client: &impl GenericClient,
     rows: &[Row],
     moved: &Moved,
-) -> Result<Vec<Letter>, tokio_postgres::Error> {
+) -> Result<Vec<DeadLetter>, tokio_postgres::Error> {
     let mut letters = Vec::with_capacity(rows.len());
     for row in rows {
         letters.push(letter(client, row, moved).await?);
@@ -60,9 +60,9 @@ async fn letter(
     client: &impl GenericClient,
     row: &Row,
     moved: &Moved,
-) -> Result<Letter, tokio_postgres::Error> {
+) -> Result<DeadLetter, tokio_postgres::Error> {
     let class: Option<&str> = row.try_get(10)?;
-    let mut letter = Letter {
+    let mut letter = DeadLetter {
         id: row.try_get(0)?,
         outbox: row.try_get(1)?,
         topic: row.try_get(2)?,
@@ -82,7 +82,7 @@ async fn letter(
 
 pub(super) async fn body(
     client: &impl GenericClient,
-    letter: &Letter,
+    letter: &DeadLetter,
     row: &Row,
     moved: &Moved,
 ) -> Result<Body, tokio_postgres::Error> {
@@ -109,7 +109,7 @@ pub(super) async fn body(
                 origin: match row.try_get::<_, Option<Value>>(11)? {
                     _ if letter.resend => Origin::Table(Reread::Resend),
                     Some(_) => Origin::TableLetter,
-                    None => Origin::Letter,
+                    None => Origin::DeadLetter,
                 },
             },
         });
@@ -123,7 +123,7 @@ pub(super) async fn body(
     };
     Ok(match headers_from_json(&headers) {
         Err(text) => Body::Broken(text),
-        Ok(headers) => Body::Kept(Kept {
+        Ok(headers) => Body::StoredRecord(StoredRecord {
             topic: letter.topic.clone(),
             key: letter.key.clone(),
             headers,

@@ -8,7 +8,7 @@ use super::{COLUMNS, Moved, Refused, fetch::body, reason};
 use crate::{
     config::Outbox,
     core::{
-        dead_letter::model::{Body, Letter},
+        dead_letter::model::{Body, DeadLetter},
         record::row::{Origin, Reread},
     },
     postgres::{
@@ -57,7 +57,7 @@ pub async fn find_event(
     client: &Client,
     sources: &[Source],
     slot: &str,
-    letter: &mut Letter,
+    letter: &mut DeadLetter,
     moved: &Moved,
 ) -> Result<(), Refused> {
     let mut found = in_letters(client, slot, letter, moved).await?;
@@ -111,7 +111,7 @@ fn is_of_table(error: &Error) -> bool {
     code == Some(&SqlState::QUERY_CANCELED) || code.is_some_and(|c| c.code().starts_with("42"))
 }
 
-fn nowhere(letter: &Letter) -> String {
+fn nowhere(letter: &DeadLetter) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
     match letter.outbox.as_str() {
         "" => format!("event {event} is neither a dead letter nor in an outbox table"),
@@ -119,7 +119,7 @@ fn nowhere(letter: &Letter) -> String {
     }
 }
 
-fn ambiguous(letter: &Letter, found: &[Found]) -> String {
+fn ambiguous(letter: &DeadLetter, found: &[Found]) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
     let tables: Vec<&str> = found.iter().map(|found| found.outbox.as_str()).collect();
     format!(
@@ -145,7 +145,7 @@ fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
 async fn in_letters(
     client: &Client,
     slot: &str,
-    asked: &Letter,
+    asked: &DeadLetter,
     moved: &Moved,
 ) -> Result<Vec<Found>, Refused> {
     // By the event's id whatever is known of the table: in the order of ids it could read all letters.

@@ -11,7 +11,7 @@ use crate::{
         dead_letter::{
             again::{Cause, Known, Left, Rank, WithLetter},
             model::{HeldKey, LetterCounts, Loaded, Owner},
-            stored::Place,
+            stored::LogPosition,
         },
         position::{Lsn, PgTime, Position},
     },
@@ -85,7 +85,7 @@ impl Loading {
             }
             let Some(key) = key else { continue };
             let first = Cause {
-                place: Place { life, position },
+                place: LogPosition { life, position },
                 rank: order_by.map(|value| Rank {
                     outbox: outbox.into(),
                     value: value.into(),

@@ -5,14 +5,14 @@ use tokio_postgres::{Client, Transaction, error::SqlState, types::ToSql};
 use super::{BY_PLACE, COLUMNS, Commit, Moved, OPEN, Refused, SIZE, begin, fetch::letters, place};
 use crate::core::dead_letter::{
     model::{Owner, Take, Taken},
-    stored::Place,
+    stored::LogPosition,
 };
 
 /// A letter of a key, as far as the choice of a batch needs it.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     pub id: i64,
-    pub place: Place,
+    pub place: LogPosition,
     /// `pending` or `dead`: it waits itself.
     pub waits: bool,
     /// It failed by its own fault before: it goes alone.
@@ -26,7 +26,7 @@ pub enum Choice {
     /// There are none.
     Nothing,
     /// The first one waits itself.
-    WaitsFor(Place),
+    WaitsFor(LogPosition),
     /// The stream has not been read up to the first one, or one before it is not written yet.
     NotYet,
     /// The first so many.
@@ -34,7 +34,7 @@ pub enum Choice {
 }
 
 /// Chooses among a key's open letters, in order: only those whose rows were read.
-pub fn choose(letters: &[Candidate], below: Place, max_bytes: u64) -> Choice {
+pub fn choose(letters: &[Candidate], below: LogPosition, max_bytes: u64) -> Choice {
     let is_read = |letter: &Candidate| letter.place < below;
     let Some(first) = letters.first() else {
         return Choice::Nothing;

@@ -7,9 +7,9 @@ use serde_json::json;
 use tokio_postgres::{Client, Row, Statement, Transaction, error::SqlState, types::ToSql};
 
 use super::{BY_PLACE, Commit, Moved, OPEN, Refused, begin, giant, lsn, reason};
-use crate::core::dead_letter::stored::{Place, as_ascii, headers_to_json};
+use crate::core::dead_letter::stored::{LogPosition, as_ascii, headers_to_json};
 use crate::core::{
-    dead_letter::model::{Failure, Fate, Noted, Owner, Park, Write},
+    dead_letter::model::{Failure, Fate, NewLetter, Noted, Owner, Write},
     position::Lsn,
     record::mapping::WALPOST_REPLAY,
 };
@@ -70,13 +70,15 @@ async fn write_all(
     let transaction = begin(client, owner, Commit::Durable).await?;
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
-    let park = transaction.prepare(PARK).await?;
+    let new_letter = transaction.prepare(INSERT_NEW).await?;
     // All on their way at once, in order: one round trip for the batch.
     let each = writes.iter().map(|write| {
-        let (transaction, park) = (&transaction, &park);
+        let (transaction, new_letter) = (&transaction, &new_letter);
         async move {
             match write {
-                Write::Park(row) => write_park(transaction, park, owner, row, ascii).await,
+                Write::NewLetter(row) => {
+                    write_new(transaction, new_letter, owner, row, ascii).await
+                }
                 Write::Resolve { id } => transaction.execute(RESOLVE, &[id]).await.map(|_| None),
                 Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
                 Write::Return { id, behind } => {
@@ -99,7 +101,7 @@ async fn write_all(
     Ok((lsn(row.try_get(0)?).unwrap_or(Lsn::ZERO), noted))
 }
 
-fn parts(place: &Place) -> (i32, String, i32) {
+fn parts(place: &LogPosition) -> (i32, String, i32) {
     let ordinal = i32::try_from(place.position.ordinal).unwrap_or(i32::MAX);
     (place.life, place.position.commit.to_string(), ordinal)
 }
@@ -115,7 +117,7 @@ const MOVE: &str = "UPDATE walpost.dead_letter SET life = $2, position_lsn = $3:
     WHERE id = $1 AND status IN ('pending', 'replaying', 'held', 'dead')";
 
 /// A row that was read again and whose letter is resolved is kept once more: its key is held again.
-const PARK: &str = "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
+const INSERT_NEW: &str = "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
           headers, record_ms, payload, raw, status, error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, order_by, held_behind)
         SELECT $1, $2, $3, $4, $5::text::pg_catalog.pg_lsn, $6, '2000-01-01 00:00:00+00'::timestamptz + $7::bigint * interval '1 microsecond', $8, $9, $10,
           $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23,
@@ -159,60 +161,62 @@ fn plain(text: &str, ascii: bool) -> Cow<'_, str> {
     plain.into()
 }
 
-async fn write_park(
+async fn write_new(
     transaction: &Transaction<'_>,
     statement: &Statement,
     owner: &Owner,
-    park: &Park,
+    new_letter: &NewLetter,
     ascii: bool,
 ) -> Result<Option<Noted>, tokio_postgres::Error> {
-    let (life, commit, ordinal) = parts(&park.place);
-    let kept = park.kept.as_ref();
+    let (life, commit, ordinal) = parts(&new_letter.place);
+    let stored = new_letter.stored.as_ref();
     let as_stored = |json| if ascii { as_ascii(json) } else { json };
     // A raw row has no headers yet, but what its record is to say of where it was read.
-    let reread = park.raw.as_ref().and(park.reread);
+    let reread = new_letter.raw.as_ref().and(new_letter.reread);
     let reread = reread.map(|reread| json!([[WALPOST_REPLAY, reread.name()]]));
-    let headers = kept.map(|kept| as_stored(headers_to_json(&kept.headers)));
+    let headers = stored.map(|stored| as_stored(headers_to_json(&stored.headers)));
     let headers = headers.or(reread);
-    let raw = park.raw.as_ref().map(|raw| match ascii {
+    let raw = new_letter.raw.as_ref().map(|raw| match ascii {
         true => Cow::Owned(as_ascii(raw.columns.clone())),
         false => Cow::Borrowed(&raw.columns),
     });
     let raw = raw.as_deref();
-    let event_id = park.event_id.as_deref().map(|id| plain(id, ascii));
-    let fault = park.fault.as_ref();
-    let status = if park.behind.is_some() {
+    let event_id = new_letter.event_id.as_deref().map(|id| plain(id, ascii));
+    let fault = new_letter.fault.as_ref();
+    let status = if new_letter.behind.is_some() {
         "held"
     } else {
         "pending"
     };
-    let behind = park.behind.as_ref().map(parts);
-    let long = park.raw.as_ref().and_then(|raw| raw.long.as_deref());
-    let payload = kept.and_then(|kept| kept.payload.as_deref()).or(long);
+    let behind = new_letter.behind.as_ref().map(parts);
+    let long = new_letter.raw.as_ref().and_then(|raw| raw.long.as_deref());
+    let payload = stored.and_then(|stored| stored.payload.as_deref()).or(long);
     let values: &[&(dyn ToSql + Sync)] = &[
         &owner.slot,
         &life,
-        &park.outbox,
+        &new_letter.outbox,
         &event_id,
         &commit,
         &ordinal,
-        &park.committed_at.micros(),
-        &plain(&park.topic, ascii),
-        &kept.and_then(|kept| kept.partition).or(park.partition),
-        &park.key,
+        &new_letter.committed_at.micros(),
+        &plain(&new_letter.topic, ascii),
+        &stored
+            .and_then(|stored| stored.partition)
+            .or(new_letter.partition),
+        &new_letter.key,
         &headers,
-        &kept.map(|kept| kept.timestamp),
+        &stored.map(|stored| stored.timestamp),
         &giant::beside(payload),
         &raw,
         &status,
         &fault.map(|fault| fault.class),
         &fault.map(|fault| fault.code.as_str()),
         &fault.map(|fault| plain(&fault.text, ascii)),
-        &park.retry_after.map(|after| after.as_secs_f64()),
+        &new_letter.retry_after.map(|after| after.as_secs_f64()),
         &behind.as_ref().map(|behind| behind.0),
         &behind.as_ref().map(|behind| behind.1.as_str()),
         &behind.as_ref().map(|behind| behind.2),
-        &park.order_by,
+        &new_letter.order_by,
     ];
     let noted = noted(transaction.query_opt(statement, values).await?)?;
     if let Some(noted) = &noted {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     core::{
-        ledger::{Content, Letter, RowState},
+        ledger::{Content, DeadLetter, RowState},
         position::PgTime,
         record::{relation::Shape, row::Origin},
         send::{
@@ -55,7 +55,7 @@ async fn a_letter_that_is_sent_makes_neither_latency_nor_an_old_event() {
         shape: shape_of("stop").0,
         tuple: tuple("order", Some("k"), "1").into(),
     };
-    let letter = Letter {
+    let letter = DeadLetter {
         id: 1,
         attempts: 0,
         outbox: "s.t".into(),
@@ -67,7 +67,7 @@ async fn a_letter_that_is_sent_makes_neither_latency_nor_an_old_event() {
     };
     let (long_ago, state) = (PgTime::new(0), RowState::Suspect);
     let ledger = &mut core.ledger;
-    let seq = ledger.open_letter(Origin::Letter, long_ago, content, letter, state);
+    let seq = ledger.open_letter(Origin::DeadLetter, long_ago, content, letter, state);
     let topic = core.sender.topics.number("order");
     let answer = Answer {
         state: TopicState::Open,

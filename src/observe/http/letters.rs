@@ -91,7 +91,7 @@ pub async fn list(
     headers: HeaderMap,
     Query(flags): Query<Vec<(String, String)>>,
 ) -> Result<Response, Refused> {
-    let (selection, with_content) = selection(&shared.desk.book(), &flags)
+    let (selection, with_content) = selection(&shared.operator.book(), &flags)
         .map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
     let is_operator = with_content || shared.is_operator(&headers, &client);
     if with_content {
@@ -106,11 +106,11 @@ pub async fn list(
         *client.turn.lock().await = Some(turn);
     }
     let list = answer(with_content, async {
-        let session = shared.desk.session(is_operator).await?;
+        let session = shared.operator.session(is_operator).await?;
         if with_content {
             // Letters are what was too large for others: look before they are read.
             let bytes = content_bytes(&session.client, &selection).await;
-            if bytes.map_err(|error| shared.desk.trouble(error))? > LONGEST_LIST as u64 {
+            if bytes.map_err(|error| shared.operator.trouble(error))? > LONGEST_LIST as u64 {
                 session.give_back();
                 return Ok(None);
             }
@@ -118,7 +118,7 @@ pub async fn list(
         let (mut text, mut after, mut so_far) = (String::from("["), 0, 0);
         loop {
             let letters = page(&session.client, &selection, with_content, after, so_far).await;
-            let letters = letters.map_err(|error| shared.desk.trouble(error))?;
+            let letters = letters.map_err(|error| shared.operator.trouble(error))?;
             let Some(last) = letters.last() else { break };
             (after, so_far) = (last.letter.id, so_far + letters.len() as u64);
             for letter in &letters {
@@ -239,10 +239,10 @@ pub async fn change(
         ));
     }
     let outcome = answer(true, async {
-        let desk = &shared.desk;
-        let session = desk.session(true).await?;
-        let found = one(&session.client, &desk.book(), number, false).await;
-        let Some(found) = found.map_err(|error| desk.trouble(error))? else {
+        let operator = &shared.operator;
+        let session = operator.session(true).await?;
+        let found = one(&session.client, &operator.book(), number, false).await;
+        let Some(found) = found.map_err(|error| operator.trouble(error))? else {
             session.give_back();
             return Ok(None);
         };
@@ -255,8 +255,8 @@ pub async fn change(
             },
         };
         let from = client.ip().to_string();
-        let outcome = act(&session.client, &desk.book(), verb, Some(&from)).await;
-        let outcome = outcome.map_err(|error| desk.trouble(error))?;
+        let outcome = act(&session.client, &operator.book(), verb, Some(&from)).await;
+        let outcome = outcome.map_err(|error| operator.trouble(error))?;
         session.give_back();
         Ok(Some(outcome))
     })

@@ -44,7 +44,7 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         names: Arc::new(names()),
         refresh: Arc::new(refresh),
         not_ready_after: Duration::from_secs(60),
-        desk: Arc::new(Desk::new(nowhere(), names().slot, Vec::new())),
+        operator: Arc::new(OperatorSession::new(nowhere(), names().slot, Vec::new())),
         guard: Arc::new(Guard::new(&config::Http::default()).unwrap()),
         anybody: Arc::default(),
     };

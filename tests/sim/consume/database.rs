@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Answer, Cause, Known, Letter, LetterEnd, Look, NewLetter, Owned, Record, Session, Token,
-        judge::Wait,
+        Answer, Cause, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
+        Token, judge::Wait,
     },
     core::dead_letter::model::Fault,
 };
@@ -30,7 +30,7 @@ pub struct Transaction {
     /// What the inbox had forgotten when it began.
     forgotten: Vec<Option<i64>>,
     claims: BTreeMap<usize, Claim>,
-    letters: Vec<(usize, world::Letter)>,
+    letters: Vec<(usize, world::DeadLetter)>,
     /// A letter that is locked.
     letter: Option<usize>,
     ended: Vec<(usize, LetterEnd)>,
@@ -205,7 +205,7 @@ impl World {
         &self,
         part: usize,
         forgotten: &[Option<i64>],
-        letters: &BTreeMap<usize, world::Letter>,
+        letters: &BTreeMap<usize, world::DeadLetter>,
         duplicates: HashSet<i64>,
     ) -> Known {
         let open = letters.iter().filter(|(_, letter)| letter.status.is_open());
@@ -463,7 +463,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn letter(&mut self, except: &[i64]) -> Result<Option<Letter>, Lost> {
+    async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Lost> {
         let id = self.id;
         let chosen = self.statement(|world| {
             let mut runnable = world.runnable(world.open[&id].part);
@@ -486,7 +486,7 @@ impl Session for Connection {
             let (attempts, part, offset) = (letter.attempts, letter.part, letter.offset);
             let record = world.record(part, offset, event, false);
             world.open.get_mut(&id).expect("a transaction").letter = Some(event);
-            Some(Some(Letter {
+            Some(Some(DeadLetter {
                 id: event as i64,
                 attempts,
                 record,
@@ -590,7 +590,7 @@ impl World {
             Cause::Waits(Wait::Held) => Status::Held,
             _ => Status::Pending,
         };
-        let row = world::Letter {
+        let row = world::DeadLetter {
             number: 0,
             part,
             offset: letter.record.offset,

@@ -10,8 +10,8 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Answer, Known, Letter, LetterEnd, Look, NewLetter, Owned, Record, Session, Settings,
-            Token, http, sql,
+            Answer, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
+            Settings, Token, http, sql,
         },
         progress::{Progress, Source},
     },
@@ -137,9 +137,9 @@ impl Session for Bench {
         Ok(answer)
     }
 
-    async fn letter(&mut self, except: &[i64]) -> Result<Option<Letter>, ()> {
+    async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, ()> {
         let first = self.due.iter().find(|id| !except.contains(id));
-        Ok(first.map(|&id| Letter {
+        Ok(first.map(|&id| DeadLetter {
             id,
             attempts: 0,
             record: record(id),

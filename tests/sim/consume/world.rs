@@ -71,7 +71,7 @@ impl Status {
 }
 
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct DeadLetter {
     /// In the order in which they were written.
     pub number: usize,
     pub part: usize,
@@ -101,9 +101,9 @@ pub struct Disk {
     pub token: Vec<i64>,
     pub forgotten: Vec<Option<i64>>,
     pub inbox: BTreeMap<usize, Claim>,
-    pub letters: BTreeMap<usize, Letter>,
+    pub letters: BTreeMap<usize, DeadLetter>,
     /// Of each partition: letters as they were before the owner's last commit.
-    pub before: Vec<BTreeMap<usize, Letter>>,
+    pub before: Vec<BTreeMap<usize, DeadLetter>>,
     pub effects: Vec<usize>,
 }
 

@@ -15,9 +15,9 @@ use crate::core::{
     dead_letter::{
         again::{Cause, Course, Left, Rank, WithLetter},
         circuit_breaker::Guard,
-        hold_key::{BATCH, Held, Identity},
-        model::{Fault, Loaded, Park, Tables, Write},
-        stored::{Kept, Place},
+        hold_key::{BATCH, Held, HoldKey},
+        model::{Fault, Loaded, NewLetter, Tables, Write},
+        stored::{LogPosition, StoredRecord},
     },
     ledger::{Content, Ledger, Row, RowState, Seq},
     pgoutput::Tuple,
@@ -36,14 +36,14 @@ const TOLD: usize = 3;
 /// What is to be written, and whose row it settles.
 pub struct Task {
     pub seq: Seq,
-    /// The key whose parked row it is.
-    pub identity: Option<Identity>,
+    /// The key whose held row it is.
+    pub hold_key: Option<HoldKey>,
     pub write: Write,
 }
 
 /// How a row that isn't sent goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Parked {
+pub(super) enum Storing {
     Yes,
     /// The publisher stops there.
     Stop,
@@ -51,7 +51,7 @@ pub(super) enum Parked {
 
 /// The key whose letters are being taken.
 pub(super) struct Asked {
-    pub of: Identity,
+    pub of: HoldKey,
     /// They are the last ones.
     pub last: bool,
     /// A row of the key that failed since comes before them.
@@ -69,7 +69,7 @@ pub(super) struct Flight {
 }
 
 /// All that is known of dead letters in memory.
-pub struct Parking {
+pub struct LetterState {
     /// Of the pauses between attempts.
     pub random: Random,
     pub(super) retry_after: Vec<Duration>,
@@ -95,7 +95,7 @@ pub struct Parking {
     pub(super) tasks: Vec<Task>,
     pub(super) asked: Option<Asked>,
     /// The key whose last letters are to be taken: nothing is read meanwhile.
-    pub(super) hand_over: Option<Identity>,
+    pub(super) final_release: Option<HoldKey>,
     /// A letter could not be sent yet, because the stream was not read so far.
     pub(super) look_again: bool,
     /// Letters are written, and none is sent.
@@ -103,14 +103,14 @@ pub struct Parking {
     /// The look under way began when rows had no room already.
     is_looking_for_room: bool,
     /// Rows to be held that find no room, in order.
-    crowd: VecDeque<Task>,
+    overflow: VecDeque<Task>,
     /// For who counts them.
     failures: Vec<(&'static str, String)>,
     /// How often the table must still be looked at before there is no hope for room.
     full: Option<u8>,
 }
 
-impl Parking {
+impl LetterState {
     /// `rows` and `bytes` may be in flight.
     pub fn new(
         retry_after: Vec<Duration>,
@@ -119,7 +119,7 @@ impl Parking {
         rows: usize,
         bytes: u64,
     ) -> Self {
-        Parking {
+        LetterState {
             random: Random::new(0),
             retry_after,
             max_held_rows,
@@ -137,11 +137,11 @@ impl Parking {
             flying: HashMap::new(),
             tasks: Vec::new(),
             asked: None,
-            hand_over: None,
+            final_release: None,
             look_again: false,
             keeps_only: false,
             is_looking_for_room: false,
-            crowd: VecDeque::new(),
+            overflow: VecDeque::new(),
             failures: Vec::new(),
             full: None,
         }
@@ -172,15 +172,15 @@ impl Parking {
         }
     }
 
-    pub(super) fn place(&self, row: &Row) -> Place {
-        Place {
+    pub(super) fn place(&self, row: &Row) -> LogPosition {
+        LogPosition {
             life: self.life,
             position: row.position,
         }
     }
 
     /// The first row in the topic's lane, letters aside.
-    pub(super) fn first_waiting(&self, ledger: &Ledger, topic: &Topic) -> Option<Place> {
+    pub(super) fn first_waiting(&self, ledger: &Ledger, topic: &Topic) -> Option<LogPosition> {
         let mut rows = topic.waiting.iter().filter_map(|seq| ledger.row(*seq));
         let first = rows.find(|row| row.letter.is_none());
         first.map(|row| self.place(row))
@@ -228,13 +228,13 @@ impl Parking {
     /// What is to be written is of rows alone: those are known in memory until then. What became of a letter
     /// isn't, and the table would show it as it was.
     pub fn has_only_rows(&self) -> bool {
-        let is_row = |task: &Task| matches!(task.write, Write::Park(_));
+        let is_row = |task: &Task| matches!(task.write, Write::NewLetter(_));
         self.tasks.iter().all(is_row)
     }
 
     /// A hand-over would stop reading until many others are written or find room.
     pub(super) fn is_busy(&self) -> bool {
-        self.is_crowded() || self.tasks.len() > self.batch
+        self.overflows() || self.tasks.len() > self.batch
     }
 
     pub fn held_keys(&self) -> usize {
@@ -243,12 +243,12 @@ impl Parking {
 
     /// The last letters of a key are about to be taken: no row of it may come between.
     pub fn pauses_reading(&self) -> bool {
-        self.hand_over.is_some()
+        self.final_release.is_some()
     }
 
     /// Without SQL nobody waits for a hand-over for long.
-    pub fn give_up_hand_over(&mut self) {
-        if self.asked.is_none() && self.hand_over.take().is_some() {
+    pub fn give_up_final_release(&mut self) {
+        if self.asked.is_none() && self.final_release.take().is_some() {
             self.held.put_off();
         }
     }
@@ -262,7 +262,7 @@ impl Parking {
             return false;
         };
         self.held
-            .is_behind(&taken.identity, place, taken.generation)
+            .is_behind(&taken.hold_key, place, taken.generation)
     }
 
     /// How many more rows of this closed topic may become letters. Of held rows there may only be half as
@@ -294,7 +294,7 @@ impl Parking {
         cause.is_some_and(|cause| self.waits(row, cause))
     }
 
-    /// See [`Identity`].
+    /// See [`HoldKey`].
     fn group_of(&self, shape: &Shape) -> usize {
         let table = &shape.mapping.table;
         let is_it = |name: &str| {
@@ -362,9 +362,9 @@ impl Parking {
     }
 
     /// Letters before this place may be sent, as their rows were read; `None`: none may.
-    pub(super) fn read(&self, ledger: &Ledger) -> Option<Place> {
+    pub(super) fn read(&self, ledger: &Ledger) -> Option<LogPosition> {
         let position = self.course.read(ledger.boundary())?;
-        Some(Place {
+        Some(LogPosition {
             life: self.life,
             position: position.max(ledger.read_up_to()),
         })
@@ -394,8 +394,8 @@ impl Parking {
     }
 
     /// Rows that are to be held find no room.
-    pub(super) fn is_crowded(&self) -> bool {
-        !self.crowd.is_empty()
+    pub(super) fn overflows(&self) -> bool {
+        !self.overflow.is_empty()
     }
 
     /// All that the stream repeats was read, and some of it is not done. Rows that are new wait for letters by other rules,
@@ -417,17 +417,17 @@ impl Parking {
     }
 
     fn has_room(&self) -> bool {
-        self.is_repeating() || (self.held_rows < self.max_held_rows && self.crowd.is_empty())
+        self.is_repeating() || (self.held_rows < self.max_held_rows && self.overflow.is_empty())
     }
 
     fn admit(&mut self) {
         while (self.held_rows < self.max_held_rows || self.is_repeating())
-            && let Some(task) = self.crowd.pop_front()
+            && let Some(task) = self.overflow.pop_front()
         {
             self.held_rows += 1;
             self.tasks.push(task);
         }
-        if self.crowd.is_empty() {
+        if self.overflow.is_empty() {
             self.full = None;
         }
     }
@@ -447,12 +447,12 @@ impl<P: Enqueue> Sender<P> {
     /// A new stream, or the rows of one `table`: what walpost.dead_letter says of this life of the slot. `loose`: tables whose
     /// letters hold no keys.
     pub fn load(&mut self, life: i32, loaded: Loaded, table: Option<&str>, loose: Vec<Box<str>>) {
-        let parking = &mut self.parking;
-        (parking.life, parking.loose) = (life, loose);
-        (parking.known, parking.known_durable) = (loaded.known, loaded.durable);
-        parking.held_rows = loaded.counts.held;
-        parking.with_letter = loaded.with_letter;
-        parking.course = match table {
+        let dead_letters = &mut self.dead_letters;
+        (dead_letters.life, dead_letters.loose) = (life, loose);
+        (dead_letters.known, dead_letters.known_durable) = (loaded.known, loaded.durable);
+        dead_letters.held_rows = loaded.counts.held;
+        dead_letters.with_letter = loaded.with_letter;
+        dead_letters.course = match table {
             Some(outbox) => Course::Table {
                 outbox: outbox.into(),
                 reached: None,
@@ -463,33 +463,33 @@ impl<P: Enqueue> Sender<P> {
             if crate::faults::is_on(crate::faults::FORGET_KEYS) {
                 continue;
             }
-            let group = parking.group_named(&key.outbox);
-            if (group > 0 && !key.holds) || parking.leaves_out(&key.outbox) {
+            let group = dead_letters.group_named(&key.outbox);
+            if (group > 0 && !key.holds) || dead_letters.leaves_out(&key.outbox) {
                 continue;
             }
-            let identity = Identity {
+            let hold_key = HoldKey {
                 group,
                 topic: self.topics.number(&key.topic),
                 key: key.key.into(),
             };
-            parking.held.load(&identity, key.first, key.letters);
+            dead_letters.held.load(&hold_key, key.first, key.letters);
         }
         for (topic, letters) in loaded.closed_topics {
             let number = self.topics.number(&topic);
-            self.topics.park(number, letters);
+            self.topics.set_letters(number, letters);
         }
     }
 
     /// Nothing of the old stream is written or heard of any more.
     pub(super) fn forget_letters(&mut self) {
-        let parking = &mut self.parking;
-        parking.held.clear();
-        parking.known.clear();
-        parking.flying.clear();
-        parking.tasks.clear();
-        (parking.asked, parking.hand_over) = (None, None);
-        parking.crowd.clear();
-        parking.full = None;
+        let dead_letters = &mut self.dead_letters;
+        dead_letters.held.clear();
+        dead_letters.known.clear();
+        dead_letters.flying.clear();
+        dead_letters.tasks.clear();
+        (dead_letters.asked, dead_letters.final_release) = (None, None);
+        dead_letters.overflow.clear();
+        dead_letters.full = None;
     }
 
     /// The row, or the letter, can't be sent as it is.
@@ -499,26 +499,26 @@ impl<P: Enqueue> Sender<P> {
         seq: Seq,
         fault: Fault,
         partition: Option<i32>,
-    ) -> Parked {
+    ) -> Storing {
         let Some(row) = ledger.row(seq) else {
-            return Parked::Yes;
+            return Storing::Yes;
         };
         if row.letter.is_some() {
             self.letter_fails(ledger, seq, fault);
-            return Parked::Yes;
+            return Storing::Yes;
         }
-        self.parking.count_failure(&fault);
+        self.dead_letters.count_failure(&fault);
         // Of a closed topic only the first event counts: a template may make any number of names that are no topics.
         let is_first = |number: usize| self.topics.get(number).letters == 0;
         let counts = fault.class == "event" || row.topic.is_some_and(is_first);
         if counts && on_poison(row) != OnPoison::Stop {
             let what = || format!("event {}: {}", super::poison::event_id(row), fault.text);
-            if self.parking.guard.fails(self.now.instant, what) {
-                let text = format!("{}; {}", fault.text, self.parking.guard.text());
+            if self.dead_letters.guard.fails(self.now.instant, what) {
+                let text = format!("{}; {}", fault.text, self.dead_letters.guard.text());
                 return self.stops_at(ledger, seq, fault.code, text);
             }
         }
-        self.park(ledger, seq, Some(fault), partition)
+        self.dead_letter(ledger, seq, Some(fault), partition)
     }
 
     /// Nothing more is sent from this row on.
@@ -528,7 +528,7 @@ impl<P: Enqueue> Sender<P> {
         seq: Seq,
         code: String,
         text: String,
-    ) -> Parked {
+    ) -> Storing {
         if let Some(row) = ledger.row(seq) {
             let topic = row
                 .topic
@@ -536,14 +536,14 @@ impl<P: Enqueue> Sender<P> {
             let poison = super::poison::poison(seq, row, topic, code, text);
             self.found(poison);
         }
-        Parked::Stop
+        Storing::Stop
     }
 
     /// The topic is closed and has as many letters as it may: its rows stay in the slot until it takes
     /// records again.
     pub fn stays_in_slot(&self, number: usize) -> bool {
         let topic = self.topics.get(number);
-        topic.is_closed() && self.parking.room_for_letters(topic) == 0
+        topic.is_closed() && self.dead_letters.room_for_letters(topic) == 0
     }
 
     /// The table of dead letters refuses what is to be written of this row: the publisher stops there,
@@ -556,30 +556,30 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// Keeps a row that failed, or one whose key is held.
-    pub(super) fn park(
+    pub(super) fn dead_letter(
         &mut self,
         ledger: &mut Ledger,
         seq: Seq,
         fault: Option<Fault>,
         partition: Option<i32>,
-    ) -> Parked {
+    ) -> Storing {
         let Some(row) = ledger.row(seq) else {
-            return Parked::Yes;
+            return Storing::Yes;
         };
-        let (policy, place) = (on_poison(row), self.parking.place(row));
+        let (policy, place) = (on_poison(row), self.dead_letters.place(row));
         let parts = self.parts(row);
         let topic = self.topics.number(&parts.topic);
         let outbox = outbox_name(row);
-        let group = self.parking.group_named(&outbox);
-        let identity = parts.key.as_deref().map(|key| Identity {
+        let group = self.dead_letters.group_named(&outbox);
+        let hold_key = parts.key.as_deref().map(|key| HoldKey {
             group,
             topic,
             key: key.into(),
         });
-        let cause = identity
+        let cause = hold_key
             .as_ref()
-            .and_then(|of| self.parking.held.cause(of.group, of.topic, &of.key));
-        let behind = cause.filter(|cause| self.parking.waits(row, cause));
+            .and_then(|of| self.dead_letters.held.cause(of.group, of.topic, &of.key));
+        let behind = cause.filter(|cause| self.dead_letters.waits(row, cause));
         let behind = behind.map(|cause| cause.place);
         // A row that waits for its key's letter may have a fault of its own, too.
         let fault = fault.or_else(|| {
@@ -607,28 +607,28 @@ impl<P: Enqueue> Sender<P> {
             });
             return self.stops_at(ledger, seq, fault.code, fault.text);
         }
-        if behind.is_some() && !self.parking.has_room() && !self.parking.may_release() {
+        if behind.is_some() && !self.dead_letters.has_room() && !self.dead_letters.may_release() {
             return self.stops_for_room(ledger, seq);
         }
-        if let Some(identity) = &identity {
+        if let Some(hold_key) = &hold_key {
             match behind {
-                Some(_) => self.parking.held.park(identity, place),
+                Some(_) => self.dead_letters.held.hold_row(hold_key, place),
                 None if policy == OnPoison::HoldKey => {
-                    let rank = rank(row).filter(|_| self.parking.is_repeating());
+                    let rank = rank(row).filter(|_| self.dead_letters.is_repeating());
                     let cause = Cause { place, rank };
-                    self.parking.held.park_cause(identity, cause);
+                    self.dead_letters.held.hold_cause(hold_key, cause);
                 }
                 None => {}
             }
         }
         if fault.as_ref().is_some_and(|fault| fault.class == "setup") {
             let letters = self.topics.get(topic).letters;
-            self.topics.park(topic, letters + 1);
+            self.topics.set_letters(topic, letters + 1);
         }
         let Some(row) = ledger.row(seq) else {
-            return Parked::Yes;
+            return Storing::Yes;
         };
-        let write = Write::Park(Box::new(Park {
+        let write = Write::NewLetter(Box::new(NewLetter {
             place,
             outbox,
             event_id: event_id_of(row),
@@ -637,54 +637,54 @@ impl<P: Enqueue> Sender<P> {
             topic: parts.topic,
             partition,
             key: parts.key,
-            kept: parts.kept,
+            stored: parts.stored,
             raw: parts.raw,
             reread: match row.origin {
                 Origin::Table(reread) => Some(reread),
-                Origin::Stream | Origin::Letter | Origin::TableLetter => None,
+                Origin::Stream | Origin::DeadLetter | Origin::TableLetter => None,
             },
             fault,
             behind,
             retry_after: if behind.is_none() {
-                self.parking.pause(0)
+                self.dead_letters.pause(0)
             } else {
                 None
             },
         }));
         let task = Task {
             seq,
-            identity,
+            hold_key,
             write,
         };
         if behind.is_some() {
-            self.parking.crowd.push_back(task);
-            self.parking.admit();
+            self.dead_letters.overflow.push_back(task);
+            self.dead_letters.admit();
         } else {
-            self.parking.tasks.push(task);
+            self.dead_letters.tasks.push(task);
         }
-        ledger.set_state(seq, RowState::Parked);
-        Parked::Yes
+        ledger.set_state(seq, RowState::Storing);
+        Storing::Yes
     }
 
     /// Rows that no room was found for are held as soon as there is some. Without hope for any the
     /// publisher stops at the first of them.
-    pub(super) fn hold_crowd(&mut self, ledger: &Ledger) {
-        self.parking.admit();
-        if let Some(first) = self.parking.crowd.front().map(|task| task.seq)
+    pub(super) fn hold_overflow(&mut self, ledger: &Ledger) {
+        self.dead_letters.admit();
+        if let Some(first) = self.dead_letters.overflow.front().map(|task| task.seq)
             && self.poison.is_none()
-            && !self.parking.may_release()
+            && !self.dead_letters.may_release()
         {
             self.stops_for_room(ledger, first);
         }
     }
 
-    fn stops_for_room(&mut self, ledger: &Ledger, seq: Seq) -> Parked {
+    fn stops_for_room(&mut self, ledger: &Ledger, seq: Seq) -> Storing {
         let text = self.too_many_held();
         self.stops_at(ledger, seq, super::MAX_HELD_ROWS.into(), text)
     }
 
     pub(super) fn too_many_held(&self) -> String {
-        let keys = self.parking.held.largest(TOLD).into_iter();
+        let keys = self.dead_letters.held.largest(TOLD).into_iter();
         let keys: Vec<_> = keys
             .map(|(of, rows)| {
                 let topic = &self.topics.get(of.topic).name;
@@ -694,7 +694,7 @@ impl<P: Enqueue> Sender<P> {
         format!(
             "its key is held, and {} rows are held already (dead_letters.max_held_rows); the keys with the most: {}. Replay or ignore the \
              dead letters that they wait for: `walpost dead-letters list --status pending`",
-            self.parking.held_rows,
+            self.dead_letters.held_rows,
             keys.join(", ")
         )
     }
@@ -721,7 +721,7 @@ fn rank(row: &Row) -> Option<Rank> {
 }
 
 pub(super) fn nothing() -> Content {
-    Content::Kept(Box::new(Kept {
+    Content::StoredRecord(Box::new(StoredRecord {
         topic: String::new(),
         key: None,
         headers: Vec::new(),
@@ -734,6 +734,6 @@ pub(super) fn nothing() -> Content {
 pub(super) fn on_poison(row: &Row) -> OnPoison {
     match &row.content {
         Content::Tuple { shape, .. } => shape.mapping.on_poison,
-        Content::Kept(_) => OnPoison::Skip,
+        Content::StoredRecord(_) => OnPoison::Skip,
     }
 }

@@ -3,11 +3,11 @@
 use super::*;
 
 /// Each question is a check, and finds `facts`.
-pub fn watch(mut facts: impl FnMut() -> SlotFacts + Send + 'static) -> Watch {
+pub fn monitor(mut facts: impl FnMut() -> SlotFacts + Send + 'static) -> Monitor {
     answering(move || Answer::Fine(Box::new(facts())))
 }
 
-pub fn answering(mut next: impl FnMut() -> Answer + Send + 'static) -> Watch {
+pub fn answering(mut next: impl FnMut() -> Answer + Send + 'static) -> Monitor {
     let (questions, mut questioned) = mpsc::channel(1);
     let (answer, answers) = mpsc::channel(4);
     let (hear, heard) = watch::channel(Hints::default());
@@ -19,7 +19,7 @@ pub fn answering(mut next: impl FnMut() -> Answer + Send + 'static) -> Watch {
         }
         drop(hear);
     });
-    Watch {
+    Monitor {
         questions,
         answers,
         heard,

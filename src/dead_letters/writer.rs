@@ -13,8 +13,8 @@ use crate::{
     config::Config,
     core::{
         dead_letter::{
-            model::{Fate, Letter, Owner},
-            orders::{Done, Order, Trouble, Written},
+            model::{DeadLetter, Fate, Owner},
+            requests::{Reply, Request, RequestError, Written},
         },
         position::Lsn,
     },
@@ -28,7 +28,7 @@ use crate::{
 /// its statement, so it is not cut short.
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '5s'";
 
-/// An order that takes longer is given up and the connection with it: longer than the server's own
+/// A request that takes longer is given up and the connection with it: longer than the server's own
 /// limit, so it is the connection that fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -44,23 +44,23 @@ const ENCODING: &str =
     "SELECT pg_catalog.current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII')";
 
 /// The driver's end of the task.
-pub struct Clerk {
-    orders: mpsc::Sender<(u64, Owner, Order)>,
-    answers: mpsc::Receiver<(u64, Result<Done, Trouble>)>,
+pub struct Writer {
+    requests: mpsc::Sender<(u64, Owner, Request)>,
+    answers: mpsc::Receiver<(u64, Result<Reply, RequestError>)>,
     asked: u64,
     waiting: bool,
 }
 
-impl Clerk {
+impl Writer {
     /// For the configured outbox tables.
-    pub fn of(config: &Config, info: &ConnInfo) -> Clerk {
+    pub fn of(config: &Config, info: &ConnInfo) -> Writer {
         let application = format!("walpost:{}", config.postgres.slot);
         let sources = config.outbox.iter().map(Source::from).collect();
-        Clerk::spawn(info.clone(), application, sources)
+        Writer::spawn(info.clone(), application, sources)
     }
 
-    fn spawn(info: ConnInfo, application: String, sources: Vec<Source>) -> Clerk {
-        let (orders, ordered) = mpsc::channel(1);
+    fn spawn(info: ConnInfo, application: String, sources: Vec<Source>) -> Writer {
+        let (requests, ordered) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
         let task = Task {
             info,
@@ -72,29 +72,29 @@ impl Clerk {
             loading: None,
         };
         tokio::spawn(task.run(ordered, answer));
-        Clerk::at(orders, answers)
+        Writer::at(requests, answers)
     }
 
     /// `answer` does it all, without a server.
-    pub fn answering(mut answer: impl FnMut(Order) -> Done + Send + 'static) -> Clerk {
-        let (orders, mut ordered) = mpsc::channel(1);
+    pub fn answering(mut answer: impl FnMut(Request) -> Reply + Send + 'static) -> Writer {
+        let (requests, mut ordered) = mpsc::channel(1);
         let (answered, answers) = mpsc::channel(1);
         tokio::spawn(async move {
-            while let Some((number, _, order)) = ordered.recv().await {
-                if answered.send((number, Ok(answer(order)))).await.is_err() {
+            while let Some((number, _, request)) = ordered.recv().await {
+                if answered.send((number, Ok(answer(request)))).await.is_err() {
                     return;
                 }
             }
         });
-        Clerk::at(orders, answers)
+        Writer::at(requests, answers)
     }
 
     fn at(
-        orders: mpsc::Sender<(u64, Owner, Order)>,
-        answers: mpsc::Receiver<(u64, Result<Done, Trouble>)>,
-    ) -> Clerk {
-        Clerk {
-            orders,
+        requests: mpsc::Sender<(u64, Owner, Request)>,
+        answers: mpsc::Receiver<(u64, Result<Reply, RequestError>)>,
+    ) -> Writer {
+        Writer {
+            requests,
             answers,
             asked: 0,
             waiting: false,
@@ -105,16 +105,16 @@ impl Clerk {
         !self.waiting
     }
 
-    /// Gives an order; only to a clerk that is free.
-    pub fn order(&mut self, owner: Owner, order: Order) {
+    /// Gives a request; only to a writer that is free.
+    pub fn request(&mut self, owner: Owner, request: Request) {
         assert!(self.is_free());
         self.asked += 1;
         // The channel has room: the last answer was taken.
-        self.waiting = self.orders.try_send((self.asked, owner, order)).is_ok();
+        self.waiting = self.requests.try_send((self.asked, owner, request)).is_ok();
     }
 
-    /// What became of the order. Cancel-safe.
-    pub async fn answer(&mut self) -> Result<Done, Trouble> {
+    /// What became of the request. Cancel-safe.
+    pub async fn answer(&mut self) -> Result<Reply, RequestError> {
         loop {
             match self.answers.recv().await {
                 Some((number, answer)) if number == self.asked => {
@@ -125,18 +125,22 @@ impl Clerk {
                 None => {
                     self.waiting = false;
                     let ended = anyhow!("internal error: the task that writes dead letters ended");
-                    return Err(Trouble::Passing(ended, None));
+                    return Err(RequestError::Passing(ended, None));
                 }
             }
         }
     }
 
-    /// Orders and waits, once what is being done is done.
-    pub async fn order_now(&mut self, owner: Owner, order: Order) -> Result<Done, Trouble> {
+    /// Requests and waits, once what is being done is done.
+    pub async fn order_now(
+        &mut self,
+        owner: Owner,
+        request: Request,
+    ) -> Result<Reply, RequestError> {
         if self.waiting {
             let _ = self.answer().await;
         }
-        self.order(owner, order);
+        self.request(owner, request);
         self.answer().await
     }
 }
@@ -149,24 +153,24 @@ struct Task {
     /// The database may have no character for what letters say.
     ascii: bool,
     closed: Closed,
-    /// What was read so far for [`Order::Load`].
+    /// What was read so far for [`Request::Load`].
     loading: Option<Loading>,
 }
 
 impl Task {
     async fn run(
         mut self,
-        mut orders: mpsc::Receiver<(u64, Owner, Order)>,
-        answers: mpsc::Sender<(u64, Result<Done, Trouble>)>,
+        mut requests: mpsc::Receiver<(u64, Owner, Request)>,
+        answers: mpsc::Sender<(u64, Result<Reply, RequestError>)>,
     ) {
         let _vital = Vital;
-        while let Some((number, owner, mut order)) = orders.recv().await {
+        while let Some((number, owner, mut request)) = requests.recv().await {
             self.loading = None;
             let done = loop {
                 let moved = Moved::default();
                 let done = tokio::select! {
                     biased;
-                    done = self.carry_out(&owner, &mut order, &moved) => Some(done),
+                    done = self.carry_out(&owner, &mut request, &moved) => Some(done),
                     () = overdue(&moved) => None,
                 };
                 if moved.bytes() > LARGE {
@@ -184,9 +188,9 @@ impl Task {
                     }
                 }
             };
-            let answer = match (done, order) {
-                (Ok(Step::Written(durable, fates)), Order::Write(writes)) => {
-                    Ok(Done::Written(Written {
+            let answer = match (done, request) {
+                (Ok(Step::Written(durable, fates)), Request::Write(writes)) => {
+                    Ok(Reply::Written(Written {
                         durable,
                         writes,
                         fates,
@@ -194,18 +198,18 @@ impl Task {
                 }
                 (Ok(Step::Written(..) | Step::Goes), _) => {
                     let other = anyhow!("internal error: the reply does not match the request");
-                    Err(Trouble::Passing(other, None))
+                    Err(RequestError::Passing(other, None))
                 }
-                (Ok(Step::Done(done)), _) => Ok(done),
-                (Err(Unable::Fenced), _) => Err(Trouble::Fenced),
-                (Err(Unable::Failed(error)), order) => {
+                (Ok(Step::Reply(done)), _) => Ok(done),
+                (Err(Unable::Fenced), _) => Err(RequestError::Fenced),
+                (Err(Unable::Failed(error)), request) => {
                     self.client = None;
                     debug!("dead letters: {error:#}");
-                    let writes = match order {
-                        Order::Write(writes) => Some(writes),
+                    let writes = match request {
+                        Request::Write(writes) => Some(writes),
                         _ => None,
                     };
-                    Err(Trouble::Passing(error, writes))
+                    Err(RequestError::Passing(error, writes))
                 }
             };
             if answers.send((number, answer)).await.is_err() {
@@ -217,7 +221,7 @@ impl Task {
     async fn carry_out(
         &mut self,
         owner: &Owner,
-        order: &mut Order,
+        request: &mut Request,
         moved: &Moved,
     ) -> Result<Step, Unable> {
         if self.client.as_ref().is_none_or(Client::is_closed) {
@@ -233,8 +237,8 @@ impl Task {
         let Some(client) = &mut self.client else {
             return Err(Failure::Passing(anyhow!("no connection to PostgreSQL")).into());
         };
-        let done = match order {
-            Order::Load {
+        let done = match request {
+            Request::Load {
                 confirmed,
                 repeats_to,
             } => {
@@ -242,33 +246,33 @@ impl Task {
                 let mut loading = loading.unwrap_or_else(|| Loading::from(*confirmed, *repeats_to));
                 let read = store::load_page(client, owner, &self.sources, &mut loading).await;
                 read.map(|()| match loading.is_done() {
-                    true => Step::Done(Done::Loaded(Box::new(loading.end()))),
+                    true => Step::Reply(Reply::Loaded(Box::new(loading.end()))),
                     false => {
                         self.loading = Some(loading);
                         Step::Goes
                     }
                 })
             }
-            Order::Write(writes) => store::write(client, owner, writes, self.ascii, moved)
+            Request::Write(writes) => store::write(client, owner, writes, self.ascii, moved)
                 .await
                 .map(|(durable, fates)| Step::Written(durable, fates)),
-            Order::Take(take) => store::take(client, owner, take, moved)
+            Request::Take(take) => store::take(client, owner, take, moved)
                 .await
-                .map(|taken| Step::Done(Done::Taken(taken))),
-            Order::Look(look) => store::look(client, owner, look, &mut self.closed)
+                .map(|taken| Step::Reply(Reply::Taken(taken))),
+            Request::Look(look) => store::look(client, owner, look, &mut self.closed)
                 .await
-                .map(|looked| Step::Done(Done::Looked(looked))),
-            Order::Fetch { ids, max_bytes } => {
+                .map(|looked| Step::Reply(Reply::Looked(looked))),
+            Request::Fetch { ids, max_bytes } => {
                 fetch(client, owner, &self.sources, ids, *max_bytes, moved)
                     .await
-                    .map(|letters| Step::Done(Done::Fetched(letters)))
+                    .map(|letters| Step::Reply(Reply::Fetched(letters)))
             }
-            Order::Opened(topic, after) => store::opened(client, owner, topic, *after)
+            Request::Opened(topic, after) => store::opened(client, owner, topic, *after)
                 .await
-                .map(|next| Step::Done(Done::Opened(next))),
-            Order::Retire(keep, after) => store::retire(client, owner, *keep, *after)
+                .map(|next| Step::Reply(Reply::Opened(next))),
+            Request::Retire(keep, after) => store::retire(client, owner, *keep, *after)
                 .await
-                .map(|(gone, next)| Step::Done(Done::Retired { gone, next })),
+                .map(|(gone, next)| Step::Reply(Reply::Retired { gone, next })),
         };
         done.map_err(|refused| match refused {
             Refused::Fenced => Unable::Fenced,
@@ -277,7 +281,7 @@ impl Task {
     }
 }
 
-/// The order takes too long for what it moves, which is known only once it has begun.
+/// The request takes too long for what it moves, which is known only once it has begun.
 async fn overdue(moved: &Moved) {
     let began = Instant::now();
     while let Some(left) = (TIMEOUT + moved.time()).checked_sub(began.elapsed()) {
@@ -292,7 +296,7 @@ async fn fetch(
     ids: &[i64],
     max_bytes: u64,
     moved: &Moved,
-) -> Result<Vec<Letter>, Refused> {
+) -> Result<Vec<DeadLetter>, Refused> {
     let letters = store::fetch(client, owner, ids, max_bytes, moved).await?;
     let (resent, mut ready): (Vec<_>, Vec<_>) = letters.into_iter().partition(|l| l.resend);
     let mut bytes: u64 = ready.iter().map(|letter| letter.body.weight()).sum();
@@ -313,7 +317,7 @@ enum Step {
     /// There is more to load.
     Goes,
     Written(Lsn, Vec<Fate>),
-    Done(Done),
+    Reply(Reply),
 }
 
 enum Unable {

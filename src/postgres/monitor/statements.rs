@@ -5,9 +5,9 @@ use tokio_postgres::{Client, Notification, SimpleQueryMessage, error::SqlState, 
 use crate::{
     core::{Note, ledger::ConfirmedLsn, position::Lsn},
     postgres::{
+        health::MISSED_AFTER,
         mark::{self, Moment, write_moment},
         quote::literal,
-        verdict::MISSED_AFTER,
     },
 };
 

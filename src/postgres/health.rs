@@ -19,7 +19,7 @@ use crate::{
 ///
 /// Says nothing sensible on a standby, where slots and their states are those of the past: callers
 /// look at `server.in_recovery` first and wait.
-pub fn verdict(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
+pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
     let record = initialised(facts, names)?;
     let slot = slot(facts, names, record)?;
     tables(facts, names)?;

@@ -6,7 +6,7 @@ use tokio_postgres::{Client, types::Type};
 use super::slot::{FromJson, Names};
 
 #[derive(Clone, Debug, Deserialize)]
-pub struct Surroundings {
+pub struct ServerSettings {
     pub wal_level: String,
     pub max_replication_slots: i64,
     /// Those that are there.
@@ -43,12 +43,12 @@ pub struct Owner {
     pub creates: bool,
 }
 
-impl Surroundings {
+impl ServerSettings {
     pub async fn look(
         client: &Client,
         names: &Names,
-    ) -> Result<Surroundings, tokio_postgres::Error> {
-        let text = include_str!("../../sql/surroundings.sql");
+    ) -> Result<ServerSettings, tokio_postgres::Error> {
+        let text = include_str!("../../sql/server-settings.sql");
         let (schemas, tables) = names.schemas_and_tables();
         let rows = client
             .query_typed(
@@ -62,6 +62,6 @@ impl Surroundings {
             .await?;
         rows[0]
             .try_get(0)
-            .map(|FromJson(surroundings)| surroundings)
+            .map(|FromJson(server_settings)| server_settings)
     }
 }

@@ -9,7 +9,7 @@ use crate::postgres::slot::tests::{good, names};
 fn with(pointer: &str, value: Value) -> Result<Vec<String>, Stop> {
     let mut facts = good();
     *facts.pointer_mut(pointer).unwrap() = value;
-    verdict(&serde_json::from_value(facts).unwrap(), &names())
+    health(&serde_json::from_value(facts).unwrap(), &names())
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn partitions_come_under_the_name_that_is_configured() {
     let mut facts = good();
     facts["tables"][0]["table"]["kind"] = json!("p");
     facts["publication"]["via_root"] = json!(false);
-    let stop = verdict(&serde_json::from_value(facts).unwrap(), &names()).unwrap_err();
+    let stop = health(&serde_json::from_value(facts).unwrap(), &names()).unwrap_err();
     assert!(
         stop.to_string()
             .contains("publish_via_partition_root = true"),
@@ -174,7 +174,7 @@ fn partitions_come_under_the_name_that_is_configured() {
     let mut facts = good();
     facts["tables"][0]["table"]["partition"] = json!(true);
     facts["tables"][0]["published"]["names_root"] = json!(true);
-    let stop = verdict(&serde_json::from_value(facts).unwrap(), &names()).unwrap_err();
+    let stop = health(&serde_json::from_value(facts).unwrap(), &names()).unwrap_err();
     assert!(
         stop.to_string()
             .contains("under the partitioned table's name"),
@@ -190,7 +190,7 @@ fn from_18_on_a_publication_decides_about_stored_generated_columns() {
         facts["tables"][0]["table"]["columns"][6]["generated"] = json!(kind);
         facts["publication"]["generated"] = json!(published);
         facts["tables"][0]["published"]["columns"] = list;
-        verdict(&serde_json::from_value(facts).unwrap(), &names())
+        health(&serde_json::from_value(facts).unwrap(), &names())
     };
     let all = json!(names().tables[0].columns);
     assert!(judged("s", true, Value::Null).is_ok());
@@ -218,7 +218,7 @@ fn a_promoted_standby_without_the_slot_is_told_from_a_dropped_slot() {
     facts["record"]["timeline"] = json!(1);
     let told = |facts: &Value| {
         let facts = serde_json::from_value(facts.clone()).unwrap();
-        verdict(&facts, &names()).unwrap_err().to_string()
+        health(&facts, &names()).unwrap_err().to_string()
     };
     assert!(told(&facts).contains("slot walpost is missing"));
     facts["server"]["timeline"] = json!(2);
@@ -235,7 +235,7 @@ fn a_failover_slot_is_asked_for_and_warned_about() {
             failover: true,
             ..names()
         };
-        verdict(&serde_json::from_value(facts).unwrap(), &names)
+        health(&serde_json::from_value(facts).unwrap(), &names)
     };
     assert!(asked(170_005, json!(true)).unwrap().is_empty());
     assert!(asked(170_005, json!(false)).unwrap()[0].contains("not a failover slot"));
@@ -266,7 +266,7 @@ fn every_table_of_several_is_looked_at() {
         facts["record"]["publication"] = json!([{"table": 16_387}, {"table": 16_999}]);
         change(&mut other);
         facts["tables"].as_array_mut().unwrap().push(other);
-        let told = verdict(&serde_json::from_value(facts).unwrap(), &names);
+        let told = health(&serde_json::from_value(facts).unwrap(), &names);
         told.map_err(|stop| stop.to_string())
     };
     assert_eq!(judged(|_| {}), Ok(Vec::new()));
@@ -311,7 +311,7 @@ fn an_attached_partition_of_any_table_is_told_and_one_that_went_away_is_not() {
         other["published"]["fingerprint"] = json!({"table": 5, "attached": second});
         facts["tables"].as_array_mut().unwrap().push(other);
         facts["record"]["publication"] = recorded;
-        let told = verdict(&serde_json::from_value(facts).unwrap(), &names);
+        let told = health(&serde_json::from_value(facts).unwrap(), &names);
         told.map_err(|stop| stop.to_string())
     };
     let recorded = || {
@@ -344,7 +344,7 @@ fn a_column_that_only_the_stream_lacks_is_refused_although_the_table_may_lack_it
         let region = json!({"name": "region", "generated": generated});
         columns.unwrap().push(region);
         facts["tables"][0]["published"]["columns"] = list;
-        let told = verdict(&serde_json::from_value(facts).unwrap(), &names());
+        let told = health(&serde_json::from_value(facts).unwrap(), &names());
         told.map_err(|stop| (stop.exit, stop.to_string()))
     };
     assert_eq!(judged("", Value::Null), Ok(vec![]));
@@ -371,7 +371,7 @@ fn a_child_with_an_outbox_of_its_own_is_no_fault() {
     facts["record"]["publication"] = json!([{}, {}]);
     let mut names = names();
     names.tables.push(names.tables[0].clone());
-    assert!(verdict(&serde_json::from_value(facts).unwrap(), &names).is_ok());
+    assert!(health(&serde_json::from_value(facts).unwrap(), &names).is_ok());
 }
 
 #[test]
@@ -381,7 +381,7 @@ fn what_an_earlier_version_did_not_record_is_no_change_of_the_publication() {
         facts["tables"][0]["published"]["fingerprint"] = json!({"table": 5, "reach": ["741"], "rewritten": null, "schemas": [{"oid": 9, "xmin": "740"}]});
         facts["record"]["publication"] = recorded;
         let facts = serde_json::from_value(facts).unwrap();
-        (verdict(&facts, &names()).is_ok(), is_complete(&facts))
+        (health(&facts, &names()).is_ok(), is_complete(&facts))
     };
     let schemas = json!([{"oid": 9, "xmin": "740"}]);
     assert_eq!(

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use crate::core::{
-    dead_letter::model::{Fate, Letter, Loaded, Look, Looked, Take, Taken, Write},
+    dead_letter::model::{DeadLetter, Fate, Loaded, Look, Looked, Take, Taken, Write},
     position::Lsn,
 };
 
-/// What is asked of the task; one order at a time.
+/// What is asked of the task; one request at a time.
 #[derive(Debug)]
-pub enum Order {
+pub enum Request {
     /// What must be known before the stream is read from `confirmed` on. `repeats_to`: rows that were read
     /// from a table come again up to there.
     Load {
@@ -31,12 +31,12 @@ pub enum Order {
 }
 
 #[derive(Debug)]
-pub enum Done {
+pub enum Reply {
     Loaded(Box<Loaded>),
     Written(Written),
     Taken(Taken),
     Looked(Looked),
-    Fetched(Vec<Letter>),
+    Fetched(Vec<DeadLetter>),
     /// Where to go on, if there are more.
     Opened(Option<i64>),
     Retired {
@@ -54,9 +54,9 @@ pub struct Written {
     pub fates: Vec<Fate>,
 }
 
-/// Why an order was not carried out.
+/// Why a request was not carried out.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum RequestError {
     /// Another publisher took the slot over.
     Fenced,
     /// It can be tried again. What was to be written comes back.

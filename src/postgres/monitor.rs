@@ -26,7 +26,7 @@ use super::{
     failure::{CannotConnectNow, of_statement},
     mark::{self, Moment},
     quote::ident,
-    slot::{Names, Shape, SlotFacts, facts_in, prepare, shape, verdict},
+    slot::{Names, Shape, SlotFacts, facts_in, health, prepare, shape},
     sql,
     timeline::History,
 };
@@ -109,7 +109,7 @@ struct Hints {
 }
 
 /// The driver's end of the task.
-pub struct Watch {
+pub struct Monitor {
     questions: mpsc::Sender<(u64, Question)>,
     answers: mpsc::Receiver<(Option<u64>, Answer)>,
     heard: watch::Receiver<Hints>,
@@ -135,8 +135,8 @@ impl Refresh {
     }
 }
 
-impl Watch {
-    pub fn spawn(info: ConnInfo, names: Names, seen: Seen) -> (Watch, Refresh) {
+impl Monitor {
+    pub fn spawn(info: ConnInfo, names: Names, seen: Seen) -> (Monitor, Refresh) {
         let (questions, questioned) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(4);
         let (refresh, refreshes) = mpsc::channel(4);
@@ -148,7 +148,7 @@ impl Watch {
             hear,
             client: None,
             opened: 0,
-            vouched: 0,
+            verified: 0,
             is_deaf: false,
             history: History::default(),
             shape: None,
@@ -159,7 +159,7 @@ impl Watch {
         };
         tokio::spawn(task.run(questioned, answer, refreshes));
         (
-            Watch {
+            Monitor {
                 questions,
                 answers,
                 heard,
@@ -238,7 +238,7 @@ struct Task {
     opened: u64,
     /// The one that was last seen at the server of our stream. What we know of that server's log is never written over another
     /// one: it may lead to a promoted standby, or to a restored copy, whose log differs.
-    vouched: u64,
+    verified: u64,
     /// Listens to no notifications any more.
     is_deaf: bool,
     history: History,
@@ -345,11 +345,11 @@ impl Task {
             self.connect().await?;
         }
         let client = self.client.as_ref().expect("connected above");
-        let is_vouched = self.vouched == self.opened;
+        let is_verified = self.verified == self.opened;
         let answer = match question {
             // The next publisher finds a reserve that is too high, and no mark of this moment.
-            Question::Release { .. } if !is_vouched => Ok(Answer::Released),
-            Question::Advance { .. } if !is_vouched => {
+            Question::Release { .. } if !is_verified => Ok(Answer::Released),
+            Question::Advance { .. } if !is_verified => {
                 return Err(Answer::Lost(anyhow!(
                     "the connection to the server of the stream was lost"
                 )));
@@ -373,7 +373,7 @@ impl Task {
                         )));
                     }
                     Ok(Some(epoch)) => {
-                        self.vouched = self.opened;
+                        self.verified = self.opened;
                         Ok(Answer::TakenOver { epoch })
                     }
                     Err(error) => Err(error),
@@ -397,7 +397,7 @@ impl Task {
                 .map(|()| Answer::Noted),
             Question::Check(note) => {
                 let stream = note.as_ref().map(|note| note.pid);
-                let note = note.filter(|_| is_vouched);
+                let note = note.filter(|_| is_verified);
                 // In one round trip, and in this order: the moment before the note, which writes WAL itself, and the
                 // facts behind both. What they may name seldom changes.
                 let names = &self.names;
@@ -453,7 +453,7 @@ impl Task {
                 // Where another publisher reads the slot, its epoch may be a number that was ours on a server that is gone.
                 let reader = facts.slot.as_ref().and_then(|slot| slot.active_pid);
                 if stream.is_some() && reader == stream {
-                    self.vouched = self.opened;
+                    self.verified = self.opened;
                 }
                 (self.seen)(Some(&facts));
                 if facts.server.in_recovery {
@@ -463,7 +463,7 @@ impl Task {
                         self.info.database
                     )));
                 }
-                Ok(match verdict(&facts, &self.names) {
+                Ok(match health(&facts, &self.names) {
                     Ok(mut warnings) => {
                         warnings.extend(self.unwritten.clone());
                         self.warn(&warnings);

@@ -19,12 +19,12 @@ pub(super) struct Initialised<'a> {
     consistent_point: Option<Lsn>,
     confirmed_lsn: Option<Lsn>,
     #[serde(flatten)]
-    did: Did,
+    report: Report,
 }
 
 /// What one `init` did.
 #[derive(Default, Serialize)]
-pub(super) struct Did {
+pub(super) struct Report {
     /// `false`: all was there before.
     pub changed: bool,
     /// Rows of the tables that `run` publishes first; `null` when that was not asked for.
@@ -35,7 +35,7 @@ pub(super) struct Did {
 }
 
 impl<'a> Initialised<'a> {
-    pub fn of(names: &'a Names, facts: &SlotFacts, did: Did) -> Self {
+    pub fn of(names: &'a Names, facts: &SlotFacts, report: Report) -> Self {
         let record = facts.record.as_ref();
         let slot = facts.slot.as_ref();
         Initialised {
@@ -46,7 +46,7 @@ impl<'a> Initialised<'a> {
             life: record.and_then(|record| record.life),
             consistent_point: record.and_then(|record| record.consistent_point),
             confirmed_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
-            did,
+            report,
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::core::{
 };
 
 #[derive(Default)]
-pub struct Sieve {
+pub struct Filter {
     /// Topic and key of each held key of the table.
     pub held: HashSet<(String, Vec<u8>)>,
     /// Events whose letters are open or ignored.
@@ -18,40 +18,40 @@ pub struct Sieve {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sieved {
+pub enum Filtered {
     Passes,
     /// Its key is held: it may not overtake what comes before it.
     Held,
     /// It is a dead letter itself.
-    Letter,
+    DeadLetter,
 }
 
-impl Sieve {
-    pub fn new(held: HashSet<(String, Vec<u8>)>, letters: WithLetter) -> Sieve {
-        Sieve {
+impl Filter {
+    pub fn new(held: HashSet<(String, Vec<u8>)>, letters: WithLetter) -> Filter {
+        Filter {
             held,
             letters,
             mapper: Mapper::default(),
         }
     }
 
-    pub fn look(&mut self, shape: &Shape, tuple: &[u8]) -> Sieved {
+    pub fn look(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
         if self.held.is_empty() && self.letters.is_empty() {
-            return Sieved::Passes;
+            return Filtered::Passes;
         }
         let Ok(row) = OutboxRow::new(shape, Tuple::from_bytes(tuple)) else {
-            return Sieved::Passes;
+            return Filtered::Passes;
         };
         let key = self.mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
         if let Some(key) = key {
             let topic = self.mapper.topic(&row).unwrap_or_default().to_owned();
             if self.held.contains(&(topic, key)) {
-                return Sieved::Held;
+                return Filtered::Held;
             }
         }
         match self.letters.of(&row) {
-            Some(_) => Sieved::Letter,
-            None => Sieved::Passes,
+            Some(_) => Filtered::DeadLetter,
+            None => Filtered::Passes,
         }
     }
 }

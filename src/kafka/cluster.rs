@@ -70,7 +70,7 @@ impl ProducerContext for Ear {
 }
 
 /// A producer that sends nothing, and a client that asks for settings.
-pub struct Survey {
+pub struct Cluster {
     producer: BaseProducer<Ear>,
     admin: AdminClient<DefaultClientContext>,
 }
@@ -87,13 +87,13 @@ pub struct Found {
 /// A topic's settings in force, by name.
 pub type Settings = BTreeMap<String, String>;
 
-impl Survey {
+impl Cluster {
     /// With the settings of a producer, so that what refuses that one refuses this too.
-    pub fn open(settings: &ClientConfig) -> anyhow::Result<Survey> {
+    pub fn open(settings: &ClientConfig) -> anyhow::Result<Cluster> {
         let mut settings = settings.clone();
         // Looking must make nothing.
         settings.set("allow.auto.create.topics", "false");
-        Ok(Survey {
+        Ok(Cluster {
             producer: settings
                 .create_with_context(Ear::default())
                 .map_err(no_producer)?,
