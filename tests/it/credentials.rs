@@ -57,7 +57,7 @@ fn a_refused_kafka_password_is_waited_out_and_the_new_one_in_the_file_is_taken()
     let log = run.log();
     let start = log.lines().find(|line| line.contains("walpost starts"));
     let brokers = services::setting("KAFKA_SASL_BROKERS");
-    for word in [env!("CARGO_PKG_VERSION"), &scene.tag, "sslmode", &brokers] {
+    for word in [env!("CARGO_PKG_VERSION"), &scene.tag, "sslmode", brokers] {
         assert!(
             start.is_some_and(|line| line.contains(word)),
             "{word}: {log}"

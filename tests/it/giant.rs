@@ -77,6 +77,10 @@ fn the_buffer_of_a_giant_envelope_is_given_back_after_it_is_published() {
     let (run, before) = warm(&scene, &walpost);
     insert(&scene, "json");
     costs(&scene, &run, before, 3.9);
+    // No letter was written, so the bound can be tighter.
+    until("the envelope is freed", 20, || {
+        (run.memory() < before + BYTES / 2).then_some(())
+    });
     assert_eq!(scene.records().len(), 2);
 }
 
