@@ -148,7 +148,7 @@ pub fn is_recent(xid: u64) -> String {
 /// of them by the same one.
 pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Mark>> {
     let text = format!(
-        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, sequence_gaps::text {}",
+        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",
         newest_at("$1::pg_catalog.pg_lsn")
     );
     let position = position.to_string();

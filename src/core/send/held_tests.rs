@@ -1002,7 +1002,7 @@ proptest! {
             run.begins_again();
         }
         run.finish();
-        let health = judge(&run.world.borrow());
-        prop_assert!(health.is_ok(), "{}\narrived {:?}", health.unwrap_err(), run.world.borrow().arrived);
+        let verdict = judge(&run.world.borrow());
+        prop_assert!(verdict.is_ok(), "{}\narrived {:?}", verdict.unwrap_err(), run.world.borrow().arrived);
     }
 }
