@@ -236,7 +236,7 @@ impl Cleaned {
     }
 
     fn say(&self, out: Out, options: &cli::Cleanup) -> anyhow::Result<()> {
-        let report = match options.dry_run {
+        let verb = match options.dry_run {
             true => "would remove",
             false => "removed",
         };
@@ -265,7 +265,7 @@ impl Cleaned {
             Some(kept) => format!("left: {}", kept.join(", ")),
         };
         out.say(&format!(
-            "{}: {report} {} rows; {kept}",
+            "{}: {verb} {} rows; {kept}",
             self.outbox, self.removed_rows
         ))?;
         if self.horizon.is_none() && has_rows {

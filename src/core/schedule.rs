@@ -75,7 +75,7 @@ struct Action {
 }
 
 pub struct Schedule {
-    /// Whose letters; `None`: nothing is ordered.
+    /// Whose letters; `None`: nothing is requested.
     owner: Option<Owner>,
     doing: Doing,
     /// The rows of what is being written, in order.

@@ -60,7 +60,7 @@ impl Writer {
     }
 
     fn spawn(info: ConnInfo, application: String, sources: Vec<Source>) -> Writer {
-        let (requests, ordered) = mpsc::channel(1);
+        let (requests, requested) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
         let task = Task {
             info,
@@ -71,16 +71,16 @@ impl Writer {
             closed: Closed::default(),
             loading: None,
         };
-        tokio::spawn(task.run(ordered, answer));
+        tokio::spawn(task.run(requested, answer));
         Writer::at(requests, answers)
     }
 
     /// `answer` does it all, without a server.
     pub fn answering(mut answer: impl FnMut(Request) -> Reply + Send + 'static) -> Writer {
-        let (requests, mut ordered) = mpsc::channel(1);
+        let (requests, mut requested) = mpsc::channel(1);
         let (answered, answers) = mpsc::channel(1);
         tokio::spawn(async move {
-            while let Some((number, _, request)) = ordered.recv().await {
+            while let Some((number, _, request)) = requested.recv().await {
                 if answered.send((number, Ok(answer(request)))).await.is_err() {
                     return;
                 }
@@ -132,7 +132,7 @@ impl Writer {
     }
 
     /// Requests and waits, once what is being done is done.
-    pub async fn order_now(
+    pub async fn request_now(
         &mut self,
         owner: Owner,
         request: Request,

@@ -28,7 +28,7 @@ impl Driver {
             confirmed,
             repeats_to,
         };
-        match self.writer.order_now(owner.clone(), request).await {
+        match self.writer.request_now(owner.clone(), request).await {
             Ok(Reply::Loaded(loaded)) => Ok(OwnLetters {
                 owner,
                 loaded: *loaded,

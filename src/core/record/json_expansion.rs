@@ -200,8 +200,8 @@ mod tests {
         match value {
             Value::Array(items) => items.iter().map(again).collect(),
             Value::Object(fields) => {
-                let stored = fields.iter().filter(|(_, v)| !unwanted(v));
-                Value::Object(stored.map(|(k, v)| (k.clone(), again(v))).collect())
+                let kept = fields.iter().filter(|(_, v)| !unwanted(v));
+                Value::Object(kept.map(|(k, v)| (k.clone(), again(v))).collect())
             }
             other => other.clone(),
         }

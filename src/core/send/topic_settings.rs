@@ -54,7 +54,7 @@ impl Window {
         };
         // A topic that is only compacted deletes no record for its age.
         let deletes = setting("cleanup.policy").is_none_or(|policy| policy.contains("delete"));
-        let stored = match deletes {
+        let retention = match deletes {
             true => number("retention.ms", RETENTION),
             false => i64::MAX,
         };
@@ -63,7 +63,7 @@ impl Window {
         let before = number("message.timestamp.before.max.ms", i64::MAX);
         let after = number("message.timestamp.after.max.ms", HOUR);
         Window {
-            past: stored.min(before).min(difference) / 2,
+            past: retention.min(before).min(difference) / 2,
             future: after.min(difference) / 2,
         }
     }

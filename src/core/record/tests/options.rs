@@ -220,8 +220,8 @@ fn an_additional_column_that_is_missing_is_an_error_unless_it_may_be() {
 fn an_empty_payload_is_a_tombstone_where_it_is_asked_for() {
     let config = "tombstone_on_empty = true";
     for (kind, text) in [(TEXT, ""), (TEXT, " \t\n"), (BYTEA, "\\x"), (JSONB, "null")] {
-        let stored = stream("", &[("payload", kind, Some(text))]).unwrap();
-        assert!(stored.value.is_some(), "{text:?}");
+        let kept = stream("", &[("payload", kind, Some(text))]).unwrap();
+        assert!(kept.value.is_some(), "{text:?}");
         let told = stream(config, &[("payload", kind, Some(text))]).unwrap();
         assert_eq!(told.value.is_none(), text != "null", "{text:?}");
     }
