@@ -313,8 +313,7 @@ impl Run {
                     for ends in &compared.topic.partitions {
                         progress.sees_end(ends.partition, ends.end);
                     }
-                    // What retention removes meanwhile may have been read before.
-                    match is_refused || compared.is_recreated() {
+                    match is_refused || compared.is_final(&progress) {
                         true => compared.judge(&consumer),
                         false => Ok(()),
                     }
@@ -377,6 +376,9 @@ impl Run {
             () = shutdown.forced.cancelled() => false,
         };
         self.revoking.abort_all();
+        // The next client may have other credentials.
+        self.comparing.shutdown().await;
+        self.driver.progress.works(Source::Comparison);
         told.close();
         let (member, driver) = (self.member, self.driver);
         // Where no broker answers it takes long, and the session ends by itself.

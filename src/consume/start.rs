@@ -11,7 +11,10 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::{info, warn};
 
-use super::consumer::{Consumer, Handler};
+use super::{
+    consumer::{Consumer, Handler},
+    progress::Progress,
+};
 use crate::{
     config::consumer::From,
     error::{Exit, Failure, Stop},
@@ -238,9 +241,15 @@ pub async fn compare(
 }
 
 impl Compared {
-    /// A topic that is recreated may look like the old one to who reads it.
-    pub fn is_recreated(&self) -> bool {
-        self.gaps.iter().any(|gap| gap.is_recreated)
+    /// Whether a running consumer has to stop although Kafka refused nothing. A recreated topic may look like the old one, and a
+    /// rebalance drops a refusal that was not read yet. What retention removed may still be in hand.
+    pub fn is_final(&self, progress: &Progress) -> bool {
+        let seen = progress.lock();
+        self.gaps.iter().any(|gap| {
+            let ours = seen.partitions.get(&gap.partition);
+            gap.is_recreated
+                || ours.is_some_and(|ours| ours.position == gap.position && ours.oldest.is_none())
+        })
     }
 
     /// Fails if events are missing.
@@ -450,5 +459,39 @@ pub fn sorted(error: anyhow::Error) -> Failure {
     match error.downcast::<Stop>() {
         Ok(stop) => Failure::Stop(stop),
         Err(error) => Failure::Passing(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_records_stop_a_running_consumer_once_it_has_none_of_them_in_hand() {
+        let gap = Gap {
+            partition: 0,
+            position: 5,
+            beginning: 9,
+            is_recreated: false,
+            truncated_to: None,
+            why: String::new(),
+        };
+        let topic = Topic {
+            name: "t".into(),
+            id: None,
+            partitions: Vec::new(),
+        };
+        let compared = Compared {
+            topic,
+            is_first: false,
+            gaps: vec![gap],
+            missing: None,
+        };
+        let progress = Progress::default();
+        assert!(!compared.is_final(&progress), "another process has it");
+        for (position, oldest, stops) in [(5, Some(1), false), (5, None, true), (9, None, false)] {
+            progress.moves(0, position, oldest);
+            assert_eq!(compared.is_final(&progress), stops, "{position} {oldest:?}");
+        }
     }
 }

@@ -306,7 +306,7 @@ fn a_publisher_killed_while_it_takes_over_leaves_all_to_the_next_on_every_versio
 /// The application, too: with its order or between order and event. A consumer reads on all the time.
 #[test]
 fn an_order_has_its_effect_once_wherever_its_publisher_is_killed() {
-    const ROUNDS: usize = 2;
+    let rounds = crate::harness::kills();
     let kafka = Breakable::take();
     let place = Place::new(&kafka);
     let (scene, walpost) = (&place.scene, &place.walpost);
@@ -335,7 +335,7 @@ fn an_order_has_its_effect_once_wherever_its_publisher_is_killed() {
         ));
         id
     };
-    for _ in 0..ROUNDS {
+    for _ in 0..rounds {
         for begun in ["BEGIN", "BEGIN; INSERT INTO placed (id) VALUES ('never')"] {
             let application = Sql::new(scene.server.superuser(&scene.tag));
             application.run(begun);
@@ -355,7 +355,7 @@ fn an_order_has_its_effect_once_wherever_its_publisher_is_killed() {
     }
     let _run = scene.started(walpost);
     let placed = scene.sql.column("SELECT id FROM placed ORDER BY n");
-    assert_eq!(placed.len(), 3 * ROUNDS);
+    assert_eq!(placed.len(), 3 * rounds);
     scene.wait_confirmed(60);
     let effects = || scene.sql.column("SELECT id FROM effect ORDER BY n");
     until("each order has its effect", 60, || {

@@ -8,13 +8,9 @@ use crate::harness::{
     until,
 };
 
-/// How often at each place, unless `WALPOST_TEST_KILLS` is set.
-const KILLS: usize = 2;
-
 #[test]
 fn an_effect_happens_once_wherever_its_consumer_is_killed() {
-    let kills = std::env::var("WALPOST_TEST_KILLS");
-    let kills = kills.map_or(KILLS, |text| text.parse().expect("a number"));
+    let kills = crate::harness::kills();
     let places = [
         ("before the transaction", Some(("FOR UPDATE", Side::Before))),
         ("after the claim", Some(("INTO walpost.inbox", Side::After))),

@@ -71,6 +71,11 @@ pub fn pass(milliseconds: u64) {
     sleep(Duration::from_millis(milliseconds));
 }
 
+/// How often a process is killed at each crash point of the chain from order to effect.
+pub fn kills() -> usize {
+    std::env::var("WALPOST_TEST_KILLS").map_or(2, |text| text.parse().expect("a number"))
+}
+
 /// A port that was free a moment ago, below the range from which the system takes its own.
 pub fn free_port() -> u16 {
     // Far from the ports of a run that began a moment ago.
