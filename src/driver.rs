@@ -13,6 +13,7 @@ mod rate;
 mod replay;
 mod rows;
 mod table;
+mod time_limit;
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -31,6 +32,7 @@ pub use self::{
     pace::Pace,
     replay::{Replay, Summary, Teller},
     table::{Locks, Table},
+    time_limit::TimeLimit,
 };
 use self::{
     observe::Observer,

@@ -28,7 +28,7 @@ use crate::{
         record::relation::{Mapping, Types},
     },
     dead_letters::{operator, writer::Writer},
-    driver::Driver,
+    driver::{Driver, TimeLimit},
     env::Env,
     error::{Exit, Failure, Stop},
     observe::{
@@ -127,6 +127,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     let cleaning = tokio::spawn(cleanup.work());
     let mut publisher = Publisher {
         patience: config.postgres.receive_timeout,
+        table_limit: TimeLimit::new(config.postgres.receive_timeout),
         info,
         mappings,
         names,
@@ -164,6 +165,7 @@ struct Publisher {
     mappings: Vec<Arc<Mapping>>,
     /// A server that is silent for longer is given up.
     patience: Duration,
+    table_limit: TimeLimit,
     names: Names,
     state: Arc<State>,
     metrics: Arc<Metrics>,

@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Given, Rows};
+use super::{Given, Rows, TimeLimit};
 use crate::{
     core::{Event, table::Reached},
     error::Failure,
@@ -63,12 +63,24 @@ impl Locks {
         *self.answered.borrow()
     }
 
+    /// Returns when the session has ended.
+    pub async fn lost(&mut self) -> Failure {
+        while self.answered.changed().await.is_ok() {}
+        lost()
+    }
+
     /// Gives them back.
     pub async fn release(self) {
         drop(self.answered);
         // It ended by itself, at the latest.
         let _ = self.task.await;
     }
+}
+
+fn lost() -> Failure {
+    Failure::Passing(anyhow!(
+        "the session that holds the locks of the slot ended"
+    ))
 }
 
 type Noting = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
@@ -80,44 +92,53 @@ pub struct Table<'a> {
     work: Arc<Work>,
     locks: &'a mut Locks,
     noting: Option<Noting>,
+    limit: TimeLimit,
+    /// Since when the loop waits for the next row.
+    waits_since: Option<Instant>,
 }
 
 impl Table<'_> {
-    pub fn new(rows: Ranges, work: Work, locks: &mut Locks) -> Table<'_> {
+    pub fn new(rows: Ranges, work: Work, locks: &mut Locks, limit: TimeLimit) -> Table<'_> {
         Table {
             rows,
             work: Arc::new(work),
             locks,
             noting: None,
+            limit,
+            waits_since: None,
         }
     }
 }
 
 impl Rows for Table<'_> {
     async fn next(&mut self, reading: bool) -> Result<Given, Failure> {
+        let since = self.waits_since.unwrap_or_else(Instant::now);
+        self.waits_since = reading.then_some(since);
         let is_noting = self.noting.is_some();
         let noted = async { self.noting.as_mut().expect("it is being written").await };
         let event = tokio::select! {
             biased;
             changed = self.locks.answered.changed() => match changed {
                 Ok(()) => Event::Locked(*self.locks.answered.borrow_and_update()),
-                Err(_) => return Err(Failure::Passing(anyhow!("the session that holds the locks of the slot ended"))),
+                Err(_) => return Err(lost()),
             },
             done = noted, if is_noting => {
                 self.noting = None;
                 done.map_err(Failure::Passing)?;
                 Event::RowsNoted
             }
-            row = self.rows.next(), if reading => match row.map_err(Failure::Passing)? {
-                Some(row) => Event::Row(row),
-                None => Event::TableEnd,
-            },
+            row = self.limit.bound_since(since.into(), self.rows.next()), if reading => {
+                self.waits_since = None;
+                row.map_err(Failure::Passing)?.map_or(Event::TableEnd, Event::Row)
+            }
         };
         Ok(Given::Event(event))
     }
 
     fn buffered(&mut self) -> Option<Result<Given, Failure>> {
-        Some(Ok(Given::Event(Event::Row(self.rows.buffered()?))))
+        let row = self.rows.buffered()?;
+        self.waits_since = None;
+        Some(Ok(Given::Event(Event::Row(row))))
     }
 
     /// The locks have a limit of their own.
@@ -126,7 +147,9 @@ impl Rows for Table<'_> {
     }
 
     fn note(&mut self, reached: Reached) {
-        let work = self.work.clone();
-        self.noting = Some(Box::pin(async move { work.note(&reached).await }));
+        let (work, limit) = (self.work.clone(), self.limit.clone());
+        self.noting = Some(Box::pin(
+            async move { limit.bound(work.note(&reached)).await },
+        ));
     }
 }

@@ -76,6 +76,34 @@ fn a_connection_that_falls_silent_at_any_statement_is_given_up() {
     });
 }
 
+#[test]
+fn a_connection_that_falls_silent_while_a_table_is_published_is_given_up() {
+    thread::scope(|scope| {
+        for words in ["life + 1", "LOCK TABLE", "COPY (", "reached = "] {
+            scope.spawn(move || {
+                let scene = Scene::new();
+                scene.create_table("jsonb");
+                scene.create_topic("order", 1, &[]);
+                scene.insert("a", 3);
+                let mut walpost = scene.walpost();
+                walpost
+                    .command(&["init", "--include-existing"])
+                    .expect(0, &[]);
+                let proxy = Proxy::new(scene.server.socket_address());
+                let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+                walpost
+                    .set("postgres.url", url)
+                    .set("postgres.receive_timeout", "3s");
+                proxy.trap_one(words, Side::Before);
+                let run = scene.started(&walpost);
+                assert!(proxy.is_sprung(), "{words}");
+                assert!(run.says("while a table is read"), "{words}");
+                scene.judge(3);
+            });
+        }
+    });
+}
+
 /// More than the reserve's half: the next check wants to write it.
 const MUCH: u64 = 40;
 

@@ -45,19 +45,30 @@ impl Publisher {
         let (pid, limit) = (session.pid(), Duration::from_millis(HOLDS_LOCKS.into()));
         let mut locks = Locks::keep(session, limit);
         let stop = self.shutdown.requested.clone();
-        let (reader, from, mut work, letters) = tokio::select! {
+        let prepared = async {
+            let prepared = self.prepare(request, epoch).await?;
+            let client = prepared.0.client();
+            let known = async {
+                Ok((
+                    known_tables(client, &facts).await?,
+                    known_types(client).await?,
+                ))
+            };
+            let known = self.table_limit.bound(known).await.map_err(failure)?;
+            Ok::<_, Failure>((prepared, known))
+        };
+        let ((reader, from, mut work, letters), (tables, types)) = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
-            prepared = self.prepare(request, epoch) => prepared?,
+            lost = locks.lost() => return Err(lost),
+            prepared = prepared => prepared?,
         };
         let confirmed = facts.confirmed().unwrap_or(Lsn::ZERO);
         let start = Start {
             confirmed,
             reserved: confirmed,
-            tables: known_tables(reader.client(), &facts)
-                .await
-                .map_err(failure)?,
-            types: known_types(reader.client()).await.map_err(failure)?,
+            tables,
+            types,
             epoch,
             letters: Some(letters),
             server: facts.server.identity(),
@@ -70,10 +81,16 @@ impl Publisher {
                 letters: std::mem::take(&mut work.letters),
             }),
         };
-        let rows = driver::Table::new(reader.ranges(from), work, &mut locks);
+        let rows = driver::Table::new(
+            reader.ranges(from),
+            work,
+            &mut locks,
+            self.table_limit.clone(),
+        );
         self.driver
             .run(rows, start, &mut self.monitor, &self.shutdown)
             .await?;
+        self.table_limit.reset();
         // The stream needs them at once; one that stops doesn't wait.
         tokio::select! {
             () = locks.release() => {}
@@ -87,7 +104,7 @@ impl Publisher {
         request: &Backfill,
         epoch: i64,
     ) -> Result<(Reader, ranges::Start, Work, OwnLetters), Failure> {
-        let slot = &self.names.slot;
+        let (slot, limit) = (&self.names.slot, &self.table_limit);
         let mut mappings = self.mappings.iter();
         let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == request.outbox)
         else {
@@ -100,42 +117,25 @@ impl Publisher {
             .into());
         };
         let application = format!("walpost:{slot}");
-        let reader = Reader::open(&self.info, mapping, &application).await;
+        let reader = limit
+            .bound(Reader::open(&self.info, mapping, &application))
+            .await;
         let mut reader = reader.map_err(failure)?;
-        let work = Work::begin(&self.info, (slot, epoch), &request.outbox).await;
+        let work = limit
+            .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
+            .await;
         let work = work.map_err(failure)?;
         let mut is_told = false;
-        while !work.is_visible().await.map_err(failure)? {
+        while !limit.bound(work.is_visible()).await.map_err(failure)? {
             if !std::mem::replace(&mut is_told, true) {
                 info!("waiting for transactions that were open when slot {slot} was created");
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        let last = match &work.reached {
-            Some(_) => work.last.clone(),
-            None => reader.last().await.map_err(failure)?,
-        };
-        reader.only_until(last.as_deref());
-        let start = match &work.reached {
-            Some(place) => Some(ranges::Start::After(place.clone())),
-            None => reader.begin_since(work.since).await.map_err(failure)?,
-        };
-        // Nothing is there: an empty range tells.
-        let start = start.unwrap_or(ranges::Start::Nulls);
-        if work.reached.is_none() {
-            let rows = reader.count_from(&start).await.map_err(failure)?;
-            let first = match &start {
-                ranges::Start::At(first) => Some(first.as_str()),
-                _ => None,
-            };
-            work.starts(first, last.as_deref(), rows)
-                .await
-                .map_err(failure)?;
-            info!(
-                table = request.outbox,
-                rows, first, "publishing rows of the table"
-            );
-        }
+        let start = limit
+            .bound(begin(&mut reader, &work, &request.outbox))
+            .await;
+        let start = start.map_err(failure)?;
         let owner = Owner {
             slot: slot.clone(),
             epoch,
@@ -147,6 +147,33 @@ impl Publisher {
             .await?;
         Ok((reader, start, work, letters))
     }
+}
+
+/// Where reading begins. A new request also gets its end, and its rows are counted.
+async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<ranges::Start> {
+    if let Some(place) = &work.reached {
+        reader.only_until(work.last.as_deref());
+        info!(
+            table,
+            "publishing rows of the table, from where the last attempt ended"
+        );
+        return Ok(ranges::Start::After(place.clone()));
+    }
+    let last = reader.last().await?;
+    reader.only_until(last.as_deref());
+    // Nothing is there: an empty range tells.
+    let start = reader
+        .begin_since(work.since)
+        .await?
+        .unwrap_or(ranges::Start::Nulls);
+    let rows = reader.count_from(&start).await?;
+    let first = match &start {
+        ranges::Start::At(first) => Some(first.as_str()),
+        _ => None,
+    };
+    work.starts(first, last.as_deref(), rows).await?;
+    info!(table, rows, first, "publishing rows of the table");
+    Ok(start)
 }
 
 /// What an operator must act on ends `run`; everything else is tried again.
