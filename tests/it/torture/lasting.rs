@@ -15,6 +15,10 @@ use crate::harness::{Dice, load::rows, sql::Sql};
 /// Rows of other topics are in Kafka within this, on a busy machine.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(20);
 
+/// A Kafka client may ask the frozen broker for metadata. It turns to another one after `socket.timeout.ms` and
+/// `api.version.request.timeout.ms`.
+const CLIENT_GIVES_UP: Duration = Duration::from_secs(20);
+
 /// What does not work.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Lasting {
@@ -100,6 +104,10 @@ impl Keeper<'_> {
         let kinds = [(WIDE, world::KEYS), (TIGHT, world::KEYS + 1)];
         let mut tails =
             kinds.map(|(kind, _)| self.scene.kafka.tail_of_new(&self.scene.topic(kind)));
+        let within = match fault {
+            Lasting::FrozenBroker => ARRIVES_WITHIN + CLIENT_GIVES_UP,
+            _ => ARRIVES_WITHIN,
+        };
         // The second time all that the fault holds back has come to its place.
         for _ in 0..2 {
             let began = Instant::now();
@@ -113,9 +121,9 @@ impl Keeper<'_> {
                         missing.remove(record.event_id());
                     }
                 }
-                if began.elapsed() > ARRIVES_WITHIN {
+                if began.elapsed() > within {
                     let text = format!(
-                        "{fault:?} has nothing to do with events {missing:?}, but they are not in Kafka after {ARRIVES_WITHIN:?}; {}",
+                        "{fault:?} has nothing to do with events {missing:?}, but they are not in Kafka after {within:?}; {}",
                         self.tell()
                     );
                     return self.history.found("all wait for one", None, text);
