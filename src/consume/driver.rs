@@ -29,6 +29,7 @@ use super::{
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Failure, Stop},
+    kafka::bootstrap::Bootstrap,
     postgres::conninfo::ConnInfo,
     shutdown::Shutdown,
     stop,
@@ -124,6 +125,7 @@ impl Driver {
             revoking: JoinSet::new(),
             comparing: JoinSet::new(),
         };
+        let mut bootstrap = Bootstrap::new(&run.driver.kafka);
         let mut copy = interval(COPY_EVERY);
         run.compares(false);
         let result = loop {
@@ -139,6 +141,7 @@ impl Driver {
                 Some(news) = told.recv() => run.hears(news),
                 _ = copy.tick() => {
                     copy_positions(&member, &run.driver, CommitMode::Async);
+                    bootstrap.tend(member.client(), Instant::now().into_std());
                     run.counts_held()
                 }
                 Some(Ok(stop)) = run.comparing.join_next() => Err(stop),

@@ -1,6 +1,7 @@
 //! Kafka: producers and what they report, topics and whether they take records. Knows nothing of
 //! positions in the WAL: a record is known by its row's sequence number.
 
+pub mod bootstrap;
 pub mod clients;
 pub mod cluster;
 pub mod context;

@@ -23,7 +23,7 @@ use rdkafka::{
     producer::{BaseProducer, Producer as _},
 };
 
-use super::context::Context;
+use super::{bootstrap::Bootstrap, context::Context};
 
 /// Time from one look at the reports to the next: what arrives meanwhile is taken at once.
 const GATHER: Duration = Duration::from_micros(200);
@@ -67,12 +67,12 @@ pub struct Poller {
 }
 
 impl Poller {
-    pub fn start(client: Arc<BaseProducer<Context>>) -> KafkaResult<Self> {
+    pub fn start(client: Arc<BaseProducer<Context>>, bootstrap: Bootstrap) -> KafkaResult<Self> {
         let queue = Arc::new(Queue::of(&client));
         let stop = Arc::new(AtomicBool::new(false));
         let thread = thread::Builder::new().name("kafka-reports".into()).spawn({
             let (queue, stop) = (queue.clone(), stop.clone());
-            move || poll(&client, queue, &stop)
+            move || poll(&client, queue, bootstrap, &stop)
         });
         let thread =
             thread.map_err(|_| KafkaError::ClientCreation("cannot start a thread".into()))?;
@@ -118,7 +118,12 @@ unsafe extern "C" fn wake(_: *mut rd_kafka_t, sleeper: *mut c_void) {
     unsafe { &*sleeper.cast::<Thread>() }.unpark();
 }
 
-fn poll(client: &BaseProducer<Context>, queue: Arc<Queue>, stop: &AtomicBool) {
+fn poll(
+    client: &BaseProducer<Context>,
+    queue: Arc<Queue>,
+    mut bootstrap: Bootstrap,
+    stop: &AtomicBool,
+) {
     let mut looked = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(GATHER.saturating_sub(looked.elapsed()));
@@ -127,6 +132,7 @@ fn poll(client: &BaseProducer<Context>, queue: Arc<Queue>, stop: &AtomicBool) {
             client.poll(Duration::ZERO);
         }
         looked = Instant::now();
+        bootstrap.tend(client.client(), looked);
         thread::park_timeout(LOOK);
     }
 }

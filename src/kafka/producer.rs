@@ -26,6 +26,7 @@ use rdkafka::{
 };
 
 use super::{
+    bootstrap::Bootstrap,
     context::{Context, Deliveries},
     poller::Poller,
 };
@@ -79,7 +80,7 @@ impl Producer {
         let client: Arc<BaseProducer<Context>> = Arc::new(settings.create_with_context(context)?);
         Ok(Producer {
             topics: HashMap::new(),
-            poller: Poller::start(client.clone())?,
+            poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
             client,
             largest: settings
                 .get("message.max.bytes")
