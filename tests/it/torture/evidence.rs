@@ -44,6 +44,8 @@ pub struct Evidence {
     pub(super) letters: HashMap<String, Moment>,
     /// Events that an operator gave up.
     pub(super) ignored: HashSet<String>,
+    /// Event id → the moment from which on the table lacked a later row of its key.
+    followed_by_hole: HashMap<String, Moment>,
 }
 
 /// Longer values are compared by their digest: a run has gigabytes of them.
@@ -129,6 +131,7 @@ impl Evidence {
             released,
             letters: letters(scene),
             ignored: ignored(scene),
+            followed_by_hole: followed_by_hole(scene),
         }
     }
 
@@ -172,8 +175,13 @@ impl Evidence {
             let id = record.id.as_deref();
             id.is_none_or(|id| !accepted.contains(id))
         };
-        let arrived: Vec<(Arrived, Moment)> =
-            self.arrived.iter().filter(is_owed).cloned().collect();
+        let arrived: Vec<(Arrived, Moment)> = self
+            .arrived
+            .iter()
+            .filter(is_owed)
+            .filter(|(record, at)| !self.repeats_before_hole(record, *at))
+            .cloned()
+            .collect();
         let is_letter = |record: &Arrived| {
             let place = (record.topic.clone(), record.partition, record.offset);
             self.released.contains(&place)
@@ -199,6 +207,15 @@ impl Evidence {
         }
         self.judge_slot(positions, gaps, &observed.samples, history);
         judged
+    }
+
+    /// A repeat from the table, behind which clean-up had removed a row of its key: that one cannot come again.
+    fn repeats_before_hole(&self, record: &Arrived, at: Moment) -> bool {
+        let is_before = |moments: &HashMap<String, Moment>| {
+            let moment = record.id.as_ref().and_then(|id| moments.get(id));
+            moment.is_some_and(|moment| *moment < at)
+        };
+        record.position.is_none() && is_before(&self.first) && is_before(&self.followed_by_hole)
     }
 
     /// The stream may lack it, by the publication's doing.
@@ -327,15 +344,28 @@ fn ids(text: &str) -> impl Iterator<Item = &str> {
 
 /// The first letter of each event. One that an operator has resent says nothing of the slot.
 fn letters(scene: &Scene) -> HashMap<String, Moment> {
-    let rows = scene.sql.rows(&format!(
+    moments(scene, &format!(
         "SELECT event_id, floor(extract(epoch FROM min(pg_xact_commit_timestamp({WRITTEN_BY}::xid))) * 1000)::bigint
          FROM public.letters WHERE event_id IS NOT NULL GROUP BY event_id"
-    ));
-    let letter = |row: Vec<Option<String>>| {
+    ))
+}
+
+/// Clean-up goes by the numbers of transactions, which are not in commit order.
+fn followed_by_hole(scene: &Scene) -> HashMap<String, Moment> {
+    let query = "SELECT event_id, floor(extract(epoch FROM min(at) OVER (PARTITION BY aggregate_id ORDER BY seq DESC
+            ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)) * 1000)::bigint
+        FROM (SELECT event_id, aggregate_id, seq, at FROM public.removed UNION ALL SELECT event_id, aggregate_id, seq, NULL FROM public.outbox) r";
+    moments(scene, query)
+}
+
+/// By event id.
+fn moments(scene: &Scene, query: &str) -> HashMap<String, Moment> {
+    let rows = scene.sql.rows(query);
+    let moment = |row: Vec<Option<String>>| {
         let [id, at] = <[_; 2]>::try_from(row).expect("two columns");
         Some((id?, at?.parse().ok()?))
     };
-    rows.into_iter().filter_map(letter).collect()
+    rows.into_iter().filter_map(moment).collect()
 }
 
 fn ignored(scene: &Scene) -> HashSet<String> {

@@ -204,9 +204,9 @@ fn note_transactions(scene: &Scene) {
     let column = format!("{WRITTEN_BY} xid8 NOT NULL DEFAULT pg_current_xact_id()");
     scene.sql.run(&format!(
         "ALTER TABLE public.outbox ADD COLUMN {column};
-         CREATE TABLE public.removed AS SELECT seq, event_id, aggregate_id, payload, {WRITTEN_BY} FROM public.outbox WITH NO DATA;
+         CREATE TABLE public.removed AS SELECT seq, event_id, aggregate_id, payload, {WRITTEN_BY}, now() AS at FROM public.outbox WITH NO DATA;
          CREATE FUNCTION public.archive() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
-           INSERT INTO public.removed VALUES (OLD.seq, OLD.event_id, OLD.aggregate_id, OLD.payload, OLD.{WRITTEN_BY}); RETURN OLD; END $$;
+           INSERT INTO public.removed VALUES (OLD.seq, OLD.event_id, OLD.aggregate_id, OLD.payload, OLD.{WRITTEN_BY}, clock_timestamp()); RETURN OLD; END $$;
          CREATE TRIGGER archive BEFORE DELETE ON public.outbox FOR EACH ROW EXECUTE FUNCTION public.archive();
          CREATE TABLE public.letters (event_id text, {column});
          CREATE FUNCTION public.note_letter() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
