@@ -97,28 +97,29 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
         arrived: arrived.len(),
         ..Verdict::default()
     };
-    let truth: HashMap<&str, &Committed> = committed
-        .iter()
-        .map(|event| (event.id.as_str(), event))
-        .collect();
+    let ids = committed.iter().map(|event| event.id.as_str());
+    let numbers: HashMap<&str, usize> = ids.zip(0..).collect();
     let mut records: Vec<&Arrived> = arrived.iter().collect();
     records.sort_by_key(|r| (&r.topic, r.partition, r.offset));
 
-    let mut first: HashMap<&str, &Arrived> = HashMap::new();
+    let mut first: Vec<Option<&Arrived>> = vec![None; committed.len()];
     let mut streams: BTreeMap<Stream, Vec<Sight>> = BTreeMap::new();
     for record in records {
-        let Some(event) = record.id.as_deref().and_then(|id| truth.get(id)).copied() else {
+        let Some(&number) = record.id.as_deref().and_then(|id| numbers.get(id)) else {
             verdict.add(Fault::Invented, || format!("{record} was never committed"));
             continue;
         };
-        let sight = Sight { record, event };
+        let event = &committed[number];
+        let sight = Sight {
+            record,
+            event,
+            number,
+        };
         if record.key != event.key || record.value != event.value {
             verdict.add(Fault::Altered, || sight.difference());
         }
-        match first.get(event.id.as_str()) {
-            None => {
-                first.insert(&event.id, record);
-            }
+        match first[number] {
+            None => first[number] = Some(record),
             Some(before) => {
                 verdict.repeats += 1;
                 if before.topic != record.topic {
@@ -138,28 +139,23 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
         }
     }
 
-    for event in committed
-        .iter()
-        .filter(|event| !first.contains_key(event.id.as_str()))
-    {
-        verdict.add(Fault::Lost, || lost(event, committed, &first));
+    let first_of = |event: &Committed| first[numbers[event.id.as_str()]];
+    for (event, record) in committed.iter().zip(&first) {
+        // Events with one id are one event.
+        if record.or_else(|| first_of(event)).is_none() {
+            verdict.add(Fault::Lost, || lost(event, committed, first_of));
+        }
     }
     for (stream, sights) in &streams {
         verdict.judge_key(stream, sights);
     }
-    let mut places: HashMap<Position, &Arrived> = HashMap::with_capacity(first.len());
-    let mut once: Vec<&Arrived> = first
-        .into_values()
-        .filter(|r| r.position.is_some())
-        .collect();
-    once.sort_unstable_by_key(|r| (r.offset, r.partition, &r.topic));
-    for record in once {
-        let taken = record
-            .position
-            .and_then(|position| places.insert(position, record));
-        if let Some(other) = taken {
+    let mut once: Vec<&Arrived> = first.into_iter().flatten().collect();
+    once.retain(|r| r.position.is_some());
+    once.sort_unstable_by_key(|r| (r.position, r.offset, r.partition, &r.topic));
+    for pair in once.windows(2) {
+        if pair[0].position == pair[1].position {
             verdict.add(Fault::Misplaced, || {
-                format!("two events at one position: {other} and {record}")
+                format!("two events at one position: {} and {}", pair[0], pair[1])
             });
         }
     }
@@ -170,6 +166,8 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
 struct Sight<'a> {
     record: &'a Arrived,
     event: &'a Committed,
+    /// The event's index among those that were committed.
+    number: usize,
 }
 
 impl Sight<'_> {
@@ -226,7 +224,11 @@ fn excerpt(bytes: &Option<Vec<u8>>) -> String {
 }
 
 /// What arrived of the lost event's neighbours in its key.
-fn lost(event: &Committed, committed: &[Committed], first: &HashMap<&str, &Arrived>) -> String {
+fn lost<'a>(
+    event: &Committed,
+    committed: &[Committed],
+    first: impl Fn(&Committed) -> Option<&'a Arrived>,
+) -> String {
     let of_key = || {
         committed
             .iter()
@@ -240,7 +242,7 @@ fn lost(event: &Committed, committed: &[Committed], first: &HashMap<&str, &Arriv
         .min_by_key(|other| other.seq);
     let tell = |other: Option<&Committed>| match other {
         None => "nothing".to_owned(),
-        Some(other) => match first.get(other.id.as_str()) {
+        Some(other) => match first(other) {
             Some(record) => format!("seq {} at {record}", other.seq),
             None => format!("seq {}, lost too", other.seq),
         },

@@ -1,9 +1,6 @@
 //! The order of one key's records.
 
-use std::{
-    collections::{HashMap, HashSet},
-    fmt::Write as _,
-};
+use std::fmt::Write as _;
 
 use super::{Fault, Sight, Stream, Verdict, excerpt};
 
@@ -25,20 +22,17 @@ impl Verdict {
     /// Each event by its rank among what arrived of the key.
     fn judge_stream(&mut self, of: &str, sights: &[Sight]) {
         let mut order: Vec<&Sight> = sights.iter().collect();
-        order.sort_by_key(|s| s.event.seq);
-        order.dedup_by_key(|s| &s.event.id);
-        let rank: HashMap<&str, usize> = order
-            .iter()
-            .enumerate()
-            .map(|(n, s)| (s.event.id.as_str(), n + 1))
-            .collect();
+        let place = |sight: &Sight| (sight.event.seq, sight.number);
+        order.sort_by_key(|s| place(s));
+        order.dedup_by_key(|s| s.number);
+        let rank = |sight: &Sight| order.partition_point(|s| place(s) <= place(sight));
 
-        let (mut seen, mut highest) = (HashSet::new(), 0);
+        let (mut seen, mut highest) = (vec![false; order.len() + 1], 0);
         let (mut last, mut before) = (0, &sights[0]);
         for (i, sight) in sights.iter().enumerate() {
-            let n = rank[sight.event.id.as_str()];
-            if seen.insert(&sight.event.id) && n < highest {
-                let is_ahead = |s: &&Sight| rank[s.event.id.as_str()] > n;
+            let n = rank(sight);
+            if !std::mem::replace(&mut seen[n], true) && n < highest {
+                let is_ahead = |s: &&Sight| rank(s) > n;
                 let ahead = sights.iter().find(is_ahead).unwrap_or(sight);
                 self.add(Fault::OutOfOrder, || {
                     format!(

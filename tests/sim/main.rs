@@ -24,6 +24,11 @@ use std::{
 
 use history::{Failed, History, run};
 
+/// A history spends a quarter of its time in the system's allocator.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Lines of a trace that fit on a screen.
 const SCREEN: usize = 45;
 
