@@ -107,8 +107,10 @@ fn taken_for_a_synchronous_standby_it_stops_and_commits_go_on_on_every_version()
         }
         cluster.set("synchronous_standby_names", "'*'");
         let admin = cluster.server.admin();
-        until("the walsender is waited for", 60, || {
-            admin.value("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'")
+        // A check of the publisher may come before this look.
+        until("the walsender is waited for, or gone", 60, || {
+            let waited = admin.value("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'");
+            (waited.is_some() || !run.alive()).then_some(())
         });
         // The commit waits until nobody is a synchronous standby of the server's choice any more.
         let row = scene.row(&[("aggregate_id", "'a'")]);

@@ -18,7 +18,7 @@ use rdkafka::{
 
 use super::{
     block_on,
-    records::{Record, Tail},
+    records::{Reader, Record, Tail},
     services, until,
 };
 
@@ -177,6 +177,7 @@ impl Kafka {
             .set("group.id", group)
             .create()
             .expect("a client");
+        let client = Reader::new(client);
         until(format_args!("the group's offset is {offset}"), 60, || {
             let mut list = TopicPartitionList::new();
             list.add_partition(topic, 0);

@@ -23,11 +23,9 @@ pub mod walpost;
 use std::{
     fmt::Display,
     hash::BuildHasher,
-    net::TcpListener,
-    sync::{
-        LazyLock,
-        atomic::{AtomicU16, Ordering},
-    },
+    net::{TcpListener, TcpStream},
+    ops::Range,
+    sync::{LazyLock, Mutex},
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -38,6 +36,9 @@ pub use walpost::Walpost;
 
 /// A busy machine is slower than the tests' figures are meant for; only a failure takes the time.
 const PATIENCE: u64 = 3;
+
+/// No scenario keeps a statement waiting this long.
+const ANSWER_WITHIN: Duration = Duration::from_secs(300);
 
 /// The first answer of `probe`; a panic that names `what` when there is none in time.
 #[track_caller]
@@ -76,22 +77,31 @@ pub fn kills() -> usize {
     std::env::var("WALPOST_TEST_KILLS").map_or(2, |text| text.parse().expect("a number"))
 }
 
-/// A port that was free a moment ago, below the range from which the system takes its own.
+/// A port that is free, and that no other test is given, also in another process. It is below the ranges of
+/// `scripts/services` and of outgoing connections.
 pub fn free_port() -> u16 {
-    // Far from the ports of a run that began a moment ago.
-    static NEXT: LazyLock<AtomicU16> =
-        LazyLock::new(|| AtomicU16::new((std::process::id() as u16).wrapping_mul(97)));
+    const BLOCK: u16 = 100;
+    static OURS: Mutex<Range<u16>> = Mutex::new(0..0);
+    let bind = |port| TcpListener::bind(("127.0.0.1", port));
+    let mut ours = OURS.lock().expect("no panic under this lock");
     loop {
-        let port = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 12_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // Not by binding it: a child that starts meanwhile would hold the socket for a moment.
+        if let Some(port) = ours.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
             return port;
         }
+        // A block belongs to the process that listens on its first port.
+        let mut blocks = (7_000..15_000).step_by(BLOCK.into());
+        let claimed = blocks.find_map(|first| Some((first, bind(first).ok()?)));
+        let (first, claim) = claimed.expect("a free block of ports");
+        std::mem::forget(claim);
+        *ours = first + 1..first + BLOCK;
     }
 }
 
 /// One runtime for all SQL connections and administration of Kafka; tests themselves are plain threads.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    runtime().block_on(future)
+    let answer = runtime().block_on(async { tokio::time::timeout(ANSWER_WITHIN, future).await });
+    answer.unwrap_or_else(|_| panic!("no answer from a server within {ANSWER_WITHIN:?}"))
 }
 
 pub fn runtime() -> &'static tokio::runtime::Runtime {

@@ -30,6 +30,7 @@ use super::{
 pub struct Server {
     superuser: Config,
     publisher: Config,
+    is_shared: bool,
 }
 
 impl Server {
@@ -44,6 +45,7 @@ impl Server {
             let server = Server {
                 superuser: config("WALPOST_TEST_PG_SUPERUSER_URL"),
                 publisher: config("DATABASE_URL"),
+                is_shared: true,
             };
             server.drop_leftovers();
             Arc::new(server)
@@ -147,8 +149,11 @@ impl Cluster {
 
     /// `prepare` may change the data folder before the server starts.
     pub fn prepared(settings: &str, prepare: impl FnOnce(&Path)) -> Cluster {
+        // A copy takes a tenth of initdb's time. All copies have one system identifier.
+        static PATTERN: LazyLock<PathBuf> = LazyLock::new(|| initialised("").0);
         let port = free_port();
-        let (data, log) = initialised(&format!("port = {port}\n{settings}\n"));
+        let (data, log) = copy(&PATTERN);
+        configure(&data, &format!("port = {port}\n{settings}"));
         prepare(&data);
 
         let server = Arc::new(server_at(port));
@@ -262,6 +267,8 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.process.signal(Signal::QUIT);
         self.process.wait(Duration::from_secs(20));
+        // Before the system writes it to disk. The log stays.
+        let _ = fs::remove_dir_all(&self.data);
     }
 }
 
@@ -272,6 +279,14 @@ fn place(name: &str) -> (PathBuf, PathBuf) {
         chown(&folder, Some(uid), Some(gid)).expect("give the folder to the server's user");
     }
     (folder.join("data"), folder.join("log"))
+}
+
+fn copy(from: &Path) -> (PathBuf, PathBuf) {
+    let (data, log) = place("postgres");
+    run(as_server_user(Path::new("cp"))
+        .arg("-a")
+        .args([from, &data]));
+    (data, log)
 }
 
 /// A new cluster that has never run.
@@ -334,6 +349,7 @@ fn server_at(port: u16) -> Server {
     Server {
         superuser: login("postgres"),
         publisher: login("walpost").password(PASSWORD).to_owned(),
+        is_shared: false,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashSet,
+    ops::Deref,
     time::{Duration, Instant},
 };
 
@@ -76,9 +77,33 @@ pub fn position(text: &str) -> Option<Position> {
     })
 }
 
+/// A consumer whose end nobody waits for: the client library closes one without a time limit.
+pub(super) struct Reader(Option<BaseConsumer>);
+
+impl Reader {
+    pub(super) fn new(consumer: BaseConsumer) -> Self {
+        Reader(Some(consumer))
+    }
+}
+
+impl Deref for Reader {
+    type Target = BaseConsumer;
+
+    fn deref(&self) -> &BaseConsumer {
+        self.0.as_ref().expect("kept until dropped")
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let consumer = self.0.take();
+        std::thread::spawn(move || drop(consumer));
+    }
+}
+
 /// Reads one topic from its beginning.
 pub struct Tail {
-    consumer: BaseConsumer,
+    consumer: Reader,
     topic: String,
     partitions: HashSet<i32>,
     ended: HashSet<i32>,
@@ -110,7 +135,7 @@ impl Tail {
         consumer.assign(&all).expect("assign partitions");
         let partitions = from.into_iter().map(|(partition, _)| partition).collect();
         Tail {
-            consumer,
+            consumer: Reader::new(consumer),
             topic: topic.to_owned(),
             partitions,
             ended: HashSet::new(),

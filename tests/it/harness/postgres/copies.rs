@@ -57,11 +57,7 @@ impl Cluster {
     /// it.
     pub fn backup(&mut self) -> Backup {
         self.stop();
-        let (data, _) = place("copy");
-        run(as_server_user(Path::new("cp"))
-            .arg("-a")
-            .arg(&self.data)
-            .arg(&data));
+        let (data, _) = copy(&self.data);
         run(as_server_user(Path::new("sh"))
             .args(["-c", r#"rm -rf "$1"/pg_replslot/*"#, "sh"])
             .arg(&data));

@@ -7,9 +7,12 @@ use crate::harness::{pass, sql::Sql};
 
 impl Server {
     pub fn drop_database(&self, name: &str) {
+        // A test's own server is removed as a whole. It may be frozen, or wait for a standby at each commit.
+        if !self.is_shared {
+            return;
+        }
         let admin = self.admin();
         let of_it = format!("database = '{name}'");
-        // A server that the test stopped has nothing to remove.
         if admin
             .try_rows(&format!(
                 "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE {of_it} AND active"
