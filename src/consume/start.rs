@@ -54,6 +54,9 @@ pub struct Topic {
 
 /// Asks Kafka; blocks.
 pub fn look(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic> {
+    // The end of a client with a group waits for its coordinator, without a limit.
+    let mut settings = settings.clone();
+    settings.remove("group.id");
     let client: BaseConsumer = settings.create().context("make a Kafka client")?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
     let metadata = metadata.context("ask Kafka for the topic's partitions")?;
@@ -246,7 +249,13 @@ impl Compared {
     pub fn is_final(&self, progress: &Progress) -> bool {
         let seen = progress.lock();
         self.gaps.iter().any(|gap| {
-            let ours = seen.partitions.get(&gap.partition);
+            // A broker may not know yet of a partition that was added.
+            let is_listed = self
+                .topic
+                .partitions
+                .iter()
+                .any(|ends| ends.partition == gap.partition);
+            let ours = seen.partitions.get(&gap.partition).filter(|_| is_listed);
             gap.is_recreated
                 || ours.is_some_and(|ours| ours.position == gap.position && ours.oldest.is_none())
         })
@@ -479,9 +488,13 @@ mod tests {
         let topic = Topic {
             name: "t".into(),
             id: None,
-            partitions: Vec::new(),
+            partitions: vec![Ends {
+                partition: 0,
+                beginning: 9,
+                end: 9,
+            }],
         };
-        let compared = Compared {
+        let mut compared = Compared {
             topic,
             is_first: false,
             gaps: vec![gap],
@@ -493,5 +506,8 @@ mod tests {
             progress.moves(0, position, oldest);
             assert_eq!(compared.is_final(&progress), stops, "{position} {oldest:?}");
         }
+        progress.moves(0, 5, None);
+        compared.topic.partitions.clear();
+        assert!(!compared.is_final(&progress), "the answer may be stale");
     }
 }
