@@ -29,6 +29,15 @@ impl TimeLimit {
         }
     }
 
+    fn current(&self) -> Duration {
+        self.first * 2_u32.saturating_pow(self.doublings.load(Relaxed))
+    }
+
+    /// When the server may end what we have given up by then.
+    pub fn for_server(&self) -> Duration {
+        self.current() + self.first
+    }
+
     pub fn reset(&self) {
         self.doublings.store(0, Relaxed);
     }
@@ -45,11 +54,11 @@ impl TimeLimit {
         since: Instant,
         answer: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
-        let limit = self.first * 2_u32.saturating_pow(self.doublings.load(Relaxed));
+        let limit = self.current();
         timeout_at(since + limit, answer).await.unwrap_or_else(|_| {
             self.doublings.fetch_add(1, Relaxed);
             Err(anyhow!(
-                "no answer from PostgreSQL for {} s while a table is read; the next attempt waits twice as long",
+                "no answer from PostgreSQL for {} s; the next attempt waits twice as long",
                 limit.as_secs()
             ))
         })

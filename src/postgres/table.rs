@@ -100,7 +100,27 @@ impl Reader {
         mapping: &Arc<Mapping>,
         application: &str,
     ) -> anyhow::Result<Reader> {
+        Reader::open_within(info, mapping, application, Duration::ZERO).await
+    }
+
+    /// The server ends a statement or an idle transaction after `limit`, unless that is zero. So a reader that was given up
+    /// does not keep its snapshot and its lock on the table, even if the server never hears of that.
+    pub async fn open_within(
+        info: &ConnInfo,
+        mapping: &Arc<Mapping>,
+        application: &str,
+        limit: Duration,
+    ) -> anyhow::Result<Reader> {
         let reader = Reader::look(info, mapping, application).await?;
+        let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
+        let limits = format!(
+            "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}"
+        );
+        reader
+            .client
+            .batch_execute(&limits)
+            .await
+            .map_err(explain)?;
         if reader.order == Order::None {
             return Err(no_order(mapping).into());
         }

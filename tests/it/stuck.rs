@@ -97,8 +97,12 @@ fn a_connection_that_falls_silent_while_a_table_is_published_is_given_up() {
                 proxy.trap_one(words, Side::Before);
                 let run = scene.started(&walpost);
                 assert!(proxy.is_sprung(), "{words}");
-                assert!(run.says("while a table is read"), "{words}");
+                assert!(run.says("of table public.outbox: no answer"), "{words}");
                 scene.judge(3);
+                until("the silent session has given the table back", 10, || {
+                    let lock = "DO $$ BEGIN LOCK TABLE public.outbox NOWAIT; END $$";
+                    scene.sql.try_rows(lock).ok()
+                });
             });
         }
     });

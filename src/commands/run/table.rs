@@ -34,14 +34,24 @@ pub(super) struct Begun {
 impl Publisher {
     /// Publishes what was requested of one table, or what is left of it when a signal comes.
     pub(super) async fn publish_table(&mut self, begun: Begun) -> Result<(), Failure> {
+        let Some(request) = begun.facts.to_publish().cloned() else {
+            return Ok(());
+        };
+        match self.publish_request(begun, &request).await {
+            Err(Failure::Passing(error)) => {
+                let what = format!("cannot publish rows of table {}", request.outbox);
+                Err(Failure::Passing(error.context(what)))
+            }
+            result => result,
+        }
+    }
+
+    async fn publish_request(&mut self, begun: Begun, request: &Backfill) -> Result<(), Failure> {
         let Begun {
             session,
             facts,
             epoch,
         } = begun;
-        let Some(request) = facts.to_publish() else {
-            return Ok(());
-        };
         let (pid, limit) = (session.pid(), Duration::from_millis(HOLDS_LOCKS.into()));
         let mut locks = Locks::keep(session, limit);
         let stop = self.shutdown.requested.clone();
@@ -117,10 +127,8 @@ impl Publisher {
             .into());
         };
         let application = format!("walpost:{slot}");
-        let reader = limit
-            .bound(Reader::open(&self.info, mapping, &application))
-            .await;
-        let mut reader = reader.map_err(failure)?;
+        let reader = Reader::open_within(&self.info, mapping, &application, limit.for_server());
+        let mut reader = limit.bound(reader).await.map_err(failure)?;
         let work = limit
             .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
             .await;
@@ -180,6 +188,6 @@ async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<
 fn failure(error: anyhow::Error) -> Failure {
     match error.downcast::<crate::error::Stop>() {
         Ok(stop) => stop.into(),
-        Err(error) => Failure::Passing(anyhow!("cannot publish rows of the table: {error:#}")),
+        Err(error) => Failure::Passing(anyhow!("{error:#}")),
     }
 }
