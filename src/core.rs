@@ -260,6 +260,8 @@ impl<P: Enqueue> Core<P> {
         let table = table.map(|table| table.shape.mapping.table.to_string());
         self.use_letters(start.letters.take(), table.as_deref());
         self.slot_trouble = None;
+        // The time without a stream was no pause of the process.
+        self.last_time = Some(now.time);
         self.session = Session::new(now.instant, start, &self.settings);
     }
 

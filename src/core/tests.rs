@@ -516,6 +516,24 @@ fn a_process_that_was_paused_sends_nothing_before_a_check() {
     }
 }
 
+#[test]
+fn the_time_between_two_streams_is_no_pause() {
+    for (slept, expected) in [
+        (Duration::ZERO, Ownership::Verified),
+        (60 * SECOND, Ownership::Doubted),
+    ] {
+        let mut run = Run::new();
+        run.turn();
+        run.pass(60 * SECOND);
+        run.begin();
+        // From the stream's first moment on, a machine that sleeps is noticed.
+        run.now.time += slept;
+        run.read_transaction();
+        let ownership = run.core.session.lease.ownership(run.now.instant);
+        assert_eq!(ownership, expected);
+    }
+}
+
 /// A connection that breaks puts what was on its way back into the producer's queue, and a tenth of a second later
 /// it would be sent.
 #[test]
