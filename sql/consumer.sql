@@ -30,6 +30,8 @@ CREATE TABLE walpost.consumer_position (
   added_at timestamptz,
   -- Kafka did not have the next offset. It stays set until --accept-gap, because a truncated log grows back with other records.
   has_gap boolean NOT NULL DEFAULT false,
+  -- Incremented by --accept-gap. What Kafka refused to an owner from before is not a new gap.
+  gaps_accepted integer NOT NULL DEFAULT 0,
   updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
   PRIMARY KEY (consumer, partition)
 );

@@ -125,11 +125,12 @@ impl Connection {
     }
 
     /// Records that Kafka does not have this offset.
-    pub async fn refused(&self, partition: i32, offset: i64) -> Result<(), Lost> {
-        let values: [Typed<'_>; 3] = [
+    pub async fn refused(&self, owned: &Owned, offset: i64) -> Result<(), Lost> {
+        let values: [Typed<'_>; 4] = [
             (&self.consumer.name, Type::TEXT),
-            (&partition, Type::INT4),
+            (&owned.partition, Type::INT4),
             (&offset, Type::INT8),
+            (&owned.gaps_accepted, Type::INT4),
         ];
         self.query(statements::REFUSED, &values).await.map(drop)
     }
@@ -271,6 +272,7 @@ impl Session for Connection {
             partition,
             token: Token(token),
             position: row.try_get(0)?,
+            gaps_accepted: row.try_get(2)?,
         })
     }
 

@@ -132,11 +132,16 @@ impl Owner {
     }
 
     /// Kafka's refusal may be the only sign of a truncated log, so it is stored before the process ends.
-    async fn store_gap(&self, offset: i64, backoff: &mut Backoff) -> Result<(), Failure> {
+    async fn store_gap(
+        &self,
+        owned: &Owned,
+        offset: i64,
+        backoff: &mut Backoff,
+    ) -> Result<(), Failure> {
         loop {
             let stored = async {
                 let session = self.pool.borrow().await?;
-                let stored = session.refused(self.partition, offset).await;
+                let stored = session.refused(owned, offset).await;
                 stored.map_err(|lost| sorted(lost.0))
             };
             match stored.await {
@@ -257,7 +262,7 @@ impl Owner {
             }
         }
         if let Some(error) = waits.refused {
-            self.store_gap(waits.next.max(work.position()), backoff)
+            self.store_gap(&owned, waits.next.max(work.position()), backoff)
                 .await?;
             // The driver reports what is missing, and ends the process.
             let _ = self.news.send(News::Refused(error));

@@ -413,7 +413,8 @@ const PASS: &str = r#"WITH gap AS MATERIALIZED (
       WHERE p.consumer = $1 AND (p.next_offset = g.position OR p.has_gap OR p.topic_id IS DISTINCT FROM $6) FOR UPDATE OF p
     ), moved AS (
       UPDATE walpost.consumer_position p SET next_offset = g.beginning, token = $4, topic_id = $6, updated_at = pg_catalog.clock_timestamp(),
-        has_gap = false, added_at = CASE WHEN p.topic_id <> $6 THEN pg_catalog.clock_timestamp() ELSE p.added_at END
+        has_gap = false, gaps_accepted = p.gaps_accepted + 1,
+        added_at = CASE WHEN p.topic_id <> $6 THEN pg_catalog.clock_timestamp() ELSE p.added_at END
       FROM gap g WHERE p.consumer = $1 AND p.partition = g.partition
     ), claims AS (
       UPDATE walpost.inbox i SET event_id = i.event_id || g.suffix FROM gap g

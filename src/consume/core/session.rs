@@ -21,6 +21,8 @@ pub struct Owned {
     pub token: Token,
     /// The first offset that is not settled.
     pub position: i64,
+    /// Gaps that operators had accepted in the partition when it was taken over.
+    pub gaps_accepted: i32,
 }
 
 impl Owned {

@@ -6,10 +6,12 @@ pub const TAKE_OVER: &str = r#"INSERT INTO walpost.consumer_position AS p (consu
     SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
     WHERE EXISTS (SELECT FROM walpost.consumer_position WHERE consumer = $1)
     ON CONFLICT (consumer, partition) DO UPDATE SET token = excluded.token, updated_at = pg_catalog.clock_timestamp()
-    RETURNING p.next_offset, p.has_gap"#;
+    RETURNING p.next_offset, p.has_gap, p.gaps_accepted"#;
 
-/// A process that was paused may ask for an offset that the consumer has long passed: that is no gap.
-pub const REFUSED: &str = "UPDATE walpost.consumer_position SET has_gap = true WHERE consumer = $1 AND partition = $2 AND next_offset <= $3";
+/// A process that was paused may ask for an offset that the consumer has long passed, or report a gap that was accepted
+/// since. The token is not the fence here: a refusal also counts after a rebalance, as it may be the only sign of a truncated log.
+pub const REFUSED: &str = "UPDATE walpost.consumer_position SET has_gap = true
+    WHERE consumer = $1 AND partition = $2 AND next_offset <= $3 AND gaps_accepted = $4";
 
 pub const LOCK: &str = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $3 FOR UPDATE";
 

@@ -1,5 +1,7 @@
 //! What ends a consumer, and how an operator gets it going again.
 
+use rustix::process::Signal;
+
 use super::{FUNCTION, Shop};
 use crate::harness::{always, until};
 
@@ -54,6 +56,35 @@ fn a_truncated_log_stays_a_gap_when_it_has_grown_back_on_every_version() {
     shop.set_position(0, 4);
     run.expect_end(4, &["did not have the next record earlier"], 60);
     shop.ends(4, &["truncated"]);
+}
+
+#[test]
+fn a_paused_owner_does_not_store_a_gap_that_was_accepted_meanwhile() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    shop.send("1", "a", "{}");
+    let mut paused = shop.consume();
+    shop.wait_effects(&["1"]);
+    // It keeps the owner between Kafka's refusal and the statement that stores it.
+    sql.run(
+        "CREATE FUNCTION busy() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'not now' USING ERRCODE = '57014'; END$$;
+        CREATE TRIGGER busy BEFORE UPDATE ON walpost.consumer_position FOR EACH ROW WHEN (NEW.has_gap) EXECUTE FUNCTION busy()",
+    );
+    shop.set_position(0, 5);
+    paused.wait_says("not now", 60);
+    paused.signal(Signal::STOP);
+    sql.run("DROP FUNCTION busy CASCADE");
+    let mut other = shop.walpost.twin();
+    other.set("http.listen", "");
+    let mut accepting = other.spawn(&["consume", "--accept-gap"]);
+    until("the gap is accepted", 60, || {
+        sql.value("SELECT id FROM walpost.audit_log WHERE verb = 'accept-gap'")
+    });
+    accepting.kill();
+    paused.signal(Signal::CONT);
+    paused.expect_end(1, &["start again"], 60);
+    let gaps = "SELECT count(*) FROM walpost.consumer_position WHERE has_gap";
+    assert_eq!(sql.number(gaps), 0);
 }
 
 #[test]

@@ -333,6 +333,7 @@ impl Session for Connection {
                 partition,
                 token: Token(token),
                 position,
+                gaps_accepted: 0,
             })
         })
         .await

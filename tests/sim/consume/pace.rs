@@ -22,6 +22,7 @@ const OWNED: Owned = Owned {
     partition: 0,
     token: Token(0),
     position: 0,
+    gaps_accepted: 0,
 };
 const TIMEOUT: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(100);
