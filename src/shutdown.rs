@@ -49,6 +49,25 @@ impl Shutdown {
         });
         Ok(shutdown)
     }
+
+    /// `None`: a stop was requested first, and the work is dropped.
+    pub async fn until_requested<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        until(&self.requested, work).await
+    }
+
+    /// The same for work that is part of stopping, which only the second signal ends.
+    pub async fn until_forced<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        until(&self.forced, work).await
+    }
+}
+
+/// Unlike with `run_until_cancelled`, the stop wins if both are ready: the work takes no further step after it.
+pub async fn until<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => None,
+        done = work => Some(done),
+    }
 }
 
 /// Held by a task whose answer the publisher waits for without a limit. If the task panics the answer never comes, so
@@ -78,6 +97,17 @@ mod tests {
         kill_process(getpid(), Signal::TERM).unwrap();
         shutdown.requested.cancelled().await;
         assert!(!shutdown.forced.is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn each_signal_ends_its_own_work_even_if_that_is_ready() {
+        let shutdown = Shutdown::default();
+        assert_eq!(shutdown.until_requested(async {}).await, Some(()));
+        shutdown.requested.cancel();
+        assert_eq!(shutdown.until_requested(async {}).await, None);
+        assert_eq!(shutdown.until_forced(async {}).await, Some(()));
+        shutdown.forced.cancel();
+        assert_eq!(shutdown.until_forced(async {}).await, None);
     }
 
     /// In a process of its own, which is this test once more.

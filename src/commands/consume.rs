@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::Context as _;
 use rdkafka::{ClientConfig, consumer::BaseConsumer};
 use tokio::{
     sync::mpsc::{Sender, channel},
@@ -11,6 +10,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
+use super::service::Service;
 use crate::{
     backoff::Backoff,
     cli,
@@ -27,9 +27,7 @@ use crate::{
     env::Env,
     error::{Exit, Failure},
     kafka::credential_files::Files,
-    observe::http,
     postgres::conninfo::ConnInfo,
-    shutdown::Shutdown,
 };
 
 /// librdkafka's own.
@@ -42,9 +40,8 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
     let info = ConnInfo::resolve(&config.postgres, env)?;
     // A file that is missing at the start is no outage.
     reader(config, &consumer)?;
-    let listener = http::bind(&config.http.listen).await?;
-    let guard = http::Guard::new(&config.http)?;
-    let shutdown = Shutdown::on_signals()?;
+    let mut service = Service::start(&config.http).await?;
+    let shutdown = service.shutdown.clone();
     let progress = Arc::new(Progress::default());
     info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -53,14 +50,11 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
         brokers = config.kafka.brokers,
         "walpost consume starts"
     );
-    let serving = listener.map(|listener| {
-        let after = config.http.not_ready_after;
-        let routes = routes(consumer.clone(), progress.clone(), guard, after);
-        tokio::spawn(http::answer(listener, routes, shutdown.forced.clone()))
-    });
-    let begun = tokio::select! {
-        () = shutdown.requested.cancelled() => return Ok(Exit::Done),
-        begun = begin(config, &info, &consumer, &progress, options.accept_gap) => begun,
+    let after = config.http.not_ready_after;
+    service.serve(|guard| routes(consumer.clone(), progress.clone(), guard, after));
+    let begun = begin(config, &info, &consumer, &progress, options.accept_gap);
+    let Some(begun) = shutdown.until_requested(begun).await else {
+        return Ok(Exit::Done);
     };
     begun?;
     let cleanup = Cleanup {
@@ -69,11 +63,12 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
         progress: progress.clone(),
         keep_letters: config.dead_letters.keep_resolved,
     };
-    let cleaning = tokio::spawn(cleanup.work());
+    service.background.spawn(cleanup.work());
     let files = Files::of(&config.kafka);
     let mut kafka = reader(config, &consumer)?;
     let (settings, mut renewed) = channel(1);
-    let renewing = tokio::spawn(renews(config.clone(), consumer.clone(), files, settings));
+    let renewing = renews(config.clone(), consumer.clone(), files, settings);
+    service.background.spawn(renewing);
     let result = loop {
         let session = kafka
             .get("session.timeout.ms")
@@ -97,12 +92,7 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
             Err(stop) => break Err(stop),
         }
     };
-    cleaning.abort();
-    renewing.abort();
-    shutdown.forced.cancel();
-    if let Some(serving) = serving {
-        serving.await.context("http server")?;
-    }
+    service.end().await?;
     result.map(|()| Exit::Done).map_err(Into::into)
 }
 

@@ -14,6 +14,7 @@ pub mod recover;
 pub mod replay;
 pub mod resume;
 pub mod run;
+mod service;
 pub mod skip;
 pub mod status;
 pub mod uninstall;

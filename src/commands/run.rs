@@ -17,6 +17,7 @@ use anyhow::{Context as _, anyhow};
 use tracing::{debug, info, warn};
 
 use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
+use super::service::Service;
 use crate::{
     backoff::Backoff,
     cli,
@@ -68,9 +69,8 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     let info = ConnInfo::resolve(&config.postgres, &env)?;
     let properties = producer_settings(&config.kafka)?;
     let mappings = mappings(&config)?;
-    let listener = http::bind(&config.http.listen).await?;
-    let guard = http::Guard::new(&config.http)?;
-    let shutdown = Shutdown::on_signals()?;
+    let mut service = Service::start(&config.http).await?;
+    let shutdown = service.shutdown.clone();
     let hosts: Vec<_> = info.hosts.iter().map(ToString::to_string).collect();
     info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -97,7 +97,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     let seen = wal::seen(state.clone(), names.slot.clone(), &config);
     let (monitor, refresh) = Monitor::spawn(info.clone(), names.clone(), seen);
     let operator = info.clone();
-    let serving = listener.map(|listener| {
+    service.serve(|guard| {
         let shared = http::Shared {
             state: state.clone(),
             metrics: metrics.clone(),
@@ -115,7 +115,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
             guard: Arc::new(guard),
             anybody: Arc::default(),
         };
-        tokio::spawn(http::serve(listener, shared, shutdown.forced.clone()))
+        http::router(shared)
     });
     let cleanup = Cleanup {
         config: config.clone(),
@@ -124,7 +124,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         state: state.clone(),
         metrics: metrics.clone(),
     };
-    let cleaning = tokio::spawn(cleanup.work());
+    service.background.spawn(cleanup.work());
     let mut publisher = Publisher {
         patience: config.postgres.receive_timeout,
         table_limit: TimeLimit::new(config.postgres.receive_timeout),
@@ -144,17 +144,12 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         halted: None,
     };
     let result = publisher.publish().await;
-    cleaning.abort();
+    service.background.abort_all();
     publisher.release().await;
     publisher.tell_end();
-    tokio::select! {
-        () = publisher.shutdown.forced.cancelled() => {}
-        () = publisher.driver.finish_copies() => {}
-    }
-    publisher.shutdown.forced.cancel();
-    if let Some(serving) = serving {
-        serving.await.context("http server")?;
-    }
+    let copies = publisher.driver.finish_copies();
+    service.shutdown.until_forced(copies).await;
+    service.end().await?;
     // Ending a producer waits for brokers that may be gone; the process ends without it.
     std::mem::forget(publisher);
     result.map(|()| Exit::Done).map_err(Into::into)
@@ -197,10 +192,10 @@ impl Publisher {
     async fn publish(&mut self) -> Result<(), Stop> {
         let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
         let mut said = None;
+        let shutdown = self.shutdown.clone();
         loop {
             let began = Instant::now();
-            let stop = self.shutdown.requested.clone();
-            let failure = match self.connect(&stop).await {
+            let failure = match shutdown.until_requested(self.start()).await.transpose() {
                 Ok(None) => return self.stopped_early(),
                 // Then it begins again: other tables may follow, and the stream after them.
                 Ok(Some(Course::Table(begun))) => {
@@ -265,12 +260,9 @@ impl Publisher {
                 pauses.reset();
             }
             let pauses = self.stuck.as_mut().map_or(&mut pauses, Stuck::pauses);
-            if stop.is_cancelled() {
+            let pause = tokio::time::sleep(pauses.pause());
+            if shutdown.until_requested(pause).await.is_none() {
                 return self.stopped_early();
-            }
-            tokio::select! {
-                () = stop.cancelled() => return self.stopped_early(),
-                () = tokio::time::sleep(pauses.pause()) => {}
             }
         }
     }
@@ -296,19 +288,7 @@ impl Publisher {
         state.trouble = trouble;
     }
 
-    /// Checks, connects, takes the locks and the slot over, and starts to stream. `None`: told to
-    /// stop meanwhile.
-    async fn connect(
-        &mut self,
-        stop: &tokio_util::sync::CancellationToken,
-    ) -> Result<Option<Course>, Failure> {
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => Ok(None),
-            started = self.start() => started.map(Some),
-        }
-    }
-
+    /// Checks, connects, takes the locks and the slot over, and starts to stream.
     async fn start(&mut self) -> Result<Course, Failure> {
         let facts = self.check().await?;
         self.not_halted(&facts)?;

@@ -374,10 +374,7 @@ impl Run {
             }
             is_finished
         };
-        let is_finished = tokio::select! {
-            is_finished = finishing => is_finished,
-            () = shutdown.forced.cancelled() => false,
-        };
+        let is_finished = shutdown.until_forced(finishing).await.unwrap_or(false);
         self.revoking.abort_all();
         // The next client may have other credentials.
         self.comparing.shutdown().await;

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     error::{Failure, Stop},
-    shutdown::Vital,
+    shutdown::{Vital, until},
 };
 
 /// With nothing to do, the partition is looked at this often: for letters that are due or that operators act on, and
@@ -87,10 +87,7 @@ impl Owner {
     }
 
     async fn rest(&self, pause: Duration) {
-        tokio::select! {
-            () = self.stop.cancelled() => {}
-            () = sleep(pause) => {}
-        }
+        until(&self.stop, sleep(pause)).await;
     }
 
     fn complains(&self, error: &anyhow::Error) {
@@ -120,13 +117,10 @@ impl Owner {
                 begins,
             };
             let _ = self.news.send(news);
-            tokio::select! {
-                () = self.stop.cancelled() => {}
-                begun = begun => match begun {
-                    Ok(()) => return,
-                    // It cannot yet.
-                    Err(_) => self.rest(backoff.pause()).await,
-                }
+            match until(&self.stop, begun).await {
+                None | Some(Ok(())) => return,
+                // It cannot yet.
+                Some(Err(_)) => self.rest(backoff.pause()).await,
             }
         }
     }

@@ -241,14 +241,11 @@ impl Driver {
         };
         // What is on its way isn't waited for: running it again is all there is to do.
         let never = Shutdown::default();
-        let done = tokio::select! {
-            biased;
-            () = shutdown.requested.cancelled() => Err(stop!(
-                Exit::Grace,
-                "a signal came; run it again for the rest, which publishes the first ones once more"
-            ).into()),
-            done = self.publish(rows, None, &never) => done,
-        };
+        let done = shutdown.until_requested(self.publish(rows, None, &never));
+        let done = done.await.unwrap_or_else(|| {
+            let what = "run it again for the rest, which publishes the first ones once more";
+            Err(stop!(Exit::Grace, "a signal came; {what}").into())
+        });
         if !self.writer.is_free() {
             // Its rows are not settled yet.
             let done = self.writer.answer().await;

@@ -189,13 +189,10 @@ pub async fn bind(listen: &str) -> Result<Option<TcpListener>, Stop> {
 }
 
 /// Answers until `shutdown`.
-pub async fn serve(listener: TcpListener, shared: Shared, shutdown: CancellationToken) {
-    answer(listener, router(shared), shutdown).await;
-}
-
+///
 /// An own accept loop, because `axum::serve` lets a client that sends half a request hold its connection, and the stop,
 /// without end.
-pub async fn answer(listener: TcpListener, routes: Router, shutdown: CancellationToken) {
+pub async fn serve(listener: TcpListener, routes: Router, shutdown: CancellationToken) {
     let mut places = Places::default();
     let graceful = GracefulShutdown::new();
     loop {
@@ -234,7 +231,8 @@ pub async fn answer(listener: TcpListener, routes: Router, shutdown: Cancellatio
     let _ = timeout(STOP_TIMEOUT, graceful.shutdown()).await;
 }
 
-fn router(shared: Shared) -> Router {
+/// Of a publisher.
+pub fn router(shared: Shared) -> Router {
     Router::new()
         .route("/live", get(live))
         .route("/ready", get(ready))

@@ -83,19 +83,21 @@ impl Publisher {
         }
         self.release().await;
         self.set_role(Role::None, Some(stop.to_string()));
-        let requested = self.shutdown.requested.clone();
+        let shutdown = self.shutdown.clone();
         loop {
-            tokio::select! {
-                biased;
-                () = requested.cancelled() => return Err(stop),
-                recorded = self.record(&stop), if !is_recorded => is_recorded = recorded,
-                () = sleep(LOOK_EVERY * (1 << again)), if is_recorded => {}
-            }
-            let look = tokio::select! {
-                biased;
-                () = requested.cancelled() => return Err(stop),
-                look = self.look_halted(), if is_recorded => look,
-                () = sleep(LOOK_EVERY), if !is_recorded => continue,
+            let look = async {
+                if is_recorded {
+                    sleep(LOOK_EVERY * (1 << again)).await;
+                } else {
+                    while !self.record(&stop).await {
+                        sleep(LOOK_EVERY).await;
+                    }
+                    is_recorded = true;
+                }
+                self.look_halted().await
+            };
+            let Some(look) = shutdown.until_requested(look).await else {
+                return Err(stop);
             };
             match look {
                 Ok(()) => break,

@@ -92,10 +92,7 @@ impl Publisher {
             .await?;
         self.table_limit.reset();
         // The stream needs them at once; one that stops doesn't wait.
-        tokio::select! {
-            () = locks.release() => {}
-            () = stop.cancelled() => {}
-        }
+        self.shutdown.until_requested(locks.release()).await;
         Ok(())
     }
 

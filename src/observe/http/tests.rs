@@ -49,7 +49,7 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         anybody: Arc::default(),
     };
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(serve(listener, shared.clone(), stop.clone()));
+    let serving = tokio::spawn(serve(listener, router(shared.clone()), stop.clone()));
     Server {
         address,
         asked,
