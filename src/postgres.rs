@@ -11,6 +11,7 @@ pub mod failure;
 mod framed;
 pub mod halt;
 pub mod health;
+pub mod letter_status;
 pub mod lock;
 pub mod lost_position;
 pub mod mark;

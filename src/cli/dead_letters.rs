@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand, builder::NonEmptyStringValueParser};
 use jiff::Timestamp;
 
-use crate::dead_letters::operator::{Status, moment};
+use crate::{core::dead_letter::state::Status, dead_letters::operator::moment};
 
 #[derive(Clone, Debug, Args)]
 pub struct DeadLetters {

@@ -16,7 +16,11 @@ use tracing::{debug, info};
 use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
     core::dead_letter::model::LetterCounts,
-    postgres::{conninfo::ConnInfo, setup::explain},
+    postgres::{
+        conninfo::ConnInfo,
+        letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
+        setup::explain,
+    },
 };
 
 /// Between two passes, and sooner where the inbox forgets sooner.
@@ -25,13 +29,21 @@ const EVERY: Duration = Duration::from_secs(600);
 /// Dead letters are counted this often.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
-const COUNT: &str = "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter
-    WHERE consumer = $1 AND status IN ('pending', 'replaying', 'held', 'dead') GROUP BY status";
+fn count_open() -> &'static str {
+    statement!(
+        "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter
+        WHERE consumer = $1 AND {OPEN} GROUP BY status"
+    )
+}
 
 /// A key that is being replayed is left out: `max_held_rows` must not end the process that works it off.
-const STUCK: &str = "SELECT coalesce(pg_catalog.sum(held), 0)::bigint FROM (
-      SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND status IN ('replaying', 'held')
-      GROUP BY key HAVING pg_catalog.bool_and(status = 'held')) AS keys";
+fn count_stuck() -> &'static str {
+    statement!(
+        "SELECT coalesce(pg_catalog.sum(held), 0)::bigint FROM (
+          SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {MAY_RUN}
+          GROUP BY key HAVING pg_catalog.bool_and({HELD})) AS keys"
+    )
+}
 
 /// Rows that one transaction removes: the partition stands still meanwhile.
 const BATCH: i64 = 5000;
@@ -52,8 +64,12 @@ const FORGET: &str = r#"WITH mine AS MATERIALIZED (
     WHERE p.consumer = $1 AND p.partition = $2 AND newest.rows > 0 RETURNING newest.rows"#;
 
 /// Letters that are closed for so long.
-const RETIRE: &str = "DELETE FROM walpost.consumer_dead_letter WHERE consumer = $1 AND status IN ('resolved', 'ignored')
-    AND greatest(acted_at, last_failed_at, record_at) < pg_catalog.now() - $2 * interval '1 second'";
+fn retire() -> &'static str {
+    statement!(
+        "DELETE FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {CLOSED}
+        AND greatest(acted_at, last_failed_at, record_at) < pg_catalog.now() - $2 * interval '1 second'"
+    )
+}
 
 /// A server that says nothing for longer is not there any more.
 const SILENCE: Duration = Duration::from_secs(120);
@@ -105,13 +121,13 @@ impl Cleanup {
 
     async fn count(&self, client: &Client) -> anyhow::Result<()> {
         let values = [(&self.consumer.name as _, Type::TEXT)];
-        let rows = ask(client, COUNT, &values).await?;
+        let rows = ask(client, count_open(), &values).await?;
         let mut letters = LetterCounts::default();
         for row in rows {
             let count: i64 = row.try_get(1)?;
             letters.count(row.try_get(0)?, count.unsigned_abs());
         }
-        let rows = ask(client, STUCK, &values).await?;
+        let rows = ask(client, count_stuck(), &values).await?;
         let stuck: i64 = rows.first().context("no answer")?.try_get(0)?;
         let mut seen = self.progress.lock();
         (seen.letters, seen.stuck) = (Some(letters), stuck.unsigned_abs());
@@ -135,7 +151,7 @@ impl Cleanup {
             (&self.consumer.name as _, Type::TEXT),
             (&keep as _, Type::FLOAT8),
         ];
-        ask(client, RETIRE, &values).await?;
+        ask(client, retire(), &values).await?;
         Ok(rows)
     }
 

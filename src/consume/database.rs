@@ -143,7 +143,7 @@ impl Connection {
             (&ids, Type::TEXT_ARRAY),
             (&keys, Type::BYTEA_ARRAY),
         ];
-        let rows = self.query(statements::KNOWN, &values).await?;
+        let rows = self.query(statements::known(), &values).await?;
         known(rows.first().context("no answer").map_err(Lost)?)
     }
 
@@ -160,7 +160,7 @@ impl Connection {
         let text = fault.as_ref().map(|fault| &fault.text);
         let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
         self.query(
-            statements::INSERT_LETTER,
+            statements::insert_letter(),
             &[
                 (&self.consumer.name, Type::TEXT),
                 (&record.event_id, Type::TEXT),
@@ -300,7 +300,7 @@ impl Session for Connection {
             (&owned.partition, Type::INT4),
             (&owned.token.0, Type::INT8),
         ];
-        let rows = self.query(statements::REST, &values).await?;
+        let rows = self.query(statements::rest(), &values).await?;
         Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
     }
 
@@ -390,7 +390,7 @@ impl Session for Connection {
             (&partition, Type::INT4),
             (&except, Type::INT8_ARRAY),
         ];
-        let Some(row) = self.query(statements::LETTER, &values).await?.pop() else {
+        let Some(row) = self.query(statements::letter(), &values).await?.pop() else {
             return Ok(None);
         };
         let headers: Value = row.try_get("headers")?;
@@ -416,18 +416,20 @@ impl Session for Connection {
     async fn end_letter(&mut self, id: i64, end: &LetterEnd) -> Result<(), Lost> {
         let LetterEnd::Failed(fault, retry_after) = end else {
             let values: [Typed<'_>; 1] = [(&id, Type::INT8)];
-            self.query(statements::RESOLVE, &values).await?;
+            self.query(statements::resolve(), &values).await?;
             return self.query(statements::RELEASE, &values).await.map(drop);
         };
         let retry_after = retry_after.map(|after| after.as_secs_f64());
-        let values: [Typed<'_>; 5] = [
+        let status = end.change().target().name();
+        let values: [Typed<'_>; 6] = [
             (&id, Type::INT8),
             (&fault.class, Type::TEXT),
             (&fault.code, Type::TEXT),
             (&fault.text, Type::TEXT),
             (&retry_after, Type::FLOAT8),
+            (&status, Type::TEXT),
         ];
-        self.query(statements::FAIL, &values).await.map(drop)
+        self.query(statements::fail(), &values).await.map(drop)
     }
 
     async fn commit(&mut self, owned: &Owned, letters: &[NewLetter<'_>]) -> Result<Token, Lost> {
@@ -467,7 +469,7 @@ impl Look for Connection {
             (&keys, Type::BYTEA_ARRAY),
             (&owned.token.0, Type::INT8),
         ];
-        let rows = self.query(&statements::look(), &values).await?;
+        let rows = self.query(statements::look(), &values).await?;
         let Some(row) = rows.first() else {
             return Ok(None);
         };
@@ -490,7 +492,7 @@ fn names<'a>(records: &[&'a Record]) -> (Vec<&'a str>, Vec<&'a [u8]>) {
     (ids.collect(), keys)
 }
 
-/// The columns of `KNOWN`.
+/// The columns of [`statements::known`].
 fn known(row: &Row) -> Result<Known, Lost> {
     Ok(Known {
         forgotten: row.try_get(0)?,

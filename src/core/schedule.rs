@@ -430,7 +430,7 @@ impl<P: Enqueue> Core<P> {
                     ..told(&new_letter.outbox, fault)
                 })
             }
-            Write::Fail(failure) if noted.is_new() || failure.is_dead => {
+            Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
                 let Some(letter) = &row.letter else { return };
                 let parts = self.sender.parts_of_letter(row);
                 Copy::of(&Told {
@@ -509,7 +509,7 @@ fn tell_kept(new_letter: &NewLetter, fault: &Fault, id: i64) {
 
 fn tell_failed(failure: &model::Failure) {
     let Fault { class, code, text } = &failure.fault;
-    let (id, dead) = (failure.id, failure.is_dead);
+    let (id, dead) = (failure.id, failure.is_dead());
     match *class {
         "setup" | "passing" => debug!(
             id,

@@ -16,7 +16,7 @@ pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
 pub use fate::{Fared, fared, held_behind, is_read};
 pub use letter::{Content, DeadLetter, Deed, Listed, deeds, one};
-pub use select::{Selection, Status, content_bytes, ids, moment, page};
+pub use select::{Selection, content_bytes, ids, moment, page};
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};
 use crate::{
@@ -99,15 +99,13 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use clap::ValueEnum;
-
-    use super::*;
+    use crate::core::dead_letter::state::Status;
 
     /// The manual's page can't fall behind.
     #[test]
     fn the_manual_has_every_status_and_the_rights_that_are_printed() {
         let manual = crate::docs::Page::DeadLetters.text();
-        for status in Status::value_variants() {
+        for status in Status::ALL {
             let row = format!("\n| `{}` | ", status.name());
             assert!(manual.contains(&row), "{row}");
         }

@@ -24,7 +24,7 @@ pub use self::{
     giant::{Moved, STATEMENT_TIMEOUT},
     load::{Loading, load, load_page},
     look::{Closed, look, opened, retire},
-    take::{Candidate, Choice, choose, take},
+    take::take,
     write::write,
 };
 
@@ -41,8 +41,6 @@ impl From<tokio_postgres::Error> for Refused {
         Refused::Sql(error)
     }
 }
-
-const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
 
 /// The order of letters, of `walpost.dead_letter d`. Without the `d` a position that is selected as
 /// text would be ordered as text, and 0/10000000 come before 0/F000000.

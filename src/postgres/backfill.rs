@@ -18,6 +18,7 @@ use crate::{
     error::{Exit, Stop},
     postgres::{
         conninfo::ConnInfo,
+        letter_status::OPEN,
         mark,
         quote::{ident, literal, table},
         ranges::Start,
@@ -243,7 +244,7 @@ fn begin() -> String {
           letter AS (SELECT id, order_by, pg_catalog.row_number() OVER (
               ORDER BY CASE WHEN order_by ~ '^-?[0-9]{{1,38}}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal) AS rank
             FROM walpost.dead_letter WHERE slot = $1 AND outbox = $3 AND order_by IS NOT NULL AND position_lsn IS NOT NULL
-              AND status IN ('pending', 'replaying', 'held', 'dead')),
+              AND {OPEN}),
           moved AS (UPDATE walpost.dead_letter d SET life = s.life, position_lsn = '0/0'::pg_catalog.pg_lsn + l.rank * {RANK}, position_ordinal = 0
             FROM letter l, s WHERE d.id = l.id)
         SELECT life, array(SELECT id FROM letter ORDER BY rank), array(SELECT order_by FROM letter ORDER BY rank) FROM s"

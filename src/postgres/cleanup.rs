@@ -14,6 +14,7 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 pub use self::batches::{Go, Pass};
 use super::{
     conninfo::ConnInfo,
+    letter_status::OPEN,
     quote::{ident, literal, table},
     reading,
     setup::explain,
@@ -113,7 +114,7 @@ impl Cleaner {
                 let column = ident(column?);
                 Some(format!(
                     "EXISTS (SELECT FROM walpost.dead_letter d WHERE d.{of_letter} = pg_catalog.format('%s', o.{column}) AND d.outbox IN ({outbox}, '')
-                       AND d.status IN ('pending', 'replaying', 'held', 'dead') OFFSET 0)"
+                       AND d.{OPEN} OFFSET 0)"
                 ))
             })
             .collect();

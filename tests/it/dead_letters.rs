@@ -10,6 +10,7 @@ mod many;
 mod policies;
 mod races;
 mod servers;
+mod states;
 mod unwritten;
 
 use serde_json::Value;

@@ -225,37 +225,6 @@ fn a_list_has_the_tables_columns_and_hides_the_applications_data() {
 }
 
 #[test]
-fn each_state_allows_these_actions_and_no_others() {
-    let (scene, _) = scene();
-    let old = "now() - interval '2 minutes'";
-    for (status, acted_at, replayed, ignored, resent) in [
-        ("pending", "now()", true, true, true),
-        ("dead", "now()", true, true, true),
-        ("held", "now()", false, true, false),
-        ("replaying", "now()", false, false, false),
-        ("replaying", old, false, true, false),
-        ("resolved", old, false, false, true),
-        ("ignored", old, false, false, true),
-    ] {
-        for (action, allowed, becomes) in [
-            ("replay({id})", replayed, "replaying"),
-            ("ignore({id}, 'not wanted')", ignored, "ignored"),
-            ("resend('{event}')", resent, status),
-        ] {
-            let event = format!("{status} {} {}", acted_at.len(), becomes.len());
-            let id = letter(&scene, status, &event, &[("acted_at", acted_at)]);
-            let action = action
-                .replace("{id}", &id.to_string())
-                .replace("{event}", &event);
-            let done = scene.sql.try_rows(&format!("SELECT walpost.{action}"));
-            assert_eq!(done.is_ok(), allowed, "{status}: {action}");
-            let is = if allowed { becomes } else { status };
-            assert_eq!(status_of(&scene, id), is, "{status}: {action}");
-        }
-    }
-}
-
-#[test]
 fn a_verb_takes_what_it_can_act_on_and_tells_what_it_refuses() {
     let (scene, walpost) = scene();
     let verb = |arguments: &[&str]| walpost.command(&[&["dead-letters"], arguments].concat());

@@ -125,7 +125,6 @@ fn failure(id: i64, holds: bool) -> Write {
             text: "too large".into(),
         },
         retry_after: None,
-        is_dead: true,
         holds,
     }))
 }

@@ -2,50 +2,22 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use walpost::{
-    core::{
-        dead_letter::{
-            again::{Cause, Known, Left, RANK, Rank},
-            model::{
-                Body, DeadLetter, Fate, HeldKey, LetterCounts, Loaded, Look, Looked, Noted, Take,
-                Taken, Wanted, Write,
-            },
-            stored::{LogPosition, Raw, StoredRecord},
+use walpost::core::{
+    dead_letter::{
+        again::{Cause, Known, Left, RANK, Rank},
+        model::{
+            Body, DeadLetter, Fate, HeldKey, LetterCounts, Loaded, Look, Looked, Noted, Take,
+            Taken, Wanted, Write,
         },
-        position::{Lsn, PgTime, Position},
-        record::{column_types::TEXT, row::Origin},
+        rule::{Candidate, Choice, choose, first_status},
+        state::{Change, Status},
+        stored::{LogPosition, Raw, StoredRecord},
     },
-    dead_letters::store::{Candidate, Choice, choose},
+    position::{Lsn, PgTime, Position},
+    record::{column_types::TEXT, row::Origin},
 };
 
 use crate::{dice::Dice, postgres::OUTBOX};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Status {
-    Pending,
-    Replaying,
-    Held,
-    Dead,
-    Resolved,
-    Ignored,
-}
-
-impl Status {
-    pub fn is_open(self) -> bool {
-        !matches!(self, Status::Resolved | Status::Ignored)
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Status::Pending => "pending",
-            Status::Replaying => "replaying",
-            Status::Held => "held",
-            Status::Dead => "dead",
-            Status::Resolved => "resolved",
-            Status::Ignored => "ignored",
-        }
-    }
-}
 
 #[derive(Clone, Debug)]
 pub struct Stored {
@@ -105,7 +77,7 @@ impl Letters {
     fn counts(&self) -> LetterCounts {
         let mut counts = LetterCounts::default();
         for letter in self.rows.values() {
-            counts.count(letter.status.name(), 1);
+            counts.count(letter.status, 1);
         }
         counts
     }
@@ -171,7 +143,7 @@ impl Letters {
             if !letter.status.is_open() {
                 continue;
             }
-            loaded.counts.count(letter.status.name(), 1);
+            loaded.counts.count(letter.status, 1);
             if letter.class == Some("setup") {
                 let known = loaded.closed_topics.iter_mut();
                 match known.into_iter().find(|(topic, _)| *topic == letter.topic) {
@@ -212,12 +184,13 @@ impl Letters {
     }
 
     fn write_one(&mut self, write: &Write, clock: Duration) -> Fate {
+        let after = |letter: &Stored| letter.status.after(write.change()?);
         let id = match write {
             Write::NewLetter(new_letter) => {
                 let mut known = self.rows.iter();
                 let known = known.find(|(_, letter)| letter.place == new_letter.place);
                 let id = match known {
-                    Some((_, letter)) if letter.status != Status::Resolved => {
+                    Some((_, letter)) if after(letter).is_none() => {
                         return Fate::Written(None);
                     }
                     Some((id, _)) => *id,
@@ -226,10 +199,7 @@ impl Letters {
                         self.last
                     }
                 };
-                let status = match new_letter.behind {
-                    Some(_) => Status::Held,
-                    None => Status::Pending,
-                };
+                let status = first_status(new_letter.behind.is_some());
                 let event = new_letter.event_id.as_ref().and_then(|id| id.parse().ok());
                 self.rows.insert(
                     id,
@@ -260,24 +230,19 @@ impl Letters {
             }
             return Fate::Written(None);
         }
-        if !matches!(write, Write::NewLetter(_)) && letter.status != Status::Replaying {
-            return Fate::Written(None);
-        }
-        match write {
-            Write::NewLetter(_) | Write::Move { .. } => {}
-            Write::Resolve { .. } => {
-                letter.status = Status::Resolved;
+        match (write, after(letter)) {
+            (Write::NewLetter(_) | Write::Move { .. }, _) => {}
+            (_, None) => return Fate::Written(None),
+            (Write::Resolve { .. }, Some(status)) => {
+                letter.status = status;
                 letter.attempts += 1;
             }
-            Write::Return { .. } => letter.status = Status::Held,
-            Write::Fail(failure) => {
+            (Write::Return { .. }, Some(status)) => letter.status = status,
+            (Write::Fail(failure), Some(status)) => {
                 if letter.attempts != failure.attempts {
                     return Fate::Written(None);
                 }
-                letter.status = match failure.is_dead {
-                    true => Status::Dead,
-                    false => Status::Pending,
-                };
+                letter.status = status;
                 letter.attempts += i32::from(failure.spends);
                 letter.class = Some(failure.fault.class);
                 letter.retry_at = failure.retry_after.map(|after| clock + after);
@@ -301,7 +266,7 @@ impl Letters {
             Candidate {
                 id: *id,
                 place: letter.place,
-                waits: matches!(letter.status, Status::Pending | Status::Dead),
+                status: letter.status,
                 failed: letter.class.is_some(),
                 bytes: 10,
             }
@@ -318,7 +283,7 @@ impl Letters {
             Choice::Take(count) => {
                 let count = count.min(take.max_rows);
                 for id in &open[..count] {
-                    self.change(*id, Status::Replaying);
+                    self.change(*id, Change::Release);
                     taken.letters.push(self.letter(*id));
                 }
                 taken.left = (left - count).min(2 * take.max_rows);
@@ -327,9 +292,11 @@ impl Letters {
         taken
     }
 
-    pub fn change(&mut self, id: i64, status: Status) {
+    pub fn change(&mut self, id: i64, change: Change) {
         let letter = self.rows.get_mut(&id).expect("a letter");
-        (letter.status, letter.retry_at) = (status, None);
+        if letter.status.apply(change) {
+            letter.retry_at = None;
+        }
     }
 
     fn letter(&self, id: i64) -> DeadLetter {
@@ -374,12 +341,12 @@ impl Letters {
     pub fn look(&mut self, look: &Look, clock: Duration) -> Looked {
         let mut looked = Looked::default();
         for letter in self.rows.values_mut() {
-            if letter.status != Status::Pending {
+            if !letter.status.allows(Change::Due) {
                 continue;
             }
             match letter.retry_at {
                 Some(at) if at <= clock => {
-                    (letter.status, letter.retry_at) = (Status::Replaying, None);
+                    (letter.status, letter.retry_at) = (Change::Due.target(), None);
                 }
                 Some(at) => {
                     let wait = at - clock;
@@ -407,7 +374,7 @@ impl Letters {
         keys.dedup();
         for (topic, key) in keys {
             let first = self.of_key(topic, key)[0];
-            if self.rows[&first].status == Status::Held {
+            if self.rows[&first].status.allows(Change::Release) {
                 looked.first.push(self.wanted(first));
             }
         }
@@ -433,8 +400,7 @@ impl Letters {
     pub fn opened(&mut self, topic: &str, clock: Duration, dice: &mut Dice) {
         for id in self.of_setup(topic) {
             let letter = self.rows.get_mut(&id).expect("found above");
-            if matches!(letter.status, Status::Pending | Status::Dead) {
-                letter.status = Status::Pending;
+            if letter.status.apply(Change::TopicOpens) {
                 let after = dice.between(Duration::ZERO, Duration::from_secs(60));
                 letter.retry_at = Some(clock + after);
             }

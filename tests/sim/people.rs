@@ -1,9 +1,14 @@
 //! The application, which inserts, and operators, who act on dead letters.
 
+use walpost::core::dead_letter::state::{
+    self,
+    Change::{Ignore, Replay},
+};
+
 use crate::{
     history::World,
     kafka::{Event, Harm, KEYS, TOPICS},
-    letters::{Status, Stored},
+    letters::Stored,
     postgres::{Change, Server},
 };
 
@@ -68,20 +73,18 @@ impl World {
             return;
         }
         let letters = &self.postgres.disk.letters.rows;
-        let is_open = |(_, letter): &(&i64, &Stored)| {
-            matches!(letter.status, Status::Pending | Status::Dead | Status::Held)
-        };
+        let is_open = |(_, letter): &(&i64, &Stored)| letter.status.allows(Ignore);
         let open: Vec<i64> = letters.iter().filter(is_open).map(|(id, _)| *id).collect();
         if open.is_empty() {
             return;
         }
         let id = self.dice.pick(&open);
         let letter = &letters[&id];
-        let (event, is_held) = (letter.event, letter.status == Status::Held);
+        let (event, status) = (letter.event, letter.status);
         let is_harmful = self.kafka.borrow().events[event].harm == Harm::Unmappable;
         if self.dice.one_in(4) || (is_harmful && self.dice.one_in(2)) {
             self.ignore(id, event);
-        } else if !is_held {
+        } else if status.allows(Replay) {
             let heals = !self.dice.one_in(4);
             self.replay(id, event, heals);
         }
@@ -89,7 +92,7 @@ impl World {
 
     fn ignore(&mut self, id: i64, event: usize) {
         self.kafka.borrow_mut().events[event].is_ignored = true;
-        self.act(id, event, Status::Ignored);
+        self.act(id, event, Ignore);
     }
 
     fn replay(&mut self, id: i64, event: usize, heals: bool) {
@@ -99,14 +102,14 @@ impl World {
             *harm = Harm::None;
         }
         drop(kafka);
-        self.act(id, event, Status::Replaying);
+        self.act(id, event, Replay);
     }
 
-    fn act(&mut self, id: i64, event: usize, status: Status) {
-        self.postgres.disk.letters.change(id, status);
+    fn act(&mut self, id: i64, event: usize, change: state::Change) {
+        self.postgres.disk.letters.change(id, change);
         self.postgres.commit(self.clock, &[Change::Action(id)], 0);
         self.trace.say(self.clock, "operator", || {
-            format!("makes letter {id} of event {event} {status:?}")
+            format!("makes letter {id} of event {event} {:?}", change.target())
         });
     }
 
@@ -155,7 +158,7 @@ impl World {
         }
         let letters = &self.postgres.disk.letters.rows;
         let waits = |(id, letter): (&i64, &Stored)| {
-            let waits = matches!(letter.status, Status::Pending | Status::Dead);
+            let waits = letter.status.allows(Replay);
             waits.then_some((*id, letter.event))
         };
         let waiting: Vec<_> = letters.iter().filter_map(waits).collect();

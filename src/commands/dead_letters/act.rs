@@ -14,8 +14,9 @@ use super::OperatorSession;
 use crate::{
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
     commands::output::{TO_STDOUT, shown},
+    core::dead_letter::state::Change,
     dead_letters::operator::{
-        Book, Outcome, Selection, Status, Verb, act, fared, held_behind, ids, is_read, one,
+        Book, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
     },
     error::Exit,
     stop,
@@ -101,7 +102,7 @@ impl OperatorSession {
     pub(super) async fn replay(&self, options: &Replay) -> anyhow::Result<Exit> {
         let mut report = Report::new(options.json);
         let letters = self
-            .letters(&options.selectors, Verb::REPLAYED, &mut report)
+            .letters(&options.selectors, Change::Replay, &mut report)
             .await?;
         let behind = held_behind(&self.client, &self.book, &letters).await;
         let behind = behind.map_err(|error| self.trouble(error))?;
@@ -175,7 +176,7 @@ impl OperatorSession {
     pub(super) async fn ignore(&self, options: &Ignore) -> anyhow::Result<Exit> {
         let mut report = Report::new(options.json);
         let letters = self
-            .letters(&options.selectors, Verb::IGNORED, &mut report)
+            .letters(&options.selectors, Change::Ignore, &mut report)
             .await?;
         // The newest first: once the first letter of a key is ignored, those behind it are published.
         for id in letters.into_iter().rev() {
@@ -233,13 +234,13 @@ impl OperatorSession {
     async fn letters(
         &self,
         selectors: &Selectors,
-        able: &[Status],
+        change: Change,
         report: &mut Report,
     ) -> anyhow::Result<Vec<i64>> {
         let mut selection = self.selection(selectors);
         let named = !selectors.ids.is_empty() || !selectors.status.is_empty();
         if !named {
-            selection.statuses = Some(able.to_vec());
+            selection.statuses = Some(change.sources().collect());
         }
         let mut found = self.ids(&selection).await?;
         if selectors.all {

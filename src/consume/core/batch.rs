@@ -6,7 +6,10 @@ use super::{
     judge::{Cause, Known, NewLetter, Verdict},
     record::Record,
 };
-use crate::core::{Random, dead_letter::model::Fault};
+use crate::core::{
+    Random,
+    dead_letter::{model::Fault, rule},
+};
 
 /// Between calls that fail for passing reasons.
 pub(super) const PAUSE: (Duration, Duration) =
@@ -27,8 +30,7 @@ pub struct Settings {
 impl Settings {
     /// Before a letter that failed so often is tried again by itself.
     pub(super) fn pause(&self, attempts: u32, random: &mut Random) -> Option<Duration> {
-        let longest = *self.retry_after.get(attempts as usize)?;
-        Some(random.up_to(longest))
+        rule::pause(&self.retry_after, attempts as usize, random)
     }
 }
 

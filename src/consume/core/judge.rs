@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::record::Record;
-use crate::core::dead_letter::model::Fault;
+use crate::core::dead_letter::{model::Fault, rule};
 
 /// What the database knows of some records, in one partition.
 #[derive(Clone, Debug, Default)]
@@ -91,9 +91,9 @@ impl Known {
         if record.fault.is_some() {
             return Verdict::Refuse;
         }
-        match &record.key {
-            Some(key) if self.held.contains(key) => Verdict::Keep(Wait::Held),
-            _ => Verdict::Call,
+        match rule::behind(record.key.as_deref(), |key| self.held.get(key)) {
+            Some(_) => Verdict::Keep(Wait::Held),
+            None => Verdict::Call,
         }
     }
 

@@ -7,7 +7,7 @@ use super::{
     judge::{Known, NewLetter},
     record::Record,
 };
-use crate::core::dead_letter::model::Fault;
+use crate::core::dead_letter::{model::Fault, rule, state::Change};
 
 /// What the owner's last transaction left in the partition's row. Random: a database that was put back to a backup must
 /// not come to the same one again.
@@ -66,6 +66,15 @@ pub enum LetterEnd {
     Resolved,
     /// `None`: it is dead.
     Failed(Fault, Option<Duration>),
+}
+
+impl LetterEnd {
+    pub fn change(&self) -> Change {
+        match self {
+            LetterEnd::Resolved => Change::Resolve,
+            LetterEnd::Failed(_, pause) => rule::after_failure(*pause),
+        }
+    }
 }
 
 #[expect(

@@ -1,5 +1,5 @@
-//! Held keys: behind a key's first open letter its later rows are held, and released in order
-//! when that letter is resolved or ignored. Only what is known in memory; no SQL, no clock.
+//! The keys that a publisher holds by the [`rule`](super::rule), and how far each is with its release. Only what is known in
+//! memory; no SQL, no clock.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 

@@ -4,7 +4,11 @@ use std::{collections::HashSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::again::{Cause, WithLetter};
+use super::{
+    again::{Cause, WithLetter},
+    rule,
+    state::{Change, Status},
+};
 use crate::core::dead_letter::stored::{LogPosition, Raw, StoredRecord};
 use crate::core::{
     position::{Lsn, PgTime, Position},
@@ -106,11 +110,20 @@ pub struct Failure {
     /// This was one more.
     pub spends: bool,
     pub fault: Fault,
-    /// `None`: `dead`, or left to operators.
+    /// `None`: it is `dead`.
     pub retry_after: Option<Duration>,
-    pub is_dead: bool,
     /// Held rows of its key wait behind it now.
     pub holds: bool,
+}
+
+impl Failure {
+    pub fn change(&self) -> Change {
+        rule::after_failure(self.retry_after)
+    }
+
+    pub fn is_dead(&self) -> bool {
+        self.change().target() == Status::Dead
+    }
 }
 
 /// What is written, in order, in one transaction.
@@ -134,6 +147,17 @@ pub enum Write {
 }
 
 impl Write {
+    /// What it does to the status of a letter that is in the table.
+    pub fn change(&self) -> Option<Change> {
+        match self {
+            Write::NewLetter(letter) => Some(rule::written_again(letter.behind.is_some())),
+            Write::Resolve { .. } => Some(Change::Resolve),
+            Write::Fail(failure) => Some(failure.change()),
+            Write::Return { .. } => Some(Change::Return),
+            Write::Move { .. } => None,
+        }
+    }
+
     /// About how many bytes go to the database.
     pub fn weight(&self) -> usize {
         match self {
@@ -294,14 +318,14 @@ pub struct LetterCounts {
 
 impl LetterCounts {
     /// So many more of this status.
-    pub fn count(&mut self, status: &str, letters: u64) {
+    pub fn count(&mut self, status: Status, letters: u64) {
         *match status {
-            "pending" => &mut self.pending,
-            "replaying" => &mut self.replaying,
-            "held" => &mut self.held,
-            "dead" => &mut self.dead,
-            "resolved" => &mut self.resolved,
-            _ => &mut self.ignored,
+            Status::Pending => &mut self.pending,
+            Status::Replaying => &mut self.replaying,
+            Status::Held => &mut self.held,
+            Status::Dead => &mut self.dead,
+            Status::Resolved => &mut self.resolved,
+            Status::Ignored => &mut self.ignored,
         } += letters;
     }
 }

@@ -17,6 +17,7 @@ use crate::core::{
         circuit_breaker::Guard,
         hold_key::{BATCH, Held, HoldKey},
         model::{Fault, Loaded, NewLetter, Tables, Write},
+        rule,
         stored::{LogPosition, StoredRecord},
     },
     ledger::{Content, Ledger, Row, RowState, Seq},
@@ -72,7 +73,7 @@ pub(super) struct Flight {
 pub struct LetterState {
     /// Of the pauses between attempts.
     pub random: Random,
-    pub(super) retry_after: Vec<Duration>,
+    retry_after: Vec<Duration>,
     pub(super) max_held_rows: u64,
     pub(super) max_bytes: u64,
     /// Letters that are taken at once; twice as many may be in flight.
@@ -148,8 +149,7 @@ impl LetterState {
     }
 
     pub(super) fn pause(&mut self, attempt: usize) -> Option<Duration> {
-        let longest = self.retry_after.get(attempt)?;
-        Some(self.random.up_to(*longest))
+        rule::pause(&self.retry_after, attempt, &mut self.random)
     }
 
     /// Letters that may still be taken.
@@ -287,11 +287,24 @@ impl LetterState {
         if self.held.is_empty() || row.letter.is_some() {
             return false;
         }
-        let (Some(key), Content::Tuple { shape, .. }) = (key, &row.content) else {
+        let Content::Tuple { shape, .. } = &row.content else {
             return false;
         };
-        let cause = self.held.cause(self.group_of(shape), topic, key);
-        cause.is_some_and(|cause| self.waits(row, cause))
+        self.behind(row, self.group_of(shape), topic, key).is_some()
+    }
+
+    /// The letter that the row waits behind.
+    fn behind(
+        &self,
+        row: &Row,
+        group: usize,
+        topic: usize,
+        key: Option<&[u8]>,
+    ) -> Option<LogPosition> {
+        rule::behind(key, |key| {
+            let cause = self.held.cause(group, topic, key)?;
+            self.waits(row, cause).then_some(cause.place)
+        })
     }
 
     /// See [`HoldKey`].
@@ -576,11 +589,9 @@ impl<P: Enqueue> Sender<P> {
             topic,
             key: key.into(),
         });
-        let cause = hold_key
-            .as_ref()
-            .and_then(|of| self.dead_letters.held.cause(of.group, of.topic, &of.key));
-        let behind = cause.filter(|cause| self.dead_letters.waits(row, cause));
-        let behind = behind.map(|cause| cause.place);
+        let behind = self
+            .dead_letters
+            .behind(row, group, topic, parts.key.as_deref());
         // A row that waits for its key's letter may have a fault of its own, too.
         let fault = fault.or_else(|| {
             let unmappable = parts.unmappable.as_ref()?;

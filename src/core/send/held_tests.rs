@@ -23,6 +23,8 @@ use crate::{
             model::{
                 self, Body, HeldKey, LetterCounts, Loaded, Looked, Take, Taken, Wanted, Write,
             },
+            rule::{self, Candidate, Choice},
+            state::{Change, Status},
             stored::{LogPosition, StoredRecord},
         },
         position::{Lsn, PgTime, Position},
@@ -33,7 +35,6 @@ use crate::{
             topic_settings::{Limit, Window},
         },
     },
-    dead_letters::store::{self, Candidate, Choice},
 };
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -42,21 +43,6 @@ const TABLES: [&str; 2] = ["t", "u"];
 const TOPIC: &str = "t";
 /// Between two commits, in bytes of WAL: what else is written lies there.
 const STRIDE: u64 = 1 << 20;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Status {
-    Pending,
-    Replaying,
-    Held,
-    Resolved,
-    Ignored,
-}
-
-impl Status {
-    fn is_open(self) -> bool {
-        !matches!(self, Status::Resolved | Status::Ignored)
-    }
-}
 
 /// A dead letter as the table has it; its id is the row's number.
 #[derive(Clone, Debug)]
@@ -502,12 +488,9 @@ impl Run {
                 Write::NewLetter(new_letter) => {
                     let row = row_of(new_letter.place);
                     let known = world.letters.get(&row).map(|letter| letter.status);
-                    if known.is_none_or(|status| status == Status::Resolved) {
-                        let status = if new_letter.behind.is_some() {
-                            Status::Held
-                        } else {
-                            Status::Pending
-                        };
+                    let is_behind = new_letter.behind.is_some();
+                    if known.is_none_or(|status| status.allows(rule::written_again(is_behind))) {
+                        let status = rule::first_status(is_behind);
                         let letter = Stored {
                             status,
                             failed: new_letter.fault.is_some(),
@@ -517,25 +500,18 @@ impl Run {
                         world.letters.insert(row, letter);
                     }
                 }
-                Write::Resolve { id } => self.change(&mut world, *id, |letter| {
-                    letter.status = Status::Resolved;
-                }),
-                Write::Fail(failure) => self.change(&mut world, failure.id, |letter| {
-                    letter.status = Status::Pending;
-                    letter.failed = true;
-                    letter.attempts += 1;
-                }),
-                Write::Return { id, .. } => {
-                    self.change(&mut world, *id, |letter| letter.status = Status::Held);
+                Write::Resolve { id } | Write::Return { id, .. } => {
+                    let letter = world.letters.get_mut(&(*id as usize)).unwrap();
+                    letter.status.apply(task.write.change().unwrap());
+                }
+                Write::Fail(failure) => {
+                    let letter = world.letters.get_mut(&(failure.id as usize)).unwrap();
+                    if letter.status.apply(failure.change()) {
+                        letter.failed = true;
+                        letter.attempts += 1;
+                    }
                 }
             }
-        }
-    }
-
-    fn change(&self, world: &mut World, id: i64, change: impl FnOnce(&mut Stored)) {
-        let letter = world.letters.get_mut(&(id as usize)).unwrap();
-        if letter.status == Status::Replaying {
-            change(letter);
         }
     }
 
@@ -555,7 +531,7 @@ impl Run {
             .map(|(row, letter)| Candidate {
                 id: *row as i64,
                 place: place_of(*row),
-                waits: letter.status == Status::Pending,
+                status: letter.status,
                 failed: letter.failed,
                 bytes: 1,
             })
@@ -565,13 +541,18 @@ impl Run {
             left: candidates.len(),
             waits_for: None,
         };
-        match store::choose(&candidates, take.below, 2) {
+        match rule::choose(&candidates, take.below, 2) {
             Choice::Nothing | Choice::NotYet => {}
             Choice::WaitsFor(cause) => taken.waits_for = Some(cause),
             Choice::Take(count) => {
                 for (row, _) in &open[..count] {
                     let mut world = self.world.borrow_mut();
-                    world.letters.get_mut(row).unwrap().status = Status::Replaying;
+                    world
+                        .letters
+                        .get_mut(row)
+                        .unwrap()
+                        .status
+                        .apply(Change::Release);
                     drop(world);
                     taken.letters.push(self.letter(*row as i64 as usize));
                 }
@@ -646,7 +627,7 @@ impl Run {
             .letters
             .iter()
             .filter(|(_, letter)| {
-                letter.status == Status::Pending
+                letter.status.allows(Change::Replay)
                     || (letter.status == Status::Held && dice.is_multiple_of(10))
             })
             .map(|(row, _)| *row)
@@ -659,14 +640,24 @@ impl Run {
         let heals = dice / 4000 % 10 < 7;
         let status = world.letters[&row].status;
         if ignores {
-            world.letters.get_mut(&row).unwrap().status = Status::Ignored;
+            world
+                .letters
+                .get_mut(&row)
+                .unwrap()
+                .status
+                .apply(Change::Ignore);
             let arrived = world.arrived.len();
             world.ignored.insert(row, arrived);
-        } else if status == Status::Pending {
+        } else if status.allows(Change::Replay) {
             if heals {
                 world.healed.insert(row);
             }
-            world.letters.get_mut(&row).unwrap().status = Status::Replaying;
+            world
+                .letters
+                .get_mut(&row)
+                .unwrap()
+                .status
+                .apply(Change::Replay);
         }
         drop(world);
         self.look = true;
@@ -742,14 +733,19 @@ impl Run {
                 let world = self.world.borrow();
                 let pending = world.letters.iter();
                 pending
-                    .filter(|(_, letter)| letter.status == Status::Pending)
+                    .filter(|(_, letter)| letter.status.allows(Change::Replay))
                     .map(|(row, _)| *row)
                     .collect()
             };
             for row in pending {
                 let mut world = self.world.borrow_mut();
                 world.healed.insert(row);
-                world.letters.get_mut(&row).unwrap().status = Status::Replaying;
+                world
+                    .letters
+                    .get_mut(&row)
+                    .unwrap()
+                    .status
+                    .apply(Change::Replay);
                 drop(world);
                 (self.look, moved) = (true, true);
             }

@@ -26,10 +26,8 @@ impl<P: Enqueue> Sender<P> {
         let sent = usize::try_from(letter.attempts)
             .unwrap_or(usize::MAX)
             .saturating_add(usize::from(spends));
-        let retries = self.dead_letters.retry_after.len();
-        let is_dead = spends && (letter.resend || sent >= retries);
         let retry_after = match spends {
-            _ if is_dead => None,
+            true if letter.resend => None,
             true => self.dead_letters.pause(sent),
             false => Some(next_try(&mut self.dead_letters.random)),
         };
@@ -45,7 +43,6 @@ impl<P: Enqueue> Sender<P> {
             spends,
             fault,
             retry_after,
-            is_dead,
             holds: letter.taken.is_some(),
         }));
         self.task(ledger, seq, write);

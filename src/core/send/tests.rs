@@ -735,7 +735,7 @@ fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_t
     assert_eq!(arrived, [0, 1, 103]);
     let tasks = run.sender.dead_letters.take_tasks(9);
     let back = tasks.iter().filter_map(|task| match &task.write {
-        Write::Fail(failure) => Some((failure.id, failure.spends, failure.is_dead)),
+        Write::Fail(failure) => Some((failure.id, failure.spends, failure.is_dead())),
         _ => None,
     });
     let back: Vec<_> = back.collect();

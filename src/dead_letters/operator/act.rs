@@ -9,7 +9,7 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use super::{book::Book, select::Status};
+use super::book::Book;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb<'a> {
@@ -23,12 +23,6 @@ pub enum Verb<'a> {
         /// The table that it is of, as letters name it; empty: only one has it.
         outbox: &'a str,
     },
-}
-
-impl Verb<'_> {
-    /// What a letter has to be for it.
-    pub const REPLAYED: &'static [Status] = &[Status::Pending, Status::Dead];
-    pub const IGNORED: &'static [Status] = &[Status::Pending, Status::Dead, Status::Held];
 }
 
 #[derive(Clone, Debug, PartialEq)]

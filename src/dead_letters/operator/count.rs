@@ -9,7 +9,10 @@ use tokio_postgres::{
 use crate::{
     config::Config,
     core::{dead_letter::model::LetterCounts, record::mapping::OnPoison},
-    postgres::slot::FromJson,
+    postgres::{
+        letter_status::{HELD, OPEN, statement},
+        slot::FromJson,
+    },
 };
 
 /// The slot's letters, at one moment.
@@ -37,11 +40,13 @@ pub async fn count(
     slot: &str,
     holding: &[String],
 ) -> Result<Option<Counted>, Error> {
-    let text = "SELECT (SELECT pg_catalog.json_object_agg(status, letters)
+    let text = statement!(
+        "SELECT (SELECT pg_catalog.json_object_agg(status, letters)
           FROM (SELECT status, pg_catalog.count(*) AS letters FROM walpost.dead_letter WHERE slot = $1 GROUP BY status) AS by_status),
         (SELECT pg_catalog.count(*) FROM (SELECT FROM walpost.dead_letter
-          WHERE slot = $1 AND status IN ('pending', 'replaying', 'held', 'dead') AND key IS NOT NULL AND position_lsn IS NOT NULL
-          GROUP BY topic, key HAVING pg_catalog.bool_or(outbox = ANY ($2) OR status = 'held' OR held_behind IS NOT NULL)) AS keys)";
+          WHERE slot = $1 AND {OPEN} AND key IS NOT NULL AND position_lsn IS NOT NULL
+          GROUP BY topic, key HAVING pg_catalog.bool_or(outbox = ANY ($2) OR {HELD} OR held_behind IS NOT NULL)) AS keys)"
+    );
     let values: &[(&(dyn ToSql + Sync), Type)] =
         &[(&slot, Type::TEXT), (&holding, Type::TEXT_ARRAY)];
     let rows = match client.query_typed(text, values).await {
@@ -59,8 +64,10 @@ pub async fn count(
 
 /// How many events each slot has in open letters, which are not published. `None`: no right to look.
 pub async fn open(client: &Client) -> Result<Option<Vec<(String, i64)>>, Error> {
-    let text = "SELECT slot, pg_catalog.count(*) FROM walpost.dead_letter WHERE status IN ('pending', 'replaying', 'held', 'dead')
-        GROUP BY slot ORDER BY slot";
+    let text = statement!(
+        "SELECT slot, pg_catalog.count(*) FROM walpost.dead_letter WHERE {OPEN}
+        GROUP BY slot ORDER BY slot"
+    );
     match client.query_typed(text, &[]).await {
         Ok(rows) => {
             let count = |row: &Row| Ok((row.try_get(0)?, row.try_get(1)?));

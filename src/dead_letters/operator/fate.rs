@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::book::Book;
+use crate::postgres::letter_status::{HELD, PENDING, REPLAYING};
 
 /// A letter that was sent, or that somebody else acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +22,8 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
     let letters = book.letters();
     // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
-        "SELECT id, status, error_text, status = 'pending' AND error_class IN ('passing', 'resend')
-        FROM {letters} WHERE id = ANY ($1) AND status <> 'replaying' ORDER BY id"
+        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend')
+        FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
     );
     let rows = client
         .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
@@ -47,7 +48,7 @@ pub async fn held_behind(
     let letters = book.letters();
     let text = format!(
         "SELECT held_behind, pg_catalog.count(*) FROM {letters}
-        WHERE slot = $1 AND status = 'held' AND held_behind = ANY ($2) GROUP BY held_behind"
+        WHERE slot = $1 AND {HELD} AND held_behind = ANY ($2) GROUP BY held_behind"
     );
     let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
         &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];

@@ -1,8 +1,6 @@
 //! Which letters: by id, event, key, topic, error code, status, time.
 
-use clap::ValueEnum;
 use jiff::{Timestamp, civil::Date};
-use serde::Deserialize;
 use tokio_postgres::{
     Client, Error,
     types::{ToSql, Type},
@@ -12,37 +10,7 @@ use super::{
     book::Book,
     letter::{Listed, columns},
 };
-use crate::config::parse_duration;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Status {
-    /// Failed; sent again by itself at its next retry, if it has one
-    Pending,
-    /// About to be sent
-    Replaying,
-    /// Waits behind an older letter of its key
-    Held,
-    /// Failed at the last retry
-    Dead,
-    /// In Kafka
-    Resolved,
-    /// Given up by an operator
-    Ignored,
-}
-
-impl Status {
-    pub fn name(self) -> &'static str {
-        match self {
-            Status::Pending => "pending",
-            Status::Replaying => "replaying",
-            Status::Held => "held",
-            Status::Dead => "dead",
-            Status::Resolved => "resolved",
-            Status::Ignored => "ignored",
-        }
-    }
-}
+use crate::{config::parse_duration, core::dead_letter::state::Status};
 
 /// Letters of one book that have all of these; what is left out excludes none.
 #[derive(Clone, Debug, Default)]

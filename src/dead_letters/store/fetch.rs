@@ -4,11 +4,16 @@ use serde_json::Value;
 use tokio_postgres::{Client, GenericClient, Row};
 
 use super::{BY_PLACE, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
-use crate::core::dead_letter::stored::{Raw, StoredRecord, headers_from_json};
-use crate::core::{
-    dead_letter::model::{Body, DeadLetter, Owner},
-    position::PgTime,
-    record::row::{Origin, Reread},
+use crate::{
+    core::{
+        dead_letter::{
+            model::{Body, DeadLetter, Owner},
+            stored::{Raw, StoredRecord, headers_from_json},
+        },
+        position::PgTime,
+        record::row::{Origin, Reread},
+    },
+    postgres::letter_status::{REPLAYING, statement},
 };
 
 /// Letters that are still `replaying`, with their bytes: the first of these that fit `max_bytes`, a
@@ -21,7 +26,7 @@ pub async fn fetch(
     moved: &Moved,
 ) -> Result<Vec<DeadLetter>, Refused> {
     let transaction = begin(client, owner, Commit::Local).await?;
-    let which = "slot = $1 AND id = ANY ($2) AND status = 'replaying'";
+    let which = statement!("slot = $1 AND id = ANY ($2) AND {REPLAYING}");
     let sizes = format!(
         "SELECT id, {SIZE} FROM walpost.dead_letter d WHERE {which} ORDER BY {BY_PLACE}, id"
     );

@@ -5,17 +5,21 @@ use std::collections::{HashMap, HashSet};
 
 use tokio_postgres::{Client, Error, Row};
 
-use super::{OPEN, Refused, Source, lsn, place};
+use super::{Refused, Source, lsn, place};
 use crate::{
     core::{
         dead_letter::{
             again::{Cause, Known, Left, Rank, WithLetter},
             model::{HeldKey, LetterCounts, Loaded, Owner},
+            state::Status,
             stored::LogPosition,
         },
         position::{Lsn, PgTime, Position},
     },
-    postgres::table::{RISES, UNIQUE},
+    postgres::{
+        letter_status::{Condition, IGNORED, OPEN, statement},
+        table::{RISES, UNIQUE},
+    },
 };
 
 /// Letters of one statement.
@@ -60,8 +64,8 @@ impl Loading {
     /// Letters that have all this in common; how many.
     fn add(&mut self, row: &Row, this_life: i32) -> Result<usize, Error> {
         let (outbox, topic): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
-        let (life, status): (Option<i32>, &str) = (row.try_get(2)?, row.try_get(3)?);
-        let holds = status == "held" || row.try_get(4)?;
+        let (life, status): (Option<i32>, Status) = (row.try_get(2)?, row.try_get(3)?);
+        let holds = status == Status::Held || row.try_get(4)?;
         let keys: Vec<Option<&[u8]>> = row.try_get(7)?;
         let commits: Vec<Option<i64>> = row.try_get(8)?;
         let ordinals: Vec<Option<i32>> = row.try_get(9)?;
@@ -156,14 +160,14 @@ pub async fn load_page(
         return Ok(());
     }
     // What letters have in common is sent once: the line may be slow.
-    let text = format!(
+    let text = statement!(
         "SELECT outbox, topic, life, status, held_behind IS NOT NULL, error_class IS NOT DISTINCT FROM 'setup', pg_catalog.max(id),
            pg_catalog.array_agg(key), pg_catalog.array_agg((position_lsn - '0/0'::pg_catalog.pg_lsn)::bigint), pg_catalog.array_agg(position_ordinal),
            pg_catalog.array_agg(order_by)
          FROM (SELECT * FROM walpost.dead_letter WHERE slot = $1 AND {OPEN} AND id > $2 ORDER BY id LIMIT $3) page GROUP BY 1, 2, 3, 4, 5, 6"
     );
     let rows = client
-        .query(&text, &[&owner.slot, &loading.after, &PAGE])
+        .query(text, &[&owner.slot, &loading.after, &PAGE])
         .await?;
     let mut read = 0;
     for row in &rows {
@@ -173,8 +177,10 @@ pub async fn load_page(
     if read == PAGE as usize {
         return Ok(());
     }
-    let ignored = "SELECT position_lsn::text, position_ordinal FROM walpost.dead_letter
-        WHERE slot = $1 AND life = $2 AND position_lsn >= $3::text::pg_catalog.pg_lsn AND status = 'ignored'";
+    let ignored = statement!(
+        "SELECT position_lsn::text, position_ordinal FROM walpost.dead_letter
+        WHERE slot = $1 AND life = $2 AND position_lsn >= $3::text::pg_catalog.pg_lsn AND {IGNORED}"
+    );
     let confirmed = loading.confirmed.to_string();
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&owner.slot, &owner.life, &confirmed];
@@ -216,17 +222,17 @@ async fn load_events(
     ordered: &[String],
     loading: &mut Loading,
 ) -> Result<(), Refused> {
-    let page = |which: &str| {
+    let page = |which: Condition| {
         format!(
             "(SELECT id, outbox, coalesce(event_id, CASE WHEN outbox = ANY ($4) THEN order_by END), order_by, record_ms,
-                (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, status = 'ignored'
+                (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, {IGNORED}
               FROM walpost.dead_letter WHERE slot = $1 AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
         )
     };
     let text = format!(
         "{} UNION ALL {} ORDER BY id LIMIT $3",
         page(OPEN),
-        page("status = 'ignored'")
+        page(IGNORED)
     );
     let rows = client
         .query(&text, &[&owner.slot, &loading.after, &PAGE, &ordered])

@@ -6,8 +6,14 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::{Client, Error, Row, error::SqlState};
 
-use super::{BY_PLACE, Commit, OPEN, Refused, begin, place};
-use crate::core::dead_letter::model::{LetterCounts, Look, Looked, Owner, Wanted};
+use super::{BY_PLACE, Commit, Refused, begin, place};
+use crate::{
+    core::dead_letter::{
+        model::{LetterCounts, Look, Looked, Owner, Wanted},
+        state::Change,
+    },
+    postgres::letter_status::{CLOSED, IGNORED, OPEN, REPLAYING, allows, statement, target},
+};
 
 /// Letters whose time has come that are sent at once, at most.
 const DUE: i64 = 200;
@@ -33,7 +39,9 @@ impl Closed {
             return Ok(());
         }
         let began = Instant::now();
-        let text = "SELECT status, pg_catalog.count(*) FROM walpost.dead_letter WHERE slot = $1 AND status IN ('resolved', 'ignored') GROUP BY status";
+        let text = statement!(
+            "SELECT status, pg_catalog.count(*) FROM walpost.dead_letter WHERE slot = $1 AND {CLOSED} GROUP BY status"
+        );
         match client.query(text, &[&slot]).await {
             Ok(rows) => self.counts = counts(&rows)?,
             // The last figures are better than no look.
@@ -66,8 +74,10 @@ pub async fn look(
         ..Looked::default()
     };
     let transaction = client.transaction().await?;
-    let replaying = "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
-        WHERE slot = $1 AND status = 'replaying' AND id > $2 AND id <> ALL ($3) ORDER BY id LIMIT $4";
+    let replaying = statement!(
+        "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
+        WHERE slot = $1 AND {REPLAYING} AND id > $2 AND id <> ALL ($3) ORDER BY id LIMIT $4"
+    );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&owner.slot, &look.after, &look.except, &NAMED];
     for row in transaction.query(replaying, values).await? {
@@ -76,41 +86,44 @@ pub async fn look(
     let is_full = looked.replaying.len() as i64 == NAMED;
     looked.next = looked.replaying.last().map(|l| l.id).filter(|_| is_full);
     // Only a key with held letters may have one that nobody waits for any more.
-    let first = format!(
+    let first = statement!(
         "SELECT f.id, f.outbox, f.topic, f.key, f.life, f.position_lsn::text, f.position_ordinal
          FROM (SELECT DISTINCT topic, key, CASE WHEN outbox = ANY ($3) THEN outbox END AS alone FROM walpost.dead_letter
-             WHERE slot = $1 AND status = 'held' AND key IS NOT NULL AND position_lsn IS NOT NULL AND ($2::text IS NULL OR outbox = $2)) k,
+             WHERE slot = $1 AND {from} AND key IS NOT NULL AND position_lsn IS NOT NULL AND ($2::text IS NULL OR outbox = $2)) k,
            LATERAL (SELECT * FROM walpost.dead_letter d WHERE d.slot = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(k.key) AND d.key = k.key
              AND d.topic = k.topic AND ($2::text IS NULL OR d.outbox = $2) AND (d.outbox = k.alone OR k.alone IS NULL AND d.outbox <> ALL ($3)) AND {OPEN} AND d.position_lsn IS NOT NULL ORDER BY {BY_PLACE} LIMIT 1) f
-         WHERE f.status = 'held'"
+         WHERE f.{from}",
+        from = allows(Change::Release)
     );
     for row in transaction
         .query(
-            &first,
+            first,
             &[&owner.slot, &look.tables.only, &look.tables.without],
         )
         .await?
     {
         looked.first.push(wanted(&row)?);
     }
-    let ignored = "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
-        WHERE slot = $1 AND id = ANY ($2) AND status = 'ignored' AND key IS NOT NULL AND position_lsn IS NOT NULL";
+    let ignored = statement!(
+        "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
+        WHERE slot = $1 AND id = ANY ($2) AND {IGNORED} AND key IS NOT NULL AND position_lsn IS NOT NULL"
+    );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] = &[&owner.slot, &look.acted_on];
     for row in transaction.query(ignored, values).await? {
         looked.ignored.push(wanted(&row)?);
     }
-    let open = format!(
+    let open = statement!(
         "SELECT status, pg_catalog.count(*) FROM walpost.dead_letter WHERE slot = $1 AND {OPEN} GROUP BY status"
     );
-    looked.counts = counts(&transaction.query(&open, &[&owner.slot]).await?)?;
-    let setup = format!(
+    looked.counts = counts(&transaction.query(open, &[&owner.slot]).await?)?;
+    let setup = statement!(
         "SELECT t, (SELECT pg_catalog.count(*) FROM (SELECT FROM walpost.dead_letter
-             WHERE slot = $1 AND topic = t AND {IS_SETUP} LIMIT $3) l)
+             WHERE slot = $1 AND topic = t AND {IS_SETUP} AND {OPEN} LIMIT $3) l)
          FROM unnest($2::text[]) t"
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&owner.slot, &look.topics, &look.most];
-    for row in transaction.query(&setup, values).await? {
+    for row in transaction.query(setup, values).await? {
         let letters = row.try_get::<_, i64>(1)?.cast_unsigned();
         if letters > 0 {
             looked.closed_topics.push((row.try_get(0)?, letters));
@@ -124,19 +137,25 @@ pub async fn look(
 }
 
 /// As the index has them: a name that Kafka takes is no longer.
-const IS_SETUP: &str = "pg_catalog.length(topic) <= 249 AND error_class = 'setup'
-    AND status IN ('pending', 'replaying', 'held', 'dead')";
+const IS_SETUP: &str = "pg_catalog.length(topic) <= 249 AND error_class = 'setup'";
 
 /// Until the next one is due.
 async fn make_due(client: &mut Client, owner: &Owner) -> Result<Option<Duration>, Refused> {
     // One moment for both: what becomes due between them would be in neither.
     let transaction = begin(client, owner, Commit::Local).await?;
-    let due = "UPDATE walpost.dead_letter SET status = 'replaying', next_retry_at = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
-        WHERE id IN (SELECT id FROM walpost.dead_letter WHERE slot = $1 AND status = 'pending' AND next_retry_at <= pg_catalog.now()
-          ORDER BY next_retry_at LIMIT $2 FOR UPDATE SKIP LOCKED)";
+    let due = statement!(
+        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
+        WHERE id IN (SELECT id FROM walpost.dead_letter WHERE slot = $1 AND {from} AND next_retry_at <= pg_catalog.now()
+          ORDER BY next_retry_at LIMIT $2 FOR UPDATE SKIP LOCKED)",
+        to = target(Change::Due),
+        from = allows(Change::Due)
+    );
     let changed = transaction.execute(due, &[&owner.slot, &DUE]).await?;
-    let next = "SELECT extract(epoch FROM min(next_retry_at) - pg_catalog.now())::float8 FROM walpost.dead_letter
-        WHERE slot = $1 AND status = 'pending' AND next_retry_at > pg_catalog.now()";
+    let next = statement!(
+        "SELECT extract(epoch FROM min(next_retry_at) - pg_catalog.now())::float8 FROM walpost.dead_letter
+        WHERE slot = $1 AND {from} AND next_retry_at > pg_catalog.now()",
+        from = allows(Change::Due)
+    );
     let row = transaction.query_one(next, &[&owner.slot]).await?;
     transaction.commit().await?;
     if changed == DUE.cast_unsigned() {
@@ -168,15 +187,19 @@ pub async fn opened(
     after: i64,
 ) -> Result<Option<i64>, Refused> {
     let transaction = begin(client, owner, Commit::Local).await?;
-    let text = format!(
-        "SELECT id FROM walpost.dead_letter WHERE slot = $1 AND topic = $2 AND {IS_SETUP} AND id > $3 ORDER BY id LIMIT $4 FOR UPDATE SKIP LOCKED"
+    let text = statement!(
+        "SELECT id FROM walpost.dead_letter WHERE slot = $1 AND topic = $2 AND {IS_SETUP} AND {OPEN} AND id > $3 ORDER BY id LIMIT $4 FOR UPDATE SKIP LOCKED"
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&owner.slot, &topic, &after, &OPENED];
-    let rows = transaction.query(&text, values).await?;
+    let rows = transaction.query(text, values).await?;
     let ids: Vec<i64> = rows.iter().map(|row| row.get(0)).collect();
-    let text = "UPDATE walpost.dead_letter SET status = 'pending', next_retry_at = pg_catalog.clock_timestamp() + pg_catalog.random() * interval '60 seconds'
-        WHERE id = ANY ($1) AND status IN ('pending', 'dead')";
+    let text = statement!(
+        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = pg_catalog.clock_timestamp() + pg_catalog.random() * interval '60 seconds'
+        WHERE id = ANY ($1) AND {from}",
+        to = target(Change::TopicOpens),
+        from = allows(Change::TopicOpens)
+    );
     transaction.execute(text, &[&ids]).await?;
     transaction.commit().await?;
     let is_full = ids.len() as i64 == OPENED;
@@ -196,9 +219,10 @@ pub async fn retire(
     after: i64,
 ) -> Result<(u64, Option<i64>), Refused> {
     let transaction = begin(client, owner, Commit::Local).await?;
-    let letters = "WITH page AS MATERIALIZED (SELECT id, greatest(acted_at, last_failed_at, committed_at) < pg_catalog.now() - $2::float8 * interval '1 second' AS is_old
+    let letters = statement!(
+        "WITH page AS MATERIALIZED (SELECT id, greatest(acted_at, last_failed_at, committed_at) < pg_catalog.now() - $2::float8 * interval '1 second' AS is_old
           FROM walpost.dead_letter WHERE id > $3 ORDER BY id LIMIT $4),
-        gone AS (DELETE FROM walpost.dead_letter d USING page p WHERE d.id = p.id AND p.is_old AND d.slot = $1 AND d.status IN ('resolved', 'ignored')
+        gone AS (DELETE FROM walpost.dead_letter d USING page p WHERE d.id = p.id AND p.is_old AND d.slot = $1 AND d.{CLOSED}
           -- Its event cannot come again: after a crash the slot may stand as far back as restart_lsn, what was read from
           -- a table comes from the slot once more, and should the slot be lost, rows come again from a mark on.
           AND (d.position_lsn IS NULL OR EXISTS (SELECT FROM pg_catalog.pg_replication_slots r JOIN walpost.slot s ON s.slot = r.slot_name
@@ -207,7 +231,8 @@ pub async fn retire(
                 WHERE m.lsn <= least(coalesce(s.confirmed_lsn, s.consistent_point), r.restart_lsn) ORDER BY m.lsn DESC LIMIT 1)
               AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = $1 AND (b.read_to IS NULL OR b.read_to > r.restart_lsn))))
           RETURNING 1)
-        SELECT (SELECT pg_catalog.count(*) FROM gone), (SELECT id FROM (SELECT id, is_old FROM page ORDER BY page.id OFFSET $4 - 1) last WHERE is_old)";
+        SELECT (SELECT pg_catalog.count(*) FROM gone), (SELECT id FROM (SELECT id, is_old FROM page ORDER BY page.id OFFSET $4 - 1) last WHERE is_old)"
+    );
     let log = "DELETE FROM walpost.audit_log WHERE id IN (SELECT id FROM (SELECT id, at FROM walpost.audit_log ORDER BY id LIMIT $2) oldest
         WHERE at < pg_catalog.now() - $1::float8 * interval '1 second')";
     let keep = keep.as_secs_f64();

@@ -2,60 +2,15 @@
 
 use tokio_postgres::{Client, Transaction, error::SqlState, types::ToSql};
 
-use super::{BY_PLACE, COLUMNS, Commit, Moved, OPEN, Refused, SIZE, begin, fetch::letters, place};
-use crate::core::dead_letter::{
-    model::{Owner, Take, Taken},
-    stored::LogPosition,
+use super::{BY_PLACE, COLUMNS, Commit, Moved, Refused, SIZE, begin, fetch::letters, place};
+use crate::{
+    core::dead_letter::{
+        model::{Owner, Take, Taken},
+        rule::{Candidate, Choice, choose},
+        state::Change,
+    },
+    postgres::letter_status::{OPEN, statement, target},
 };
-
-/// A letter of a key, as far as the choice of a batch needs it.
-#[derive(Clone, Debug)]
-pub struct Candidate {
-    pub id: i64,
-    pub place: LogPosition,
-    /// `pending` or `dead`: it waits itself.
-    pub waits: bool,
-    /// It failed by its own fault before: it goes alone.
-    pub failed: bool,
-    pub bytes: u64,
-}
-
-/// What to do with a key's open letters.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
-    /// There are none.
-    Nothing,
-    /// The first one waits itself.
-    WaitsFor(LogPosition),
-    /// The stream has not been read up to the first one, or one before it is not written yet.
-    NotYet,
-    /// The first so many.
-    Take(usize),
-}
-
-/// Chooses among a key's open letters, in order: only those whose rows were read.
-pub fn choose(letters: &[Candidate], below: LogPosition, max_bytes: u64) -> Choice {
-    let is_read = |letter: &Candidate| letter.place < below;
-    let Some(first) = letters.first() else {
-        return Choice::Nothing;
-    };
-    if first.waits {
-        return Choice::WaitsFor(first.place);
-    }
-    if !is_read(first) {
-        return Choice::NotYet;
-    }
-    if first.failed {
-        return Choice::Take(1);
-    }
-    let mut bytes = 0;
-    let fits = |letter: &&Candidate| {
-        bytes += letter.bytes;
-        let first = letter.id == first.id;
-        !letter.waits && !letter.failed && is_read(letter) && (first || bytes <= max_bytes)
-    };
-    Choice::Take(letters.iter().take_while(fits).count())
-}
 
 /// By the index: keys may be longer than an index takes.
 const OF_KEY: &str = "pg_catalog.sha256(key) = pg_catalog.sha256($4) AND key = $4";
@@ -75,8 +30,8 @@ pub async fn take(
     transaction
         .batch_execute("SET LOCAL lock_timeout = '100ms'")
         .await?;
-    let text = format!(
-        "SELECT id, life, position_lsn::text, position_ordinal, status IN ('pending', 'dead'), error_class IS NOT NULL, {SIZE}
+    let text = statement!(
+        "SELECT id, life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL, {SIZE}
          FROM walpost.dead_letter d
          WHERE slot = $1 AND {OF_TABLES} AND topic = $3 AND {OF_KEY} AND {OPEN} AND position_lsn IS NOT NULL AND id <> ALL ($5)
          ORDER BY {BY_PLACE} LIMIT $7 FOR UPDATE"
@@ -91,7 +46,7 @@ pub async fn take(
         &take.tables.without,
         &limit,
     ];
-    let rows = match transaction.query(&text, values).await {
+    let rows = match transaction.query(text, values).await {
         // An operator has one of them locked: a later look names the key again.
         Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
             return Ok(Taken {
@@ -108,7 +63,7 @@ pub async fn take(
         candidates.extend(at.map(|place| Candidate {
             id: row.get(0),
             place,
-            waits: row.get(4),
+            status: row.get(4),
             failed: row.get(5),
             bytes: u64::try_from(row.get::<_, i64>(6)).unwrap_or_default(),
         }));
@@ -126,11 +81,12 @@ pub async fn take(
             let ids: Vec<i64> = candidates[..count].iter().map(|letter| letter.id).collect();
             let bytes = candidates[..count].iter().map(|letter| letter.bytes).sum();
             moved.allow(&transaction, bytes).await?;
-            let text = format!(
-                "UPDATE walpost.dead_letter d SET status = 'replaying', held_behind = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
-                 WHERE id = ANY ($1) RETURNING {COLUMNS}"
+            let text = statement!(
+                "UPDATE walpost.dead_letter d SET status = {to}, held_behind = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
+                 WHERE id = ANY ($1) RETURNING {COLUMNS}",
+                to = target(Change::Release)
             );
-            let rows = transaction.query(&text, &[&ids]).await?;
+            let rows = transaction.query(text, &[&ids]).await?;
             taken.letters = letters(&transaction, &rows, moved).await?;
             taken.letters.sort_by_key(|letter| letter.place);
             taken.left = count_left(&transaction, owner, take, &ids).await?;
@@ -147,7 +103,7 @@ async fn count_left(
     take: &Take,
     taken: &[i64],
 ) -> Result<usize, tokio_postgres::Error> {
-    let text = format!(
+    let text = statement!(
         "SELECT count(*) FROM (SELECT FROM walpost.dead_letter WHERE slot = $1 AND {OF_TABLES} AND topic = $3 AND {OF_KEY} AND {OPEN}
            AND position_lsn IS NOT NULL AND id <> ALL ($5) AND id <> ALL ($7) LIMIT $8) l"
     );
@@ -162,6 +118,6 @@ async fn count_left(
         &taken,
         &limit,
     ];
-    let row = transaction.query_one(&text, values).await?;
+    let row = transaction.query_one(text, values).await?;
     Ok(usize::try_from(row.try_get::<_, i64>(0)?).unwrap_or_default())
 }

@@ -6,12 +6,19 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio_postgres::{Client, Row, Statement, Transaction, error::SqlState, types::ToSql};
 
-use super::{BY_PLACE, Commit, Moved, OPEN, Refused, begin, giant, lsn, reason};
-use crate::core::dead_letter::stored::{LogPosition, as_ascii, headers_to_json};
-use crate::core::{
-    dead_letter::model::{Failure, Fate, NewLetter, Noted, Owner, Write},
-    position::Lsn,
-    record::mapping::WALPOST_REPLAY,
+use super::{BY_PLACE, Commit, Moved, Refused, begin, giant, lsn, reason};
+use crate::{
+    core::{
+        dead_letter::{
+            model::{Failure, Fate, NewLetter, Noted, Owner, Write},
+            rule,
+            state::Change,
+            stored::{LogPosition, as_ascii, headers_to_json},
+        },
+        position::Lsn,
+        record::mapping::WALPOST_REPLAY,
+    },
+    postgres::letter_status::{HELD, OPEN, allows, statement, target},
 };
 
 /// Writes all that the database takes, in order, and tells what became of each. One that it refuses
@@ -70,7 +77,7 @@ async fn write_all(
     let transaction = begin(client, owner, Commit::Durable).await?;
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
-    let new_letter = transaction.prepare(INSERT_NEW).await?;
+    let new_letter = transaction.prepare(insert_new()).await?;
     // All on their way at once, in order: one round trip for the batch.
     let each = writes.iter().map(|write| {
         let (transaction, new_letter) = (&transaction, &new_letter);
@@ -79,17 +86,17 @@ async fn write_all(
                 Write::NewLetter(row) => {
                     write_new(transaction, new_letter, owner, row, ascii).await
                 }
-                Write::Resolve { id } => transaction.execute(RESOLVE, &[id]).await.map(|_| None),
+                Write::Resolve { id } => transaction.execute(resolve(), &[id]).await.map(|_| None),
                 Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
                 Write::Return { id, behind } => {
                     let (life, commit, ordinal) = parts(behind);
                     let values: &[&(dyn ToSql + Sync)] = &[id, &life, &commit, &ordinal];
-                    transaction.execute(RETURN, values).await.map(|_| None)
+                    transaction.execute(hold(), values).await.map(|_| None)
                 }
                 Write::Move { id, place } => {
                     let (life, commit, ordinal) = parts(place);
                     let values: &[&(dyn ToSql + Sync)] = &[id, &life, &commit, &ordinal];
-                    transaction.execute(MOVE, values).await.map(|_| None)
+                    transaction.execute(move_to(), values).await.map(|_| None)
                 }
             }
         }
@@ -106,30 +113,51 @@ fn parts(place: &LogPosition) -> (i32, String, i32) {
     (place.life, place.position.commit.to_string(), ordinal)
 }
 
-const RESOLVE: &str = "UPDATE walpost.dead_letter SET status = 'resolved', next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1
-    WHERE id = $1 AND status = 'replaying'";
+fn resolve() -> &'static str {
+    statement!(
+        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1
+        WHERE id = $1 AND {from}",
+        to = target(Change::Resolve),
+        from = allows(Change::Resolve)
+    )
+}
 
-const RETURN: &str = "UPDATE walpost.dead_letter d SET status = 'held', held_behind = (SELECT c.id FROM walpost.dead_letter c
-      WHERE c.slot = d.slot AND c.life = $2 AND c.position_lsn = $3::text::pg_catalog.pg_lsn AND c.position_ordinal = $4)
-    WHERE d.id = $1 AND d.status = 'replaying'";
+fn hold() -> &'static str {
+    statement!(
+        "UPDATE walpost.dead_letter d SET status = {to}, held_behind = (SELECT c.id FROM walpost.dead_letter c
+          WHERE c.slot = d.slot AND c.life = $2 AND c.position_lsn = $3::text::pg_catalog.pg_lsn AND c.position_ordinal = $4)
+        WHERE d.id = $1 AND d.{from}",
+        to = target(Change::Return),
+        from = allows(Change::Return)
+    )
+}
 
-const MOVE: &str = "UPDATE walpost.dead_letter SET life = $2, position_lsn = $3::text::pg_catalog.pg_lsn, position_ordinal = $4
-    WHERE id = $1 AND status IN ('pending', 'replaying', 'held', 'dead')";
+fn move_to() -> &'static str {
+    statement!(
+        "UPDATE walpost.dead_letter SET life = $2, position_lsn = $3::text::pg_catalog.pg_lsn, position_ordinal = $4
+        WHERE id = $1 AND {OPEN}"
+    )
+}
 
 /// A row that was read again and whose letter is resolved is kept once more: its key is held again.
-const INSERT_NEW: &str = "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
-          headers, record_ms, payload, raw, status, error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, order_by, held_behind)
-        SELECT $1, $2, $3, $4, $5::text::pg_catalog.pg_lsn, $6, '2000-01-01 00:00:00+00'::timestamptz + $7::bigint * interval '1 microsecond', $8, $9, $10,
-          $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23,
-          (SELECT c.id FROM walpost.dead_letter c
-           WHERE c.slot = $1 AND c.life = $20 AND c.position_lsn = $21::text::pg_catalog.pg_lsn AND c.position_ordinal = $22)
-        FROM (SELECT CASE WHEN $16::text IS NOT NULL THEN pg_catalog.clock_timestamp() END AS at) f
-        ON CONFLICT (slot, life, position_lsn, position_ordinal) DO UPDATE SET status = excluded.status, error_class = excluded.error_class,
-          error_code = excluded.error_code, error_text = excluded.error_text, attempts = 0,
-          first_failed_at = coalesce(d.first_failed_at, excluded.first_failed_at), last_failed_at = excluded.last_failed_at,
-          next_retry_at = excluded.next_retry_at, held_behind = excluded.held_behind
-        WHERE d.status = 'resolved'
-        RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at";
+fn insert_new() -> &'static str {
+    statement!(
+        "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
+              headers, record_ms, payload, raw, status, error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, order_by, held_behind)
+            SELECT $1, $2, $3, $4, $5::text::pg_catalog.pg_lsn, $6, '2000-01-01 00:00:00+00'::timestamptz + $7::bigint * interval '1 microsecond', $8, $9, $10,
+              $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23,
+              (SELECT c.id FROM walpost.dead_letter c
+               WHERE c.slot = $1 AND c.life = $20 AND c.position_lsn = $21::text::pg_catalog.pg_lsn AND c.position_ordinal = $22)
+            FROM (SELECT CASE WHEN $16::text IS NOT NULL THEN pg_catalog.clock_timestamp() END AS at) f
+            ON CONFLICT (slot, life, position_lsn, position_ordinal) DO UPDATE SET status = excluded.status, error_class = excluded.error_class,
+              error_code = excluded.error_code, error_text = excluded.error_text, attempts = 0,
+              first_failed_at = coalesce(d.first_failed_at, excluded.first_failed_at), last_failed_at = excluded.last_failed_at,
+              next_retry_at = excluded.next_retry_at, held_behind = excluded.held_behind
+            WHERE d.{from}
+            RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at",
+        from = allows(Change::FailAgain)
+    )
+}
 
 fn noted(row: Option<Row>) -> Result<Option<Noted>, tokio_postgres::Error> {
     let Some(row) = row else { return Ok(None) };
@@ -183,11 +211,7 @@ async fn write_new(
     let raw = raw.as_deref();
     let event_id = new_letter.event_id.as_deref().map(|id| plain(id, ascii));
     let fault = new_letter.fault.as_ref();
-    let status = if new_letter.behind.is_some() {
-        "held"
-    } else {
-        "pending"
-    };
+    let status = rule::first_status(new_letter.behind.is_some()).name();
     let behind = new_letter.behind.as_ref().map(parts);
     let long = new_letter.raw.as_ref().and_then(|raw| raw.long.as_deref());
     let payload = stored.and_then(|stored| stored.payload.as_deref()).or(long);
@@ -230,14 +254,17 @@ async fn write_failure(
     failure: &Failure,
     ascii: bool,
 ) -> Result<Option<Noted>, tokio_postgres::Error> {
-    let text = "UPDATE walpost.dead_letter d SET status = $2, attempts = attempts + $8,
+    let text = statement!(
+        "UPDATE walpost.dead_letter d SET status = $2, attempts = attempts + $8,
           error_class = CASE WHEN position_lsn IS NULL THEN 'resend' ELSE $3 END, error_code = $4, error_text = $5,
           first_failed_at = coalesce(first_failed_at, f.at), last_failed_at = f.at,
           next_retry_at = f.at + $6::float8 * interval '1 second', held_behind = NULL
         FROM (SELECT pg_catalog.clock_timestamp() AS at) f
-        WHERE id = $1 AND status = 'replaying' AND attempts = $7
-        RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at";
-    let status = if failure.is_dead { "dead" } else { "pending" };
+        WHERE id = $1 AND {from} AND attempts = $7
+        RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at",
+        from = allows(Change::Fail)
+    );
+    let status = failure.change().target().name();
     let fault = &failure.fault;
     let retry_after = failure.retry_after.map(|after| after.as_secs_f64());
     let values: &[&(dyn ToSql + Sync)] = &[
@@ -253,11 +280,13 @@ async fn write_failure(
     let changed = noted(transaction.query_opt(text, values).await?)?;
     if changed.is_some() && failure.holds {
         // Of very many only the first, and none that an operator has locked: what they wait behind is only told.
-        let text = format!("UPDATE walpost.dead_letter SET held_behind = $1
+        let text = statement!(
+            "UPDATE walpost.dead_letter SET held_behind = $1
             WHERE id IN (SELECT d.id FROM walpost.dead_letter f JOIN walpost.dead_letter d ON d.slot = f.slot AND pg_catalog.sha256(d.key) = pg_catalog.sha256(f.key)
                 AND d.key = f.key AND d.topic = f.topic AND d.{OPEN}
-              WHERE f.id = $1 AND d.status = 'held' ORDER BY {BY_PLACE} LIMIT 1000 FOR UPDATE OF d SKIP LOCKED) AND held_behind IS DISTINCT FROM $1");
-        transaction.execute(&text, &[&failure.id]).await?;
+              WHERE f.id = $1 AND d.{HELD} ORDER BY {BY_PLACE} LIMIT 1000 FOR UPDATE OF d SKIP LOCKED) AND held_behind IS DISTINCT FROM $1"
+        );
+        transaction.execute(text, &[&failure.id]).await?;
     }
     Ok(changed)
 }

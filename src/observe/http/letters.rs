@@ -16,8 +16,11 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::{Client, Shared, guard::Forbidden};
-use crate::dead_letters::operator::{
-    Book, Outcome, Selection, Status, Verb, act, content_bytes, moment, one, page,
+use crate::{
+    core::dead_letter::state::Status,
+    dead_letters::operator::{
+        Book, Outcome, Selection, Verb, act, content_bytes, moment, one, page,
+    },
 };
 
 /// From the turn at the connection to the answer of the database.

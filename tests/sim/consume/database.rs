@@ -13,7 +13,7 @@ use walpost::{
         Answer, Cause, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
         Token, judge::Wait,
     },
-    core::dead_letter::model::Fault,
+    core::dead_letter::{model::Fault, rule, state::Change},
 };
 
 use super::{
@@ -170,10 +170,8 @@ impl World {
             if letter.part != part {
                 return false;
             }
-            match letter.status {
-                Status::Pending => letter.is_due && self.dice.one_in(3),
-                status => status != Status::Dead,
-            }
+            rule::may_run(letter.status)
+                || letter.status.allows(Change::Due) && letter.is_due && self.dice.one_in(3)
         });
         found
     }
@@ -244,12 +242,12 @@ impl World {
         self.disk.before[open.part] = self.disk.letters.clone();
         for (event, end) in open.ended {
             let letter = self.disk.letters.get_mut(&event).expect("it was locked");
-            if letter.status == Status::Replaying || self.http.is_none() {
-                (letter.status, letter.is_due) = match end {
-                    LetterEnd::Resolved => (Status::Resolved, false),
-                    LetterEnd::Failed(_, Some(_)) => (Status::Pending, true),
-                    LetterEnd::Failed(_, None) => (Status::Dead, false),
-                };
+            // The handler `sql` starts and ends a letter in one transaction.
+            if self.http.is_none() {
+                start(&mut letter.status);
+            }
+            if letter.status.apply(end.change()) {
+                letter.is_due = letter.status.allows(Change::Due);
                 letter.attempts += 1;
             }
         }
@@ -257,7 +255,7 @@ impl World {
             && let Some(event) = open.letter
         {
             let letter = self.disk.letters.get_mut(&event).expect("it was locked");
-            letter.status = Status::Replaying;
+            start(&mut letter.status);
         }
         for (event, claim) in &open.claims {
             if !open.letters.iter().any(|(other, _)| other == event) {
@@ -283,6 +281,12 @@ impl World {
         }
         self.disk.next[part] = next;
     }
+}
+
+/// Here a held letter is released when it is run, not when the one before it is closed.
+fn start(status: &mut Status) {
+    status.apply(Change::Release);
+    status.apply(Change::Due);
 }
 
 /// A connection of one owner.
@@ -587,10 +591,7 @@ impl World {
         if is_old && it.key.is_some() && self.applied.contains(&(part, letter.record.offset)) {
             self.fail("a record that was read again was taken for an old one");
         }
-        let status = match letter.cause {
-            Cause::Waits(Wait::Held) => Status::Held,
-            _ => Status::Pending,
-        };
+        let status = rule::first_status(letter.cause == Cause::Waits(Wait::Held));
         let row = world::DeadLetter {
             number: 0,
             part,

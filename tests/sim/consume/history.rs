@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use walpost::consume::core::{Record, Session, Settings, sql};
+use walpost::{
+    consume::core::{Record, Session, Settings, sql},
+    core::dead_letter::state::Change,
+};
 
 use super::{
     application::Caller,
@@ -337,17 +340,17 @@ impl World {
         if is_old {
             self.settle_old(event);
         } else if self.dice.one_in(5) {
-            self.set(event, Status::Ignored);
+            self.change(event, Change::IgnoreStuck);
         } else if !is_held {
             self.events[event].is_mended |= !self.dice.one_in(3);
-            self.set(event, Status::Replaying);
+            self.change(event, Change::Replay);
         }
     }
 
-    fn set(&mut self, event: usize, status: Status) {
-        self.note(|| format!("an operator sets letter {event} to {status:?}"));
+    fn change(&mut self, event: usize, change: Change) {
+        self.note(|| format!("an operator acts on letter {event}: {change:?}"));
         let letter = self.disk.letters.get_mut(&event).expect("a letter");
-        letter.status = status;
+        letter.status.apply(change);
     }
 
     /// Whether it was applied once is for the operator to find out.
@@ -357,14 +360,14 @@ impl World {
             .as_ref()
             .is_some_and(|it| it.loose.contains(&event));
         match was_ignored || self.effects().contains(&event) {
-            true => self.set(event, Status::Ignored),
-            false => self.set(event, Status::Replaying),
+            true => self.change(event, Change::IgnoreStuck),
+            false => self.change(event, Change::Replay),
         }
     }
 
     fn settle_all(&mut self) {
         let letters = self.disk.letters.iter();
-        let waiting = letters.filter(|(_, l)| matches!(l.status, Status::Pending | Status::Dead));
+        let waiting = letters.filter(|(_, l)| l.status.allows(Change::Replay));
         let waiting: Vec<_> = waiting.map(|(event, l)| (*event, l.is_old)).collect();
         for (event, is_old) in waiting {
             if self.is_letter_locked(event) {
@@ -372,7 +375,7 @@ impl World {
             }
             match is_old {
                 true => self.settle_old(event),
-                false => self.set(event, Status::Replaying),
+                false => self.change(event, Change::Replay),
             }
         }
     }

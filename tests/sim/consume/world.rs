@@ -6,6 +6,8 @@ use std::{
     rc::Rc,
 };
 
+pub use walpost::core::dead_letter::state::Status;
+
 use crate::{
     consume::{database::Transaction, topic::Event},
     dice::Dice,
@@ -52,22 +54,6 @@ rules! {
     GapStops
     MovedKeys
     MovedBetweenOld
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Status {
-    Pending,
-    Replaying,
-    Held,
-    Dead,
-    Resolved,
-    Ignored,
-}
-
-impl Status {
-    pub fn is_open(self) -> bool {
-        !matches!(self, Status::Resolved | Status::Ignored)
-    }
 }
 
 #[derive(Clone, Debug)]

@@ -1,0 +1,72 @@
+//! The states of a dead letter as SQL, for the tables of publisher and consumer. States are literals in the text: with a
+//! parameter the planner could not always use the partial indexes.
+
+use std::{error::Error, fmt};
+
+use tokio_postgres::types::{FromSql, Type};
+
+use crate::core::dead_letter::{
+    rule,
+    state::{Change, Status},
+};
+
+/// As `format!`, but formatted once in a process.
+macro_rules! statement {
+    ($($format:tt)+) => {{
+        static TEXT: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| format!($($format)+));
+        TEXT.as_str()
+    }};
+}
+pub(crate) use statement;
+
+/// Prints as a condition that begins with column `status`, so that an alias can stand before it.
+#[derive(Clone, Copy)]
+pub struct Condition<F = fn(Status) -> bool>(F);
+
+pub const OPEN: Condition = Condition(Status::is_open);
+pub const CLOSED: Condition = Condition(|status| !status.is_open());
+pub const MAY_RUN: Condition = Condition(rule::may_run);
+pub const PENDING: Condition = Condition(|status| status == Status::Pending);
+pub const REPLAYING: Condition = Condition(|status| status == Status::Replaying);
+pub const HELD: Condition = Condition(|status| status == Status::Held);
+pub const IGNORED: Condition = Condition(|status| status == Status::Ignored);
+
+/// Runs now, or at its time.
+pub const SCHEDULED: Condition =
+    Condition(|status| status == Status::Replaying || status.allows(Change::Due));
+
+/// The condition of a statement that makes this change.
+pub fn allows(change: Change) -> impl fmt::Display {
+    Condition(move |status: Status| status.allows(change))
+}
+
+/// The value that it sets.
+pub fn target(change: Change) -> String {
+    quoted(change.target())
+}
+
+pub fn quoted(status: Status) -> String {
+    format!("'{}'", status.name())
+}
+
+impl<F: Fn(Status) -> bool> fmt::Display for Condition<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let states = Status::ALL.into_iter().filter(|status| self.0(*status));
+        match states.map(quoted).collect::<Vec<_>>().as_slice() {
+            [one] => write!(f, "status = {one}"),
+            several => write!(f, "status IN ({})", several.join(", ")),
+        }
+    }
+}
+
+impl FromSql<'_> for Status {
+    fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
+        let is_it = |status: &Status| status.name().as_bytes() == raw;
+        let found = Status::ALL.into_iter().find(is_it);
+        found.ok_or_else(|| "unknown status of a dead letter".into())
+    }
+
+    fn accepts(of: &Type) -> bool {
+        <&str>::accepts(of)
+    }
+}
