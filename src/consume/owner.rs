@@ -26,7 +26,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     error::{Failure, Stop},
-    shutdown::Vital,
+    shutdown::{Vital, until},
 };
 
 /// With nothing to do, the partition is looked at this often: for letters that are due or that operators act on, and
@@ -87,10 +87,7 @@ impl Owner {
     }
 
     async fn rest(&self, pause: Duration) {
-        tokio::select! {
-            () = self.stop.cancelled() => {}
-            () = sleep(pause) => {}
-        }
+        until(&self.stop, sleep(pause)).await;
     }
 
     fn complains(&self, error: &anyhow::Error) {
@@ -120,23 +117,25 @@ impl Owner {
                 begins,
             };
             let _ = self.news.send(news);
-            tokio::select! {
-                () = self.stop.cancelled() => {}
-                begun = begun => match begun {
-                    Ok(()) => return,
-                    // It cannot yet.
-                    Err(_) => self.rest(backoff.pause()).await,
-                }
+            match until(&self.stop, begun).await {
+                None | Some(Ok(())) => return,
+                // It cannot yet.
+                Some(Err(_)) => self.rest(backoff.pause()).await,
             }
         }
     }
 
     /// Kafka's refusal may be the only sign of a truncated log, so it is stored before the process ends.
-    async fn store_gap(&self, offset: i64, backoff: &mut Backoff) -> Result<(), Failure> {
+    async fn store_gap(
+        &self,
+        owned: &Owned,
+        offset: i64,
+        backoff: &mut Backoff,
+    ) -> Result<(), Failure> {
         loop {
             let stored = async {
                 let session = self.pool.borrow().await?;
-                let stored = session.refused(self.partition, offset).await;
+                let stored = session.refused(owned, offset).await;
                 stored.map_err(|lost| sorted(lost.0))
             };
             match stored.await {
@@ -257,7 +256,7 @@ impl Owner {
             }
         }
         if let Some(error) = waits.refused {
-            self.store_gap(waits.next.max(work.position()), backoff)
+            self.store_gap(&owned, waits.next.max(work.position()), backoff)
                 .await?;
             // The driver reports what is missing, and ends the process.
             let _ = self.news.send(News::Refused(error));
