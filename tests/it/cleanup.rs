@@ -17,7 +17,7 @@ fn cleaning(scene: &Scene) -> Walpost {
 }
 
 /// Publishes all rows, until clean-up knows it: a transaction of another test may be older than they are.
-fn publish(scene: &Scene, walpost: &Walpost) {
+pub fn publish(scene: &Scene, walpost: &Walpost) {
     until("clean-up knows that the rows are published", 90, || {
         let mut run = scene.started(walpost);
         scene.wait_confirmed(60);

@@ -245,8 +245,8 @@ fn a_message_that_cannot_be_mapped_is_kept_and_holds_its_key_like_a_row() {
     });
     // It has no row, and keeps none.
     scene.insert("a", 1);
-    scene.wait_confirmed(60);
     run.stop(0);
+    crate::cleanup::publish(&scene, &walpost);
     walpost
         .set("cleanup.mode", "delete")
         .set("cleanup.keep", "0s");
