@@ -260,8 +260,10 @@ impl<P: Enqueue> Core<P> {
         let table = table.map(|table| table.shape.mapping.table.to_string());
         self.use_letters(start.letters.take(), table.as_deref());
         self.slot_trouble = None;
-        // The time without a stream was no pause of the process.
-        self.last_time = Some(now.time);
+        // The time without a stream was no pause of the process, except what only the clock on the wall has seen of it.
+        let awake = now.since(self.session.last_turn_at);
+        let expected = self.last_time.and_then(|time| time.checked_add(awake).ok());
+        self.last_time = expected.or(Some(now.time));
         self.session = Session::new(now.instant, start, &self.settings);
     }
 

@@ -171,10 +171,11 @@ struct Stored {
     position: i64,
     topic_id: Option<String>,
     has_gap: bool,
+    gaps_accepted: i64,
 }
 
 async fn stored(client: &Client, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, Stored>> {
-    let text = "SELECT partition, next_offset, topic_id, topic, has_gap FROM walpost.consumer_position WHERE consumer = $1";
+    let text = "SELECT partition, next_offset, topic_id, topic, has_gap, gaps_accepted::bigint FROM walpost.consumer_position WHERE consumer = $1";
     let values = [(&consumer.name as _, Type::TEXT)];
     let rows = client.query_typed(text, &values).await.map_err(explain)?;
     let stored = rows.iter().map(|row| {
@@ -188,8 +189,8 @@ async fn stored(client: &Client, consumer: &Consumer) -> anyhow::Result<BTreeMap
             .into());
         }
         let (position, topic_id) = (row.try_get(1)?, row.try_get(2)?);
-        let stored = Stored { position, topic_id, has_gap: row.try_get(4)? };
-Ok((row.try_get(0)?, stored))
+        let stored = Stored { position, topic_id, has_gap: row.try_get(4)?, gaps_accepted: row.try_get(5)? };
+        Ok((row.try_get(0)?, stored))
     });
     stored.collect()
 }
@@ -271,18 +272,21 @@ impl Compared {
 
     /// Records which partitions end before their positions: a later comparison misses that once they have grown.
     pub async fn store(&self, client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
-        // A position that went back meanwhile belongs to a gap that was accepted.
-        let text = "UPDATE walpost.consumer_position SET has_gap = true WHERE consumer = $1 AND partition = $2 AND next_offset > $3";
+        let text = "UPDATE walpost.consumer_position SET has_gap = true WHERE consumer = $1 AND partition = $2 AND gaps_accepted = $3 RETURNING 1";
         for gap in &self.gaps {
-            let Some(end) = gap.truncated_to else {
+            let Some(accepted) = gap.truncated_after else {
                 continue;
             };
             let values = [
                 (&consumer.name as _, Type::TEXT),
                 (&gap.partition as _, Type::INT4),
-                (&end as _, Type::INT8),
+                (&accepted as _, Type::INT8),
             ];
-            client.query_typed(text, &values).await.map_err(explain)?;
+            let stored = client.query_typed(text, &values).await.map_err(explain)?;
+            anyhow::ensure!(
+                !stored.is_empty(),
+                "a gap was accepted during the comparison"
+            );
         }
         Ok(())
     }
@@ -361,8 +365,8 @@ struct Gap {
     beginning: i64,
     /// Other records may have the offsets of those that were read.
     is_recreated: bool,
-    /// The partition's end, if that is before the position.
-    truncated_to: Option<i64>,
+    /// If the partition ends before the position: how many of its gaps were accepted until then.
+    truncated_after: Option<i64>,
     why: String,
 }
 
@@ -376,7 +380,7 @@ fn gaps(before: &BTreeMap<i32, Stored>, after: &BTreeMap<i32, Stored>, topic: &T
             position,
             beginning,
             is_recreated,
-            truncated_to: None,
+            truncated_after: None,
             why: format!("partition {partition}{why}"),
         };
         let was = before.get(&partition).map_or(0, |before| before.position);
@@ -400,7 +404,7 @@ fn gaps(before: &BTreeMap<i32, Stored>, after: &BTreeMap<i32, Stored>, topic: &T
                 ": the next record is {was}, but the partition ends at {end}: the log was truncated, or the topic recreated"
             );
             Some(Gap {
-                truncated_to: Some(end),
+                truncated_after: before.get(&partition).map(|before| before.gaps_accepted),
                 ..gap(beginning, true, why)
             })
         } else if stored.has_gap {
@@ -483,7 +487,7 @@ mod tests {
             position: 5,
             beginning: 9,
             is_recreated: false,
-            truncated_to: None,
+            truncated_after: None,
             why: String::new(),
         };
         let topic = Topic {

@@ -525,9 +525,9 @@ fn the_time_between_two_streams_is_no_pause() {
         let mut run = Run::new();
         run.turn();
         run.pass(60 * SECOND);
-        run.begin();
-        // From the stream's first moment on, a machine that sleeps is noticed.
+        // The machine may sleep after the server's last answer.
         run.now.time += slept;
+        run.begin();
         run.read_transaction();
         let ownership = run.core.session.lease.ownership(run.now.instant);
         assert_eq!(ownership, expected);

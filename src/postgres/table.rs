@@ -103,7 +103,7 @@ impl Reader {
         Reader::open_within(info, mapping, application, Duration::ZERO).await
     }
 
-    /// The server ends a statement or an idle transaction after `limit`, unless that is zero. So a reader that was given up
+    /// The server ends a statement, an idle transaction or a write after `limit`, unless that is zero. So a reader that was given up
     /// does not keep its snapshot and its lock on the table, even if the server never hears of that.
     pub async fn open_within(
         info: &ConnInfo,
@@ -112,15 +112,17 @@ impl Reader {
         limit: Duration,
     ) -> anyhow::Result<Reader> {
         let reader = Reader::look(info, mapping, application).await?;
-        let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
-        let limits = format!(
-            "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}"
-        );
-        reader
-            .client
-            .batch_execute(&limits)
-            .await
-            .map_err(explain)?;
+        if !limit.is_zero() {
+            let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
+            let limits = format!(
+                "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}; SET tcp_user_timeout = {limit}"
+            );
+            reader
+                .client
+                .batch_execute(&limits)
+                .await
+                .map_err(explain)?;
+        }
         if reader.order == Order::None {
             return Err(no_order(mapping).into());
         }

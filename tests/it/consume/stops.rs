@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use super::{FUNCTION, Shop};
-use crate::harness::{always, until};
+use crate::harness::{always, sql::Sql, until};
 
 const FAILS: &str = r#"{"fails": "P0001"}"#;
 
@@ -85,6 +85,25 @@ fn a_paused_owner_does_not_store_a_gap_that_was_accepted_meanwhile() {
     paused.expect_end(1, &["start again"], 60);
     let gaps = "SELECT count(*) FROM walpost.consumer_position WHERE has_gap";
     assert_eq!(sql.number(gaps), 0);
+}
+
+#[test]
+fn a_slow_comparison_does_not_store_a_gap_that_was_accepted_meanwhile() {
+    let shop = Shop::new(1);
+    let scene = &shop.scene;
+    shop.send("1", "a", "{}");
+    shop.set_position(0, 2);
+    // Another process accepts the gap, and reads up to the same position again.
+    let other = Sql::new(scene.server.superuser(&scene.tag));
+    other.run("BEGIN; UPDATE walpost.consumer_position SET gaps_accepted = 1");
+    let _run = shop.walpost.spawn(&["consume"]);
+    until("the comparison waits to store its gap", 60, || {
+        scene.sql.value("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'")
+    });
+    shop.send("2", "a", "{}");
+    shop.send("3", "a", "{}");
+    other.run("COMMIT");
+    shop.wait_effects(&["3"]);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use tokio_postgres::{Client, Config, Error};
 
 use self::transaction::Script;
 pub use self::transaction::{noise, rows};
-use super::{Dice, Scene, block_on, runtime, sql::connect};
+use super::{Dice, Scene, runtime, sql::connect};
 
 /// What one transaction does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,7 +145,7 @@ impl Load {
     /// Waits until every writer has done its transactions.
     pub fn finish(mut self) -> Tally {
         for writer in std::mem::take(&mut self.writers) {
-            block_on(writer).expect("a writer does not panic");
+            runtime().block_on(writer).expect("a writer does not panic");
         }
         self.tally.lock().expect("no panic under this lock").clone()
     }
