@@ -43,12 +43,13 @@ const ALLOWED: [(&str, &[&str]); 10] = [
 ];
 
 /// Files beside the folders that all may name.
-const GROUND: [&str; 7] = [
+const GROUND: [&str; 8] = [
     "backoff",
     "docs",
     "env",
     "error",
     "faults",
+    "memory",
     "shutdown",
     "table_name",
 ];
@@ -57,8 +58,9 @@ const GROUND: [&str; 7] = [
 const CONSUMERS_CORE: &str = "consume/core";
 
 /// The cores decide and do nothing else: they are given the time, and has no socket and no task.
-const NOT_IN_CORE: [&str; 5] = [
+const NOT_IN_CORE: [&str; 6] = [
     "::now()",
+    "memory::",
     "rand::",
     "rdkafka::",
     "tokio::",

@@ -12,10 +12,9 @@ use anyhow::{Context as _, anyhow};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::poll_read_buf;
-use tracing::warn;
 
 use super::abridged::{Abridged, BEGINNING, HEAD, abridged, cut};
-use crate::error::Failure;
+use crate::{error::Failure, memory};
 
 /// In bytes: one read takes up to this much. Reading seldom is what keeps the walsender from waking us
 /// for every message. Longer messages are held only if they are needed.
@@ -24,11 +23,6 @@ const READ_SIZE: usize = 256 << 10;
 /// In bytes, before the stream begins. Whoever answers on the server's port may announce any length;
 /// libpq has the same bound.
 const LONGEST_BEFORE_STREAM: usize = 30_000;
-
-/// In bytes: a longer row is logged before it is read, because a process that runs out of memory cannot say why.
-const LONGEST_UNLOGGED: usize = 16 << 20;
-
-const MEMORY_FIX: &str = "raise the memory limit of this process or leave the row out, see docs/incidents.md#a-row-is-too-large-for-the-memory";
 
 pub struct Framed<S> {
     stream: S,
@@ -103,13 +97,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
     }
 
     pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<(u8, Bytes), Failure>> {
+        let mut bytes = 0;
         loop {
             if let Some(message) = self.parse()? {
                 return Poll::Ready(Ok(message));
             }
+            if bytes > READ_SIZE {
+                // A giant message can keep the socket readable for seconds, and status updates must go on.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             let read = ready!(self.poll_read(cx)).context("receive from PostgreSQL");
-            if read.map_err(Failure::Passing)? == 0 {
-                return Poll::Ready(Err(closed()));
+            match read.map_err(Failure::Passing)? {
+                0 => return Poll::Ready(Err(closed())),
+                read => bytes += read,
             }
             self.heard = Instant::now();
         }
@@ -180,15 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
             return Ok(Some((tag, left)));
         }
         if self.incoming.capacity() < whole {
-            let mut room = Vec::new();
-            room.try_reserve_exact(whole).map_err(|error| {
-                Failure::Passing(anyhow!(
-                    "not enough memory for a row of {whole} bytes: {MEMORY_FIX} ({error})"
-                ))
-            })?;
-            if whole > LONGEST_UNLOGGED {
-                warn!("reading a row of {whole} bytes; if memory runs out now, {MEMORY_FIX}");
-            }
+            let mut room = memory::for_row(whole).map_err(Failure::Passing)?;
             room.extend_from_slice(&self.incoming);
             self.incoming = BytesMut::from(Bytes::from(room));
         }

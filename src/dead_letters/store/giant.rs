@@ -99,10 +99,10 @@ pub(super) async fn get(
     moved: &Moved,
 ) -> Result<Option<Vec<u8>>, Error> {
     moved.add(length as u64);
-    let mut payload = Vec::new();
-    if payload.try_reserve_exact(length as usize).is_err() {
+    // A raw row becomes a tuple in the same buffer, so its other columns need room.
+    let Some(mut payload) = crate::memory::buffer(length as usize + PART) else {
         return Ok(None);
-    }
+    };
     let text = "SELECT pg_catalog.substr(payload, $2, $3) FROM walpost.dead_letter WHERE id = $1";
     for offset in (0..length).step_by(PART_BACK as usize) {
         let row = client
