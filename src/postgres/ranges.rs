@@ -8,12 +8,15 @@ use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    core::table::{RowPlace, TableRow},
+    core::{
+        pgoutput::{Tuple, Value},
+        table::{RowPlace, TableRow},
+    },
     error::{Exit, Stop},
     postgres::{
         quote::{ident, literal, table},
         setup::explain,
-        table::{Reader, tuple, unescape},
+        table::Reader,
     },
     stop,
 };
@@ -117,23 +120,24 @@ impl Start {
     }
 }
 
-/// A line of COPY without the values at its end that tell its place.
-fn split(line: &[u8], values: usize) -> anyhow::Result<(&[u8], RowPlace)> {
-    let mut parts = line.rsplitn(values + 1, |byte| *byte == b'\t');
-    let mut place = Vec::new();
-    for _ in 0..values {
-        let text = parts.next().context("a line of COPY is too short")?;
-        if text == b"\\N" {
-            place.push(None);
-            continue;
-        }
-        let mut bytes = Vec::new();
-        unescape(text, &mut bytes)?;
-        place.push(Some(String::from_utf8(bytes).context("column order_by")?));
+/// Takes the values that tell a row's place off the end of its tuple.
+fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
+    let whole = Tuple::from_bytes(tuple);
+    let columns = whole.count().saturating_sub(values);
+    anyhow::ensure!(columns > 0, "a line of COPY is too short");
+    let (mut place, mut length) = (Vec::new(), tuple.len());
+    for value in whole.values().skip(columns) {
+        let text = match value {
+            Value::Text(text) => Some(str::from_utf8(text).context("column order_by")?),
+            _ => None,
+        };
+        // Each value has a tag, and a text has its length, too.
+        length -= text.map_or(1, |text| 5 + text.len());
+        place.push(text.map(str::to_owned));
     }
-    place.reverse();
-    let columns = parts.next().context("a line of COPY is too short")?;
-    Ok((columns, RowPlace(place)))
+    tuple.truncate(length);
+    tuple[..2].copy_from_slice(&u16::try_from(columns)?.to_be_bytes());
+    Ok(RowPlace(place))
 }
 
 fn moment(at: Timestamp) -> String {
@@ -260,7 +264,11 @@ impl Reader {
         tokio::spawn(async move {
             let mut limit = FIRST_ROWS;
             loop {
-                let mut range = self.short_range(&mut start, &mut limit).await;
+                let mut range = tokio::select! {
+                    range = self.short_range(&mut start, &mut limit) => range,
+                    // The next attempt needs the memory of a giant row that is half read.
+                    () = ranges.closed() => return,
+                };
                 let released = range.as_mut().ok().and_then(Range::brake);
                 let is_end = range.as_ref().map_or(true, |range| range.is_end);
                 // Nobody reads on when the command ends.
@@ -328,21 +336,15 @@ impl Reader {
             self.from(start),
         );
         let reads_nulls = start.is_among_nulls();
-        let mut lines = self.copy(&select).await?;
-        let (mut read, mut bytes) = (Vec::new(), 0);
+        let mut rows = self.copy(&select).await?;
+        let (mut range, mut bytes) = (Range::default(), 0);
+        // What the server sends beyond this is read again.
         while bytes < BYTES
-            && let Some(line) = lines.line().await?
+            && let Some(mut tuple) = rows.next().await?
         {
-            bytes += line.len();
-            read.push(line);
-        }
-        // What the server sends beyond this is read again. Until the drop, the client library would queue it.
-        drop(lines);
-        let mut range = Range::default();
-        for line in read {
-            let (columns, place) = split(&line, 1 + self.ties.len())?;
-            range.rows.push(tuple(columns)?);
-            range.last = Some(place);
+            bytes += tuple.len();
+            range.last = Some(take_place(&mut tuple, 1 + self.ties.len())?);
+            range.rows.push(tuple);
         }
         let is_full = bytes >= BYTES || range.rows.len() == *limit;
         if let Some(last) = &range.last {
@@ -363,13 +365,15 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::copy::tests::tuple;
 
     #[test]
     fn a_line_tells_its_place() {
-        let (columns, place) = split(b"a\t\\N\tx\\ty\t\\N\t(0,1)", 3).unwrap();
-        assert_eq!(columns, b"a\t\\N");
+        let mut row = tuple(b"a\t\\N\tx\\ty\t\\N\t(0,1)\n");
+        let place = take_place(&mut row, 3).unwrap();
+        assert_eq!(row, tuple(b"a\t\\N\n"));
         let values = [Some("x\ty".into()), None, Some("(0,1)".into())];
         assert_eq!(place.0, values);
-        assert!(split(b"1\t16385\t(0,1)", 3).is_err());
+        assert!(take_place(&mut tuple(b"1\t16385\t(0,1)\n"), 3).is_err());
     }
 }

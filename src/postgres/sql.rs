@@ -13,6 +13,7 @@ use super::{
     conninfo::ConnInfo,
     failure::Refused,
     open::{Opened, open},
+    pieces::Pieces,
     socket::Reading,
     tls::Done,
 };
@@ -100,7 +101,7 @@ async fn log_in(
         config.password(password.text.reveal());
     }
     let (client, mut connection) = config
-        .connect_raw(stream, Done)
+        .connect_raw(Pieces::new(stream), Done)
         .await
         .map_err(|error| attempt.sql_refused(error))?;
     attempt.accepts(

@@ -1,11 +1,8 @@
 //! The outbox table's own rows, each as the tuple that the stream would have brought.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use anyhow::Context as _;
-use bytes::Bytes;
-use futures_util::StreamExt as _;
-use tokio_postgres::{Client, CopyOutStream, error::SqlState, types::Type};
+use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
     core::{
@@ -19,6 +16,7 @@ use crate::{
     error::{Exit, Stop},
     postgres::{
         conninfo::ConnInfo,
+        copy::Rows,
         quote::{ident, table},
         reading,
         setup::{explain, no_table},
@@ -296,11 +294,7 @@ impl Reader {
     }
 
     pub(super) async fn copy(&self, select: &str) -> anyhow::Result<Rows> {
-        let text = format!("COPY ({select}) TO STDOUT");
-        let stream = self.client.copy_out(&text).await.map_err(explain)?;
-        Ok(Rows {
-            stream: Box::pin(stream),
-        })
+        Rows::of(&self.client, select).await.map_err(explain)
     }
 }
 
@@ -318,91 +312,4 @@ fn no_order(mapping: &Mapping) -> Stop {
         table(&mapping.table),
         mapping.order_by
     )
-}
-
-/// Rows of the table, as they arrive.
-pub struct Rows {
-    stream: Pin<Box<CopyOutStream>>,
-}
-
-impl Rows {
-    /// The next row's tuple; `None` behind the last one. Cancel-safe.
-    pub async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        self.line().await?.map(|line| tuple(&line)).transpose()
-    }
-
-    /// The protocol has one message for each row, so a line needs no copy.
-    pub(super) async fn line(&mut self) -> anyhow::Result<Option<Bytes>> {
-        let Some(mut line) = self.stream.next().await.transpose().map_err(explain)? else {
-            return Ok(None);
-        };
-        anyhow::ensure!(line.ends_with(b"\n"), "a line of COPY has no end");
-        line.truncate(line.len() - 1);
-        Ok(Some(line))
-    }
-}
-
-/// A line of COPY's text format as the tuple of an Insert.
-/// <https://www.postgresql.org/docs/current/sql-copy.html>
-pub(super) fn tuple(line: &[u8]) -> anyhow::Result<Vec<u8>> {
-    // A giant tuple must not grow by doubling.
-    let tabs = line.iter().filter(|b| **b == b'\t').count();
-    let mut tuple = Vec::with_capacity(2 + 5 + 4 * tabs + line.len());
-    tuple.extend([0, 0]);
-    let mut count = 0u16;
-    for value in line.split(|b| *b == b'\t') {
-        count += 1;
-        if value == b"\\N" {
-            tuple.push(b'n');
-            continue;
-        }
-        tuple.push(b't');
-        let at = tuple.len();
-        tuple.extend([0; 4]);
-        unescape(value, &mut tuple)?;
-        let length = u32::try_from(tuple.len() - at - 4)?;
-        tuple[at..at + 4].copy_from_slice(&length.to_be_bytes());
-    }
-    tuple[..2].copy_from_slice(&count.to_be_bytes());
-    Ok(tuple)
-}
-
-pub(super) fn unescape(value: &[u8], to: &mut Vec<u8>) -> anyhow::Result<()> {
-    let mut bytes = value.iter();
-    while let Some(byte) = bytes.next() {
-        to.push(match byte {
-            b'\\' => match bytes.next().context("a line of COPY ends in a backslash")? {
-                b'b' => 8,
-                b't' => b'\t',
-                b'n' => b'\n',
-                b'v' => 11,
-                b'f' => 12,
-                b'r' => b'\r',
-                other => *other,
-            },
-            byte => *byte,
-        });
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::core::pgoutput::{Tuple, Value};
-
-    #[test]
-    fn a_line_of_copy_becomes_a_tuple() {
-        let bytes = tuple(b"a\t\\N\t\t\\\\x00\\t\\n\\r\\b\\f\\v\\\\N").unwrap();
-        let values: Vec<_> = Tuple::from_bytes(&bytes).values().collect();
-        let last = b"\\x00\t\n\r\x08\x0c\x0b\\N";
-        let expected = [
-            Value::Text(b"a"),
-            Value::Null,
-            Value::Text(b""),
-            Value::Text(last),
-        ];
-        assert_eq!(values, expected);
-        assert!(tuple(b"a\\").is_err());
-    }
 }

@@ -285,12 +285,12 @@ impl TlsStream for Stream {
 /// Hands tokio_postgres a stream whose TLS is already done.
 pub(super) struct Done;
 
-impl TlsConnect<Stream> for Done {
-    type Stream = Stream;
+impl<S: TlsStream + Unpin> TlsConnect<S> for Done {
+    type Stream = S;
     type Error = io::Error;
-    type Future = std::future::Ready<io::Result<Stream>>;
+    type Future = std::future::Ready<io::Result<S>>;
 
-    fn connect(self, stream: Stream) -> Self::Future {
+    fn connect(self, stream: S) -> Self::Future {
         std::future::ready(Ok(stream))
     }
 }

@@ -1,8 +1,6 @@
 //! The bytes of an event that operators ask for, from older letters or the outbox tables.
 
-use std::collections::HashMap;
-
-use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow, error::SqlState};
+use tokio_postgres::{Client, Error, error::SqlState};
 
 use super::{COLUMNS, Moved, Refused, fetch::body, reason};
 use crate::{
@@ -12,7 +10,8 @@ use crate::{
         record::row::{Origin, Reread},
     },
     postgres::{
-        quote::{ident, literal},
+        copy::Rows,
+        quote::{ident, literal, table},
         reading,
     },
     table_name::TableName,
@@ -183,74 +182,51 @@ async fn in_table(
         schema: source.schema.clone(),
         name: source.table.clone(),
     };
-    // All columns as text, as the stream has them: the simple protocol gives nothing else. The id is a constant
-    // without a type, so it takes the column's and an index serves.
-    let text = format!(
-        "SELECT t.* FROM {}.{} t WHERE t.{} = {} LIMIT 1",
-        ident(&source.schema),
-        ident(&source.table),
-        ident(id_column),
-        literal(event)
-    );
     let found = match reading::begin(client, &name).await {
-        Ok(true) => client.simple_query(&text).await,
-        Ok(false) => Ok(Vec::new()),
+        Ok(true) => row_of(client, &name, id_column, event).await,
+        Ok(false) => Ok(None),
         Err(error) => Err(error),
     };
     client.batch_execute("ROLLBACK").await?;
-    let messages = match found {
+    match found {
         // No id of this table looks like this one.
         Err(error)
             if error
                 .code()
                 .is_some_and(|code| code.code().starts_with("22")) =>
         {
-            return Ok(None);
+            Ok(None)
         }
-        found => found?,
-    };
-    let row = messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    });
-    let Some(row) = row else { return Ok(None) };
-    Ok(Some(body_of(&types(client, source).await?, row)))
-}
-
-/// Column name → OID of its type.
-async fn types(client: &Client, source: &Source) -> Result<HashMap<String, u32>, Error> {
-    let text = "SELECT a.attname::text, a.atttypid FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid
-        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0";
-    let rows = client.query(text, &[&source.schema, &source.table]).await?;
-    rows.iter()
-        .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
-        .collect()
-}
-
-/// A row of the table in the tuple format of the stream.
-fn body_of(types: &HashMap<String, u32>, row: &SimpleQueryRow) -> Body {
-    let columns = row.columns().iter().map(|column| {
-        let name = column.name().to_owned();
-        let oid = types.get(&name).copied().unwrap_or(u32::MAX);
-        (name, oid)
-    });
-    let columns: Vec<(String, u32)> = columns.collect();
-    let count = u16::try_from(columns.len()).unwrap_or(u16::MAX);
-    let mut tuple = count.to_be_bytes().to_vec();
-    for index in 0..columns.len() {
-        match row.get(index) {
-            None => tuple.push(b'n'),
-            Some(value) => {
-                tuple.push(b't');
-                tuple.extend((value.len() as u32).to_be_bytes());
-                tuple.extend(value.as_bytes());
-            }
-        }
+        found => found,
     }
-    Body::Row {
-        columns,
-        tuple,
-        origin: Origin::Table(Reread::Resend),
+}
+
+/// The table is locked, so its columns are the same in both statements.
+async fn row_of(
+    client: &Client,
+    name: &TableName,
+    id_column: &str,
+    event: &str,
+) -> Result<Option<Body>, Error> {
+    let name = table(name);
+    let text = "SELECT attname::text, atttypid FROM pg_catalog.pg_attribute
+        WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+    let mut columns = Vec::new();
+    for row in client.query(text, &[&name]).await? {
+        columns.push((row.try_get(0)?, row.try_get(1)?));
+    }
+    // The id is a constant without a type, so it takes the column's and an index serves.
+    let (id_column, event) = (ident(id_column), literal(event));
+    let select = format!("SELECT t.* FROM {name} t WHERE t.{id_column} = {event} LIMIT 1");
+    let tuple = Rows::of(client, &select).await?.tuple().await;
+    match tuple.map_err(anyhow::Error::downcast) {
+        Ok(tuple) => Ok(tuple.map(|tuple| Body::Row {
+            columns,
+            tuple,
+            origin: Origin::Table(Reread::Resend),
+        })),
+        Err(Ok(error)) => Err(error),
+        Err(Err(other)) => Ok(Some(Body::Broken(format!("{other:#}")))),
     }
 }
 
