@@ -65,7 +65,10 @@ use crate::{
         ledger::{ConfirmedLsn, Ledger, Seq},
         pgoutput::message::StatusUpdate,
         position::{Lsn, PgTime},
-        record::relation::{Mapping, Relations},
+        record::{
+            giant::{Conversion, Converted},
+            relation::{Mapping, Relations},
+        },
         send::{
             Enqueue, Report, Sender,
             lane::Answer,
@@ -145,6 +148,8 @@ pub enum Event<P> {
     Reached(bool),
     /// The answers to [`Command::AskLimits`].
     Limits(Vec<(usize, Limit, Window)>),
+    /// The result of [`Command::Convert`].
+    Converted(Seq, Box<Converted>),
     /// A signal asks to stop.
     Stop,
     /// Comes each [`TICK`]. `heard`: when the server last sent anything on the stream, be it a part of
@@ -162,6 +167,8 @@ pub enum Command<P> {
     NoteRows(Reached),
     /// A request to the task that writes dead letters; one at a time.
     Letters(Owner, Request),
+    /// Run the conversion of this row's giant payload, off the loop.
+    Convert(Seq, Box<Conversion>),
     /// Publish a copy of a dead letter.
     Copy(Copy),
     /// `batch_size`: smaller than the configured one, in bytes.
@@ -284,6 +291,7 @@ impl<P: Enqueue> Core<P> {
             Event::Topics(answers) => self.on_topics(now, answers),
             Event::Reached(reached) => self.on_reached(now, reached),
             Event::Limits(answers) => self.on_limits(answers),
+            Event::Converted(seq, converted) => self.ledger.set_converted(seq, *converted),
             Event::Stop => {
                 self.session.stop_requested.get_or_insert(now.instant);
             }
@@ -352,6 +360,9 @@ impl<P: Enqueue> Core<P> {
         let stopped_at = &mut self.producers.stopped_at;
         *stopped_at = (!may_send).then(|| stopped_at.unwrap_or(now.instant));
         self.sender.pump(&mut self.ledger, now, may_send);
+        if let Some((seq, conversion)) = self.sender.conversion.take() {
+            self.commands.push(Command::Convert(seq, conversion));
+        }
         self.renew_producers(now);
         self.ask_topics(now);
         self.ask_limits();

@@ -65,6 +65,7 @@ use crate::{
         tools::Tools,
         topic_limits::TopicLimits,
     },
+    memory,
     observe::{metrics::Metrics, snapshot::State},
     postgres::{
         monitor::{Answer, Monitor, Question},
@@ -100,6 +101,8 @@ pub struct Driver {
     ticks: Interval,
     /// What drops unsent records while there is no stream.
     dropping: JoinSet<()>,
+    /// Of giant payloads: one, and those that earlier streams left.
+    conversions: JoinSet<Event<Producer>>,
     observer: Observer,
     /// Empty between two turns; keeps its memory.
     reports: Vec<Settled>,
@@ -185,6 +188,7 @@ impl Driver {
             copies,
             ticks,
             dropping: JoinSet::new(),
+            conversions: JoinSet::new(),
             observer: Observer::new(state, metrics, config.http.not_ready_after, tools),
             reports: Vec::new(),
             config,
@@ -283,6 +287,7 @@ impl Driver {
             }
             answers = self.limits.answered() => Input::Event(Event::Limits(answers)),
             done = self.writer.answer(), if !self.writer.is_free() => Input::Event(Event::Letters(Box::new(done))),
+            Some(done) = self.conversions.join_next() => Input::Event(done.expect("a conversion does not panic")),
             _ = self.ticks.tick() => Input::Tick,
         }
     }
@@ -404,6 +409,10 @@ impl Driver {
     fn carry_out(&mut self, command: Command<Producer>) {
         match command {
             Command::Letters(owner, request) => self.writer.request(owner, request),
+            Command::Convert(seq, conversion) => {
+                let run = move || Event::Converted(seq, Box::new(conversion.run(memory::buffer)));
+                self.conversions.spawn_blocking(run);
+            }
             Command::Copy(copy) => {
                 if let Some(copies) = &self.copies {
                     copies.publish(copy);

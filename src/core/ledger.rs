@@ -12,13 +12,20 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
+
 use crate::core::{
     dead_letter::{
         hold_key::HoldKey,
         stored::{LogPosition, StoredRecord},
     },
     position::{Lsn, PgTime, Position},
-    record::{relation::Shape, row::Origin},
+    record::{
+        GIANT,
+        giant::{Conversion, Converted},
+        relation::Shape,
+        row::Origin,
+    },
 };
 
 /// Every row committed at or before it is in Kafka. Only [`Ledger`] makes one for a publisher's slot.
@@ -121,6 +128,15 @@ pub struct Taken {
     pub generation: u64,
 }
 
+/// A payload that was taken out of its row's tuple.
+#[derive(Debug)]
+pub struct Giant {
+    /// In bytes: what it had there.
+    weight: usize,
+    /// `None`: the conversion is running, and the row has no record yet.
+    pub converted: Option<Converted>,
+}
+
 /// An unsettled row: all that is needed to send it again.
 #[derive(Debug)]
 pub struct Row {
@@ -130,6 +146,7 @@ pub struct Row {
     /// Of a row of the table: when it was read.
     pub committed_at: PgTime,
     pub content: Content,
+    pub giant: Option<Box<Giant>>,
     pub letter: Option<Box<DeadLetter>>,
     /// The number of its topic, known once it was mapped.
     pub topic: Option<usize>,
@@ -146,6 +163,42 @@ const ROW_OVERHEAD: u64 = 96;
 impl Row {
     fn cost(content: usize) -> u64 {
         content as u64 + ROW_OVERHEAD
+    }
+
+    pub fn is_converting(&self) -> bool {
+        self.giant.is_some() && self.converted().is_none()
+    }
+
+    pub fn converted(&self) -> Option<&Converted> {
+        self.giant.as_ref()?.converted.as_ref()
+    }
+
+    /// The value of its record, if that is giant and can be shared.
+    pub fn giant_value(&self) -> Option<&Bytes> {
+        let value = match (&self.content, self.converted()) {
+            (Content::StoredRecord(stored), _) => stored.payload.as_ref(),
+            (_, Some(Converted::Value(value, _))) => Some(value),
+            _ => None,
+        };
+        value.filter(|value| value.len() > GIANT)
+    }
+
+    /// Takes a giant payload out of the tuple, once.
+    fn take_giant(&mut self) -> Option<Box<Conversion>> {
+        let Content::Tuple { shape, tuple } = &mut self.content else {
+            return None;
+        };
+        let before = tuple.len();
+        if before <= GIANT {
+            return None;
+        }
+        let read = (self.origin, self.position, self.committed_at);
+        let conversion = Conversion::take(shape, tuple, GIANT, read)?;
+        self.giant = Some(Box::new(Giant {
+            weight: before - tuple.len(),
+            converted: None,
+        }));
+        Some(Box::new(conversion))
     }
 }
 
@@ -367,6 +420,7 @@ impl Ledger {
             position,
             committed_at,
             content,
+            giant: None,
             letter: None,
             topic: None,
             sent_bytes: 0,
@@ -443,7 +497,8 @@ impl Ledger {
             self.base += 1;
         }
         self.rows -= 1;
-        let cost = Row::cost(row.content.weight());
+        let giant = row.giant.as_ref().map_or(0, |giant| giant.weight);
+        let cost = Row::cost(row.content.weight() + giant);
         self.bytes -= cost;
         self.letter_bytes -= if row.letter.is_some() { cost } else { 0 };
         self.enqueued -= usize::from(row.state == RowState::Enqueued);
@@ -508,6 +563,24 @@ impl Ledger {
         self.enqueued += usize::from(state == RowState::Enqueued);
         self.enqueued -= usize::from(was == RowState::Enqueued);
         true
+    }
+
+    /// Whether the row waits for the conversion of a giant payload. The first call puts that work into `begun`.
+    pub fn converts(&mut self, seq: Seq, begun: &mut Option<(Seq, Box<Conversion>)>) -> bool {
+        let Some(row) = self.row_mut(seq) else {
+            return false;
+        };
+        if let Some(conversion) = row.take_giant() {
+            *begun = Some((seq, conversion));
+        }
+        row.is_converting()
+    }
+
+    /// A result for a row of an earlier stream is dropped.
+    pub fn set_converted(&mut self, seq: Seq, converted: Converted) {
+        if let Some(giant) = self.row_mut(seq).and_then(|row| row.giant.as_mut()) {
+            giant.converted = Some(converted);
+        }
     }
 
     pub fn set_topic(&mut self, seq: Seq, topic: usize, sent_bytes: u64) {

@@ -39,7 +39,7 @@ impl<P: Enqueue> Core<P> {
                 wal_start, data, ..
             } => {
                 let change = Change::parse(data).map_err(|e| misread(&e))?;
-                let has_room = match change {
+                match change {
                     Change::Insert { relation, tuple } => {
                         let tuple = tuple.bytes();
                         let start = tuple.as_ptr().addr() - frame.as_ptr().addr();
@@ -55,12 +55,19 @@ impl<P: Enqueue> Core<P> {
                         content,
                         length,
                         ..
-                    } => self.on_message(now, content, length)?,
-                    other => self.on_change(now, other).map(|()| true)?,
-                };
-                if !has_room {
-                    self.session.held = Some(frame);
-                    return Ok(());
+                    } => {
+                        if self.relations.messages().is_some()
+                            && !self.ledger.has_room(content.len())
+                        {
+                            self.session.held = Some(frame);
+                            return Ok(());
+                        }
+                        let content = frame.slice_ref(content);
+                        // The row can take over a buffer that has no other owner.
+                        drop(frame);
+                        self.on_message(now, content, length)?;
+                    }
+                    other => self.on_change(now, other)?,
                 }
                 self.ledger.receive(wal_start);
                 Ok(())
@@ -101,19 +108,16 @@ impl<P: Enqueue> Core<P> {
         Ok(true)
     }
 
-    /// A message of walpost's prefix is a row where an outbox takes messages. `false`: it has no room.
-    fn on_message(&mut self, now: Now, content: &[u8], length: usize) -> Result<bool, Failure> {
-        if self.relations.messages().is_some() && !self.ledger.has_room(content.len()) {
-            return Ok(false);
-        }
+    /// A message of walpost's prefix is a row where an outbox takes messages.
+    fn on_message(&mut self, now: Now, content: Bytes, length: usize) -> Result<(), Failure> {
         let position = self.ledger.next_position().map_err(|e| misread(&e))?;
         if let Some(messages) = self.relations.messages() {
-            let (shape, tuple) = messages.row(content, length);
+            let (shape, tuple) = messages.row_in_place(content, length);
             if let Some(letter) = self.unsettled(position, &shape, Tuple::from_bytes(&tuple)) {
                 self.open_row(now, shape, tuple, letter)?;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// `None`: the row counted last is read again, and is in Kafka or kept already. Otherwise the open letter to
@@ -144,13 +148,11 @@ impl<P: Enqueue> Core<P> {
         tuple: Box<[u8]>,
         letter: Option<i64>,
     ) -> Result<(), Failure> {
-        // A giant logical message is still in memory beside its row, so the next turn sends it.
-        let is_giant = tuple.len() > GIANT;
         let opened = self.ledger.open_row(shape, tuple);
         let seq = opened.map_err(|e| misread(&e))?;
         if let Some(id) = letter {
             self.sender.takes_place(&mut self.ledger, seq, id);
-        } else if !is_giant && self.session.may(now).send {
+        } else if self.session.may(now).send {
             self.sender.walk(&mut self.ledger);
         }
         Ok(())

@@ -5,6 +5,7 @@ pub mod column_types;
 pub mod emitted;
 pub mod envelope;
 pub mod event_time;
+pub mod giant;
 pub mod headers;
 pub mod json;
 pub mod json_expansion;
@@ -21,5 +22,5 @@ mod tracing_context;
 #[cfg(test)]
 pub mod tests;
 
-/// In bytes: a longer row or value is moved instead of copied, and its buffer is not used again.
+/// In bytes: a longer row or value is moved or shared instead of copied, and its buffer is not used again.
 pub const GIANT: usize = 1 << 20;

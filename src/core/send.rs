@@ -22,12 +22,15 @@ mod unavailable;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+
 use crate::core::{
     Fatal, Now,
     ledger::{Content, Ledger, Row, RowState, Seq},
     pgoutput::Tuple,
     position::PgTime,
     record::{
+        giant::Conversion,
         mapper::{Mapper, Record},
         relation::Mapping,
         row::{OutboxRow, Unmappable},
@@ -56,6 +59,10 @@ pub use self::{
 /// What the walk needs of a producer.
 pub trait Enqueue {
     fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code>;
+    /// The same without a copy of `value`, which is the record's giant payload.
+    fn enqueue_giant(&mut self, record: &Record<'_>, _value: &Bytes, seq: Seq) -> Result<(), Code> {
+        self.enqueue(record, seq)
+    }
     /// Drops what was not sent yet; each such record is reported as purged.
     fn purge_queue(&self);
     /// The largest message that it takes, in bytes.
@@ -105,6 +112,8 @@ pub struct Sender<P> {
     /// Records that the main producer has not reported, those of older streams included.
     in_main: usize,
     cursor: Seq,
+    /// Of the row at the cursor, until the next turn gives it out.
+    pub conversion: Option<(Seq, Box<Conversion>)>,
     /// The oldest row known to be undeliverable: from now on nothing from it on is sent. Rows behind
     /// it that were on their way already, of other keys, may have arrived; they come again.
     poison: Option<Poison>,
@@ -138,6 +147,7 @@ impl<P: Enqueue> Sender<P> {
             second: Second::new(probe),
             in_main: 0,
             cursor: Seq(0),
+            conversion: None,
             poison: None,
             oversized_rows: 0,
             batches_too_large: false,
@@ -168,6 +178,10 @@ impl<P: Enqueue> Sender<P> {
             }
             let state = ledger.row(seq).map(|row| row.state);
             if matches!(state, Some(RowState::Waiting | RowState::Suspect)) {
+                // Later rows wait as they do behind a full producer, so none overtakes it.
+                if ledger.converts(seq, &mut self.conversion) {
+                    return;
+                }
                 match self.send(ledger, seq, false) {
                     Sent::Gone => {}
                     Sent::Waits => self.wait(ledger, seq),
@@ -340,7 +354,11 @@ impl<P: Enqueue> Sender<P> {
             Way::Alone => &mut self.second.producer,
             _ => main,
         };
-        if let Err(code) = producer.enqueue(&record, seq) {
+        let enqueued = match row.giant_value() {
+            Some(value) => producer.enqueue_giant(&record, value, seq),
+            None => producer.enqueue(&record, seq),
+        };
+        if let Err(code) = enqueued {
             let refusal = refusal(
                 code,
                 &record,
@@ -507,7 +525,12 @@ fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappabl
         }
         Content::Tuple { shape, tuple } => {
             let mapped = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
-            mapper.record(&mapped, row.origin, row.position, row.committed_at)
+            let (origin, position, committed_at) = (row.origin, row.position, row.committed_at);
+            if row.giant.is_none() {
+                return mapper.record(&mapped, origin, position, committed_at);
+            }
+            let converted = row.converted().expect("the walk waits for the conversion");
+            mapper.converted(&mapped, converted, origin, position, committed_at)
         }
     }
 }

@@ -294,6 +294,7 @@ impl Run {
                     let answer = |topic: TopicQuestion| (topic.number, Some(answer.clone()));
                     self.handle(Event::Topics(topics.into_iter().map(answer).collect()));
                 }
+                Command::Convert(..) => unreachable!("no row of a script is giant"),
                 Command::AskLimits(topics) => {
                     let answer = |(number, _)| (number, Limit::Unknown, Window::default());
                     self.handle(Event::Limits(topics.into_iter().map(answer).collect()));

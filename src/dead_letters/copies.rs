@@ -181,7 +181,7 @@ fn send(producer: &Producer, copy: Copy, permit: Permit, fate: &Fate) {
     if let Some(key) = &copy.key {
         record = record.key(key);
     }
-    if let Some(value) = &copy.value {
+    if let Some(value) = copy.value.as_deref() {
         record = record.payload(value);
     }
     if let Err((error, _)) = producer.send(record) {

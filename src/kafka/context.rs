@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use bytes::Bytes;
 use rdkafka::{
     ClientContext, Message as _,
     config::RDKafkaLogLevel,
@@ -22,6 +23,7 @@ use super::said::{Said, failure};
 use crate::core::{
     ClientReport,
     ledger::Seq,
+    record::GIANT,
     send::outcomes::{Outcome, Settled, Source},
 };
 
@@ -96,11 +98,34 @@ impl Deliveries {
 pub struct Context {
     source: Source,
     deliveries: Arc<Deliveries>,
+    /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
+    lent: Mutex<Vec<Bytes>>,
 }
 
 impl Context {
     pub fn new(source: Source, deliveries: Arc<Deliveries>) -> Self {
-        Context { source, deliveries }
+        Context {
+            source,
+            deliveries,
+            lent: Mutex::default(),
+        }
+    }
+
+    /// Keeps the value until its record is reported, or the client is destroyed.
+    pub fn lend(&self, value: &Bytes) {
+        self.lent().push(value.clone());
+    }
+
+    /// Ends one loan of these bytes, if there is one.
+    pub fn take_back(&self, value: *const [u8]) {
+        let mut lent = self.lent();
+        if let Some(index) = lent.iter().position(|lent| std::ptr::eq(&lent[..], value)) {
+            lent.swap_remove(index);
+        }
+    }
+
+    fn lent(&self) -> MutexGuard<'_, Vec<Bytes>> {
+        self.lent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,6 +192,9 @@ impl ProducerContext<NoCustomPartitioner> for Context {
                 (message, Outcome::Failed(code.into()))
             }
         };
+        if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
+            self.take_back(value);
+        }
         self.deliveries.settled(Settled {
             source: self.source,
             seq: Seq(seq as u64),

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use rdkafka::{
     ClientConfig,
     bindings::{
@@ -94,6 +95,42 @@ impl Enqueue for Producer {
     /// Copies the record into the producer's queue. Refused with `QueueFull`, with the record's own
     /// fault, or with `Fatal` when this producer can't go on; a refused record has no report.
     fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
+        // SAFETY: the payload is copied.
+        unsafe { self.produce(record, seq, RD_KAFKA_MSG_F_COPY) }
+    }
+
+    fn enqueue_giant(&mut self, record: &Record<'_>, value: &Bytes, seq: Seq) -> Result<(), Code> {
+        let is_value = |payload: &[u8]| ptr::eq(payload, &value[..]);
+        assert!(
+            record.payload.is_some_and(is_value),
+            "not the record's value"
+        );
+        self.client.context().lend(value);
+        // SAFETY: the context keeps the payload until the report, and outlives the client.
+        let produced = unsafe { self.produce(record, seq, 0) };
+        produced.inspect_err(|_| self.client.context().take_back(&value[..]))
+    }
+
+    fn purge_queue(&self) {
+        self.queue().purge();
+    }
+
+    fn largest(&self) -> usize {
+        self.largest
+    }
+
+    fn fatal(&self) -> Option<Fatal> {
+        let (code, reason) = self.fatal_error()?;
+        let by_record = code == Native::GaplessGuarantee;
+        Some(Fatal { by_record, reason })
+    }
+}
+
+impl Producer {
+    /// # Safety
+    ///
+    /// Without `RD_KAFKA_MSG_F_COPY` in `flags`, the payload must stay valid until the record is reported.
+    unsafe fn produce(&mut self, record: &Record<'_>, seq: Seq, flags: i32) -> Result<(), Code> {
         let topic = self.topic(record.topic)?;
         let bytes = |part: Option<&[u8]>| match part {
             None => (ptr::null(), 0),
@@ -102,7 +139,7 @@ impl Enqueue for Producer {
         let (key, key_length) = bytes(record.key);
         let (value, value_length) = bytes(record.payload);
         // SAFETY: every pointer is valid for its length during the call, which copies what they
-        // point to (`F_COPY`); the header list is given away only on success and destroyed here
+        // point to (the payload: see above); the header list is given away only on success and destroyed here
         // otherwise; the topic handle belongs to this client.
         let error = unsafe {
             let headers = rd_kafka_headers_new(record.headers.len());
@@ -122,7 +159,7 @@ impl Enqueue for Producer {
                 V::RD_KAFKA_VTYPE_RKT,
                 topic,
                 V::RD_KAFKA_VTYPE_MSGFLAGS,
-                RD_KAFKA_MSG_F_COPY,
+                flags,
                 V::RD_KAFKA_VTYPE_VALUE,
                 value,
                 value_length,
@@ -150,22 +187,6 @@ impl Enqueue for Producer {
         }
     }
 
-    fn purge_queue(&self) {
-        self.queue().purge();
-    }
-
-    fn largest(&self) -> usize {
-        self.largest
-    }
-
-    fn fatal(&self) -> Option<Fatal> {
-        let (code, reason) = self.fatal_error()?;
-        let by_record = code == Native::GaplessGuarantee;
-        Some(Fatal { by_record, reason })
-    }
-}
-
-impl Producer {
     fn topic(&mut self, name: &str) -> Result<*mut rd_kafka_topic_t, Code> {
         if let Some(topic) = self.topics.get(name) {
             return Ok(topic.0);

@@ -2,7 +2,7 @@
 
 use crate::harness::{Run, Scene, Walpost, until};
 
-/// The parts of a letter and other buffers add about a third of this. The bounds leave room for them.
+/// The allocator gives a buffer of more than 8 MiB back at once, and smaller ones a moment later.
 const BYTES: u64 = 10_000_000;
 
 /// A table with this type of payload and these keys of its outbox.
@@ -36,11 +36,11 @@ fn warm(scene: &Scene, walpost: &Walpost) -> (Run, u64) {
 }
 
 #[track_caller]
-fn costs(scene: &Scene, run: &Run, before: u64, most: f64) {
+fn costs(scene: &Scene, run: &Run, before: u64) {
     scene.wait_confirmed(60);
     let factor = (run.peak_memory() - before) as f64 / BYTES as f64;
     println!("factor {factor:.2}");
-    assert!(factor < most, "{factor:.2} times its bytes");
+    assert!(factor < 2.5, "{factor:.2} times its bytes");
     until("the memory is given back", 20, || {
         (run.memory() < before + BYTES * 9 / 10).then_some(())
     });
@@ -53,47 +53,61 @@ fn whole_letters(scene: &Scene) -> i64 {
 }
 
 #[test]
-fn a_giant_payload_that_is_rewritten_is_not_copied_once_more_for_its_letter() {
-    for (kind, keys, most) in [
-        ("text", "format = 'envelope'", 2.9),
-        ("json", "format = 'cloudevents-structured'", 2.9),
-        ("json", "json_nulls = 'drop'", 2.9),
-        // It arrives as two digits a byte.
-        ("bytea", "", 3.9),
+fn a_giant_payload_is_rewritten_once_and_shared_with_its_letter() {
+    for (kind, keys) in [
+        (
+            "json",
+            "format = 'cloudevents-structured'\njson_nulls = 'drop'",
+        ),
+        ("bytea", "format = 'envelope'"),
     ] {
-        println!("{kind} {keys}");
         let (scene, walpost) = scene(kind, keys);
         let (run, before) = warm(&scene, &walpost);
         insert(&scene, kind);
-        costs(&scene, &run, before, most);
+        costs(&scene, &run, before);
         assert_eq!(whole_letters(&scene), 1);
     }
 }
 
 #[test]
-fn the_buffer_of_a_giant_envelope_is_given_back_after_it_is_published() {
-    let (scene, mut walpost) = scene("json", "format = 'envelope'");
+fn giant_rows_and_messages_are_published_without_a_copy_and_in_order() {
+    let (scene, mut walpost) = scene("json", "format = 'envelope'\nmessages = true");
     walpost.set("kafka.properties.message.max.bytes", 80_000_000);
+    // The next row is read during the conversion.
+    walpost.set("delivery.in_flight_bytes", "64MiB");
     let (run, before) = warm(&scene, &walpost);
-    insert(&scene, "json");
-    costs(&scene, &run, before, 3.9);
-    // No letter was written, so the bound can be tighter.
-    until("the envelope is freed", 20, || {
-        (run.memory() < before + BYTES / 2).then_some(())
-    });
-    assert_eq!(scene.records().len(), 2);
+    let payload = format!("to_json(repeat('x', {BYTES}))");
+    let row = scene.row(&[("payload", &payload)]);
+    let message = format!("SELECT walpost.emit('order', 'k', 'T', {payload}::jsonb)");
+    for giant in [row, message] {
+        scene.sql.run(&format!("{giant}; {}", scene.row(&[])));
+        costs(&scene, &run, before);
+    }
+    let end = format!(r#""payload":"{}"}}"#, "x".repeat(BYTES as usize));
+    let values = scene
+        .records()
+        .into_iter()
+        .map(|record| record.value.unwrap());
+    let are_giant: Vec<_> = values
+        .map(|value| value.ends_with(end.as_bytes()))
+        .collect();
+    assert_eq!(are_giant, [false, true, false, true, false]);
 }
 
 #[test]
-fn a_giant_message_is_copied_once() {
-    let (scene, mut walpost) = scene("json", "messages = true");
-    walpost.set("kafka.properties.message.max.bytes", 80_000_000);
+fn a_giant_row_without_a_record_keeps_its_payload() {
+    let (scene, walpost) = scene("text", "");
     let (run, before) = warm(&scene, &walpost);
-    scene.sql.run(&format!(
-        "SELECT walpost.emit_bytes('order', 'k', 'T', repeat('x', {BYTES})::bytea)"
-    ));
-    costs(&scene, &run, before, 2.9);
-    assert_eq!(scene.records().len(), 2);
+    let payload = format!("repeat('x', {BYTES} + 1)");
+    scene.insert_row(&[("payload", &payload), ("headers", "'[1]'")]);
+    costs(&scene, &run, before);
+    assert_eq!(whole_letters(&scene), 1);
+    assert_eq!(
+        scene
+            .sql
+            .number("SELECT count(raw) FROM walpost.dead_letter"),
+        1
+    );
 }
 
 #[test]
@@ -107,7 +121,9 @@ fn giant_rows_of_the_table_do_not_add_up() {
     }
     walpost.command(&["recover"]).expect(0, &[]);
     let run = scene.started(&walpost);
-    // The client library of PostgreSQL holds up to three more, depending on the timing.
-    costs(&scene, &run, before, 6.5);
-    assert_eq!(whole_letters(&scene), 3);
+    costs(&scene, &run, before);
+    let same =
+        "SELECT count(*) FROM walpost.dead_letter d JOIN outbox o ON o.event_id::text = d.event_id
+        WHERE d.payload = convert_to(o.payload, 'UTF8')";
+    assert_eq!(scene.sql.number(same), 3);
 }

@@ -337,7 +337,7 @@ impl Letters {
         let body = match (&letter.stored, &letter.raw) {
             (Some(stored), _) => Body::StoredRecord(stored.clone()),
             (None, Some(raw)) => {
-                let (names, tuple) = raw.tuple().expect("a row as it was kept");
+                let (names, tuple) = raw.clone().into_tuple().expect("a row as it was kept");
                 Body::Row {
                     columns: names.into_iter().map(|name| (name, TEXT)).collect(),
                     tuple,

@@ -781,6 +781,7 @@ impl Process {
             Command::MakeProducer { source, after, .. } => self.makes.push((source, clock + after)),
             Command::EndProducer(_, producer) => outside.kafka.borrow_mut().end(&producer),
             Command::AskTopics(topics) => self.topics = Some(topics),
+            Command::Convert(..) => unreachable!("no simulated row is giant"),
             Command::AskLimits(topics) => self.limits = Some(topics),
         }
     }

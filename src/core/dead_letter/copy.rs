@@ -1,6 +1,7 @@
 //! The copy of a letter for a topic of Kafka: the original record, with headers that tell why it is a
 //! letter.
 
+use bytes::Bytes;
 use serde_json::Value;
 
 use super::model::{Fault, Noted};
@@ -13,7 +14,7 @@ pub struct Copy {
     pub key: Option<Vec<u8>>,
     /// The original's, then those that tell of the letter.
     pub headers: Vec<Header>,
-    pub value: Option<Vec<u8>>,
+    pub value: Option<Bytes>,
 }
 
 /// What is known of a letter.
@@ -75,7 +76,7 @@ impl Copy {
             headers,
             value: match told.stored {
                 Some(stored) => stored.payload.clone(),
-                None => told.raw.map(|raw| raw.to_string().into_bytes()),
+                None => told.raw.map(|raw| raw.to_string().into()),
             },
         }
     }
@@ -85,7 +86,7 @@ impl Copy {
         let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
         let headers = self.headers.iter();
         let headers = headers.map(|(name, value)| name.len() + length(value) + 48);
-        length(&self.key) + length(&self.value) + headers.sum::<usize>()
+        length(&self.key) + self.value.as_ref().map_or(0, Bytes::len) + headers.sum::<usize>()
     }
 }
 
@@ -148,7 +149,7 @@ mod tests {
             ],
             timestamp: 1,
             partition: None,
-            payload: Some(b"{}".to_vec()),
+            payload: Some("{}".into()),
         };
         let position = Position {
             commit: Lsn::new(0x16B_3748),

@@ -1,9 +1,8 @@
 //! What a dead letter holds: a record as it is to be sent, or the columns of a row that no record
 //! could be made of.
 
-use std::borrow::Cow;
-
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use crate::core::{
@@ -38,7 +37,7 @@ pub struct StoredRecord {
     pub timestamp: i64,
     /// Where a column gives it, as one of the table's may.
     pub partition: Option<i32>,
-    pub payload: Option<Vec<u8>>,
+    pub payload: Option<Bytes>,
 }
 
 impl StoredRecord {
@@ -53,7 +52,7 @@ impl StoredRecord {
             headers: headers.collect(),
             timestamp: record.timestamp,
             partition: record.partition,
-            payload: record.payload.map(<[u8]>::to_vec),
+            payload: record.payload.map(Bytes::copy_from_slice),
         }
     }
 
@@ -62,7 +61,7 @@ impl StoredRecord {
         let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
         let headers = self.headers.iter();
         length(&self.key)
-            + length(&self.payload)
+            + self.payload.as_ref().map_or(0, Bytes::len)
             + self.topic.len()
             + headers
                 .map(|(name, value)| name.len() + length(value) + 48)
@@ -136,15 +135,15 @@ pub struct Raw {
     /// Column name → text.
     pub columns: Value,
     /// The first long value.
-    pub long: Option<Vec<u8>>,
+    pub long: Option<Bytes>,
 }
 
 impl Raw {
-    pub fn of(shape: &Shape, tuple: Tuple<'_>) -> Raw {
+    pub fn of(shape: &Shape, tuple: &Bytes) -> Raw {
         let mut long = None;
         let text = |value: Column<'_>| match value {
             Column::Text(text) if text.len() > LONG && long.is_none() => {
-                long = Some(text.to_vec());
+                long = Some(tuple.slice_ref(text));
                 json!({ IN_PAYLOAD: text.len() })
             }
             Column::Text(text) => text_to_json(text),
@@ -152,7 +151,8 @@ impl Raw {
             Column::Binary(bytes) => json!({ "base64": STANDARD.encode(bytes) }),
         };
         let columns = shape.columns.iter().cloned();
-        let columns: Map<_, _> = columns.zip(tuple.values().map(text)).collect();
+        let values = Tuple::from_bytes(tuple).values();
+        let columns: Map<_, _> = columns.zip(values.map(text)).collect();
         Raw {
             columns: columns.into(),
             long,
@@ -165,24 +165,31 @@ impl Raw {
         let texts = columns
             .flat_map(|columns| columns.values())
             .filter_map(Value::as_str);
-        texts.map(str::len).sum::<usize>() + self.long.as_ref().map_or(0, Vec::len)
+        texts.map(str::len).sum::<usize>() + self.long.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Its columns in the tuple format of the stream.
-    pub fn tuple(&self) -> Result<(Vec<String>, Vec<u8>), String> {
+    /// Its columns in the tuple format of the stream, written around the long value in its buffer.
+    pub fn into_tuple(mut self) -> Result<(Vec<String>, Vec<u8>), String> {
         let wrong = || "column raw is not a JSON object of strings".to_owned();
         let columns = self.columns.as_object().ok_or_else(wrong)?;
         let mut tuple = u16::try_from(columns.len())
             .map_err(|_| wrong())?
             .to_be_bytes()
             .to_vec();
-        tuple.reserve_exact(self.weight() + 5 * columns.len());
+        let mut apart = None;
         for value in columns.values() {
-            let text = match value.get(IN_PAYLOAD) {
-                Some(_) => Some(Cow::Borrowed(self.long.as_deref().ok_or_else(wrong)?)),
-                None => text_from_json(value).ok_or_else(wrong)?.map(Cow::Owned),
-            };
-            let Some(text) = text else {
+            if value.get(IN_PAYLOAD).is_some() {
+                let long = self.long.take().ok_or_else(wrong)?;
+                tuple.push(b't');
+                tuple.extend(
+                    u32::try_from(long.len())
+                        .map_err(|_| wrong())?
+                        .to_be_bytes(),
+                );
+                apart = Some((tuple.len(), Vec::from(long)));
+                continue;
+            }
+            let Some(text) = text_from_json(value).ok_or_else(wrong)? else {
                 tuple.push(b'n');
                 continue;
             };
@@ -190,6 +197,13 @@ impl Raw {
             let length = u32::try_from(text.len()).map_err(|_| wrong())?;
             tuple.extend(length.to_be_bytes());
             tuple.extend_from_slice(&text);
+        }
+        if let Some((at, mut long)) = apart {
+            long.try_reserve_exact(tuple.len())
+                .map_err(|error| error.to_string())?;
+            long.splice(..0, tuple.drain(..at));
+            long.append(&mut tuple);
+            tuple = long;
         }
         Ok((columns.keys().cloned().collect(), tuple))
     }
@@ -235,9 +249,9 @@ mod tests {
         let (shape, _) = crate::core::send::tests::shape_of("stop");
         let long = "x".repeat(LONG + 1);
         let tuple = crate::core::send::tests::tuple("a", None, &long);
-        let raw = Raw::of(&shape, Tuple::from_bytes(&tuple));
+        let raw = Raw::of(&shape, &tuple.clone().into());
         assert!(raw.columns.to_string().len() < 1000);
-        let (names, back) = raw.tuple().unwrap();
+        let (names, back) = raw.into_tuple().unwrap();
         assert_eq!(names.len(), shape.columns.len());
         let texts = |tuple: &[u8]| {
             let values = Tuple::from_bytes(tuple).values();

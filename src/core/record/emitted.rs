@@ -5,16 +5,18 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{
+    GIANT,
     mapping::{Mapping, Role},
     relation::Shape,
-    row::Unmappable,
+    row::{OutboxRow, Unmappable},
     today::Today,
 };
-use crate::core::pgoutput::{Column, Relation};
+use crate::core::pgoutput::{self, Column, Relation};
 use crate::core::record::column_types::{BYTES, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ, Types, UUID};
 
 /// Of messages that are events.
@@ -117,18 +119,44 @@ impl Messages {
         })
     }
 
+    /// The same, but the tuple of a giant message is written around its payload, in the message's buffer.
+    pub fn row_in_place(&self, content: Bytes, length: usize) -> (Arc<Shape>, Box<[u8]>) {
+        if content.len() > GIANT
+            && content.len() == length
+            && let Ok((shape, line, payload)) = self.checked(&content)
+            && let mut rest = self.tuple(shape, &line, b"", 0)
+            && let Ok(row) = OutboxRow::new(shape, pgoutput::Tuple::from_bytes(&rest))
+            && let Ok(Some(empty)) = row.role(Role::Payload)
+            && empty.is_empty()
+        {
+            let at = empty.as_ptr().addr() - rest.as_ptr().addr();
+            rest[at - 4..at].copy_from_slice(&(payload.len() as u32).to_be_bytes());
+            let before_payload = ..length - payload.len();
+            let mut tuple = Vec::from(content);
+            tuple.splice(before_payload, rest[..at].iter().copied());
+            tuple.extend(&rest[at..]);
+            return (shape.clone(), tuple.into());
+        }
+        self.row(&content, length)
+    }
+
     fn well_formed(&self, content: &[u8]) -> Result<(Arc<Shape>, Box<[u8]>), String> {
+        let (shape, line, payload) = self.checked(content)?;
+        let tuple = self.tuple(shape, &line, payload, content.len());
+        Ok((shape.clone(), tuple))
+    }
+
+    fn checked<'a>(&self, content: &'a [u8]) -> Result<(&Arc<Shape>, Line<'a>, &'a [u8]), String> {
         let (line, payload) = parts(content)?;
         let shape = match line.payload {
             Some(Kind::Bytes) => &self.bytes,
             _ => &self.json,
         };
-        let is_json = serde_json::from_slice::<serde::de::IgnoredAny>(payload).is_ok();
-        if line.payload == Some(Kind::Json) && !is_json {
+        let is_json = || serde_json::from_slice::<serde::de::IgnoredAny>(payload).is_ok();
+        if line.payload == Some(Kind::Json) && !is_json() {
             return Err("has a payload that is not JSON".into());
         }
-        let tuple = self.tuple(shape, &line, payload, content.len());
-        Ok((shape.clone(), tuple))
+        Ok((shape, line, payload))
     }
 
     /// It keeps its id, topic and key.

@@ -9,9 +9,10 @@ use super::{
     GIANT,
     cloudevents::CloudEvents,
     envelope,
+    giant::Converted,
     headers::Headers,
     mapping::{Mapping, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY},
-    payload::{bytes, payload},
+    payload::{Content, Payload, bytes, payload},
     relation::{Role, Slot},
     row::{Origin, OutboxRow, Reread, Unmappable},
     tracing_context,
@@ -88,6 +89,51 @@ impl Mapper {
         position: Position,
         committed_at: PgTime,
     ) -> Result<Record<'a>, Unmappable> {
+        self.make(row, origin, position, committed_at, |buffer, pruner| {
+            payload(row, buffer, pruner)
+        })
+    }
+
+    /// The same of a row whose giant payload was taken out.
+    pub fn converted<'a>(
+        &'a mut self,
+        row: &OutboxRow<'a>,
+        converted: &'a Converted,
+        origin: Origin,
+        position: Position,
+        committed_at: PgTime,
+    ) -> Result<Record<'a>, Unmappable> {
+        let (payload, content) = match converted {
+            Converted::Value(value, content) => (Some(&value[..]), Some(*content)),
+            Converted::Tombstone => (None, None),
+            Converted::Unmappable(_, why) => return Err(why.clone()),
+        };
+        let record = self.around(row, content, origin, position, committed_at)?;
+        Ok(Record { payload, ..record })
+    }
+
+    /// The record with an empty payload of this kind in the place of the row's.
+    pub(super) fn around<'a>(
+        &'a mut self,
+        row: &OutboxRow<'a>,
+        content: Option<Content>,
+        origin: Origin,
+        position: Position,
+        committed_at: PgTime,
+    ) -> Result<Record<'a>, Unmappable> {
+        let bytes = b"";
+        let empty = content.map(|content| Payload { bytes, content });
+        self.make(row, origin, position, committed_at, |_, _| Ok(empty))
+    }
+
+    fn make<'a>(
+        &'a mut self,
+        row: &OutboxRow<'a>,
+        origin: Origin,
+        position: Position,
+        committed_at: PgTime,
+        payload: impl FnOnce(&'a mut Vec<u8>, &mut Pruner) -> Result<Option<Payload<'a>>, Unmappable>,
+    ) -> Result<Record<'a>, Unmappable> {
         let (shape, mapping) = (row.shape, &row.shape.mapping);
         if let Some(fault) = &shape.fault {
             return Err(fault.clone());
@@ -104,7 +150,7 @@ impl Mapper {
         };
         let timestamp = millis(timestamp, committed_at);
         let key = key(row, &mut self.key)?;
-        let payload = payload(row, &mut self.payload, &mut self.pruner)?;
+        let payload = payload(&mut self.payload, &mut self.pruner)?;
         let headers = &mut self.headers;
         let happened_at = || {
             let recorded = Timestamp::from_millisecond(timestamp).unwrap_or(Timestamp::UNIX_EPOCH);
@@ -161,14 +207,6 @@ impl Mapper {
             partition: stored.partition,
             payload: stored.payload.as_deref(),
         }
-    }
-
-    /// Takes the buffer that holds these bytes of the last record, if one does.
-    pub fn take_buffer(&mut self, bytes: *const [u8]) -> Option<Vec<u8>> {
-        let mut buffers = [&mut self.value, &mut self.payload].into_iter();
-        buffers
-            .find(|buffer| std::ptr::eq(buffer.as_slice(), bytes))
-            .map(std::mem::take)
     }
 
     /// Frees the buffers that a giant row has grown.

@@ -1,8 +1,8 @@
 //! A row's payload: its bytes, and what they are.
 
 use super::{
-    GIANT, json,
-    relation::{Field, Role},
+    json,
+    relation::{Field, Mapping, Role},
     row::{OutboxRow, Unmappable},
 };
 use crate::core::record::{column_types::Form, json_expansion::Pruner};
@@ -15,6 +15,12 @@ pub enum Content {
     Bytes,
 }
 
+impl Content {
+    pub fn is_pruned(self, mapping: &Mapping) -> bool {
+        self == Content::Json && (mapping.drop_nulls || mapping.drop_empty_arrays)
+    }
+}
+
 pub struct Payload<'a> {
     pub bytes: &'a [u8],
     pub content: Content,
@@ -23,10 +29,6 @@ pub struct Payload<'a> {
 impl Payload<'_> {
     /// Appends it as the last value of a JSON object.
     pub fn write_json(&self, to: &mut Vec<u8>) -> Result<(), Unmappable> {
-        if self.bytes.len() > GIANT {
-            // Without room for the closing brace the buffer would double.
-            to.reserve_exact(self.json_length() + 1);
-        }
         match self.content {
             Content::Json => to.extend(json::utf8(self.bytes, "payload")?.as_bytes()),
             Content::Text => json::string(to, self.bytes, "payload")?,
@@ -36,7 +38,7 @@ impl Payload<'_> {
     }
 
     /// In bytes, as a JSON value.
-    fn json_length(&self) -> usize {
+    pub fn json_length(&self) -> usize {
         let escaped = |byte: &u8| match byte {
             b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 8 | 12 => 2,
             ..b' ' => 6,
@@ -63,26 +65,15 @@ pub fn payload<'a>(
     let Some(text) = row.column(field.index)? else {
         return Ok(None);
     };
-    let (is_decoded, content) = match field.form {
-        Form::Bytea | Form::Gone => match bytes(text, field, "payload", buffer)? {
-            true => (true, Content::Bytes),
-            false => (false, Content::Text),
-        },
-        Form::Bytes => (false, Content::Bytes),
-        Form::Json => (false, Content::Json),
-        _ if mapping.expand_json && is_json(text) => (false, Content::Json),
-        _ => (false, Content::Text),
+    let is_decoded = bytes(text, field, "payload", buffer)?;
+    let (content, decoded) = match is_decoded {
+        true => (Content::Bytes, &buffer[..]),
+        false => (content_of(text, field.form, mapping), text),
     };
-    // Only a text can be blank: bytes up to 0x20 are small numbers.
-    let is_empty = match content {
-        Content::Bytes if is_decoded => buffer.is_empty(),
-        Content::Bytes => text.is_empty(),
-        Content::Json | Content::Text => text.iter().all(|b| *b <= b' '),
-    };
-    if mapping.tombstone_on_empty && is_empty {
+    if mapping.tombstone_on_empty && is_blank(decoded, content) {
         return Ok(None);
     }
-    let is_pruned = content == Content::Json && (mapping.drop_nulls || mapping.drop_empty_arrays);
+    let is_pruned = content.is_pruned(mapping);
     if is_pruned {
         buffer.clear();
         buffer.reserve(text.len());
@@ -93,6 +84,25 @@ pub fn payload<'a>(
         false => text,
     };
     Ok(Some(Payload { bytes, content }))
+}
+
+/// Of a payload that is not in hexadecimal.
+pub fn content_of(text: &[u8], form: Form, mapping: &Mapping) -> Content {
+    match form {
+        Form::Bytes => Content::Bytes,
+        Form::Json => Content::Json,
+        Form::Gone => Content::Text,
+        _ if mapping.expand_json && is_json(text) => Content::Json,
+        _ => Content::Text,
+    }
+}
+
+/// Only a text can be blank without being empty: bytes up to 0x20 are small numbers.
+pub fn is_blank(bytes: &[u8], content: Content) -> bool {
+    match content {
+        Content::Bytes => bytes.is_empty(),
+        Content::Json | Content::Text => bytes.iter().all(|b| *b <= b' '),
+    }
 }
 
 /// An object or an array. Other texts that JSON knows, such as `1`, stay texts, as the router has it.
@@ -110,10 +120,7 @@ pub fn bytes(
 ) -> Result<bool, Unmappable> {
     match field.form {
         Form::Bytea => {
-            decode_bytea(text, buffer).ok_or_else(|| {
-                let text = format!("the {what}'s bytea is not in hexadecimal form");
-                Unmappable::new("bytea_form", text)
-            })?;
+            decode_bytea(text, buffer).ok_or_else(|| not_hex(what))?;
             Ok(true)
         }
         // A text that looks like that by accident is less likely than a domain over bytea.
@@ -122,18 +129,31 @@ pub fn bytes(
     }
 }
 
+pub fn not_hex(what: &str) -> Unmappable {
+    let text = format!("the {what}'s bytea is not in hexadecimal form");
+    Unmappable::new("bytea_form", text)
+}
+
+/// Whether [`decode_bytea`] accepts it.
+pub fn is_hex(text: &[u8]) -> bool {
+    let digits = text.strip_prefix(b"\\x");
+    digits.is_some_and(|digits| digits.len() % 2 == 0 && digits.iter().all(u8::is_ascii_hexdigit))
+}
+
 /// `\x` and two digits a byte, as `bytea_output = hex` writes it.
 pub fn decode_bytea(text: &[u8], to: &mut Vec<u8>) -> Option<()> {
-    let digit = |c: u8| (c as char).to_digit(16).map(|d| d as u8);
-    let digits = text
-        .strip_prefix(b"\\x")
-        .filter(|digits| digits.len() % 2 == 0)?;
+    decode_digits(text.strip_prefix(b"\\x")?, to)
+}
+
+pub fn decode_digits(mut digits: &[u8], to: &mut Vec<u8>) -> Option<()> {
+    let digit = |c: u8| (c as char).to_digit(16);
     to.clear();
     to.reserve(digits.len() / 2);
-    for pair in digits.chunks_exact(2) {
-        to.push(digit(pair[0])? << 4 | digit(pair[1])?);
+    while let [high, low, rest @ ..] = digits {
+        to.push((digit(*high)? << 4 | digit(*low)?) as u8);
+        digits = rest;
     }
-    Some(())
+    digits.is_empty().then_some(())
 }
 
 #[cfg(test)]
@@ -141,12 +161,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_giant_payload_gets_exactly_the_room_that_its_json_takes() {
-        let bytes: Vec<u8> = (0..128).cycle().take(GIANT + 1).collect();
+    fn the_length_of_a_payload_in_json_is_known_before_it_is_written() {
+        let bytes: Vec<u8> = (0..128).collect();
         for content in [Content::Json, Content::Text, Content::Bytes] {
-            let (bytes, mut to) = (&bytes[..], b"{".to_vec());
-            Payload { bytes, content }.write_json(&mut to).unwrap();
-            assert_eq!(to.capacity(), to.len() + 1, "{content:?}");
+            let (bytes, mut to) = (&bytes[..], Vec::new());
+            let payload = Payload { bytes, content };
+            payload.write_json(&mut to).unwrap();
+            assert_eq!(payload.json_length(), to.len(), "{content:?}");
         }
     }
 }

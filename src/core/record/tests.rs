@@ -20,6 +20,7 @@ use crate::{
 
 mod debezium;
 mod formats;
+mod giant;
 mod messages;
 mod options;
 

@@ -172,7 +172,7 @@ impl<P: Enqueue> Sender<P> {
     /// purged. What they did send precedes what comes next, so a suffix repeats.
     pub fn restart(&mut self) {
         self.producers().for_each(P::purge_queue);
-        self.poison = None;
+        (self.poison, self.conversion) = (None, None);
         (self.oversized_rows, self.batches_too_large) = (0, false);
         self.topics.forget_sizes();
         self.topics.forget_trying();

@@ -6,7 +6,8 @@ use crate::core::{
     ledger::{Content, Ledger, Row, Seq},
     pgoutput::Tuple,
     record::{
-        GIANT, mapper,
+        giant::Converted,
+        mapper,
         row::{OutboxRow, Unmappable},
     },
 };
@@ -21,19 +22,17 @@ pub struct Parts {
 }
 
 impl<P: Enqueue> Sender<P> {
-    /// The row's record with bytes of its own.
+    /// The row's record with bytes of its own, except for a giant value.
     fn stored(&mut self, row: &Row) -> Result<StoredRecord, Unmappable> {
         let mut record = map(&mut self.mapper, row)?;
-        let giant = record.payload.take_if(|payload| payload.len() > GIANT);
-        let mut stored = StoredRecord::of(&record);
-        if let Some(giant) = giant.map(std::ptr::from_ref) {
-            stored.payload = match self.mapper.take_buffer(giant) {
-                Some(buffer) => Some(buffer),
-                // The bytes are the row's own, and the ledger keeps those.
-                None => map(&mut self.mapper, row)?.payload.map(<[u8]>::to_vec),
-            };
-        }
-        Ok(stored)
+        let Some(value) = row.giant_value() else {
+            return Ok(StoredRecord::of(&record));
+        };
+        record.payload = None;
+        Ok(StoredRecord {
+            payload: Some(value.clone()),
+            ..StoredRecord::of(&record)
+        })
     }
 
     pub(super) fn parts(&mut self, row: &Row) -> Parts {
@@ -59,8 +58,12 @@ impl<P: Enqueue> Sender<P> {
             unmappable: Some(unmappable),
         };
         if let Content::Tuple { shape, tuple } = &row.content {
-            let tuple = Tuple::from_bytes(tuple);
-            parts.raw = Some(Raw::of(shape, tuple));
+            let whole = match row.converted() {
+                None => tuple.clone().into(),
+                Some(Converted::Unmappable(whole, _)) => whole.clone(),
+                Some(_) => unreachable!("the conversion has mapped this row"),
+            };
+            parts.raw = Some(Raw::of(shape, &whole));
             (parts.topic, parts.key, _) = self.address(row);
         }
         parts
@@ -92,6 +95,11 @@ impl<P: Enqueue> Sender<P> {
         let partition = partition.map_or(String::new(), |number| format!("partition {number} of "));
         let event_id = event_id_of(row).unwrap_or_else(|| "without an id".into());
         let position = row.position;
+        if row.is_converting() {
+            return Some(format!(
+                "event {event_id} at {position} waits for the conversion of its payload"
+            ));
+        }
         Some(format!(
             "event {event_id} at {position} waits for {partition}topic {topic}"
         ))

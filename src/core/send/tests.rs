@@ -527,7 +527,7 @@ fn letter(id: i64, topic: &str) -> model::DeadLetter {
             headers: Vec::new(),
             timestamp: 0,
             partition: None,
-            payload: Some((100 + id).to_string().into_bytes()),
+            payload: Some((100 + id).to_string().into()),
         }),
     }
 }
@@ -627,7 +627,7 @@ fn letters_that_wait_for_a_broker_leave_room_for_those_of_other_topics() {
             let letters = ids.into_iter().take(fitting).map(|id| {
                 let mut letter = letter(id, topic(id));
                 if let model::Body::StoredRecord(stored) = &mut letter.body {
-                    stored.payload = Some(vec![b'x'; size as usize]);
+                    stored.payload = Some(vec![b'x'; size as usize].into());
                 }
                 letter
             });

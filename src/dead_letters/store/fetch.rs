@@ -96,12 +96,13 @@ pub(super) async fn body(
             return Ok(Body::Broken(text));
         }
     }
+    let payload = payload.map(Into::into);
     if let Some(columns) = row.try_get(14)? {
         let raw = Raw {
             columns,
             long: payload,
         };
-        return Ok(match raw.tuple() {
+        return Ok(match raw.into_tuple() {
             Err(text) => Body::Broken(text),
             Ok((names, tuple)) => Body::Row {
                 columns: typed(client, &letter.outbox, names).await?,
