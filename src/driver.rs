@@ -381,12 +381,16 @@ impl Driver {
                 }
             }
             Err(failure) => {
-                let server = match &failure {
-                    Failure::Passing(error) => error.chain().find_map(|e| e.downcast_ref()),
-                    Failure::Stop(_) => None,
+                let by_content = match &failure {
+                    Failure::Passing(error) => {
+                        let server = error.chain().find_map(|e| e.downcast_ref());
+                        server.is_some_and(ServerError::is_of_content)
+                            || error.is::<memory::NoRoom>()
+                    }
+                    Failure::Stop(_) => false,
                 };
                 Event::StreamFailed {
-                    by_content: server.is_some_and(ServerError::is_of_content),
+                    by_content,
                     failure,
                 }
             }

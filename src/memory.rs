@@ -1,9 +1,8 @@
 //! Memory for giant rows. In a container an allocation succeeds and the kernel kills the process when it is used, so
 //! the limit is checked first.
 
-use std::{fs, path::Path};
+use std::{fs, hint::black_box, path::Path, sync::Mutex};
 
-use anyhow::anyhow;
 use tracing::warn;
 
 /// In bytes: less than this is worth neither a look at the limit nor a line in the log.
@@ -11,23 +10,41 @@ const MUCH: usize = 16 << 20;
 
 const FIX: &str = "raise the memory limit of this process or leave the row out, see docs/incidents.md#a-row-is-too-large-for-the-memory";
 
+/// In bytes: what the rest of the process may need while a buffer is filled.
+const SPARE: usize = 64 << 20;
+
+/// In bytes: with this much left, the largest rows fit beside each other.
+const PLENTY: u64 = 4 << 30;
+
+#[derive(Debug, thiserror::Error)]
+#[error("not enough memory for a row of {0} bytes: {FIX}")]
+pub struct NoRoom(usize);
+
 /// An empty buffer of this capacity. `None`: there is not enough memory.
 pub fn buffer(bytes: usize) -> Option<Vec<u8>> {
-    // The rest of the process needs some, too.
-    let needed = bytes + bytes / 8;
-    let read = |path: &Path| fs::read_to_string(path).ok();
-    if bytes > MUCH && left(read).is_some_and(|left| left < needed) {
-        return None;
-    }
+    static CHECKING: Mutex<()> = Mutex::new(());
     let mut buffer = Vec::new();
     buffer.try_reserve_exact(bytes).ok()?;
+    if bytes <= MUCH {
+        return Some(buffer);
+    }
+    let _alone = CHECKING.lock();
+    match left(|path| fs::read_to_string(path).ok()) {
+        Some(left) if left < bytes + SPARE => return None,
+        // Only pages that were written count for the next check.
+        Some(left) if (left as u64) < PLENTY => {
+            for page in buffer.spare_capacity_mut().chunks_mut(4096) {
+                black_box(page[0].write(0));
+            }
+        }
+        _ => {}
+    }
     Some(buffer)
 }
 
 /// The same for a row that is about to be read. A long one is logged, because a process that is killed cannot say why.
 pub fn for_row(bytes: usize) -> anyhow::Result<Vec<u8>> {
-    let lacks = || anyhow!("not enough memory for a row of {bytes} bytes: {FIX}");
-    let buffer = buffer(bytes).ok_or_else(lacks)?;
+    let buffer = buffer(bytes).ok_or(NoRoom(bytes))?;
     if bytes > MUCH {
         warn!("reading a row of {bytes} bytes; if memory runs out now, {FIX}");
     }

@@ -578,9 +578,25 @@ impl Ledger {
 
     /// A result for a row of an earlier stream is dropped.
     pub fn set_converted(&mut self, seq: Seq, converted: Converted) {
-        if let Some(giant) = self.row_mut(seq).and_then(|row| row.giant.as_mut()) {
-            giant.converted = Some(converted);
+        let Some(Row {
+            giant: Some(giant),
+            letter,
+            ..
+        }) = self.row_mut(seq)
+        else {
+            return;
+        };
+        // Escapes and base64 make a value longer than it was in its row.
+        let growth = match &converted {
+            Converted::Value(value, ..) => value.len().saturating_sub(giant.weight),
+            _ => 0,
+        };
+        giant.weight += growth;
+        giant.converted = Some(converted);
+        if letter.is_some() {
+            self.letter_bytes += growth as u64;
         }
+        self.bytes += growth as u64;
     }
 
     pub fn set_topic(&mut self, seq: Seq, topic: usize, sent_bytes: u64) {

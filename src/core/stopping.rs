@@ -146,7 +146,7 @@ impl<P: Enqueue> Core<P> {
         }
     }
 
-    /// What can be settled is settled first if the server failed at what it read.
+    /// What can be settled is settled first if the next stream would fail at the same place.
     pub(super) fn on_stream_failed(
         &mut self,
         now: Now,

@@ -1,6 +1,8 @@
 //! What a giant row costs in memory, as a multiple of its payload: the table in `docs/performance.md`.
 
-use crate::harness::{Run, Scene, Walpost, until};
+use rustix::process::Signal;
+
+use crate::harness::{Run, Scene, Walpost, sql::Sql, until};
 
 /// The allocator gives a buffer of more than 8 MiB back at once, and smaller ones a moment later.
 const BYTES: u64 = 10_000_000;
@@ -67,6 +69,29 @@ fn a_giant_payload_is_rewritten_once_and_shared_with_its_letter() {
         costs(&scene, &run, before);
         assert_eq!(whole_letters(&scene), 1);
     }
+}
+
+#[test]
+fn a_row_that_does_not_fit_is_named_and_rows_before_it_are_confirmed() {
+    let (scene, walpost) = scene("text", "");
+    let (mut run, _) = warm(&scene, &walpost);
+    run.limit_memory(64 << 20);
+    // They commit one right after the other.
+    let giant = Sql::new(scene.server.superuser(&scene.tag));
+    let row = scene.row(&[("payload", "repeat('x', 100000000)")]);
+    giant.run(&format!("BEGIN; {row}"));
+    let before = scene.current_lsn();
+    run.signal(Signal::STOP);
+    scene.insert_row(&[]);
+    giant.run("COMMIT");
+    run.signal(Signal::CONT);
+    run.wait_says("is stuck at the transaction", 60);
+    assert!(run.says("not enough memory for a row of 100000"));
+    until("the slot passes the row before it", 60, || {
+        (scene.confirmed() > before).then_some(())
+    });
+    assert_eq!(scene.records().len(), 2);
+    run.assert_alive();
 }
 
 #[test]

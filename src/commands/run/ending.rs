@@ -12,6 +12,7 @@ use crate::{
     backoff::Backoff,
     core::{Undecodable, position::Lsn},
     error::{Exit, Failure, Stop},
+    memory::NoRoom,
     observe::snapshot::Role,
     postgres::{
         lost_position::at_stake,
@@ -187,13 +188,16 @@ impl Publisher {
         if times < NAMED {
             return Failure::Passing(error);
         }
-        let text = format!(
-            "slot {} is stuck: the server cannot decode the transaction that commits at {commit}: {error:#}. The pause between attempts grows to {} \
-             minutes. If the cause cannot be repaired, stop this publisher and skip the transaction with `walpost skip --transaction {commit} \
-             --reason TEXT`",
-            self.names.slot,
-            STUCK_PAUSE.as_secs() / 60,
-        );
+        let (slot, minutes) = (&self.names.slot, STUCK_PAUSE.as_secs() / 60);
+        let text = if error.is::<NoRoom>() {
+            format!("slot {slot} is stuck at the transaction that commits at {commit}: {error:#}")
+        } else {
+            format!(
+                "slot {slot} is stuck: the server cannot decode the transaction that commits at {commit}: {error:#}. The pause between attempts grows to \
+                 {minutes} minutes. If the cause cannot be repaired, stop this publisher and skip the transaction with `walpost skip --transaction {commit} \
+                 --reason TEXT`"
+            )
+        };
         self.state.lock().stuck = Some((commit, text.clone()));
         Failure::Passing(anyhow!(text))
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
 
 use super::{process::Process, until};
@@ -166,6 +166,18 @@ impl Run {
     /// SIGKILL.
     pub fn kill(&mut self) {
         self.process.kill();
+    }
+
+    /// From now on it can reserve so many bytes more, as under `ulimit -d`.
+    pub fn limit_memory(&self, more: u64) {
+        let pid = self.process.pid().cast_signed();
+        let status = procfs::process::Process::new(pid).and_then(|process| process.status());
+        let reserved = status.expect("its status").vmdata.expect("VmData") << 10;
+        let limit = Rlimit {
+            current: Some(reserved + more),
+            maximum: None,
+        };
+        prlimit(Pid::from_raw(pid), Resource::Data, limit).expect("set a limit");
     }
 
     /// Processor time so far, in seconds.

@@ -151,7 +151,7 @@ impl Scene {
     #[track_caller]
     pub fn judge(&self, at_least: usize) -> Verdict {
         let target = self.current_lsn();
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60 * crate::harness::PATIENCE);
         let mut passed = false;
         while !passed && Instant::now() < deadline {
             pass(50);
@@ -162,7 +162,10 @@ impl Scene {
         let arrived: Vec<_> = records.iter().map(Record::arrived).collect();
         let verdict = judge(&self.committed(), &arrived);
         // What is missing says more than a slot that did not pass it.
-        assert!(verdict.is_clean(), "{verdict}");
+        assert!(
+            verdict.is_clean(),
+            "{verdict}\nthe slot has passed them: {passed}"
+        );
         assert!(
             passed,
             "all is in Kafka, but the slot stays behind: {verdict}"
