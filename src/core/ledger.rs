@@ -128,7 +128,7 @@ pub struct Taken {
     pub generation: u64,
 }
 
-/// A payload that was taken out of its row's tuple.
+/// What was taken out of a row's tuple.
 #[derive(Debug)]
 pub struct Giant {
     /// In bytes: what it had there.
@@ -183,7 +183,7 @@ impl Row {
         value.filter(|value| value.len() > GIANT)
     }
 
-    /// Takes a giant payload out of the tuple, once.
+    /// Takes giant values out of the tuple, once.
     fn take_giant(&mut self) -> Option<Box<Conversion>> {
         let Content::Tuple { shape, tuple } = &mut self.content else {
             return None;

@@ -1,6 +1,7 @@
 //! The core alone, from bytes of the stream to a confirmed position, without a runtime: servers that do what
 //! they are asked, or fail at random, and a clock that only the test moves.
 
+mod giant;
 mod table;
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
@@ -130,6 +131,8 @@ struct Run {
     marks: usize,
     /// Positions that checks wrote down.
     noted: Vec<Lsn>,
+    /// Those that are running.
+    conversions: VecDeque<(Seq, Box<Conversion>)>,
 }
 
 impl Run {
@@ -181,6 +184,7 @@ impl Run {
             notes: Vec::new(),
             marks: 0,
             noted: Vec::new(),
+            conversions: VecDeque::new(),
         };
         run.begin();
         run
@@ -294,7 +298,7 @@ impl Run {
                     let answer = |topic: TopicQuestion| (topic.number, Some(answer.clone()));
                     self.handle(Event::Topics(topics.into_iter().map(answer).collect()));
                 }
-                Command::Convert(..) => unreachable!("no row of a script is giant"),
+                Command::Convert(seq, work) => self.conversions.push_back((seq, work)),
                 Command::AskLimits(topics) => {
                     let answer = |(number, _)| (number, Limit::Unknown, Window::default());
                     self.handle(Event::Limits(topics.into_iter().map(answer).collect()));

@@ -111,6 +111,28 @@ fn a_giant_row_without_a_record_keeps_its_payload() {
 }
 
 #[test]
+fn a_giant_value_beside_the_payload_makes_a_letter_unless_it_is_unused() {
+    let (scene, walpost) = scene("text", "");
+    scene.sql.run("ALTER TABLE outbox ADD note text");
+    let (run, before) = warm(&scene, &walpost);
+    let long = format!("repeat('x', {BYTES} + 1)");
+    let half = format!("jsonb_build_object('h', repeat('x', {BYTES} / 2))");
+    for columns in [
+        &[("note", &*long)][..],
+        &[("aggregate_id", &*long)],
+        &[("headers", &*half), ("payload", &*half)],
+        &[],
+    ] {
+        scene.insert_row(columns);
+        costs(&scene, &run, before);
+    }
+    assert_eq!(scene.records().len(), 2);
+    assert_eq!(whole_letters(&scene), 2);
+    let statuses = "SELECT status::text FROM walpost.dead_letter ORDER BY id";
+    assert_eq!(scene.sql.column(statuses), ["pending", "pending", "held"]);
+}
+
+#[test]
 fn giant_rows_of_the_table_do_not_add_up() {
     let (scene, walpost) = scene("text", "");
     let (mut run, before) = warm(&scene, &walpost);

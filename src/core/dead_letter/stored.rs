@@ -129,12 +129,15 @@ const LONG: usize = 1 << 20;
 /// What stands in `raw` for a value that is in column `payload`.
 const IN_PAYLOAD: &str = "in_payload";
 
+/// Beside it: the offset of that value, in bytes.
+const AT: &str = "at";
+
 /// A row that no record could be made of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Raw {
     /// Column name → text.
     pub columns: Value,
-    /// The first long value.
+    /// The part of the tuple from the first long value to the last.
     pub long: Option<Bytes>,
 }
 
@@ -142,9 +145,11 @@ impl Raw {
     pub fn of(shape: &Shape, tuple: &Bytes) -> Raw {
         let mut long = None;
         let text = |value: Column<'_>| match value {
-            Column::Text(text) if text.len() > LONG && long.is_none() => {
-                long = Some(tuple.slice_ref(text));
-                json!({ IN_PAYLOAD: text.len() })
+            Column::Text(text) if text.len() > LONG => {
+                let start = text.as_ptr().addr() - tuple.as_ptr().addr();
+                let long = long.get_or_insert(start..start);
+                long.end = start + text.len();
+                json!({ IN_PAYLOAD: text.len(), AT: start - long.start })
             }
             Column::Text(text) => text_to_json(text),
             Column::Null | Column::Unchanged => Value::Null,
@@ -155,7 +160,7 @@ impl Raw {
         let columns: Map<_, _> = columns.zip(values.map(text)).collect();
         Raw {
             columns: columns.into(),
-            long,
+            long: long.map(|long| tuple.slice(long)),
         }
     }
 
@@ -168,27 +173,22 @@ impl Raw {
         texts.map(str::len).sum::<usize>() + self.long.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Its columns in the tuple format of the stream, written around the long value in its buffer.
-    pub fn into_tuple(mut self) -> Result<(Vec<String>, Vec<u8>), String> {
+    /// Its columns in the tuple format of the stream, written before the long values in their buffer.
+    pub fn into_tuple(self) -> Result<(Vec<String>, Vec<u8>), String> {
         let wrong = || "column raw is not a JSON object of strings".to_owned();
         let columns = self.columns.as_object().ok_or_else(wrong)?;
         let mut tuple = u16::try_from(columns.len())
             .map_err(|_| wrong())?
             .to_be_bytes()
             .to_vec();
-        let mut apart = None;
-        for value in columns.values() {
-            if value.get(IN_PAYLOAD).is_some() {
-                let long = self.long.take().ok_or_else(wrong)?;
-                tuple.push(b't');
-                tuple.extend(
-                    u32::try_from(long.len())
-                        .map_err(|_| wrong())?
-                        .to_be_bytes(),
-                );
-                apart = Some((tuple.len(), Vec::from(long)));
+        let (mut names, mut apart) = (Vec::new(), Vec::new());
+        for (name, value) in columns {
+            let number = |key: &str| usize::try_from(value.get(key)?.as_u64()?).ok();
+            if let Some(length) = number(IN_PAYLOAD) {
+                apart.push((number(AT).unwrap_or(0), length, name.clone()));
                 continue;
             }
+            names.push(name.clone());
             let Some(text) = text_from_json(value).ok_or_else(wrong)? else {
                 tuple.push(b'n');
                 continue;
@@ -198,15 +198,43 @@ impl Raw {
             tuple.extend(length.to_be_bytes());
             tuple.extend_from_slice(&text);
         }
-        if let Some((at, mut long)) = apart {
+        if !apart.is_empty() {
+            apart.sort();
+            let mut long = Vec::from(self.long.ok_or_else(wrong)?);
+            join(&mut tuple, &mut long, &apart)
+                .ok_or("column payload does not match column raw")?;
             long.try_reserve_exact(tuple.len())
                 .map_err(|error| error.to_string())?;
-            long.splice(..0, tuple.drain(..at));
-            long.append(&mut tuple);
+            long.splice(..0, tuple);
             tuple = long;
+            names.extend(apart.into_iter().map(|(.., name)| name));
         }
-        Ok((columns.keys().cloned().collect(), tuple))
+        Ok((names, tuple))
     }
+}
+
+/// Makes `long` the continuation of `tuple`, with the values at these offsets and of these lengths.
+fn join(tuple: &mut Vec<u8>, long: &mut Vec<u8>, values: &[(usize, usize, String)]) -> Option<()> {
+    let head =
+        |length: usize| Some([&b"t"[..], &u32::try_from(length).ok()?.to_be_bytes()].concat());
+    let ((_, first, _), others) = values.split_first()?;
+    // An operator may have replaced a single value.
+    let mut end = if others.is_empty() {
+        long.len()
+    } else {
+        *first
+    };
+    tuple.extend(head(end)?);
+    for &(at, length, _) in others {
+        let head = head(length)?;
+        long.get(at..)?.get(..length)?;
+        let gap = long.get_mut(end..at)?;
+        gap.get_mut(..head.len())?.copy_from_slice(&head);
+        long.copy_within(at..at + length, end + head.len());
+        end += head.len() + length;
+    }
+    long.truncate(end);
+    Some(())
 }
 
 /// Header `walpost_replay` of a letter that is sent.
@@ -245,22 +273,25 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_kept_apart_and_comes_back_at_its_place() {
+    fn long_values_are_kept_apart_and_come_back_under_their_names() {
         let (shape, _) = crate::core::send::tests::shape_of("stop");
-        let long = "x".repeat(LONG + 1);
-        let tuple = crate::core::send::tests::tuple("a", None, &long);
-        let raw = Raw::of(&shape, &tuple.clone().into());
-        assert!(raw.columns.to_string().len() < 1000);
-        let (names, back) = raw.into_tuple().unwrap();
-        assert_eq!(names.len(), shape.columns.len());
-        let texts = |tuple: &[u8]| {
-            let values = Tuple::from_bytes(tuple).values();
-            let mut texts: Vec<_> = values.map(|value| format!("{value:?}")).collect();
-            // JSON has its own order of columns.
-            texts.sort();
-            texts
-        };
-        assert_eq!(texts(&back), texts(&tuple));
+        let [a, b, c] = ["a", "bb", "cd"].map(|text| text.repeat(LONG + 1));
+        for (topic, key) in [("a", None), (&*a, Some("k")), (&*a, Some(&*b))] {
+            let tuple = crate::core::send::tests::tuple(topic, key, &c);
+            let raw = Raw::of(&shape, &tuple.clone().into());
+            assert!(raw.columns.to_string().len() < 1000);
+            let edited = Raw {
+                long: Some("short".into()),
+                ..raw.clone()
+            };
+            assert_eq!(edited.into_tuple().is_ok(), key.is_none());
+            let (names, back) = raw.into_tuple().unwrap();
+            assert_eq!(back.len(), tuple.len());
+            for (name, value) in shape.columns.iter().zip(Tuple::from_bytes(&tuple).values()) {
+                let index = names.iter().position(|other| other == name).unwrap();
+                assert!(Tuple::from_bytes(&back).values().nth(index) == Some(value));
+            }
+        }
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! A giant payload leaves its row and is converted to the record's value once, off the loop. The ledger, the producer
-//! and a dead letter then share that value.
+//! and a dead letter then share that value. Giant values of other columns leave the row too, and no record is made of them.
 
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
-    json,
+    GIANT, json,
     json_expansion::Pruner,
     mapper::Mapper,
     payload::{Content, Payload, content_of, decode_digits, is_blank, is_hex, not_hex},
@@ -34,8 +34,8 @@ pub type Allocate = fn(usize) -> Option<Vec<u8>>;
 pub struct Conversion {
     shape: Arc<Shape>,
     tuple: Vec<u8>,
+    /// Empty if the payload stays in its row.
     payload: Range<usize>,
-    form: Form,
     /// What the mapper needs beside the columns.
     read: (Origin, Position, PgTime),
 }
@@ -45,36 +45,46 @@ pub enum Converted {
     /// The record's value, and what the payload in it is.
     Value(Bytes, Content),
     Tombstone,
+    /// The record needs none of the giant values.
+    Unused,
     /// The whole tuple, unchanged, for the dead letter.
     Unmappable(Bytes, Unmappable),
 }
 
 impl Conversion {
-    /// Takes a payload of at least `least` bytes out of the tuple, and leaves NULL there.
+    /// Takes giant values and a payload of more than `most` bytes out of the tuple, and leaves NULL there.
     pub fn take(
         shape: &Arc<Shape>,
         tuple: &mut Box<[u8]>,
-        least: usize,
+        most: usize,
         read: (Origin, Position, PgTime),
     ) -> Option<Conversion> {
-        let (mapping, field) = (&shape.mapping, shape.role(Role::Payload)?);
-        let name = mapping.column(Role::Payload)?;
-        let uses = mapping.all_columns().chain([mapping.order_by.as_str()]);
-        let Value::Text(text) = Tuple::from_bytes(tuple).values().nth(field.index)? else {
-            return None;
-        };
-        // A key or a header that is made of the same column needs it in the row.
-        if text.len() < least || uses.filter(|used| *used == name).count() > 1 {
+        let (mut rest, mut payload, mut end) = (Vec::new(), 0..0, 0);
+        for (index, value) in Tuple::from_bytes(tuple).values().enumerate() {
+            let is_payload = shape
+                .role(Role::Payload)
+                .is_some_and(|field| field.index == index);
+            let most = if is_payload { most } else { GIANT };
+            if let Value::Text(text) = value
+                && text.len() > most
+            {
+                let start = text.as_ptr().addr() - tuple.as_ptr().addr();
+                rest.extend(&tuple[end..start - VALUE_HEAD]);
+                rest.push(b'n');
+                end = start + text.len();
+                if is_payload {
+                    payload = start..end;
+                }
+            }
+        }
+        if rest.is_empty() {
             return None;
         }
-        let start = text.as_ptr().addr() - tuple.as_ptr().addr();
-        let payload = start..start + text.len();
-        let rest = [&tuple[..start - VALUE_HEAD], b"n", &tuple[payload.end..]].concat();
+        rest.extend(&tuple[end..]);
         Some(Conversion {
             shape: shape.clone(),
             tuple: std::mem::replace(tuple, rest.into()).into(),
             payload,
-            form: field.form,
             read,
         })
     }
@@ -87,9 +97,16 @@ impl Conversion {
 
     /// An error leaves the tuple unchanged.
     fn convert(&mut self, allocate: Allocate) -> Result<Converted, Unmappable> {
+        let field = self.shape.role(Role::Payload);
+        let Some(field) = field.filter(|_| !self.payload.is_empty()) else {
+            let (origin, position, committed_at) = self.read;
+            let row = OutboxRow::new(&self.shape, Tuple::from_bytes(&self.tuple))?;
+            Mapper::default().record(&row, origin, position, committed_at)?;
+            return Ok(Converted::Unused);
+        };
         let (mapping, text) = (&self.shape.mapping, &self.tuple[self.payload.clone()]);
-        let is_hex = matches!(self.form, Form::Bytea | Form::Gone) && is_hex(text);
-        let (content, bytes) = match self.form {
+        let is_hex = matches!(field.form, Form::Bytea | Form::Gone) && is_hex(text);
+        let (content, bytes) = match field.form {
             _ if is_hex => (Content::Bytes, &text[2..]),
             Form::Bytea => return Err(not_hex("payload")),
             form => (content_of(text, form, mapping), text),

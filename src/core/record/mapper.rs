@@ -94,7 +94,7 @@ impl Mapper {
         })
     }
 
-    /// The same of a row whose giant payload was taken out.
+    /// The same of a row whose giant values were taken out.
     pub fn converted<'a>(
         &'a mut self,
         row: &OutboxRow<'a>,
@@ -106,6 +106,7 @@ impl Mapper {
         let (payload, content) = match converted {
             Converted::Value(value, content) => (Some(&value[..]), Some(*content)),
             Converted::Tombstone => (None, None),
+            Converted::Unused => return self.record(row, origin, position, committed_at),
             Converted::Unmappable(_, why) => return Err(why.clone()),
         };
         let record = self.around(row, content, origin, position, committed_at)?;

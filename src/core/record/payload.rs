@@ -62,7 +62,7 @@ pub fn payload<'a>(
     let Some(field) = row.shape.role(Role::Payload) else {
         return Ok(None);
     };
-    let Some(text) = row.column(field.index)? else {
+    let Some(text) = row.payload()? else {
         return Ok(None);
     };
     let is_decoded = bytes(text, field, "payload", buffer)?;

@@ -1,7 +1,10 @@
 //! A row of the outbox table: its tuple, by the shape that it was written in. Nothing is parsed
 //! that isn't mapped.
 
-use super::relation::{Field, Role, Shape};
+use super::{
+    GIANT,
+    relation::{Field, Role, Shape},
+};
 use crate::core::pgoutput::{Tuple, Value};
 
 /// A row that no record can be made from, or that no topic will take.
@@ -94,8 +97,31 @@ impl<'a> OutboxRow<'a> {
         field.map_or(Ok(None), |field| self.column(field.index))
     }
 
-    /// Any column, by its place in the tuple.
+    /// The only value that may be giant.
+    pub fn payload(&self) -> Result<Option<&'a [u8]>, Unmappable> {
+        let field = self.shape.role(Role::Payload);
+        field.map_or(Ok(None), |field| self.of_any_length(field.index))
+    }
+
+    /// Any column, by its place in the tuple. A giant value is refused: keys, headers and names are copied freely.
     pub fn column(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
+        match self.of_any_length(index)? {
+            Some(text) if text.len() > GIANT => Err(self.too_long(index, text.len())),
+            text => Ok(text),
+        }
+    }
+
+    #[cold]
+    fn too_long(&self, index: usize, length: usize) -> Unmappable {
+        let name = self.shape.columns.get(index);
+        let name = name.map_or("an added column".into(), |name| format!("column {name}"));
+        let text = format!(
+            "{name} has {length} bytes, but only a record's payload may have more than {GIANT}"
+        );
+        Unmappable::new("column_too_long", text)
+    }
+
+    fn of_any_length(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
         if let Some(value) = self.shape.added_value(index) {
             return Ok(value);
         }

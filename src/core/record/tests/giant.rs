@@ -77,8 +77,23 @@ fn a_row_without_a_record_stays_whole() {
 }
 
 #[test]
-fn a_payload_that_is_also_the_key_stays_in_its_row() {
-    assert_eq!(apart("key = 'payload'", &row(&[]), |_| None), None);
+fn only_the_payload_of_a_record_may_be_giant() {
+    let long = "x".repeat(GIANT + 1);
+    for column in [
+        "headers",
+        "event_id",
+        "event_type",
+        "aggregate_type",
+        "payload",
+    ] {
+        let cells = row(&[(column, TEXT, Some(&long))]);
+        let record = apart("key = 'payload'", &cells, |_| None).unwrap();
+        assert_eq!(
+            record.err().map(|why| why.code),
+            Some("column_too_long"),
+            "{column}"
+        );
+    }
 }
 
 #[test]
