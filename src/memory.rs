@@ -10,7 +10,7 @@ const MUCH: usize = 16 << 20;
 
 const FIX: &str = "raise the memory limit of this process or leave the row out, see docs/incidents.md#a-row-is-too-large-for-the-memory";
 
-/// In bytes: what the rest of the process may need while a buffer is filled.
+/// In bytes: what the rest of the process may need while a buffer is filled, at most.
 const SPARE: usize = 64 << 20;
 
 /// In bytes: with this much left, the largest rows fit beside each other.
@@ -30,7 +30,7 @@ pub fn buffer(bytes: usize) -> Option<Vec<u8>> {
     }
     let _alone = CHECKING.lock();
     match left(|path| fs::read_to_string(path).ok()) {
-        Some(left) if left < bytes + SPARE => return None,
+        Some(left) if left < bytes + SPARE.min(2 * bytes) => return None,
         // Only pages that were written count for the next check.
         Some(left) if (left as u64) < PLENTY => {
             for page in buffer.spare_capacity_mut().chunks_mut(4096) {

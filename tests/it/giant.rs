@@ -80,13 +80,14 @@ fn a_row_that_does_not_fit_is_named_and_rows_before_it_are_confirmed() {
     let giant = Sql::new(scene.server.superuser(&scene.tag));
     let row = scene.row(&[("payload", "repeat('x', 100000000)")]);
     giant.run(&format!("BEGIN; {row}"));
-    let before = scene.current_lsn();
     run.signal(Signal::STOP);
     scene.insert_row(&[]);
     giant.run("COMMIT");
     run.signal(Signal::CONT);
     run.wait_says("is stuck at the transaction", 60);
     assert!(run.says("not enough memory for a row of 100000"));
+    let records = scene.wait_records(2);
+    let before = records[1].arrived().position.expect("a position").commit;
     until("the slot passes the row before it", 60, || {
         (scene.confirmed() > before).then_some(())
     });

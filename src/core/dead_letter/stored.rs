@@ -1,6 +1,8 @@
 //! What a dead letter holds: a record as it is to be sent, or the columns of a row that no record
 //! could be made of.
 
+use std::ops::Range;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -129,8 +131,11 @@ const LONG: usize = 1 << 20;
 /// What stands in `raw` for a value that is in column `payload`.
 const IN_PAYLOAD: &str = "in_payload";
 
-/// Beside it: the offset of that value, in bytes.
+/// Beside it: the offset of that value, and the length of column `payload` when it was written, in bytes.
 const AT: &str = "at";
+const OF: &str = "of";
+
+const MISMATCH: &str = "column payload does not match column raw";
 
 /// A row that no record could be made of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,7 +162,10 @@ impl Raw {
         };
         let columns = shape.columns.iter().cloned();
         let values = Tuple::from_bytes(tuple).values();
-        let columns: Map<_, _> = columns.zip(values.map(text)).collect();
+        let mut columns: Map<_, _> = columns.zip(values.map(text)).collect();
+        for value in columns.values_mut().filter(|value| value.get(AT).is_some()) {
+            value[OF] = long.as_ref().map(Range::len).into();
+        }
         Raw {
             columns: columns.into(),
             long: long.map(|long| tuple.slice(long)),
@@ -185,6 +193,13 @@ impl Raw {
         for (name, value) in columns {
             let number = |key: &str| usize::try_from(value.get(key)?.as_u64()?).ok();
             if let Some(length) = number(IN_PAYLOAD) {
+                let stored = self.long.as_ref().map_or(0, Bytes::len);
+                let length = match number(OF).unwrap_or(length) {
+                    // An operator may have replaced a value that has the column to itself.
+                    of if of == length => stored,
+                    of if of == stored => length,
+                    _ => return Err(MISMATCH.into()),
+                };
                 apart.push((number(AT).unwrap_or(0), length, name.clone()));
                 continue;
             }
@@ -201,8 +216,7 @@ impl Raw {
         if !apart.is_empty() {
             apart.sort();
             let mut long = Vec::from(self.long.ok_or_else(wrong)?);
-            join(&mut tuple, &mut long, &apart)
-                .ok_or("column payload does not match column raw")?;
+            join(&mut tuple, &mut long, &apart).ok_or(MISMATCH)?;
             long.try_reserve_exact(tuple.len())
                 .map_err(|error| error.to_string())?;
             long.splice(..0, tuple);
@@ -217,13 +231,11 @@ impl Raw {
 fn join(tuple: &mut Vec<u8>, long: &mut Vec<u8>, values: &[(usize, usize, String)]) -> Option<()> {
     let head =
         |length: usize| Some([&b"t"[..], &u32::try_from(length).ok()?.to_be_bytes()].concat());
-    let ((_, first, _), others) = values.split_first()?;
-    // An operator may have replaced a single value.
-    let mut end = if others.is_empty() {
-        long.len()
-    } else {
-        *first
-    };
+    let (&(at, mut end, _), others) = values.split_first()?;
+    long.get(at..)?.get(..end)?;
+    if at > 0 {
+        long.copy_within(at..at + end, 0);
+    }
     tuple.extend(head(end)?);
     for &(at, length, _) in others {
         let head = head(length)?;
@@ -347,5 +359,21 @@ mod tests {
         let of_the_table = [entry("walpost_replay", Some(b"recover")), entry("x", None)];
         assert_eq!(names(&of_the_table, true), "walpost_replay=dead-letter x=-");
         assert_eq!(names(&[], true), "walpost_replay=dead-letter");
+    }
+
+    #[test]
+    fn a_raw_row_that_an_operator_edited_has_the_right_bytes_or_is_refused() {
+        let tuple = |marker: Value, long: &'static str| {
+            let (columns, long) = (json!({ "a": null, "b": marker }), Some(long.into()));
+            Raw { columns, long }.into_tuple().map(|(_, tuple)| tuple)
+        };
+        let expected = Ok(b"\0\x02nt\0\0\0\x02bb".to_vec());
+        let second = json!({ IN_PAYLOAD: 2, AT: 8, OF: 10 });
+        assert_eq!(tuple(second.clone(), "aaa.....bb"), expected);
+        assert_eq!(tuple(second, "a longer payload"), Err(MISMATCH.into()));
+        assert_eq!(
+            tuple(json!({ IN_PAYLOAD: 9, AT: 0, OF: 9 }), "bb"),
+            expected
+        );
     }
 }
