@@ -16,6 +16,8 @@ mod layout;
 mod letters;
 mod members;
 mod observer;
+#[cfg_attr(not(feature = "faults"), expect(dead_code))]
+mod occasion;
 mod operator;
 mod passed;
 mod publication;
@@ -36,7 +38,6 @@ use self::{
     keeper::Keeper,
     kept::Kept,
     kinds::Kinds,
-    layout::Layout,
     members::Members,
     observer::Observed,
     report::Report,
@@ -64,7 +65,8 @@ const MEMORY: u64 = 128 << 20;
 #[test]
 #[ignore = "a minute and more of random faults; scripts/torture runs it"]
 fn torture() {
-    let report = run(setting("TORTURE_SEED", 1), None);
+    let seed = setting("TORTURE_SEED", 1);
+    let report = run(seed, Kinds::wanted(seed), None);
     assert!(
         report.is_clean(),
         "the promise was broken:\n{}",
@@ -77,34 +79,40 @@ fn torture() {
 #[test]
 #[ignore = "minutes of random faults; scripts/torture --prove runs it"]
 fn prove() {
+    use occasion::Occasion;
     use walpost::faults;
     const AHEAD: &[&str] = &["slot ahead", "lost"];
-    const DISORDER: &[&str] = &[
-        "out of order",
-        "repeated, but not as a suffix",
-        "old event last",
-    ];
     // The promise that each one breaks, by what must be found.
     let all: [(&str, &[&str]); 9] = [
         (faults::LOSE_AT_CHANGE, &["lost"]),
         (faults::CONFIRM_BEFORE_DELIVERY, AHEAD),
         (faults::CONFIRM_KEEPALIVES, AHEAD),
         (faults::CONFIRM_UNWRITTEN, AHEAD),
-        (faults::DROP_OUTCOME, AHEAD),
-        (faults::NOTE_EARLY, AHEAD),
-        (faults::PASS_HELD, DISORDER),
-        (faults::TRUST_BROKERS, DISORDER),
+        (faults::DROP_OUTCOME, &["lost"]),
+        (faults::NOTE_EARLY, &["lost"]),
+        (faults::PASS_HELD, &["out of order"]),
+        (faults::TRUST_BROKERS, &["out of order"]),
         (faults::SEND_UNVERIFIED, &["not fenced"]),
     ];
     let wanted = std::env::var("TORTURE_FAULT").unwrap_or_default();
-    let is_wanted = |fault: &&(&str, &[&str])| wanted.is_empty() || wanted == fault.0;
+    let is_wanted = |fault: &&(&str, &[&str])| {
+        wanted.is_empty() || wanted.split(',').any(|name| name == fault.0)
+    };
+    for name in wanted.split_terminator(',') {
+        assert!(
+            all.iter().any(|fault| fault.0 == name),
+            "the torture has no fault {name}"
+        );
+    }
     let seed = setting("TORTURE_SEED", 1);
-    let mut missed = Vec::new();
+    let (mut missed, mut passed) = (Vec::new(), Vec::new());
     for (fault, signs) in all.iter().filter(is_wanted) {
         println!("\ndeliberate fault: {fault}");
+        let occasion = Occasion::of(fault);
         // Not every history gives it an occasion.
         let is_found = (seed..seed + ATTEMPTS).any(|seed| {
-            let report = run(seed, Some(fault));
+            let kinds = occasion.map_or_else(|| Kinds::wanted(seed), Occasion::kinds);
+            let report = run(seed, kinds, Some(fault));
             // One that gets stuck is noticed by anybody: that proves nothing.
             assert!(!report.has("not drained"), "{fault} is no such fault");
             signs.iter().any(|sign| report.has(sign))
@@ -113,6 +121,13 @@ fn prove() {
         println!("deliberate fault {fault}: {outcome}");
         if !is_found {
             missed.push(*fault);
+        }
+        // Otherwise the finding could be the history's doing.
+        if let Some(occasion) = occasion.filter(|occasion| !passed.contains(occasion)) {
+            println!("\nthe same history without {fault}");
+            let report = run(seed, occasion.kinds(), None);
+            assert!(report.is_clean(), "without {fault}:\n{}", report.brief());
+            passed.push(occasion);
         }
     }
     assert!(missed.is_empty(), "the torture does not see {missed:?}");
@@ -129,22 +144,14 @@ fn setting(variable: &str, default: u64) -> u64 {
 }
 
 /// One run, told as it goes. `deliberate` is a fault that the publisher has in it.
-fn run(seed: u64, deliberate: Option<&str>) -> Report {
+fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let seconds = setting("TORTURE_SECONDS", 60);
     println!("seed {seed}, {seconds} s");
-    let kinds = match deliberate {
-        // It shows next to a gap's edges, where the verdict excuses other rows.
-        Some(walpost::faults::LOSE_AT_CHANGE) => Kinds {
-            only_gaps: true,
-            ..Kinds::none()
-        },
-        _ => Kinds::wanted(Layout::of(seed)),
-    };
     let mut dice = Dice::from_seed(seed);
     // Where few rows may be on their way, nothing is received once they are, and hardly anything can
     // be confirmed too early.
-    let roomy = deliberate.is_some();
-    let mut world = World::new(kinds, roomy, &mut dice.fork());
+    let is_proof = deliberate.is_some() || kinds.occasion.is_some();
+    let mut world = World::new(kinds, is_proof, &mut dice.fork());
     println!("  {}", world.described);
     if let Some(fault) = deliberate {
         for walpost in &mut world.walposts {
@@ -164,7 +171,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         ..
     } = &mut world;
     let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
-    let mut observed = Observed::of(scene);
+    let mut observed = Observed::of(scene, world::observed_publication(scene, kinds));
     let load = World::load(scene, kinds, &mut dice.fork());
     let mut keeper = Keeper::new(scene, walposts, wires, second, kinds, &history);
     keeper.is_roomy = in_flight >= ROOMY;
@@ -192,7 +199,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
                 }));
             }
         }
-        if kinds.poison {
+        if kinds.random_poison() {
             part(Box::new(|dice| letters::operate(scene, history, dice)));
         }
         if let Some(members) = &mut members {
@@ -217,7 +224,7 @@ fn run(seed: u64, deliberate: Option<&str>) -> Report {
         let text = format!("a process had {} MiB resident", peak >> 20);
         history.found("memory", None, text);
     }
-    if deliberate.is_none() {
+    if !is_proof {
         let (walpost, wires) = (&mut walposts[..1], &wires[..1]);
         finale::poison(
             scene,

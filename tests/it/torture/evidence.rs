@@ -44,6 +44,8 @@ pub struct Evidence {
     pub(super) letters: HashMap<String, Moment>,
     /// Events that an operator gave up.
     pub(super) ignored: HashSet<String>,
+    /// Event id → the moment at which clean-up removed its row.
+    removed: HashMap<String, Moment>,
     /// Event id → the moment from which on the table lacked a later row of its key.
     followed_by_hole: HashMap<String, Moment>,
 }
@@ -131,6 +133,7 @@ impl Evidence {
             released,
             letters: letters(scene),
             ignored: ignored(scene),
+            removed: removed(scene),
             followed_by_hole: followed_by_hole(scene),
         }
     }
@@ -189,6 +192,7 @@ impl Evidence {
         let judged = terms.judge(&owed, &arrived, is_letter);
         self.tell(&judged.verdict, history);
         self.judge_asked_for(history);
+        self.judge_removed(&owed, history);
         if let Some(text) = &judged.unfenced {
             history.found("not fenced", None, text.clone());
         }
@@ -247,6 +251,19 @@ impl Evidence {
         let kinds = [Fault::Invented, Fault::Altered, Fault::Split];
         verdict.faults.retain(|fault, _| kinds.contains(fault));
         self.tell(&verdict, history);
+    }
+
+    /// Clean-up removes a row only when its event is in Kafka, even if the stream would still deliver it.
+    fn judge_removed(&self, owed: &[Committed], history: &History) {
+        for Committed { id, .. } in owed {
+            if let Some(at) = self.removed.get(id)
+                && self.first.get(id).is_none_or(|first| first > at)
+            {
+                let around = self.around(Some(id), history);
+                let text = format!("event {id} was not in Kafka when its row was removed{around}");
+                return history.found("removed early", Some(*at), text);
+            }
+        }
     }
 
     /// Events that operators gave up.
@@ -348,6 +365,11 @@ fn letters(scene: &Scene) -> HashMap<String, Moment> {
         "SELECT event_id, floor(extract(epoch FROM min(pg_xact_commit_timestamp({WRITTEN_BY}::xid))) * 1000)::bigint
          FROM public.letters WHERE event_id IS NOT NULL GROUP BY event_id"
     ))
+}
+
+fn removed(scene: &Scene) -> HashMap<String, Moment> {
+    let query = "SELECT event_id, floor(extract(epoch FROM at) * 1000)::bigint FROM public.removed";
+    moments(scene, query)
 }
 
 /// Clean-up goes by the numbers of transactions, which are not in commit order.

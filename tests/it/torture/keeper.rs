@@ -129,15 +129,15 @@ impl<'a> Keeper<'a> {
     /// Looks after them until the run is over.
     pub fn keep(&mut self, cluster: &Mutex<Cluster>, mut dice: Dice) {
         self.start_all();
+        if let Some(occasion) = self.kinds.occasion {
+            return self.provoke(occasion, &mut dice);
+        }
         for n in 1_u64.. {
-            for _ in 0..dice.between(4, 50) {
-                if !self.history.pass(200) {
-                    return;
-                }
-                self.look();
+            if !self.pause(&mut dice) {
+                return;
             }
             // What stands still would be cured by the next fault.
-            if n.is_multiple_of(3) && !self.kinds.only_gaps {
+            if n.is_multiple_of(3) {
                 self.history.truce(true);
                 let lasts = *dice.pick(&[true, true, false]);
                 if self.rest() && lasts {
@@ -148,11 +148,11 @@ impl<'a> Keeper<'a> {
                 continue;
             }
             match dice.between(0, 20) {
-                _ if self.kinds.only_gaps => self.change_publication(&mut dice),
+                _ if self.kinds.commands => self.operate(&mut dice),
                 0..2 if self.kinds.slot_loss => self.lose_slot(cluster, &mut dice),
                 2..4 if self.kinds.publication => self.change_publication(&mut dice),
                 4..6 if self.kinds.schema => self.change_table(&mut dice),
-                6..9 => self.try_command(&mut dice),
+                6..9 => self.operate(&mut dice),
                 _ => {
                     let n = self.victim(&mut dice);
                     self.harm(n, &mut dice);
@@ -161,19 +161,34 @@ impl<'a> Keeper<'a> {
         }
     }
 
+    /// Between two faults. `false`: the run is over.
+    pub(super) fn pause(&mut self, dice: &mut Dice) -> bool {
+        for _ in 0..dice.between(4, 50) {
+            if !self.history.pass(200) {
+                return false;
+            }
+            self.look();
+        }
+        true
+    }
+
+    pub(super) fn publishing(&self) -> Option<usize> {
+        let publishes = |one: &Publisher| one.role().as_deref() == Some("publisher");
+        self.publishers.iter().position(publishes)
+    }
+
     /// Mostly the one that publishes: what happens to a standby shows little.
     fn victim(&self, dice: &mut Dice) -> usize {
         let any = dice.between(0, self.publishers.len() as u64) as usize;
-        let publishes = |one: &Publisher| one.role().as_deref() == Some("publisher");
         match *dice.pick(&[true, true, true, false]) {
-            true => self.publishers.iter().position(publishes).unwrap_or(any),
+            true => self.publishing().unwrap_or(any),
             false => any,
         }
     }
 
     /// Nothing new is done, and all that is committed by now arrives: no restart and no new connection of ours
     /// helps. `false`: it goes on well, but there is more than can arrive in a short time.
-    fn rest(&mut self) -> bool {
+    pub(super) fn rest(&mut self) -> bool {
         self.history.note("everybody", "rests");
         while !self.history.is_calm() && self.history.pass(100) {
             self.look();

@@ -1,6 +1,6 @@
 //! What beside faults of servers, wires and processes is done; each kind can be left out.
 
-use super::layout::Layout;
+use super::{layout::Layout, occasion::Occasion, setting};
 use crate::harness::load::Kind;
 
 #[derive(Clone, Copy, Debug)]
@@ -17,8 +17,12 @@ pub struct Kinds {
     pub schema: bool,
     /// Rows that cannot be published become dead letters, and operators act on them at random.
     pub poison: bool,
-    /// Nothing happens but gaps of the publication, and the operator accepts them.
-    pub only_gaps: bool,
+    /// Operators' commands take the place of harm to publishers, slot, publication and table.
+    pub commands: bool,
+    /// The publication is `FOR ALL TABLES`, so the stream has walpost's own tables, too.
+    pub all_tables: bool,
+    /// Nothing else happens.
+    pub occasion: Option<Occasion>,
     pub layout: Layout,
 }
 
@@ -32,13 +36,15 @@ impl Kinds {
             publication: false,
             schema: false,
             poison: false,
-            only_gaps: false,
+            commands: false,
+            all_tables: false,
+            occasion: None,
             layout: Layout::OneTable,
         }
     }
 
     /// All but those that `TORTURE_WITHOUT` names, with commas between.
-    pub fn wanted(layout: Layout) -> Kinds {
+    pub fn wanted(seed: u64) -> Kinds {
         let text = std::env::var("TORTURE_WITHOUT").unwrap_or_default();
         let left_out: Vec<&str> = text.split(',').filter(|name| !name.is_empty()).collect();
         let names = [
@@ -54,23 +60,38 @@ impl Kinds {
         }
         let [servers, take_overs, slot_loss, publication, schema, poison] =
             names.map(|name| !left_out.contains(&name));
+        let layout = Layout::of(seed);
+        // Such a publication would give the rows of the two tables their parent's name.
+        let all_tables = seed.is_multiple_of(4) && layout != Layout::TwoTables;
         Kinds {
             servers,
             take_overs,
             slot_loss,
-            publication,
+            // No table can leave it.
+            publication: publication && !all_tables,
             schema,
             poison,
-            only_gaps: false,
+            commands: setting("TORTURE_COMMANDS", 0) > 0,
+            all_tables,
+            occasion: None,
             layout,
         }
+    }
+
+    pub fn only_gaps(self) -> bool {
+        self.occasion == Some(Occasion::Gaps)
+    }
+
+    /// Writers add rows that cannot be published, and operators act on the letters. They would ignore an occasion's letter.
+    pub fn random_poison(self) -> bool {
+        self.poison && self.occasion.is_none()
     }
 
     /// Without those that are left out.
     pub fn of(self, all: &[Kind]) -> Vec<Kind> {
         let is_wanted = |kind: &&Kind| match kind {
             Kind::Alter => self.schema,
-            Kind::Poison => self.poison,
+            Kind::Poison => self.random_poison(),
             _ => true,
         };
         all.iter().filter(is_wanted).copied().collect()

@@ -32,10 +32,10 @@ pub struct Observed<'a> {
 }
 
 impl Observed<'_> {
-    pub fn of(scene: &Scene) -> Observed<'_> {
+    pub fn of(scene: &Scene, publication: String) -> Observed<'_> {
         Observed {
             samples: Vec::new(),
-            decoder: Decoder::new(scene),
+            decoder: Decoder::new(scene, publication),
         }
     }
 
@@ -96,15 +96,17 @@ const LOOK: usize = 20_000;
 pub struct Decoder<'a> {
     scene: &'a Scene,
     sql: Sql,
+    publication: String,
     /// Event id → position.
     pub positions: HashMap<String, Position>,
 }
 
 impl Decoder<'_> {
-    pub fn new(scene: &Scene) -> Decoder<'_> {
+    pub fn new(scene: &Scene, publication: String) -> Decoder<'_> {
         Decoder {
             sql: Sql::new(scene.server.superuser(&scene.tag)),
             scene,
+            publication,
             positions: HashMap::new(),
         }
     }
@@ -127,7 +129,7 @@ impl Decoder<'_> {
         let rows = self.sql.try_typed(&format!(
             "SELECT substr(data, 1, 120) FROM pg_logical_slot_peek_binary_changes('{slot}', NULL, {LOOK},
              'proto_version', '1', 'publication_names', '{}', 'messages', 'true')",
-            self.scene.tag
+            self.publication
         ))?;
         learn_positions(rows.iter().map(|row| row.get(0)), &mut self.positions);
         let Some(end) = rows.iter().rev().find_map(|row| commit_end(row.get(0))) else {

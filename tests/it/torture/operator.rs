@@ -109,8 +109,25 @@ impl Keeper<'_> {
         self.history.distrust_slot(false);
     }
 
-    /// A command that changes nothing, whatever the moment: at most it is refused.
-    pub(super) fn try_command(&mut self, dice: &mut Dice) {
+    /// Commands that no publisher has asked for.
+    pub(super) fn operate(&mut self, dice: &mut Dice) {
+        match dice.between(0, 4) {
+            0 if self.kinds.slot_loss => self.reinstall(dice),
+            1 => {
+                self.history.fault("operator", "all rows again", "");
+                self.command(&["init", "--include-existing", "--detach"], 0, dice);
+            }
+            _ => {}
+        }
+        for _ in 0..dice.between(2, 7) {
+            if !self.history.is_over() {
+                self.try_command(dice);
+            }
+        }
+    }
+
+    /// A command that breaks no promise, whatever the moment: at most it is refused.
+    fn try_command(&mut self, dice: &mut Dice) {
         let last = self.ask("SELECT coalesce(max(seq), 0) FROM public.outbox");
         let last: u64 = last.and_then(|text| text.parse().ok()).unwrap_or_default();
         let [from, to] = [last.saturating_sub(dice.between(1, 400)), last].map(|n| n.to_string());
@@ -126,7 +143,13 @@ impl Keeper<'_> {
             "--to-seq",
             &to,
         ];
-        let all: [&[&str]; 11] = [
+        let letter = self.ask("SELECT max(id) FROM walpost.dead_letter");
+        let letter = letter.unwrap_or_else(|| "1".into());
+        let event = self.ask(&format!(
+            "SELECT event_id FROM public.outbox WHERE seq >= {from} ORDER BY seq LIMIT 1"
+        ));
+        let event = event.unwrap_or_else(|| "none".into());
+        let all: [&[&str]; 18] = [
             &replay,
             &replay,
             &["recover"],
@@ -144,6 +167,14 @@ impl Keeper<'_> {
                 "at random",
             ],
             &["dead-letters", "replay", "--all", "--limit", "3"],
+            &["dead-letters", "ignore", &letter, "--reason", "at random"],
+            &["dead-letters", "resend", &letter],
+            &["dead-letters", "resend", "--event-id", &event],
+            &["cleanup", "--for", "3s"],
+            &["cleanup", "--dry-run"],
+            &["resume"],
+            // Without --yes it must drop nothing.
+            &["uninstall", "--json"],
         ];
         let arguments = *dice.pick(&all);
         self.history.fault("operator", arguments[0], "");

@@ -41,7 +41,7 @@ impl Gap {
 
 impl Keeper<'_> {
     pub(super) fn change_publication(&mut self, dice: &mut Dice) {
-        let is_gap = *dice.pick(&[true, true, false]) || self.kinds.only_gaps;
+        let is_gap = *dice.pick(&[true, true, false]) || self.kinds.only_gaps();
         let table = *dice.pick(self.kinds.layout.tables());
         if *dice.pick(&[true, false]) {
             for n in 0..self.publishers.len() {
@@ -69,7 +69,7 @@ impl Keeper<'_> {
             "walpost recover",
             "walpost init --accept-publication",
         ];
-        let is_accepted = *dice.pick(&[true, false, false]) || !is_gap || self.kinds.only_gaps;
+        let is_accepted = *dice.pick(&[true, false, false]) || !is_gap || self.kinds.only_gaps();
         if self.all_refuse(&words) {
             if is_accepted {
                 self.command(&["init", "--accept-publication"], 0, dice);

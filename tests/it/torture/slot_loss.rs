@@ -60,6 +60,42 @@ impl Keeper<'_> {
         self.start_all();
     }
 
+    /// `uninstall` with a backlog and open letters, then `init --include-existing`: no row may be missing.
+    pub(super) fn reinstall(&mut self, dice: &mut Dice) {
+        self.history.fault("operator", "uninstall and init", "");
+        self.history.distrust_slot(true);
+        // A statement that a wire holds back could drop the next slot.
+        self.history.truce(true);
+        self.end_all(*dice.pick(&[true, false]));
+        while !self.history.is_calm() && self.history.pass(100) {}
+        // Without its comment the publication stays. The observer's slot could not decode past a time without it.
+        let name = &self.scene.tag;
+        self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
+        // The server may not have noticed yet that its reader is gone.
+        self.surely(
+&format!("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{name}'"),
+&format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{name}' AND NOT active"),
+);
+        self.command(&["uninstall", "--yes"], 0, dice);
+        self.history.pass(dice.between(0, 3_000));
+        let kills = *dice.pick(&[0, 0, 1, 2]);
+        self.command(&["init", "--include-existing", "--detach"], kills, dice);
+        self.history.distrust_slot(false);
+        self.start_all();
+    }
+
+    pub(super) fn drop_slot(&self) {
+        let slot = &self.scene.tag;
+        let drop = format!(
+            "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}' AND active;
+             SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active"
+        );
+        let is_gone = format!(
+            "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
+        );
+        self.surely(&drop, &is_gone);
+    }
+
     fn end_all(&mut self, is_clean: bool) {
         for n in 0..self.publishers.len() {
             if is_clean {
@@ -73,16 +109,9 @@ impl Keeper<'_> {
     /// The way that it went: some need what isn't always there.
     fn take_place(&self, wanted: Way, cluster: &Mutex<Cluster>) -> Way {
         let slot = &self.scene.tag;
-        let drop = format!(
-            "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}' AND active;
-             SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active"
-        );
-        let is_gone = format!(
-            "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
-        );
         match wanted {
             Way::MadeAnew if self.is_given_back() => {
-                self.surely(&drop, &is_gone);
+                self.drop_slot();
                 self.surely(
                     &format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"),
                     &format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"),
@@ -104,11 +133,11 @@ impl Keeper<'_> {
                 cluster.fail_over(Some(slot));
             }
             Way::TakenAway => {
-                self.surely(&drop, &is_gone);
+                self.drop_slot();
                 return Way::TakenAway;
             }
             _ => {
-                self.surely(&drop, &is_gone);
+                self.drop_slot();
                 return Way::Dropped;
             }
         }

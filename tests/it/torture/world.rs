@@ -92,7 +92,7 @@ impl World {
         // Only the publisher's commits wait for a standby: the application writes as the superuser.
         let admin = cluster.server.admin();
         admin.run("ALTER ROLE postgres SET synchronous_commit = local");
-        if kinds.only_gaps {
+        if kinds.only_gaps() {
             // Nothing but a change of the publication has the table described again.
             cluster.set("autovacuum", "off");
         }
@@ -165,13 +165,29 @@ impl World {
             walpost
         };
         let walposts: Vec<Walpost> = wires.iter().map(by).collect();
+        let publish = |name: &str, what: &str| {
+            scene.sql.run(&format!(
+                "CREATE PUBLICATION {name} FOR {what} WITH (publish = 'insert', publish_via_partition_root = true)"
+));
+        };
+        if kinds.all_tables {
+            publish(&scene.tag, "ALL TABLES");
+        }
         walposts[0].init();
+        if kinds.all_tables {
+            publish(&observed_publication(&scene, kinds), "TABLE public.outbox");
+        }
         note_transactions(&scene);
         scene.observe();
         World {
             described: format!(
-                "{:?}, {partitions} partitions, {rows} rows and {bytes} in flight, compression {codec}, linger {linger} ms, receive timeout {silence}, clean-up: {cleanup}",
-                kinds.layout
+                "{:?}{}, {partitions} partitions, {rows} rows and {bytes} in flight, compression {codec}, linger {linger} ms, receive timeout {silence}, clean-up: {cleanup}",
+                kinds.layout,
+                if kinds.all_tables {
+                    " in a publication of all tables"
+                } else {
+                    ""
+                }
             ),
             cluster: Mutex::new(cluster),
             in_flight: usize::try_from(rows).expect("a small number"),
@@ -197,6 +213,12 @@ impl World {
         };
         Load::start(scene, &plan)
     }
+}
+
+/// The observer takes each row with an event id for an event, so it must not receive dead letters.
+pub fn observed_publication(scene: &Scene, kinds: Kinds) -> String {
+    let suffix = if kinds.all_tables { "_seen" } else { "" };
+    format!("{}{suffix}", scene.tag)
 }
 
 /// The verdict needs to know which transaction wrote a row, also of one that is removed, and when a letter was committed.
@@ -253,6 +275,11 @@ pub fn topic_settings(kind: &str) -> Vec<(&'static str, &'static str)> {
     } else {
         "3000000"
     };
+    limited_to(limit)
+}
+
+/// The same with this limit of a batch, in bytes.
+pub fn limited_to(limit: &'static str) -> Vec<(&'static str, &'static str)> {
     vec![
         ("message.timestamp.type", "LogAppendTime"),
         ("max.message.bytes", limit),
