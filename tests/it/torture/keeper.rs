@@ -147,8 +147,13 @@ impl<'a> Keeper<'a> {
                 self.history.truce(false);
                 continue;
             }
+            if self.kinds.commands {
+                self.operate(&mut dice);
+                if self.history.is_over() {
+                    return;
+                }
+            }
             match dice.between(0, 20) {
-                _ if self.kinds.commands => self.operate(&mut dice),
                 0..2 if self.kinds.slot_loss => self.lose_slot(cluster, &mut dice),
                 2..4 if self.kinds.publication => self.change_publication(&mut dice),
                 4..6 if self.kinds.schema => self.change_table(&mut dice),

@@ -17,7 +17,7 @@ pub struct Kinds {
     pub schema: bool,
     /// Rows that cannot be published become dead letters, and operators act on them at random.
     pub poison: bool,
-    /// Operators' commands take the place of harm to publishers, slot, publication and table.
+    /// Operators' commands precede each fault of publishers, slot, publication and table.
     pub commands: bool,
     /// The publication is `FOR ALL TABLES`, so the stream has walpost's own tables, too.
     pub all_tables: bool,

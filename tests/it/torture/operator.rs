@@ -112,10 +112,17 @@ impl Keeper<'_> {
     /// Commands that no publisher has asked for.
     pub(super) fn operate(&mut self, dice: &mut Dice) {
         match dice.between(0, 4) {
+            // Publishing the whole table can take most of a run, so it has to be asked for.
+            _ if !self.kinds.commands => {}
+            // With few rows in flight, the whole table of a long run takes longer than the last drain may.
+            _ if !self.is_roomy => {}
             0 if self.kinds.slot_loss => self.reinstall(dice),
             1 => {
                 self.history.fault("operator", "all rows again", "");
                 self.command(&["init", "--include-existing", "--detach"], 0, dice);
+                // The slot stands still meanwhile, before records that were sent: the verdict could not judge a clean stop.
+                let unread = "SELECT 1 FROM walpost.backfill WHERE read_to IS NULL";
+                self.wait(DONE_WITHIN, |keeper| keeper.ask(unread).is_none());
             }
             _ => {}
         }
@@ -143,7 +150,9 @@ impl Keeper<'_> {
             "--to-seq",
             &to,
         ];
-        let letter = self.ask("SELECT max(id) FROM walpost.dead_letter");
+        // Most letters are held, and `resend` refuses those.
+        let letter =
+            self.ask("SELECT max(id) FROM walpost.dead_letter WHERE status IN ('pending', 'dead')");
         let letter = letter.unwrap_or_else(|| "1".into());
         let event = self.ask(&format!(
             "SELECT event_id FROM public.outbox WHERE seq >= {from} ORDER BY seq LIMIT 1"
