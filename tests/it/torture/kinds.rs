@@ -61,8 +61,9 @@ impl Kinds {
         let [servers, take_overs, slot_loss, publication, schema, poison] =
             names.map(|name| !left_out.contains(&name));
         let layout = Layout::of(seed);
+        let commands = setting("TORTURE_COMMANDS", 0) > 0;
         // Such a publication would give the rows of the two tables their parent's name.
-        let all_tables = seed.is_multiple_of(4) && layout != Layout::TwoTables;
+        let all_tables = commands && seed.is_multiple_of(4) && layout != Layout::TwoTables;
         Kinds {
             servers,
             take_overs,
@@ -71,7 +72,7 @@ impl Kinds {
             publication: publication && !all_tables,
             schema,
             poison,
-            commands: setting("TORTURE_COMMANDS", 0) > 0,
+            commands,
             all_tables,
             occasion: None,
             layout,

@@ -18,7 +18,8 @@ impl Keeper<'_> {
             self.rename_table(dice);
         } else if self.kinds.layout == Layout::Partitioned {
             self.add_partition();
-        } else {
+        } else if !self.kinds.all_tables {
+            // In a publication of all tables a rewrite stops the publishers: the table may have been UNLOGGED.
             self.change_type(dice);
         }
     }
