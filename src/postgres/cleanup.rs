@@ -228,9 +228,10 @@ impl Cleaner {
         }
     }
 
-    /// Only one at a time cleans a table. `false`: somebody does.
+    /// Only one at a time cleans a table. `false`: somebody does. The server takes the lock from a process that falls silent.
     pub async fn lock(&self) -> anyhow::Result<bool> {
-        let text = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtext('walpost.cleanup'), $1::pg_catalog.regclass::oid::bigint::bit(32)::int4)";
+        let text = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtext('walpost.cleanup'), $1::pg_catalog.regclass::oid::bigint::bit(32)::int4),
+            pg_catalog.set_config('idle_session_timeout', '5min', false)";
         let rows = self
             .client()
             .query_typed(text, &[(&self.name(), Type::TEXT)])

@@ -45,16 +45,6 @@ pub enum Go {
     Never,
 }
 
-async fn is_free(go: &(dyn Fn() -> Go + Send + Sync)) -> bool {
-    loop {
-        match go() {
-            Go::Now => return true,
-            Go::Later => sleep(LATER).await,
-            Go::Never => return false,
-        }
-    }
-}
-
 /// What a pass did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pass {
@@ -161,6 +151,19 @@ struct Part {
 }
 
 impl Batches<'_> {
+    async fn is_free(&self, go: &(dyn Fn() -> Go + Send + Sync)) -> anyhow::Result<bool> {
+        loop {
+            match go() {
+                Go::Now => return Ok(true),
+                Go::Later => sleep(LATER).await,
+                Go::Never => return Ok(false),
+            }
+            // The server ends an idle session that has the table's lock.
+            let used = self.cleaner.client().batch_execute("SELECT").await;
+            used.map_err(explain)?;
+        }
+    }
+
     /// Page by page, so that nothing depends on the rows' values. `false`: it ended early.
     async fn sweep(&mut self, go: &(dyn Fn() -> Go + Send + Sync)) -> anyhow::Result<bool> {
         let text = "SELECT coalesce(max(pg_catalog.pg_relation_size(oid) / pg_catalog.current_setting('block_size')::int8), 0)
@@ -172,7 +175,7 @@ impl Batches<'_> {
         let end: u64 = rows.map_err(explain)?[0].try_get::<_, i64>(0)?.try_into()?;
         let (mut at, mut pages) = (0, PAGES);
         while at < end {
-            if !is_free(go).await {
+            if !self.is_free(go).await? {
                 self.pass.more = true;
                 return Ok(false);
             }
@@ -205,7 +208,7 @@ impl Batches<'_> {
         let n = format!("o.{}", ident(&self.cleaner.reader.order_by));
         let (mut left, mut is_bare, mut young) = (low.clone(), true, 0);
         while young < YOUNG {
-            if !is_free(go).await {
+            if !self.is_free(go).await? {
                 self.pass.more = true;
                 break;
             }
