@@ -32,7 +32,7 @@ impl Keeper<'_> {
         self.table_was_missing = Some(Instant::now() + Duration::from_secs(24 * 3600));
         let rename = |from: &str, to: &str| {
             self.surely(
-                &format!("SET lock_timeout = '500ms'; ALTER TABLE {from} RENAME TO {to}"),
+                &format!("SET LOCAL lock_timeout = '500ms'; ALTER TABLE {from} RENAME TO {to}"),
                 &format!("SELECT 1 WHERE to_regclass('public.{to}') IS NOT NULL"),
             );
         };
@@ -55,7 +55,7 @@ impl Keeper<'_> {
         self.history.fault("table", "new partition", "");
         let name = format!("public.outbox_{}", super::history::now());
         let add = format!(
-            "SET lock_timeout = '500ms'; DO $$ DECLARE numbers text := pg_get_serial_sequence('public.outbox', 'seq'); first bigint; BEGIN
+            "SET LOCAL lock_timeout = '500ms'; DO $$ DECLARE numbers text := pg_get_serial_sequence('public.outbox', 'seq'); first bigint; BEGIN
                LOCK TABLE public.outbox; first := setval(numbers, nextval(numbers) + 1000);
                EXECUTE format('CREATE TABLE {name} PARTITION OF public.outbox FOR VALUES FROM (%s) TO (%s)', first, first + 1000);
                ALTER TABLE {name} OWNER TO walpost; END $$"
@@ -72,7 +72,7 @@ impl Keeper<'_> {
         self.history
             .fault("table", "column of another type", &format!(": {kind}"));
         let alter = format!(
-            "SET lock_timeout = '500ms'; BEGIN; ALTER TABLE public.outbox ADD COLUMN IF NOT EXISTS size integer DEFAULT 7;
+            "BEGIN; SET LOCAL lock_timeout = '500ms'; ALTER TABLE public.outbox ADD COLUMN IF NOT EXISTS size integer DEFAULT 7;
              ALTER TABLE public.outbox ALTER COLUMN size TYPE {kind} USING size::{kind}; COMMIT"
         );
         let is_done = format!(
