@@ -267,7 +267,7 @@ impl<P: Enqueue> Core<P> {
         let table = table.map(|table| table.shape.mapping.table.to_string());
         self.use_letters(start.letters.take(), table.as_deref());
         self.slot_trouble = None;
-        // The time without a stream was no pause of the process, except what only the clock on the wall has seen of it.
+        // Time without a stream is not a pause. Time that the machine slept is one: only the wall clock counts it.
         let awake = now.since(self.session.last_turn_at);
         let expected = self.last_time.and_then(|time| time.checked_add(awake).ok());
         self.last_time = expected.or(Some(now.time));

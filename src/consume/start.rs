@@ -54,7 +54,7 @@ pub struct Topic {
 
 /// Asks Kafka; blocks.
 pub fn look(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic> {
-    // The end of a client with a group waits for its coordinator, without a limit.
+    // Closing a client with a group waits for its coordinator, without a limit.
     let mut settings = settings.clone();
     settings.remove("group.id");
     let client: BaseConsumer = settings.create().context("make a Kafka client")?;

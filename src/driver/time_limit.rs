@@ -33,7 +33,7 @@ impl TimeLimit {
         self.first * 2_u32.saturating_pow(self.doublings.load(Relaxed))
     }
 
-    /// When the server may end what we have given up by then.
+    /// The server's own limit. It is longer, so that ours ends a statement first.
     pub fn for_server(&self) -> Duration {
         self.current() + self.first
     }

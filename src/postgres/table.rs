@@ -136,7 +136,7 @@ impl Reader {
     ) -> anyhow::Result<Reader> {
         let client = sql::connect(info, application).await?;
         sql::without_time_limits(&client).await.map_err(explain)?;
-        // A long pause is Kafka's: the transaction and its snapshot have to outlive it. Of an SQL_ASCII database the bytes are taken as they are, as in the stream.
+        // A transaction may wait for a slow caller. Of an SQL_ASCII database the bytes are taken as they are, as in the stream.
         let settings =
             "SELECT pg_catalog.set_config('idle_in_transaction_session_timeout', '0', false),
             CASE WHEN pg_catalog.current_setting('server_encoding') = 'SQL_ASCII'

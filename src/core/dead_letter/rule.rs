@@ -72,7 +72,7 @@ pub enum Choice {
     WaitsFor(LogPosition),
     /// The stream has not been read up to the first one, or one before it is not written yet.
     NotYet,
-    /// The first so many.
+    /// This number of letters, from the first one on.
     Take(usize),
 }
 

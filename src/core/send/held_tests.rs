@@ -76,6 +76,10 @@ struct World {
 }
 
 impl World {
+    fn change(&mut self, row: usize, change: Change) {
+        self.letters.get_mut(&row).unwrap().status.apply(change);
+    }
+
     fn is_refused(&self, row: usize) -> bool {
         self.rows[row].1 && !self.healed.contains(&row)
     }
@@ -547,12 +551,7 @@ impl Run {
             Choice::Take(count) => {
                 for (row, _) in &open[..count] {
                     let mut world = self.world.borrow_mut();
-                    world
-                        .letters
-                        .get_mut(row)
-                        .unwrap()
-                        .status
-                        .apply(Change::Release);
+                    world.change(*row, Change::Release);
                     drop(world);
                     taken.letters.push(self.letter(*row as i64 as usize));
                 }
@@ -640,24 +639,14 @@ impl Run {
         let heals = dice / 4000 % 10 < 7;
         let status = world.letters[&row].status;
         if ignores {
-            world
-                .letters
-                .get_mut(&row)
-                .unwrap()
-                .status
-                .apply(Change::Ignore);
+            world.change(row, Change::Ignore);
             let arrived = world.arrived.len();
             world.ignored.insert(row, arrived);
         } else if status.allows(Change::Replay) {
             if heals {
                 world.healed.insert(row);
             }
-            world
-                .letters
-                .get_mut(&row)
-                .unwrap()
-                .status
-                .apply(Change::Replay);
+            world.change(row, Change::Replay);
         }
         drop(world);
         self.look = true;
@@ -740,12 +729,7 @@ impl Run {
             for row in pending {
                 let mut world = self.world.borrow_mut();
                 world.healed.insert(row);
-                world
-                    .letters
-                    .get_mut(&row)
-                    .unwrap()
-                    .status
-                    .apply(Change::Replay);
+                world.change(row, Change::Replay);
                 drop(world);
                 (self.look, moved) = (true, true);
             }

@@ -14,7 +14,7 @@ use crate::harness::{Scene, sql::Sql};
 const PUBLISHER: &str = "walpost.";
 const CONSUMER: &str = "walpost.consumer_";
 
-/// Leaves only these letters in the table: of one key, with ids from 1 on, last changed so many minutes ago.
+/// Replaces all letters with these. They have one key, ids from 1 on, and the given age in minutes.
 fn fill(scene: &Scene, of: &str, letters: &[Status], minutes: u32) {
     let mut text = format!("DELETE FROM {of}dead_letter;");
     let (columns, values) = match of {

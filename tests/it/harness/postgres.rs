@@ -149,7 +149,7 @@ impl Cluster {
 
     /// `prepare` may change the data folder before the server starts.
     pub fn prepared(settings: &str, prepare: impl FnOnce(&Path)) -> Cluster {
-        // A copy takes a tenth of initdb's time. All copies have one system identifier.
+        // A copy saves a run of initdb. All copies have one system identifier.
         static PATTERN: LazyLock<PathBuf> = LazyLock::new(|| initialised("").0);
         let port = free_port();
         let (data, log) = copy(&PATTERN);

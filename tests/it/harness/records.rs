@@ -77,7 +77,7 @@ pub fn position(text: &str) -> Option<Position> {
     })
 }
 
-/// A consumer whose end nobody waits for: the client library closes one without a time limit.
+/// A consumer that another thread closes, because closing has no time limit.
 pub(super) struct Reader(Option<BaseConsumer>);
 
 impl Reader {

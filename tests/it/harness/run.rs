@@ -168,7 +168,7 @@ impl Run {
         self.process.kill();
     }
 
-    /// From now on it can reserve so many bytes more, as under `ulimit -d`.
+    /// Limits its memory to what it has now plus `more` bytes, as under `ulimit -d`.
     pub fn limit_memory(&self, more: u64) {
         let pid = self.process.pid().cast_signed();
         let status = procfs::process::Process::new(pid).and_then(|process| process.status());

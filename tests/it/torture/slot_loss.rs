@@ -73,9 +73,9 @@ impl Keeper<'_> {
         self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
         // The server may not have noticed yet that its reader is gone.
         self.surely(
-&format!("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{name}'"),
-&format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{name}' AND NOT active"),
-);
+            &format!("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{name}'"),
+            &format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{name}' AND NOT active"),
+        );
         self.command(&["uninstall", "--yes"], 0, dice);
         self.history.pass(dice.between(0, 3_000));
         let kills = *dice.pick(&[0, 0, 1, 2]);

@@ -168,7 +168,7 @@ impl World {
         let publish = |name: &str, what: &str| {
             scene.sql.run(&format!(
                 "CREATE PUBLICATION {name} FOR {what} WITH (publish = 'insert', publish_via_partition_root = true)"
-));
+            ));
         };
         if kinds.all_tables {
             publish(&scene.tag, "ALL TABLES");
