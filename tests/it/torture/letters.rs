@@ -14,6 +14,11 @@ const CLOSED_WITHIN: Duration = Duration::from_secs(180);
 
 const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
 
+/// No replay helps: the row cannot be mapped, or a resend names such a row or one that clean-up has removed.
+const HOPELESS: &str = "(d.raw IS NOT NULL OR d.error_class = 'resend' AND (d.error_code = 'headers_not_an_object'
+    OR NOT EXISTS (SELECT FROM public.outbox o WHERE o.event_id::text = d.event_id)
+      AND NOT EXISTS (SELECT FROM walpost.dead_letter e WHERE e.event_id = d.event_id AND e.headers IS NOT NULL)))";
+
 /// Somebody is faster, or the server is away: nothing of it is a fault.
 fn attempt(sql: &Sql, statement: &str) -> usize {
     sql.try_rows(statement).map_or(0, |rows| rows.len())
@@ -91,14 +96,22 @@ pub fn close(scene: &Scene, keeper: &mut Keeper, history: &History) -> i64 {
     while !widen(scene, true) {
         sleep(Duration::from_millis(200));
     }
+    // Operators hit such events only in rare runs.
+    for event in [
+        "SELECT event_id FROM public.removed",
+        "SELECT event_id FROM walpost.dead_letter WHERE raw IS NOT NULL AND status = 'ignored'",
+    ] {
+        let resend = format!("SELECT walpost.resend(event_id::text) FROM ({event} LIMIT 1) e");
+        attempt(&sql, &resend);
+    }
     while count(OPEN) != Some(0) {
         keeper.look();
         let waits = "status IN ('pending', 'dead')";
         for verb in [
             format!(
-                "ignore(id, 'cannot be mended') FROM walpost.dead_letter WHERE {waits} AND raw IS NOT NULL"
+                "ignore(id, 'cannot be mended') FROM walpost.dead_letter d WHERE {waits} AND {HOPELESS}"
             ),
-            format!("replay(id) FROM walpost.dead_letter WHERE {waits} AND raw IS NULL"),
+            format!("replay(id) FROM walpost.dead_letter d WHERE {waits} AND NOT {HOPELESS}"),
         ] {
             attempt(&sql, &format!("SELECT walpost.{verb}"));
         }
