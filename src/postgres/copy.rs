@@ -37,14 +37,13 @@ impl Rows {
         let Some(first) = self.0.next().await.transpose()? else {
             return Ok(None);
         };
-        let room = |length: usize, columns: usize| 2 + HEAD.len() * columns + length;
         let Some(length) = announced(&first) else {
             let tabs = first.iter().filter(|byte| **byte == b'\t').count();
-            let mut line = Line::new(Vec::with_capacity(room(first.len(), tabs + 1)));
+            let mut line = Line::new(Vec::with_capacity(room(first.len(), tabs + 1)), first.len());
             ensure!(line.take(&first)?, "a line of COPY has no end");
             return Ok(Some(line.tuple));
         };
-        let mut line = Line::new(memory::for_row(room(length, MOST_COLUMNS))?);
+        let mut line = Line::new(memory::for_row(room(length, MOST_COLUMNS))?, length);
         while let Some(piece) = self.0.next().await.transpose()? {
             if line.take(&piece)? {
                 return Ok(Some(line.tuple));
@@ -55,9 +54,16 @@ impl Rows {
     }
 }
 
+/// In bytes: the tuple of a line of this length is no longer.
+fn room(length: usize, columns: usize) -> usize {
+    2 + HEAD.len() * columns + length
+}
+
 /// A line that is being converted.
 struct Line {
     tuple: Vec<u8>,
+    /// Bytes that may still come. The server can forge an announcement, and the tuple must not outgrow its buffer.
+    left: usize,
     values: usize,
     /// Where the current value begins in the tuple.
     at: usize,
@@ -65,11 +71,12 @@ struct Line {
 }
 
 impl Line {
-    fn new(mut tuple: Vec<u8>) -> Line {
+    fn new(mut tuple: Vec<u8>, length: usize) -> Line {
         tuple.extend([0, 0]);
         tuple.extend(HEAD);
         Line {
             tuple,
+            left: length,
             values: 0,
             at: 2,
             after_backslash: false,
@@ -78,12 +85,21 @@ impl Line {
 
     /// `true`: the line ends with this piece.
     fn take(&mut self, mut piece: &[u8]) -> anyhow::Result<bool> {
+        ensure!(
+            piece.len() <= self.left,
+            "a line of COPY is longer than announced"
+        );
+        self.left -= piece.len();
         while let Some((&byte, mut rest)) = piece.split_first() {
             match byte {
                 _ if std::mem::take(&mut self.after_backslash) => self.escaped(byte),
                 b'\\' => self.after_backslash = true,
                 b'\t' => {
                     self.end_value()?;
+                    ensure!(
+                        self.values < MOST_COLUMNS,
+                        "a line of COPY has too many values"
+                    );
                     self.at = self.tuple.len();
                     self.tuple.extend(HEAD);
                 }
@@ -140,7 +156,7 @@ pub mod tests {
     use crate::core::pgoutput::{Tuple, Value};
 
     pub fn tuple(text: &[u8]) -> Vec<u8> {
-        let mut line = Line::new(Vec::new());
+        let mut line = Line::new(Vec::new(), text.len());
         assert!(line.take(text).unwrap());
         line.tuple
     }
@@ -155,14 +171,24 @@ pub mod tests {
             Value::Text(b"\\x00\t\n\r\x08\x0c\x0b\\N"),
         ];
         for cut in 0..text.len() {
-            let mut line = Line::new(Vec::new());
+            let mut line = Line::new(Vec::new(), text.len());
             assert!(!line.take(&text[..cut]).unwrap());
             assert!(line.take(&text[cut..]).unwrap());
             let values: Vec<_> = Tuple::from_bytes(&line.tuple).values().collect();
             assert_eq!(values, expected);
         }
         for wrong in [&b"a\nb\n"[..], b"a\\N\n"] {
-            assert!(Line::new(Vec::new()).take(wrong).is_err());
+            assert!(Line::new(Vec::new(), wrong.len()).take(wrong).is_err());
+        }
+    }
+
+    #[test]
+    fn a_line_without_an_end_does_not_outgrow_its_buffer() {
+        const LENGTH: usize = 100_000;
+        for byte in [b'x', b'\t'] {
+            let mut line = Line::new(Vec::new(), LENGTH);
+            assert!((0..200).any(|_| line.take(&[byte; 1000]).is_err()));
+            assert!(line.tuple.len() <= room(LENGTH, MOST_COLUMNS));
         }
     }
 }
