@@ -148,7 +148,7 @@ pub enum Command {
     /// Needs `cleanup.mode = "delete"`; `run` then also does it regularly. A row stays until every slot of its table
     /// has confirmed it and `cleanup.keep` has passed since, and as long as its event has an open dead letter.
     Cleanup(Cleanup),
-    /// Skip one transaction that the server cannot decode, and record it
+    /// Skip one transaction that the server cannot decode or that does not fit into memory, and record it
     Skip(Skip),
     /// Show what is not published, then drop the slot and the publication
     Uninstall(Uninstall),

@@ -18,7 +18,7 @@ const PLENTY: u64 = 4 << 30;
 
 #[derive(Debug, thiserror::Error)]
 #[error("not enough memory for a row of {0} bytes: {FIX}")]
-pub struct NoRoom(usize);
+pub struct NoRoom(pub usize);
 
 /// An empty buffer of this capacity. `None`: there is not enough memory.
 pub fn buffer(bytes: usize) -> Option<Vec<u8>> {

@@ -1,5 +1,5 @@
-//! `walpost skip`: passes one transaction that the server cannot decode, after proving that it is
-//! this one, that it cannot be decoded, and that nothing unconfirmed lies before it.
+//! `walpost skip`: passes one transaction that the server cannot decode or whose row does not fit into memory, after proving
+//! that it is this one, that it fails, and that nothing unconfirmed lies before it.
 
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use crate::{
     },
     env::Env,
     error::{Exit, Failure, Stop},
+    memory::NoRoom,
     postgres::{
         conninfo::ConnInfo,
         lock,
@@ -67,21 +68,25 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
             .into());
     }
     // Held to the end: the lock keeps publishers away.
-    let (_stream, proof) = skip.prove(&info).await?;
+    let (stream, proof) = skip.prove(&info).await?;
+    if proof.is_streaming {
+        drop(stream);
+        skip.lock_again().await?;
+    }
     skip.record(confirmed, &options.reason, &proof).await?;
     skip.advance().await?;
-    let (out, error) = (Out::new(options.json), &proof.error);
+    let (out, error) = (Out::new(options.json), &proof.message);
     let until = match config.cleanup.mode {
         Mode::Delete => ", before clean-up removes them (`cleanup.keep`)",
         Mode::None => "",
     };
     out.say(&format!(
-        "slot {} skipped the transaction that commits at {}: {error}; recorded in walpost.audit_log. Insert its rows again if they are not in Kafka{until}",
-        skip.names.slot, skip.at
+        "slot {} skipped the transaction that commits at {}: {error} ({}); recorded in walpost.audit_log. Insert its rows again if they are not in Kafka{until}",
+        skip.names.slot, skip.at, proof.code.code()
     ))?;
     out.object(&json!({
         "slot": skip.names.slot, "transaction": skip.at, "passed": true, "changes_decoded": proof.decoded,
-        "sqlstate": error.code.code(), "error": error.message,
+        "sqlstate": proof.code.code(), "error": error,
     }))?;
     Ok(Exit::Done)
 }
@@ -93,9 +98,12 @@ struct Skip {
     at: Lsn,
 }
 
-/// The server failed inside the transaction.
+/// Reading failed inside the transaction.
 struct Proof {
-    error: ServerError,
+    code: SqlState,
+    message: String,
+    /// The failure is ours, so the server holds the slot until the connection is closed.
+    is_streaming: bool,
     /// Changes of it that came before.
     decoded: u64,
 }
@@ -105,8 +113,7 @@ impl Skip {
     /// the one that is named, and has to fail.
     async fn prove(&self, info: &ConnInfo) -> anyhow::Result<(Stream<tls::Stream>, Proof)> {
         let mut connection = replication::connect(info, "walpost:skip").await?;
-        let slot = literal(&self.names.slot);
-        let keys = format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})");
+        let keys = lock::of_slot(&self.names.slot);
         let take = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
         let rows = connection.simple_query(&take).await?;
         if rows.first().and_then(|row| row.first()?.as_deref()) != Some("t") {
@@ -128,6 +135,20 @@ impl Skip {
         }
     }
 
+    /// Takes over the lock of a stream that was closed.
+    async fn lock_again(&self) -> anyhow::Result<()> {
+        let (keys, within) = (lock::of_slot(&self.names.slot), RELEASE_TIMEOUT.as_millis());
+        let text = format!(
+            "SET LOCAL lock_timeout = {within}; SELECT pg_catalog.pg_advisory_lock({keys})"
+        );
+        match self.client.batch_execute(&text).await {
+            Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
+                Err(self.held("another session").into())
+            }
+            taken => taken.map_err(explain),
+        }
+    }
+
     async fn read(&self, stream: &mut Stream<tls::Stream>) -> anyhow::Result<Proof> {
         let mut open: Option<Lsn> = None;
         let mut decoded = 0;
@@ -135,9 +156,23 @@ impl Skip {
             let frame = match stream.next(true).await {
                 Ok(Event::Data(frame)) => frame,
                 Ok(Event::Notice(_)) => continue,
+                Err(Failure::Passing(error)) if open == Some(self.at) && error.is::<NoRoom>() => {
+                    let NoRoom(bytes) = error.downcast()?;
+                    return Ok(Proof {
+                        code: SqlState::OUT_OF_MEMORY,
+                        message: format!("not enough memory for a row of {bytes} bytes"),
+                        is_streaming: true,
+                        decoded,
+                    });
+                }
                 Err(Failure::Passing(error)) => match (error.downcast::<ServerError>(), open) {
                     (Ok(error), Some(at)) if at == self.at && error.is_of_content() => {
-                        return Ok(Proof { error, decoded });
+                        return Ok(Proof {
+                            code: error.code,
+                            message: error.message,
+                            is_streaming: false,
+                            decoded,
+                        });
                     }
                     (Ok(error), None) if error.is_of_content() => {
                         let why = format!(
@@ -174,7 +209,7 @@ impl Skip {
                         open = Some(commit_lsn);
                     }
                     Change::Commit { .. } if open == Some(self.at) => {
-                        let why = "it can be decoded: `walpost run` publishes it";
+                        let why = "it can be decoded: `walpost run` publishes it, given as much memory as this command has";
                         return Err(self.refuse(why).into());
                     }
                     // PostgreSQL 14 sends transactions without content too.
@@ -208,7 +243,7 @@ impl Skip {
         let Names { slot, .. } = &self.names;
         let detail = json!({
             "slot": slot, "transaction": self.at, "reason": reason, "confirmed_lsn": confirmed,
-            "changes_decoded": proof.decoded, "sqlstate": proof.error.code.code(), "error": proof.error.message,
+            "changes_decoded": proof.decoded, "sqlstate": proof.code.code(), "error": proof.message,
         });
         // A closed letter: there is nothing in it to be sent. The epoch rises because we move the slot: a publisher that
         // waits to connect again does not take the new position for another reader's.
@@ -225,8 +260,8 @@ impl Skip {
             (&detail.to_string() as _, Type::TEXT),
             (&self.behind().to_string() as _, Type::TEXT),
             (&self.at.to_string() as _, Type::TEXT),
-            (&proof.error.code.code() as _, Type::TEXT),
-            (&proof.error.message as _, Type::TEXT),
+            (&proof.code.code() as _, Type::TEXT),
+            (&proof.message as _, Type::TEXT),
         ];
         let recorded = self.client.query_typed(text, &values).await;
         recorded.map_err(|error| {

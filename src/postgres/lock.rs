@@ -2,8 +2,14 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::wire::Replication;
+use super::{quote::literal, wire::Replication};
 use crate::error::Failure;
+
+/// The two keys of the lock that a slot's reader holds, as SQL.
+pub fn of_slot(slot: &str) -> String {
+    let slot = literal(slot);
+    format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})")
+}
 
 /// Gives one row, or none while nobody has the lock with these two keys: the session, and whether its role is ours.
 pub fn holder(keys: &str) -> String {

@@ -62,6 +62,7 @@ fn a_giant_payload_is_rewritten_once_and_shared_with_its_letter() {
             "format = 'cloudevents-structured'\njson_nulls = 'drop'",
         ),
         ("bytea", "format = 'envelope'"),
+        ("text", "format = 'envelope'"),
     ] {
         let (scene, walpost) = scene(kind, keys);
         let (run, before) = warm(&scene, &walpost);
@@ -72,7 +73,7 @@ fn a_giant_payload_is_rewritten_once_and_shared_with_its_letter() {
 }
 
 #[test]
-fn a_row_that_does_not_fit_is_named_and_rows_before_it_are_confirmed() {
+fn a_row_that_does_not_fit_is_named_and_can_be_skipped_without_the_rows_around_it() {
     let (scene, walpost) = scene("text", "");
     let (mut run, _) = warm(&scene, &walpost);
     run.limit_memory(64 << 20);
@@ -91,8 +92,39 @@ fn a_row_that_does_not_fit_is_named_and_rows_before_it_are_confirmed() {
     until("the slot passes the row before it", 60, || {
         (scene.confirmed() > before).then_some(())
     });
+    scene.insert_row(&[]);
+    run.stop(0);
     assert_eq!(scene.records().len(), 2);
-    run.assert_alive();
+
+    let at = run.named_transaction();
+    let skip = ["skip", "--transaction", &at, "--reason", "too large"];
+    let sessions = |which: &str| {
+        scene.sql.number(&format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND {which}"
+        ))
+    };
+    let free = || {
+        until("the slot is free", 60, || {
+            (sessions("backend_type = 'walsender'") == 0).then_some(())
+        })
+    };
+    free();
+    walpost.command(&skip).expect(1, &["it can be decoded"]);
+    free();
+    // The command waits here until it has its limit.
+    giant.run("BEGIN; LOCK walpost.slot");
+    let mut skipping = walpost.spawn(&skip);
+    until("skip waits", 60, || {
+        (sessions("wait_event_type = 'Lock'") > 0).then_some(())
+    });
+    skipping.limit_memory(64 << 20);
+    giant.run("COMMIT");
+    skipping.expect_end(0, &[], 60);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(scene.records().len(), 3);
+    let letters = "SELECT concat_ws(' ', status, error_class, error_code) FROM walpost.dead_letter";
+    assert_eq!(scene.sql.column(letters), ["ignored skipped 53200"]);
 }
 
 #[test]
@@ -108,6 +140,10 @@ fn giant_rows_and_messages_are_published_without_a_copy_and_in_order() {
     for giant in [row, message] {
         scene.sql.run(&format!("{giant}; {}", scene.row(&[])));
         costs(&scene, &run, before);
+        // No letter was written, so the bound can be tighter.
+        until("the envelope is freed", 20, || {
+            (run.memory() < before + BYTES / 2).then_some(())
+        });
     }
     let end = format!(r#""payload":"{}"}}"#, "x".repeat(BYTES as usize));
     let values = scene
@@ -118,6 +154,18 @@ fn giant_rows_and_messages_are_published_without_a_copy_and_in_order() {
         .map(|value| value.ends_with(end.as_bytes()))
         .collect();
     assert_eq!(are_giant, [false, true, false, true, false]);
+}
+
+#[test]
+fn a_giant_message_of_bytes_is_published_within_the_bound() {
+    let (scene, mut walpost) = scene("json", "messages = true");
+    walpost.set("kafka.properties.message.max.bytes", 80_000_000);
+    let (run, before) = warm(&scene, &walpost);
+    scene.sql.run(&format!(
+        "SELECT walpost.emit_bytes('order', 'k', 'T', repeat('x', {BYTES})::bytea)"
+    ));
+    costs(&scene, &run, before);
+    assert_eq!(scene.records().len(), 2);
 }
 
 #[test]

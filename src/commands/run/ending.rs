@@ -190,7 +190,10 @@ impl Publisher {
         }
         let (slot, minutes) = (&self.names.slot, STUCK_PAUSE.as_secs() / 60);
         let text = if error.is::<NoRoom>() {
-            format!("slot {slot} is stuck at the transaction that commits at {commit}: {error:#}")
+            format!(
+                "slot {slot} is stuck at the transaction that commits at {commit}: {error:#}. To leave out the whole transaction, stop this publisher and run \
+                 `walpost skip --transaction {commit} --reason TEXT` under the same memory limit"
+            )
         } else {
             format!(
                 "slot {slot} is stuck: the server cannot decode the transaction that commits at {commit}: {error:#}. The pause between attempts grows to \

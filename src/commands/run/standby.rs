@@ -42,8 +42,7 @@ impl Publisher {
         connection: &mut Replication<Stream>,
         mut table_oids: Vec<u32>,
     ) -> Result<(), Failure> {
-        let slot = crate::postgres::quote::literal(&self.names.slot);
-        let slot_key = format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})");
+        let slot_key = lock::of_slot(&self.names.slot);
         self.take_lock(connection, &slot_key, Lock::Slot).await?;
         table_oids.sort_unstable();
         for oid in table_oids {
