@@ -102,6 +102,11 @@ pub fn postgres(cluster: &Mutex<Cluster>, scene: &Scene, history: &History, mut 
                 history.fault(ME, "walsender killed", "");
                 if let Some(pid) = walsender() {
                     cluster.signal(pid, Signal::KILL);
+                    // The run may end now, and the verdict needs a server.
+                    let it = format!("SELECT 1 FROM pg_stat_activity WHERE pid = {pid}");
+                    crate::harness::until("the server has recovered", 120, || {
+                        sql.try_rows(&it).ok().filter(Vec::is_empty)
+                    });
                 }
             }
             4..6 => {

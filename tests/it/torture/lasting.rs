@@ -110,18 +110,19 @@ impl Keeper<'_> {
         };
         // The second time all that the fault holds back has come to its place.
         for _ in 0..2 {
-            let began = Instant::now();
             let written = kinds.map(|(kind, key)| self.write(key, kind, 3));
+            let began = Instant::now();
             let mut missing: HashSet<String> = written.into_iter().flatten().collect();
             while !missing.is_empty() && !self.history.is_over() {
                 self.look();
                 for tail in &mut tails {
-                    while tail.poll(Duration::from_millis(20)) {}
+                    let polled = Instant::now();
+                    while tail.poll(Duration::from_millis(20)) && polled.elapsed().as_secs() < 1 {}
                     for record in tail.records.drain(..) {
                         missing.remove(record.event_id());
                     }
                 }
-                if began.elapsed() > within {
+                if !missing.is_empty() && began.elapsed() > within {
                     let text = format!(
                         "{fault:?} has nothing to do with events {missing:?}, but they are not in Kafka after {within:?}; {}",
                         self.tell()

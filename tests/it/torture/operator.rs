@@ -98,9 +98,22 @@ impl Keeper<'_> {
         false
     }
 
+    /// The server may not have noticed yet that the slot's reader is gone.
+    pub(super) fn free_slot(&self) {
+        let slot = format!(
+            "FROM pg_replication_slots WHERE slot_name = '{}' AND active",
+            self.scene.tag
+        );
+        self.surely(
+            &format!("SELECT pg_terminate_backend(active_pid) {slot}"),
+            &format!("SELECT 1 WHERE NOT EXISTS (SELECT {slot})"),
+        );
+    }
+
     /// `walpost recover`, killed now and then, until it is done.
     pub(super) fn recover(&mut self, dice: &mut Dice) {
         self.history.distrust_slot(true);
+        self.free_slot();
         if *dice.pick(&[true, false, false]) {
             self.command(&["recover", "--dry-run"], 0, dice);
         }
@@ -207,7 +220,7 @@ impl Keeper<'_> {
         let mut failures = 0;
         loop {
             let publisher = dice.pick(&self.publishers);
-            let (mut run, wires) = (publisher.walpost.spawn(arguments), publisher.wires);
+            let mut run = publisher.walpost.spawn(arguments);
             self.history.note("operator", &line);
             if kills > 0 {
                 kills -= 1;
@@ -218,10 +231,12 @@ impl Keeper<'_> {
             }
             let ended = run.ended_within(PATIENCE.1).or_else(|| {
                 self.history.truce(true);
-                // A command waits for its connection as long as that seems to live.
+                // A command waits for its connection, or for the lock of a killed one's, as long as that seems to live.
                 let began = Instant::now();
                 loop {
-                    wires.postgres.reset_swallowed();
+                    for publisher in &self.publishers {
+                        publisher.wires.postgres.reset_swallowed();
+                    }
                     let ended = run.ended_within(PATIENCE.1);
                     if ended.is_some() || began.elapsed().as_secs() > COMMAND_ENDS_WITHIN {
                         break ended;

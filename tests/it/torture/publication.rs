@@ -114,7 +114,8 @@ impl Keeper<'_> {
         self.surely(&format!("BEGIN; {alters} COMMIT"), &is_done);
         Edge {
             lsn: lsn.and_then(|text| text.parse().ok()).unwrap_or(Lsn::ZERO),
-            next: self.number("pg_snapshot_xmax(pg_current_snapshot())"),
+            // Open transactions may have numbers above a snapshot's xmax.
+            next: self.number("pg_current_xact_id()"),
         }
     }
 }

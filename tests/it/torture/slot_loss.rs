@@ -71,11 +71,7 @@ impl Keeper<'_> {
         // Without its comment the publication stays. The observer's slot could not decode past a time without it.
         let name = &self.scene.tag;
         self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
-        // The server may not have noticed yet that its reader is gone.
-        self.surely(
-            &format!("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{name}'"),
-            &format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{name}' AND NOT active"),
-        );
+        self.free_slot();
         self.command(&["uninstall", "--yes"], 0, dice);
         self.history.pass(dice.between(0, 3_000));
         let kills = *dice.pick(&[0, 0, 1, 2]);
@@ -168,7 +164,7 @@ impl Keeper<'_> {
             if behind.is_some_and(|b| b > 2 * KEPT) && observer.is_some_and(|b| b < KEPT / 2) {
                 break;
             }
-            if began.elapsed() > CATCHES_UP_WITHIN {
+            if began.elapsed() > CATCHES_UP_WITHIN || self.history.is_over() {
                 return false;
             }
             sleep(Duration::from_millis(200));
