@@ -10,13 +10,14 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 use crate::{
     cli,
     commands::output::Out,
-    config::{Config, Mode},
+    config::{Config, Mode, mappings},
     core::{
         pgoutput::{
             Change,
             message::{ServerMessage, StatusUpdate},
         },
         position::Lsn,
+        record::{column_types::Types, relation::Relations},
     },
     env::Env,
     error::{Exit, Failure, Stop},
@@ -30,6 +31,7 @@ use crate::{
         setup::{self, explain},
         slot::{Names, health},
         sql, tls,
+        today::known_tables,
         wire::{Event, Stream},
     },
     stop,
@@ -67,11 +69,22 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
             .refuse(&format!("the slot is already after it, at {confirmed}"))
             .into());
     }
-    // Held to the end: the lock keeps publishers away.
-    let (stream, proof) = skip.prove(&info).await?;
+    // What `run` passes over unread proves nothing.
+    let mut relations = Relations::new(mappings(config)?);
+    relations.restart(known_tables(&skip.client, &facts).await?, Types::default());
+    // The stream's lock keeps publishers away.
+    let (stream, proof) = skip
+        .prove(&info, relations, config.longest_message())
+        .await?;
     if proof.is_streaming {
         drop(stream);
         skip.lock_again().await?;
+        let facts = setup::look(&skip.client, &skip.names, &info.user).await?;
+        if facts.confirmed() != confirmed {
+            return Err(skip
+                .refuse("a publisher has read the slot meanwhile")
+                .into());
+        }
     }
     skip.record(confirmed, &options.reason, &proof).await?;
     skip.advance().await?;
@@ -111,7 +124,12 @@ struct Proof {
 impl Skip {
     /// Reads from the slot without confirming anything. The first transaction with content has to be
     /// the one that is named, and has to fail.
-    async fn prove(&self, info: &ConnInfo) -> anyhow::Result<(Stream<tls::Stream>, Proof)> {
+    async fn prove(
+        &self,
+        info: &ConnInfo,
+        relations: Relations,
+        longest_message: usize,
+    ) -> anyhow::Result<(Stream<tls::Stream>, Proof)> {
         let mut connection = replication::connect(info, "walpost:skip").await?;
         let keys = lock::of_slot(&self.names.slot);
         let take = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
@@ -123,8 +141,8 @@ impl Skip {
         connection
             .start_replication(&self.names.slot, &self.names.publication)
             .await?;
-        let mut stream = connection.into_stream(0);
-        match timeout(DECODE_TIMEOUT, self.read(&mut stream)).await {
+        let mut stream = connection.into_stream(longest_message);
+        match timeout(DECODE_TIMEOUT, self.read(&mut stream, relations)).await {
             Ok(proof) => Ok((stream, proof?)),
             Err(_) => {
                 let within = DECODE_TIMEOUT;
@@ -149,7 +167,11 @@ impl Skip {
         }
     }
 
-    async fn read(&self, stream: &mut Stream<tls::Stream>) -> anyhow::Result<Proof> {
+    async fn read(
+        &self,
+        stream: &mut Stream<tls::Stream>,
+        relations: Relations,
+    ) -> anyhow::Result<Proof> {
         let mut open: Option<Lsn> = None;
         let mut decoded = 0;
         loop {
@@ -209,12 +231,15 @@ impl Skip {
                         open = Some(commit_lsn);
                     }
                     Change::Commit { .. } if open == Some(self.at) => {
-                        let why = "it can be decoded: `walpost run` publishes it, given as much memory as this command has";
+                        let why = "it can be decoded: `walpost run` publishes it. If that lacks the memory, run this command under a lower memory limit";
                         return Err(self.refuse(why).into());
                     }
                     // PostgreSQL 14 sends transactions without content too.
                     Change::Commit { .. } => open = None,
-                    Change::Relation(_) | Change::Ignored(_) => {}
+                    Change::Relation(relation) => {
+                        stream.reads(relation.id, relations.is_ours(&relation));
+                    }
+                    Change::Ignored(_) => {}
                     Change::Message {
                         transactional: false,
                         ..

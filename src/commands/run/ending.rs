@@ -192,7 +192,7 @@ impl Publisher {
         let text = if error.is::<NoRoom>() {
             format!(
                 "slot {slot} is stuck at the transaction that commits at {commit}: {error:#}. To leave out the whole transaction, stop this publisher and run \
-                 `walpost skip --transaction {commit} --reason TEXT` under the same memory limit"
+                 `walpost skip --transaction {commit} --reason TEXT` under the same or a lower memory limit"
             )
         } else {
             format!(

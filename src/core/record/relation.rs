@@ -285,6 +285,10 @@ impl Relations {
         self.described.take()
     }
 
+    pub fn is_ours(&self, relation: &Relation) -> bool {
+        self.ours(relation).is_some()
+    }
+
     /// By its OID before its name: names may have been exchanged.
     fn ours(&self, relation: &Relation) -> Option<&Ours> {
         let named = |mapping: &Mapping| {
