@@ -43,13 +43,14 @@ const ALLOWED: [(&str, &[&str]); 10] = [
 ];
 
 /// Files beside the folders that all may name.
-const GROUND: [&str; 8] = [
+const GROUND: [&str; 9] = [
     "backoff",
     "docs",
     "env",
     "error",
     "faults",
     "memory",
+    "retry",
     "shutdown",
     "table_name",
 ];
@@ -57,8 +58,10 @@ const GROUND: [&str; 8] = [
 /// A folder of its own within `consume`.
 const CONSUMERS_CORE: &str = "consume/core";
 
-/// The cores decide and do nothing else: they are given the time, and has no socket and no task.
-const NOT_IN_CORE: [&str; 6] = [
+/// The cores decide and do nothing else: they are given the time, and have no socket and no task.
+const NOT_IN_CORE: [&str; 8] = [
+    ".elapsed()",
+    ".pause()",
     "::now()",
     "memory::",
     "rand::",

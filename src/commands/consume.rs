@@ -1,6 +1,6 @@
 //! `walpost consume`: makes sure of tables, function and positions, and applies events until told to stop.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use rdkafka::{ClientConfig, consumer::BaseConsumer};
 use tokio::{
@@ -8,7 +8,7 @@ use tokio::{
     task::block_in_place,
     time::{sleep, timeout},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::service::Service;
 use crate::{
@@ -25,9 +25,10 @@ use crate::{
     },
     core::dead_letter::circuit_breaker::Guard,
     env::Env,
-    error::{Exit, Failure},
+    error::Exit,
     kafka::credential_files::Files,
     postgres::conninfo::ConnInfo,
+    retry::{Attempted, Retried, keep_trying},
 };
 
 /// librdkafka's own.
@@ -52,11 +53,19 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
     );
     let after = config.http.not_ready_after;
     service.serve(|guard| routes(consumer.clone(), progress.clone(), guard, after));
-    let begun = begin(config, &info, &consumer, &progress, options.accept_gap);
-    let Some(begun) = shutdown.until_requested(begun).await else {
-        return Ok(Exit::Done);
+    let mut start = Start {
+        config,
+        info: &info,
+        consumer: &consumer,
+        progress: &progress,
+        accept_gap: options.accept_gap,
     };
-    begun?;
+    let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+    let begun = keep_trying(&mut start, pauses, &shutdown.requested);
+    // Nothing is under way yet, so a signal also ends an attempt.
+    if !shutdown.until_requested(begun).await.unwrap_or(Ok(false))? {
+        return Ok(Exit::Done);
+    }
     let cleanup = Cleanup {
         info: info.clone(),
         consumer: consumer.clone(),
@@ -69,18 +78,19 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
     let (settings, mut renewed) = channel(1);
     let renewing = renews(config.clone(), consumer.clone(), files, settings);
     service.background.spawn(renewing);
+    let guard = config.dead_letters.guard;
+    let mut guard = Guard::new(guard.count, guard.within);
     let result = loop {
         let session = kafka
             .get("session.timeout.ms")
             .and_then(|ms| ms.parse().ok());
         let session = session.map_or(SESSION_TIMEOUT, Duration::from_millis);
-        let guard = config.dead_letters.guard;
         let driver = Driver {
             consumer: consumer.clone(),
             info: info.clone(),
             kafka,
             progress: progress.clone(),
-            guard: Guard::new(guard.count, guard.within),
+            guard: &mut guard,
             max_held: config.dead_letters.max_held_rows,
             not_ready_after: config.http.not_ready_after,
             revoke_within: session / 3,
@@ -122,34 +132,32 @@ async fn renews(
     }
 }
 
-/// Waits for servers that don't answer.
-async fn begin(
-    config: &Config,
-    info: &ConnInfo,
-    consumer: &Consumer,
-    progress: &Progress,
+/// The checks before the group is joined.
+struct Start<'a> {
+    config: &'a Config,
+    info: &'a ConnInfo,
+    consumer: &'a Consumer,
+    progress: &'a Progress,
     accept_gap: bool,
-) -> anyhow::Result<()> {
-    let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-    loop {
+}
+
+impl Retried for Start<'_> {
+    async fn attempt(&mut self, _: &mut Backoff) -> Attempted {
+        let (info, consumer) = (self.info, self.consumer);
         let begun = async {
             let client = connect(info, consumer).await?;
             check(&client, info, consumer).await?;
-            agree(&client, &reader(config, consumer)?, consumer, accept_gap).await
+            let kafka = reader(self.config, consumer)?;
+            agree(&client, &kafka, consumer, self.accept_gap).await
         };
         let begun = timeout(start::PATIENCE, begun).await;
         let begun = begun.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let error = match begun.map_err(start::sorted) {
-            Ok(()) => {
-                progress.works(Source::Start);
-                return Ok(());
-            }
-            Err(Failure::Stop(stop)) => return Err(stop.into()),
-            Err(Failure::Passing(error)) => format!("{error:#}"),
-        };
-        if progress.fails(Source::Start, error.clone()) {
-            warn!("{error}; trying again");
-        }
-        sleep(backoff.pause()).await;
+        begun.map_err(start::sorted)?;
+        self.progress.works(Source::Start);
+        Ok(ControlFlow::Break(()))
+    }
+
+    fn failed(&mut self, error: &str) -> bool {
+        self.progress.fails(Source::Start, error.into())
     }
 }

@@ -8,13 +8,14 @@ mod standby;
 mod table;
 
 use std::{
+    ops::ControlFlow,
     pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow};
-use tracing::{debug, info, warn};
+use tracing::info;
 
 use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
 use super::service::Service;
@@ -49,6 +50,7 @@ use crate::{
         today,
         wire::Replication,
     },
+    retry::{Attempted, Retried, keep_trying},
     shutdown::Shutdown,
     stop,
 };
@@ -142,6 +144,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         epoch: 0,
         exits_on_stop: options.exit_on_stop,
         halted: None,
+        logged: None,
     };
     let result = publisher.publish().await;
     service.background.abort_all();
@@ -179,6 +182,8 @@ struct Publisher {
     exits_on_stop: bool,
     /// What it last waited for an operator for.
     halted: Option<Halted>,
+    /// The last passing error.
+    logged: Option<String>,
 }
 
 /// Where rows are to be read from, with the locks held.
@@ -187,84 +192,90 @@ enum Course {
     Table(Box<Begun>),
 }
 
+impl Retried for Publisher {
+    async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted {
+        let began = Instant::now();
+        let shutdown = self.shutdown.clone();
+        let ended = match shutdown.until_requested(self.start()).await.transpose() {
+            Ok(None) => Ok(ControlFlow::Continue(())),
+            // Then it begins again: other tables may follow, and the stream after them.
+            Ok(Some(Course::Table(begun))) => {
+                self.set_role(Role::Publisher, None);
+                self.publish_table(*begun).await.map(ControlFlow::Continue)
+            }
+            Ok(Some(Course::Stream(stream))) => {
+                let (connection, start) = *stream;
+                self.publish_stream(connection, start)
+                    .await
+                    .map(ControlFlow::Break)
+            }
+            Err(failure) => Err(failure),
+        };
+        if began.elapsed() >= LIVED {
+            pauses.reset();
+        }
+        let Err(Failure::Stop(stop)) = ended else {
+            return ended;
+        };
+        if self.exits_on_stop || !matches!(stop.exit, Exit::Slot | Exit::Policy) {
+            return Err(self.last_words(stop).await.into());
+        }
+        self.wait_for_operator(stop).await?;
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn failed(&mut self, error: &str) -> bool {
+        self.metrics.restart("stream");
+        self.set_role(Role::None, Some(error.into()));
+        self.logged.replace(error.into()).as_deref() != Some(error)
+    }
+
+    fn pause(&mut self, pauses: &mut Backoff) -> Duration {
+        self.stuck.as_mut().map_or(pauses, Stuck::pauses).pause()
+    }
+}
+
 impl Publisher {
     /// Stream after stream, until one ends for good.
     async fn publish(&mut self) -> Result<(), Stop> {
-        let mut pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-        let mut said = None;
-        let shutdown = self.shutdown.clone();
-        loop {
-            let began = Instant::now();
-            let failure = match shutdown.until_requested(self.start()).await.transpose() {
-                Ok(None) => return self.stopped_early(),
-                // Then it begins again: other tables may follow, and the stream after them.
-                Ok(Some(Course::Table(begun))) => {
-                    self.set_role(Role::Publisher, None);
-                    match self.publish_table(*begun).await {
-                        Ok(()) => continue,
-                        Err(failure) => failure,
-                    }
-                }
-                Ok(Some(Course::Stream(stream))) => {
-                    let (connection, start) = *stream;
-                    // A stream that breaks each time at the same place is no change of state.
-                    if self.stuck.is_none() {
-                        info!(slot = self.names.slot, start_lsn = %start.confirmed, "replication started");
-                        said = None;
-                    }
-                    self.set_role(Role::Publisher, None);
-                    let (epoch, began_at) = (start.epoch, start.confirmed);
-                    let stream = connection.into_stream(self.driver.longest_message());
-                    match self
-                        .driver
-                        .run(stream, start, &mut self.monitor, &self.shutdown)
-                        .await
-                    {
-                        Ok(confirmed) => {
-                            self.left = Some((epoch, confirmed));
-                            return Ok(());
-                        }
-                        Err(failure) => {
-                            self.left = Some((epoch, self.driver.confirmed().max(began_at)));
-                            match self.driver.take_undecodable() {
-                                Some(left) => self.undecodable(failure, left, epoch).await,
-                                None => {
-                                    self.stuck = None;
-                                    self.explain(failure).await
-                                }
-                            }
-                        }
-                    }
-                }
-                Err(failure) => failure,
-            };
-            let error = match failure {
-                Failure::Stop(stop) => {
-                    if self.exits_on_stop || !matches!(stop.exit, Exit::Slot | Exit::Policy) {
-                        return Err(self.last_words(stop).await);
-                    }
-                    self.wait_for_operator(stop).await?;
-                    continue;
-                }
-                Failure::Passing(error) => format!("{error:#}"),
-            };
-            if said.as_ref() != Some(&error) {
-                warn!("{error}; trying again");
-            } else {
-                debug!("{error}; trying again");
-            }
-            self.metrics.restart("stream");
-            self.set_role(Role::None, Some(error.clone()));
-            said = Some(error);
-            if began.elapsed() >= LIVED {
-                pauses.reset();
-            }
-            let pauses = self.stuck.as_mut().map_or(&mut pauses, Stuck::pauses);
-            let pause = tokio::time::sleep(pauses.pause());
-            if shutdown.until_requested(pause).await.is_none() {
-                return self.stopped_early();
-            }
+        let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+        let stop = self.shutdown.requested.clone();
+        match keep_trying(self, pauses, &stop).await? {
+            true => Ok(()),
+            false => self.stopped_early(),
         }
+    }
+
+    /// `Ok`: a signal has stopped it cleanly.
+    async fn publish_stream(
+        &mut self,
+        connection: Replication<Stream>,
+        start: Start,
+    ) -> Result<(), Failure> {
+        // A stream that breaks each time at the same place is no change of state.
+        if self.stuck.is_none() {
+            info!(slot = self.names.slot, start_lsn = %start.confirmed, "replication started");
+            self.logged = None;
+        }
+        self.set_role(Role::Publisher, None);
+        let (epoch, began_at) = (start.epoch, start.confirmed);
+        let stream = connection.into_stream(self.driver.longest_message());
+        let ran = self
+            .driver
+            .run(stream, start, &mut self.monitor, &self.shutdown);
+        let failure = match ran.await {
+            Ok(confirmed) => {
+                self.left = Some((epoch, confirmed));
+                return Ok(());
+            }
+            Err(failure) => failure,
+        };
+        self.left = Some((epoch, self.driver.confirmed().max(began_at)));
+        if let Some(left) = self.driver.take_undecodable() {
+            return Err(self.undecodable(failure, left, epoch).await);
+        }
+        self.stuck = None;
+        Err(self.explain(failure).await)
     }
 
     /// Told to stop without a stream. Rows of the last one may come again: the server may not have heard what it was told last.

@@ -51,12 +51,13 @@ const COMPARE_AGAIN: Duration = Duration::from_secs(5);
 /// How long it may take to leave the group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub struct Driver {
+pub struct Driver<'a> {
     pub consumer: Arc<Consumer>,
     pub info: ConnInfo,
     pub kafka: ClientConfig,
     pub progress: Arc<Progress>,
-    pub guard: Guard,
+    /// It goes on counting when the Kafka client is renewed.
+    pub guard: &'a mut Guard,
     /// Events that may wait behind dead letters of their keys.
     pub max_held: u64,
     pub not_ready_after: Duration,
@@ -86,8 +87,8 @@ impl Drop for Hand {
 }
 
 /// What a run has in hand.
-struct Run {
-    driver: Driver,
+struct Run<'a> {
+    driver: Driver<'a>,
     member: Arc<Member>,
     pool: Arc<Pool>,
     hands: BTreeMap<i32, Hand>,
@@ -98,7 +99,7 @@ struct Run {
     comparing: JoinSet<Stop>,
 }
 
-impl Driver {
+impl Driver<'_> {
     /// Until told to stop, or until it cannot go on.
     /// `renewed`: settings for another client, once files that this one has read have changed.
     pub async fn run(
@@ -129,6 +130,7 @@ impl Driver {
         let mut copy = interval(COPY_EVERY);
         run.compares(false);
         let result = loop {
+            run.driver.progress.lock().turned = Some(Instant::now().into_std());
             let next = tokio::select! {
                 biased;
                 () = shutdown.requested.cancelled() => break Ok(Ended::Told),
@@ -140,7 +142,7 @@ impl Driver {
                 Some(Ok(partitions)) = run.revoking.join_next() => run.gives_back(&partitions),
                 Some(news) = told.recv() => run.hears(news),
                 _ = copy.tick() => {
-                    copy_positions(&member, &run.driver, CommitMode::Async);
+                    copy_positions(&member, &run.driver.consumer, &run.driver.progress, CommitMode::Async);
                     bootstrap.tend(member.client(), Instant::now().into_std());
                     run.counts_held()
                 }
@@ -158,6 +160,7 @@ impl Driver {
                 break Err(stop);
             }
         };
+        run.driver.progress.lock().turned = None;
         // Whoever drops the last one waits until the group is left.
         drop(member);
         let ended = run.end(shutdown, &mut told).await;
@@ -168,7 +171,7 @@ impl Driver {
     }
 }
 
-impl Run {
+impl Run<'_> {
     fn changes(&mut self, change: Change) -> Result<(), Stop> {
         match change {
             Change::Assign(partitions) => {
@@ -380,11 +383,12 @@ impl Run {
         self.comparing.shutdown().await;
         self.driver.progress.works(Source::Comparison);
         told.close();
-        let (member, driver) = (self.member, self.driver);
+        let (member, consumer, progress) =
+            (self.member, self.driver.consumer, self.driver.progress);
         // Where no broker answers it takes long, and the session ends by itself.
         let leaving = tokio::task::spawn_blocking(move || {
-            copy_positions(&member, &driver, CommitMode::Sync);
-            driver.progress.keeps(|_| false);
+            copy_positions(&member, &consumer, &progress, CommitMode::Sync);
+            progress.keeps(|_| false);
             group::leave(member);
         });
         let _ = timeout(LEAVE_TIMEOUT, leaving).await;
@@ -398,11 +402,11 @@ impl Run {
     }
 }
 
-fn copy_positions(member: &Member, driver: &Driver, mode: CommitMode) {
+fn copy_positions(member: &Member, consumer: &Consumer, progress: &Progress, mode: CommitMode) {
     let mut list = TopicPartitionList::new();
-    for (partition, seen) in &driver.progress.lock().partitions {
+    for (partition, seen) in &progress.lock().partitions {
         let offset = Offset::Offset(seen.position);
-        let _ = list.add_partition_offset(&driver.consumer.topic, *partition, offset);
+        let _ = list.add_partition_offset(&consumer.topic, *partition, offset);
     }
     if list.count() > 0
         && let Err(error) = member.commit(&list, mode)

@@ -2,16 +2,10 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
-use axum::{
-    Extension, Json, Router,
-    extract::State,
-    http::{HeaderMap, StatusCode, header},
-    response::IntoResponse,
-    routing::get,
-};
+use axum::{Extension, Json, Router, extract::State, http::HeaderMap, routing::get};
 use prometheus_client::{
     encoding::{EncodeLabelSet, prometheus_text},
     metrics::{counter::ConstCounter, family::Family, gauge::Gauge},
@@ -23,10 +17,7 @@ use super::{
     consumer::Consumer,
     progress::{Progress, Seen},
 };
-use crate::observe::{
-    http::{Client, Guard},
-    metrics::CONTENT_TYPE,
-};
+use crate::observe::http::{Client, Guard, Probed, probes};
 
 #[derive(Clone)]
 struct Shared {
@@ -48,40 +39,32 @@ pub fn routes(
         guard: Arc::new(guard),
         not_ready_after,
     };
-    Router::new()
-        .route("/live", get(|| async { "live\n" }))
-        .route("/ready", get(ready))
-        .route("/metrics", get(metrics))
+    probes()
         .route("/api/status", get(status))
         .with_state(shared)
 }
 
-impl Shared {
-    /// Why it isn't ready. Errors name hosts, databases and roles: only operators and who is on this machine may know.
-    fn trouble(&self, seen: &Seen, client: &Client, headers: &HeaderMap) -> Option<String> {
-        let reason = seen.trouble(self.not_ready_after)?;
-        let is_operator =
-            || headers.contains_key(header::AUTHORIZATION) && self.guard.allow(headers).is_ok();
-        match client.is_here || is_operator() {
+impl Probed for Shared {
+    fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    fn turned(&self) -> Option<Instant> {
+        self.progress.lock().turned
+    }
+
+    fn not_ready(&self, tells: bool) -> Option<String> {
+        let reason = self.progress.lock().trouble(self.not_ready_after)?;
+        match tells {
             true => Some(reason),
             false => Some("the consumer's log says why".into()),
         }
     }
-}
 
-async fn ready(
-    State(shared): State<Shared>,
-    Extension(client): Extension<Client>,
-    headers: HeaderMap,
-) -> impl IntoResponse {
-    let seen = shared.progress.lock().clone();
-    let reason = shared.trouble(&seen, &client, &headers);
-    let code = match reason {
-        None => StatusCode::OK,
-        Some(_) => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    let object = json!({ "ready": reason.is_none(), "reason": reason });
-    (code, Json(object))
+    fn metrics_text(&self) -> String {
+        let seen = self.progress.lock().clone();
+        text(&self.consumer.name, &seen)
+    }
 }
 
 async fn status(
@@ -93,7 +76,7 @@ async fn status(
     let partitions = seen.partitions.iter().map(|(partition, seen)| {
         json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
     });
-    let reason = shared.trouble(&seen, &client, &headers);
+    let reason = shared.not_ready(shared.tells(&headers, &client));
     Json(json!({
         "consumer": shared.consumer.name,
         "topic": shared.consumer.topic,
@@ -102,14 +85,6 @@ async fn status(
         "partitions": partitions.collect::<Vec<_>>(),
         "dead_letters": seen.letters,
     }))
-}
-
-async fn metrics(State(shared): State<Shared>) -> impl IntoResponse {
-    let seen = shared.progress.lock().clone();
-    (
-        [(header::CONTENT_TYPE, CONTENT_TYPE)],
-        text(&shared.consumer.name, &seen),
-    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

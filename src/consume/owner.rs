@@ -2,7 +2,7 @@
 
 mod work;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::ControlFlow, sync::Arc, time::Duration};
 
 use rdkafka::error::{KafkaError, KafkaResult};
 use tokio::{
@@ -26,6 +26,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     error::{Failure, Stop},
+    retry::{Attempted, Retried, keep_trying},
     shutdown::{Vital, until},
 };
 
@@ -63,26 +64,24 @@ pub struct Owner {
     pub stop: CancellationToken,
 }
 
+impl Retried for &Owner {
+    async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted {
+        let owned = self.take_over().await?;
+        self.apply(owned, pauses).await.map(ControlFlow::Continue)
+    }
+
+    fn failed(&mut self, error: &str) -> bool {
+        self.is_news(error)
+    }
+}
+
 impl Owner {
     /// Until it is told to stop.
     pub async fn work(self) {
         let _vital = Vital;
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-        while !self.stop.is_cancelled() {
-            let worked = match self.take_over().await {
-                Ok(owned) => self.apply(owned, &mut backoff).await,
-                Err(failure) => Err(failure),
-            };
-            let error = match worked {
-                Ok(()) => continue,
-                Err(Failure::Stop(stop)) => {
-                    let _ = self.news.send(News::Ends(stop));
-                    return;
-                }
-                Err(Failure::Passing(error)) => error,
-            };
-            self.complains(&error);
-            self.rest(backoff.pause()).await;
+        let pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+        if let Err(stop) = keep_trying(&mut &self, pauses, &self.stop).await {
+            let _ = self.news.send(News::Ends(stop));
         }
     }
 
@@ -90,10 +89,14 @@ impl Owner {
         until(&self.stop, sleep(pause)).await;
     }
 
+    fn is_news(&self, error: &str) -> bool {
+        self.progress
+            .fails(Source::Database(self.partition), error.into())
+    }
+
     fn complains(&self, error: &anyhow::Error) {
         let text = format!("{error:#}");
-        let source = Source::Database(self.partition);
-        if self.progress.fails(source, text.clone()) {
+        if self.is_news(&text) {
             warn!("{text}; trying again");
         }
     }

@@ -67,6 +67,8 @@ pub struct Seen {
     failures: BTreeMap<Source, (String, Instant)>,
     /// The group has given it partitions, or none are left for it.
     pub has_joined: bool,
+    /// When the driver's loop last turned, while it runs.
+    pub turned: Option<Instant>,
 }
 
 #[derive(Debug, Default)]

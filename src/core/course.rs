@@ -115,13 +115,13 @@ mod tests {
         let stopping =
             |reads| Course::Stopping(Stopping::new(Why::Signal, since, Duration::MAX, reads));
         let courses = [
-            Course::Streaming,
-            Course::HalfClosed { since },
-            Course::ServerStopping { since },
-            stopping(true),
-            stopping(false),
+            (Course::Streaming, true),
+            (Course::HalfClosed { since }, true),
+            (Course::ServerStopping { since }, false),
+            (stopping(true), true),
+            (stopping(false), false),
         ];
-        for course in &courses {
+        for (course, reads) in &courses {
             for ownership in [Verified, Doubted, Superseded] {
                 let may = course.may(ownership);
                 let pair = format!("{ownership:?}, {course:?}: {may:?}");
@@ -129,9 +129,7 @@ mod tests {
                 assert_eq!(may.confirm, ownership != Superseded, "{pair}");
                 assert_eq!(may.dead_letter, ownership != Superseded, "{pair}");
                 let is_half_closed = matches!(course, Course::HalfClosed { .. });
-                assert!(!(is_half_closed && may.read && may.send), "{pair}");
-                let server_stops = matches!(course, Course::ServerStopping { .. });
-                assert!(!(server_stops && may.read), "{pair}");
+                assert_eq!(may.read, *reads && !(is_half_closed && may.send), "{pair}");
             }
         }
     }

@@ -4,6 +4,7 @@
 mod guard;
 mod letters;
 mod places;
+mod probes;
 
 use std::{
     net::SocketAddr,
@@ -15,12 +16,10 @@ use std::{
 pub use crate::dead_letters::operator_session::OperatorSession;
 use axum::{
     Extension, Json, Router,
-    extract::{Query, State as Handed},
-    http::{HeaderMap, StatusCode, header},
-    response::IntoResponse,
+    extract::State as Handed,
+    http::HeaderMap,
     routing::{get, post},
 };
-use guard::Forbidden;
 pub use guard::Guard;
 use hyper::server::conn::http1;
 use hyper_util::{
@@ -29,8 +28,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use places::Places;
-use serde::Deserialize;
-use serde_json::json;
+pub use probes::{Probed, probes};
 use tokio::{
     net::TcpListener,
     sync::{Mutex, OwnedSemaphorePermit, Semaphore},
@@ -42,7 +40,7 @@ use crate::{
     dead_letters::operator::Counted,
     error::{Exit, Stop},
     observe::{
-        metrics::{CONTENT_TYPE, Metrics},
+        metrics::Metrics,
         snapshot::{Role, Snapshot, State},
         status::{PublisherPart, StatusObject, object},
     },
@@ -52,9 +50,6 @@ use crate::{
 
 /// A connection ends after this: who reads slowly keeps the answer in our memory.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The publisher's loop turns several times a second. One that has not for so long is dead.
-const STANDSTILL: Duration = Duration::from_secs(60);
 
 /// A client that has not sent its request's head by then is cut off.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,7 +79,7 @@ const LISTS: usize = 4;
 pub struct Client {
     address: SocketAddr,
     /// From this machine.
-    pub is_here: bool,
+    is_here: bool,
     /// Given back when the connection ends.
     turn: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
 }
@@ -121,32 +116,34 @@ pub struct Shared {
     pub anybody: Arc<Anybody>,
 }
 
+impl Probed for Shared {
+    fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    fn turned(&self) -> Option<Instant> {
+        Some(self.state.lock().stream.as_ref()?.turned)
+    }
+
+    fn not_ready(&self, tells: bool) -> Option<String> {
+        self.state(tells).not_ready(self.not_ready_after)
+    }
+
+    fn metrics_text(&self) -> String {
+        self.metrics
+            .text(&self.state, &self.names.slot, self.not_ready_after)
+    }
+
+    fn is_standby(&self) -> bool {
+        self.state.lock().role == Role::Standby
+    }
+
+    fn refused(&self, code: u16) {
+        self.metrics.refused_request(code);
+    }
+}
+
 impl Shared {
-    /// Whether changes and payloads are for this client. Who is turned away is counted, and told from time to time.
-    fn allow(&self, headers: &HeaderMap, client: &Client) -> Result<(), Forbidden> {
-        let allowed = self.guard.allow(headers);
-        if let Err(Forbidden(code, why)) = &allowed {
-            let code = code.as_u16();
-            self.metrics.refused_request(code);
-            if self.guard.is_time_to_tell() {
-                let client = client.address;
-                tracing::warn!(%client, code, "request refused: {why}");
-            }
-        }
-        allowed
-    }
-
-    /// This client has a token.
-    fn is_operator(&self, headers: &HeaderMap, client: &Client) -> bool {
-        headers.contains_key(header::AUTHORIZATION) && self.allow(headers, client).is_ok()
-    }
-
-    /// Whether this client may know what errors say. They name hosts, databases and roles: no secrets to who is on this
-    /// machine.
-    fn tells(&self, headers: &HeaderMap, client: &Client) -> bool {
-        client.is_here || self.is_operator(headers, client)
-    }
-
     /// The state of now, with what errors say or without it.
     fn state(&self, tells: bool) -> Snapshot {
         let state = self.state.lock();
@@ -233,63 +230,11 @@ pub async fn serve(listener: TcpListener, routes: Router, shutdown: Cancellation
 
 /// Of a publisher.
 pub fn router(shared: Shared) -> Router {
-    Router::new()
-        .route("/live", get(live))
-        .route("/ready", get(ready))
-        .route("/metrics", get(metrics))
+    probes()
         .route("/api/status", get(status))
         .route("/api/dead-letters", get(letters::list))
         .route("/api/dead-letters/{id}/{verb}", post(letters::change))
         .with_state(shared)
-}
-
-async fn live(Handed(shared): Handed<Shared>) -> (StatusCode, &'static str) {
-    let state = shared.state.lock();
-    let turned = state.stream.as_ref().map(|stream| stream.turned);
-    match turned.is_some_and(|at| at.elapsed() >= STANDSTILL) {
-        true => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the publisher's loop stands still\n",
-        ),
-        false => (StatusCode::OK, "live\n"),
-    }
-}
-
-/// What `/ready` is asked for.
-#[derive(Deserialize)]
-struct Wanted {
-    /// `ok`: a standby counts as ready, so that a rolling update can replace the publisher.
-    standby: Option<String>,
-}
-
-async fn ready(
-    Handed(shared): Handed<Shared>,
-    Extension(client): Extension<Client>,
-    Query(wanted): Query<Wanted>,
-    headers: HeaderMap,
-) -> impl IntoResponse {
-    let state = shared.state(shared.tells(&headers, &client));
-    let is_fine = wanted.standby.as_deref() == Some("ok") && state.role == Role::Standby;
-    let reason = state.not_ready(shared.not_ready_after);
-    let reason = reason.filter(|_| !is_fine);
-    let code = if reason.is_none() {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    };
-    (
-        code,
-        Json(json!({ "ready": reason.is_none(), "reason": reason })),
-    )
-}
-
-async fn metrics(Handed(shared): Handed<Shared>) -> impl IntoResponse {
-    (
-        [(header::CONTENT_TYPE, CONTENT_TYPE)],
-        shared
-            .metrics
-            .text(&shared.state, &shared.names.slot, shared.not_ready_after),
-    )
 }
 
 async fn status(

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{Client, Shared, guard::Forbidden};
+use super::{Client, Probed as _, Shared, guard::Forbidden};
 use crate::{
     core::dead_letter::state::Status,
     dead_letters::operator::{

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use axum::{extract::Query, response::IntoResponse as _};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -9,7 +10,10 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::*;
+use super::{
+    probes::{Wanted, ready},
+    *,
+};
 use crate::{
     config,
     observe::snapshot::{Role, Streaming},
