@@ -1,6 +1,9 @@
 //! The verdict of a history, by the checker that `audit` and torture use.
 
-use walpost::checker::{Arrived, Committed, Fault, judge};
+use walpost::{
+    checker::{Arrived, Committed, Fault, judge},
+    core::dead_letter::state::Status,
+};
 
 use crate::{
     history::World,
@@ -13,14 +16,23 @@ impl World {
         let last = self.postgres.disk.log.last();
         let is_passed = last.is_none_or(|last| self.postgres.confirmed.bytes() >= last.end);
         let letters = &self.postgres.disk.letters.rows;
-        let is_read = self.postgres.has_slot && self.postgres.disk.request.is_none();
-        is_passed && is_read && !letters.values().any(|letter| letter.status.is_open())
+        let mut resends = self.postgres.disk.letters.resends.values();
+        let is_read = self.postgres.is_sound() && self.postgres.disk.request.is_none();
+        is_passed
+            && is_read
+            && !resends.any(|resend| resend.status.is_open())
+            && !letters.values().any(|letter| letter.status.is_open())
     }
 
     /// What is wrong with what arrived. What operators gave up does not count. What a superseded
     /// publisher's client still had counts only for the order of first arrivals: readers have it from there.
     pub fn verdict(&self) -> Option<String> {
         let kafka = self.kafka.borrow();
+        for resend in self.postgres.disk.letters.resends.values() {
+            if resend.status == Status::Resolved && !kafka.resent.contains(&resend.event) {
+                return Some(format!("resend: event {} is not in Kafka", resend.event));
+            }
+        }
         let key = |key: Option<usize>| key.map(|key| KEYS[key].as_bytes().to_vec());
         let events = kafka.events.iter().enumerate();
         let events = events.filter(|(_, event)| !event.is_ignored);

@@ -7,13 +7,20 @@ use std::{
     time::Duration,
 };
 
+use jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
-use walpost::core::send::lane::TopicState;
+use walpost::core::{
+    record::{
+        GIANT,
+        column_types::{INT8, TEXT},
+    },
+    send::lane::TopicState,
+};
 
 use crate::{
     dice::Dice,
     kafka::{Kafka, TOPICS},
-    postgres::{Postgres, Server},
+    postgres::{Change, Postgres, Server},
     process::{HOLDS_LOCKS, Hint, Outside, Phase, Process},
 };
 
@@ -56,6 +63,21 @@ pub enum What {
     Recover,
     /// Published rows are removed from the table.
     Clean,
+    Resend,
+    /// A column is added, gets another type, or is dropped.
+    Alter,
+    /// The next row is converted off the loop.
+    Giant,
+    /// The table leaves the publication until an operator recovers.
+    Unpublish,
+    /// A transaction that the server cannot decode.
+    Undecodable,
+    /// Any role sends walpost's notification and message.
+    Forge,
+    /// A publisher's clock on the wall jumps.
+    Jump,
+    /// The standby catches up, or the server crashes and the standby is promoted.
+    Standby,
 }
 
 const USUAL: [(What, u32); 4] = [
@@ -65,7 +87,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 16] = [
+const FAULTS: [(What, u32); 24] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -82,6 +104,19 @@ const FAULTS: [(What, u32); 16] = [
     (What::LoseSlot, 2),
     (What::Recover, 4),
     (What::Clean, 10),
+    (What::Resend, 5),
+    (What::Alter, 3),
+    (What::Giant, 1),
+    (What::Unpublish, 1),
+    (What::Undecodable, 1),
+    (What::Forge, 4),
+    (What::Jump, 2),
+    (What::Standby, 8),
+];
+
+/// Steps of a history: about 1,000 on average.
+const LENGTHS: [usize; 12] = [
+    200, 200, 200, 500, 500, 500, 500, 500, 1000, 1000, 2000, 5000,
 ];
 
 /// What a history has from its beginning on.
@@ -101,7 +136,7 @@ pub struct Setup {
 impl Setup {
     fn of(dice: &mut Dice) -> Self {
         Setup {
-            publishers: 1 + dice.below(2),
+            publishers: 1 + dice.below(3),
             in_flight_rows: dice.pick(&[4, 10, 50]),
             max_held_rows: dice.pick(&[3, 20, 1000]),
             retries: dice.pick(&[0, 2, 6]),
@@ -134,7 +169,7 @@ impl History {
         let mut kinds: Vec<(What, u32)> = faults.collect();
         kinds.extend(USUAL);
         let sum: u32 = kinds.iter().map(|(_, weight)| weight).sum();
-        let count = dice.pick(&[200, 500, 1000, 2000]);
+        let count = dice.pick(&LENGTHS);
         let step = |_| {
             let mut at = dice.below(sum as usize) as u32;
             let kind = kinds.iter().find(|(_, weight)| {
@@ -286,6 +321,7 @@ impl World {
         if let Some(epoch) = self.postgres.announced.take() {
             self.announce(number, epoch);
         }
+        self.skip();
         result
     }
 
@@ -426,14 +462,61 @@ impl World {
             }
             What::Recover => self.recover(),
             What::Clean => self.clean(),
+            What::Jump => {
+                let seconds = self.dice.pick(&[-86_400, -30, -1, 0, 1, 30, 86_400]);
+                self.processes[one].skew = SignedDuration::from_secs(seconds);
+            }
+            _ if self.postgres.server != Server::Up => {}
+            What::Resend => self.resend(),
+            What::Alter => {
+                let oid = self.dice.pick(&[None, Some(TEXT), Some(INT8)]);
+                self.postgres.disk.added = oid.map(|oid| (oid, Vec::new()));
+            }
+            What::Giant => self.postgres.disk.added = Some((TEXT, vec![b'x'; GIANT + 1])),
+            What::Unpublish => {
+                self.trace
+                    .say(clock, "postgres", || "no longer publishes the table".into());
+                let visible = clock + self.dice.between(Duration::ZERO, 5 * SECOND);
+                self.postgres.disk.unpublished.get_or_insert(visible);
+                self.postgres.was_lost = true;
+            }
+            What::Undecodable => {
+                self.trace.say(clock, "application", || {
+                    "commits what cannot be decoded".into()
+                });
+                self.postgres.commit_undecodable(clock);
+            }
+            What::Forge => {
+                let id = self.dice.below(20) as i64;
+                self.postgres.commit(clock, &[Change::Action(id)], 0);
+                self.announce_request();
+            }
+            What::Standby if self.dice.one_in(4) => self.fail_over(),
+            What::Standby => {
+                self.trace.say(clock, "standby", || "catches up".into());
+                self.postgres.catch_up();
+            }
             What::ShutDown => {
                 let is_cut_off = self.processes.iter().any(|p| p.cut_off.is_some());
-                if self.postgres.server == Server::Up && !is_cut_off {
+                if !is_cut_off {
                     self.trace.say(clock, "postgres", || "shuts down".into());
                     self.postgres.server = Server::Stopping;
                     self.all(|process, outside| process.hint(outside, Hint::ServerStopping));
                 }
             }
+        }
+    }
+
+    fn fail_over(&mut self) {
+        self.apply(What::Crash);
+        let gone = self.postgres.promote(!self.dice.one_in(3));
+        self.trace.say(self.clock, "standby", || {
+            format!("is promoted without events {gone:?}")
+        });
+        let mut kafka = self.kafka.borrow_mut();
+        kafka.before_failover = kafka.before_failover.max(gone.end);
+        for event in &mut kafka.events[gone] {
+            event.is_ignored = true;
         }
     }
 

@@ -67,6 +67,7 @@ struct Sent {
     event: usize,
     position: Option<Position>,
     is_altered: bool,
+    is_resent: bool,
     term: usize,
     /// The broker has it, though its answer was lost.
     is_there: bool,
@@ -106,6 +107,10 @@ pub struct Kafka {
     pub clock: Duration,
     pub events: Vec<Event>,
     pub arrivals: Vec<Arrival>,
+    /// Events that arrived because an operator resent them. They have no order.
+    pub resent: Vec<usize>,
+    /// A failover may have undone what operators and publishers did with events before this one.
+    pub before_failover: usize,
     pub topics: [Topic; TOPICS.len()],
     /// The publisher that took the slot over last.
     owner: Option<usize>,
@@ -176,6 +181,8 @@ impl Kafka {
             clock: Duration::ZERO,
             events: Vec::new(),
             arrivals: Vec::new(),
+            resent: Vec::new(),
+            before_failover: 0,
             topics: [open(), open(), open()],
             owner: None,
             term: 0,
@@ -223,6 +230,7 @@ impl Kafka {
             event,
             position,
             is_altered: record.key != key || record.topic != TOPICS[topic],
+            is_resent: record.headers.get("walpost_replay") == Some(b"resend"),
             term,
             is_there: false,
         };
@@ -375,7 +383,11 @@ impl Kafka {
                 );
                 self.fault.get_or_insert(text);
             }
-            if event.is_ignored && !is_late {
+            if sent.is_resent {
+                self.resent.push(sent.event);
+                continue;
+            }
+            if event.is_ignored && !is_late && sent.event >= self.before_failover {
                 let text = format!("ignored event {} arrives", sent.event);
                 self.fault.get_or_insert(text);
             }

@@ -1,5 +1,7 @@
 //! The table of dead letters, as the statements of `src/dead_letters/store` read and write it.
 
+mod resend;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use walpost::core::{
@@ -17,6 +19,7 @@ use walpost::core::{
     record::{column_types::TEXT, row::Origin},
 };
 
+use self::resend::Resend;
 use crate::{dice::Dice, postgres::OUTBOX};
 
 #[derive(Clone, Debug)]
@@ -59,6 +62,7 @@ impl Stored {
 #[derive(Clone, Default)]
 pub struct Letters {
     pub rows: BTreeMap<i64, Stored>,
+    pub resends: BTreeMap<i64, Resend>,
     last: i64,
 }
 
@@ -223,6 +227,10 @@ impl Letters {
             Write::Resolve { id } | Write::Return { id, .. } | Write::Move { id, .. } => *id,
             Write::Fail(failure) => failure.id,
         };
+        if let (Some(resend), Some(change)) = (self.resends.get_mut(&id), write.change()) {
+            resend.status.apply(change);
+            return Fate::Written(None);
+        }
         let letter = self.rows.get_mut(&id).expect("a letter that was sent");
         if let Write::Move { place, .. } = write {
             if letter.status.is_open() {
@@ -335,7 +343,14 @@ impl Letters {
         };
         let mut found: Vec<i64> = ids.iter().filter(is_wanted).copied().collect();
         found.sort_by_key(|id| self.rows[id].place);
-        found.into_iter().map(|id| self.letter(id)).collect()
+        let resends = ids
+            .iter()
+            .filter_map(|id| self.resends.get(id)?.letter(*id));
+        found
+            .into_iter()
+            .map(|id| self.letter(id))
+            .chain(resends)
+            .collect()
     }
 
     pub fn look(&mut self, look: &Look, clock: Duration) -> Looked {
@@ -370,6 +385,13 @@ impl Letters {
                 keys.push((&letter.topic, letter.key.as_deref().unwrap_or_default()));
             }
         }
+        let resends = self
+            .resends
+            .range(look.after + 1..)
+            .filter(|(id, _)| !look.except.contains(id));
+        looked
+            .replaying
+            .extend(resends.filter_map(|(id, resend)| resend.wanted(*id)));
         keys.sort();
         keys.dedup();
         for (topic, key) in keys {

@@ -33,7 +33,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const SCREEN: usize = 45;
 
 /// Attempts to make a failed history shorter.
-const SHORTER_WITHIN: Duration = Duration::from_secs(20);
+const SHORTER_WITHIN: Duration = Duration::from_secs(6);
 
 fn number(name: &str) -> Option<u64> {
     let text = env::var(name).ok()?;

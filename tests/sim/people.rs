@@ -9,7 +9,7 @@ use crate::{
     history::World,
     kafka::{Event, Harm, KEYS, TOPICS},
     letters::Stored,
-    postgres::{Change, Server},
+    postgres::{Change, Server, tuple},
 };
 
 impl World {
@@ -113,6 +113,45 @@ impl World {
         });
     }
 
+    /// Any event, whatever has become of it.
+    pub fn resend(&mut self) {
+        let disk = &mut self.postgres.disk;
+        if disk.events == 0 {
+            return;
+        }
+        let event = self.dice.below(disk.events);
+        let row = (!disk.removed.contains(&event))
+            .then(|| tuple(event, &self.kafka.borrow().events[event]));
+        let id = disk.letters.resend(event, row);
+        self.postgres.commit(self.clock, &[Change::Action(id)], 0);
+        self.trace
+            .say(self.clock, "operator", || format!("resends event {event}"));
+    }
+
+    /// Those that failed are tried again, unless that cannot help.
+    fn tidy_resends(&mut self) {
+        let mut actions = Vec::new();
+        for (id, resend) in &mut self.postgres.disk.letters.resends {
+            let is_good =
+                resend.row.is_some() && self.kafka.borrow().events[resend.event].harm == Harm::None;
+            if resend.status.apply(if is_good { Replay } else { Ignore }) {
+                actions.push(Change::Action(*id));
+            }
+        }
+        if !actions.is_empty() {
+            self.postgres.commit(self.clock, &actions, 0);
+        }
+    }
+
+    /// `walpost skip`, between two attempts of the publishers.
+    pub fn skip(&mut self) {
+        if let Some(at) = self.postgres.skippable() {
+            self.postgres.skip(at);
+            self.trace
+                .say(self.clock, "operator", || "skips a transaction".into());
+        }
+    }
+
     /// `walpost cleanup`, without a pause after the confirmation.
     pub fn clean(&mut self) {
         if self.postgres.server != Server::Up {
@@ -138,7 +177,8 @@ impl World {
         if self.postgres.server != Server::Up {
             return;
         }
-        match self.postgres.has_slot {
+        match self.postgres.is_sound() {
+            false if self.postgres.has_slot && self.postgres.is_read() => return,
             false => self.postgres.recover(),
             true => self.postgres.repeat(self.dice.below(20)),
         }
@@ -152,10 +192,11 @@ impl World {
 
     /// Operators see to all that waits for them. `true`: there was something.
     pub fn tidy(&mut self) -> bool {
-        if !self.postgres.has_slot {
+        if !self.postgres.is_sound() {
             self.recover();
             return true;
         }
+        self.tidy_resends();
         let letters = &self.postgres.disk.letters.rows;
         let waits = |(id, letter): (&i64, &Stored)| {
             let waits = letter.status.allows(Replay);

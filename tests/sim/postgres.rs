@@ -1,6 +1,8 @@
 //! A PostgreSQL server: its log, the slot, walsenders, and what is in schema `walpost`.
 
 mod recovery;
+mod standby;
+mod undecodable;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -16,7 +18,7 @@ use walpost::core::{
     record::mapping::Role,
 };
 
-use self::recovery::Request;
+use self::{recovery::Request, standby::Standby};
 use crate::{
     kafka::{Event, Harm, KEYS, TOPICS},
     letters::Letters,
@@ -72,9 +74,20 @@ pub struct Disk {
     pub request: Option<Request>,
     /// What was read from the table comes again from the slot, up to here.
     pub repeats_to: Option<Lsn>,
+    /// The table has left the publication; other sessions see that from this time on.
+    pub unpublished: Option<Duration>,
+    /// The type of a column that was added to the table, and its value in the next row.
+    pub added: Option<(u32, Vec<u8>)>,
+    /// Where transactions commit that the server cannot decode.
+    undecodable: BTreeSet<u64>,
 }
 
 impl Disk {
+    /// Epoch and timeline. A publisher writes only on the server that it took over on.
+    pub fn term(&self) -> (i64, u32) {
+        (self.epoch, self.timeline)
+    }
+
     /// What was confirmed behind this position comes again.
     pub fn repeats_from(&mut self, stands: Lsn) {
         self.noted = self.noted.map(|noted| noted.min(stands));
@@ -105,6 +118,8 @@ pub struct Link {
     pub buffer: VecDeque<Bytes>,
     /// The server has ended it: nothing follows what is in the buffer.
     pub is_closed: bool,
+    /// It could not decode a transaction.
+    pub by_content: bool,
     /// When something last came.
     pub heard: Duration,
 }
@@ -125,6 +140,9 @@ pub struct Postgres {
     pub confirmed: Lsn,
     /// The slot's position on disk: a crash goes back to it.
     pub saved: Lsn,
+    standby: Option<Standby>,
+    /// Where the standby's copy of the slot stands.
+    synced: Lsn,
     /// The process that reads the slot.
     active: Option<i32>,
     /// It has ended, and its locks are free already.
@@ -167,27 +185,38 @@ fn keepalive(end: u64, wants_reply: bool) -> Bytes {
     frame.freeze()
 }
 
-fn relation(id: u32, name: &str) -> Vec<u8> {
+fn relation(id: u32, name: &str, added: Option<u32>) -> Vec<u8> {
     let mut bytes = b"R".to_vec();
     bytes.put_u32(id);
     bytes.put_slice(b"s\0");
     bytes.put_slice(name.as_bytes());
     bytes.put_slice(b"\0d");
-    bytes.put_u16(Role::ALL.len() as u16);
+    bytes.put_u16(Role::ALL.len() as u16 + u16::from(added.is_some()));
     for role in Role::ALL {
         bytes.put_u8(0);
         bytes.put_slice(role.name().as_bytes());
         bytes.put_slice(b"\0\0\0\0\x19\xff\xff\xff\xff");
     }
+    if let Some(oid) = added {
+        bytes.put_slice(b"\0added\0");
+        bytes.put_u32(oid);
+        bytes.put_i32(-1);
+    }
     bytes
 }
 
-fn row(id: u32, number: usize, event: &Event) -> Vec<u8> {
+fn row(id: u32, number: usize, event: &Event, added: Option<Vec<u8>>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(100);
     bytes.put_u8(b'I');
     bytes.put_u32(id);
     bytes.put_u8(b'N');
     bytes.put_slice(&tuple(number, event));
+    if let Some(value) = added {
+        bytes[7] += 1; // The number of columns.
+        bytes.put_u8(b't');
+        bytes.put_u32(value.len() as u32);
+        bytes.put_slice(&value);
+    }
     bytes
 }
 
@@ -235,11 +264,16 @@ impl Postgres {
                 marks: vec![(Lsn::new(start), 0)],
                 request: None,
                 repeats_to: None,
+                unpublished: None,
+                added: None,
+                undecodable: BTreeSet::new(),
             },
             server: Server::Up,
             announced: None,
             confirmed: Lsn::new(start),
             saved: Lsn::new(start),
+            standby: None,
+            synced: Lsn::new(start),
             active: None,
             leaves: false,
             lock: None,
@@ -265,21 +299,30 @@ impl Postgres {
         );
         let mut frames = vec![frame(begins, clock, &[b"B", &commit, &when, &[0; 4]])];
         let mut events = Vec::new();
-        for (id, name) in [(TABLE, "t"), (OTHER, "other")] {
+        let added = self.disk.added.as_ref().map(|(oid, _)| *oid);
+        for (id, name, added) in [(TABLE, "t", added), (OTHER, "other", None)] {
             let is_its = |change: &Change| match change {
                 Change::Row(..) => id == TABLE,
                 Change::Other => id == OTHER,
                 Change::Action(_) => false,
             };
             if changes.iter().any(is_its) {
-                frames.push(frame(0, clock, &[&relation(id, name)]));
+                frames.push(frame(0, clock, &[&relation(id, name, added)]));
             }
         }
         for (n, change) in changes.iter().enumerate() {
             let data = match change {
                 Change::Row(number, event) => {
                     events.push(*number);
-                    row(TABLE, *number, event)
+                    if self.disk.unpublished.is_some() {
+                        continue;
+                    }
+                    let added = self
+                        .disk
+                        .added
+                        .as_mut()
+                        .map(|(_, value)| std::mem::take(value));
+                    row(TABLE, *number, event, added)
                 }
                 Change::Other => {
                     let event = Event {
@@ -289,7 +332,7 @@ impl Postgres {
                         has_arrived: false,
                         is_ignored: false,
                     };
-                    row(OTHER, 0, &event)
+                    row(OTHER, 0, &event, None)
                 }
                 Change::Action(id) => {
                     let mut message = b"M\x01".to_vec();
@@ -432,6 +475,12 @@ impl Postgres {
         while link.buffer.len() < BUFFER.min(before + most)
             && let Some(transaction) = self.disk.log.get(next)
         {
+            if message > 0 && self.disk.undecodable.contains(&transaction.at) {
+                // The session goes on, with its locks.
+                (link.is_closed, link.by_content) = (true, true);
+                (session.next, self.active) = (None, None);
+                return;
+            }
             link.buffer.push_back(transaction.frames[message].clone());
             message += 1;
             if message == transaction.frames.len() {
@@ -462,9 +511,25 @@ impl Postgres {
         };
         session.heard = clock;
         session.wants_reply |= update.reply_requested;
-        if let Some(confirmed) = update.confirmed {
-            self.confirmed = self.confirmed.max(confirmed.lsn());
+        match update.confirmed {
+            Some(confirmed) if session.next.is_some() => self.confirm(confirmed.lsn()),
+            _ => Vec::new(),
         }
+    }
+
+    /// Slot and publication are as `init` left them.
+    pub fn is_sound(&self) -> bool {
+        self.has_slot && self.disk.unpublished.is_none()
+    }
+
+    /// What a check finds: a change of the publication may not be visible yet.
+    pub fn looks_sound(&self, clock: Duration) -> bool {
+        self.has_slot && self.disk.unpublished.is_none_or(|visible| clock < visible)
+    }
+
+    fn confirm(&mut self, to: Lsn) -> Vec<usize> {
+        self.confirmed = self.confirmed.max(to);
+        self.sync_slot();
         let mut events = Vec::new();
         while let Some(next) = self.disk.log.get(self.passed)
             && next.at < self.confirmed.bytes()
@@ -476,9 +541,9 @@ impl Postgres {
     }
 
     /// A check of the slot, with what is to be noted first.
-    pub fn check(&mut self, note: &Note) -> Checked {
+    pub fn check(&mut self, note: &Note, timeline: u32) -> Checked {
         let disk = &mut self.disk;
-        if note.epoch == disk.epoch {
+        if (note.epoch, timeline) == disk.term() {
             if let Some(progress) = &note.progress {
                 disk.noted = Some(progress.confirmed);
             }
@@ -496,7 +561,7 @@ impl Postgres {
             reserved: Some(disk.reserved),
             noted: disk.noted,
             stands: Some(self.confirmed),
-            is_changing: false,
+            is_changing: disk.unpublished.is_some(),
             has_backfill: disk.request.is_some(),
         }
     }

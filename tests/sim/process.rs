@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::anyhow;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use walpost::{
     config::Outbox,
     core::{
@@ -21,8 +21,9 @@ use walpost::{
             model::{Owner, Write},
             requests::{Reply, Request, RequestError, Written},
         },
+        ledger::Seq,
         position::Lsn,
-        record::{column_types::Types, mapping::Mapping, today::Today},
+        record::{column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
             Enqueue, LetterState, Sender,
             outcomes::{Settled, Source},
@@ -85,6 +86,21 @@ impl Outside<'_> {
     pub fn blame(&mut self, text: String) {
         self.fault.get_or_insert(text);
     }
+
+    fn judge_passed(&mut self, passed: Vec<usize>) {
+        let kafka = self.kafka.borrow();
+        let letters = &self.postgres.disk.letters.rows;
+        let is_kept = |event| letters.values().any(|letter| letter.event == event);
+        let lost = passed
+            .into_iter()
+            .find(|event| !kafka.events[*event].has_arrived && !is_kept(*event));
+        drop(kafka);
+        if let Some(event) = lost {
+            self.blame(format!(
+                "passed: the slot passes event {event}, which is nowhere"
+            ));
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +154,9 @@ pub struct Process {
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(usize, String)>>,
     makes: Vec<(Source, Duration)>,
+    conversions: Vec<(Seq, Box<Conversion>)>,
+    /// So far its clock on the wall is wrong.
+    pub skew: SignedDuration,
     hints: Vec<Hint>,
     ticked: Duration,
     moment: Duration,
@@ -169,6 +188,8 @@ impl Process {
             topics: None,
             limits: None,
             makes: Vec::new(),
+            conversions: Vec::new(),
+            skew: SignedDuration::ZERO,
             hints: Vec::new(),
             ticked: Duration::ZERO,
             moment: Duration::ZERO,
@@ -186,7 +207,7 @@ impl Process {
         self.moment = clock.max(self.moment + Duration::from_nanos(1));
         Now {
             instant: *ORIGIN + self.moment,
-            time: wall(clock),
+            time: wall(clock) + self.skew,
         }
     }
 
@@ -386,7 +407,7 @@ impl Process {
         }
         let (clock, postgres) = (outside.clock, &mut *outside.postgres);
         let next = match stage {
-            Stage::Connect | Stage::TakeOver if !postgres.has_slot => {
+            Stage::Connect | Stage::TakeOver if !postgres.looks_sound(clock) => {
                 self.ends(outside, stop!(Exit::Slot, "there is no slot").into());
                 return true;
             }
@@ -451,7 +472,7 @@ impl Process {
         let stands = outside.postgres.confirmed;
         let disk = &mut outside.postgres.disk;
         if let Some((epoch, confirmed)) = self.left.take()
-            && epoch == disk.epoch
+            && (epoch, self.taken.1) == disk.term()
         {
             disk.reserved = confirmed;
         }
@@ -481,6 +502,7 @@ impl Process {
         let owner = Owner {
             slot: "walpost".into(),
             epoch: self.taken.0,
+            timeline: self.taken.1,
             life,
         };
         self.letters = Some(OwnLetters { owner, loaded });
@@ -540,7 +562,7 @@ impl Process {
                 Some(frame) => Event::Frame(frame),
                 None if self.link.is_closed => Event::StreamFailed {
                     failure: Failure::Passing(anyhow!("closed")),
-                    by_content: false,
+                    by_content: self.link.by_content,
                 },
                 None => break,
             };
@@ -572,10 +594,10 @@ impl Process {
                 Question::Answered(SlotNews::Unknown(anyhow!("no answer")))
             }
             Question::Asked(note, _) => Question::Answered(match outside.postgres.server {
-                Server::Up if !outside.postgres.has_slot => {
+                Server::Up if !outside.postgres.looks_sound(clock) => {
                     SlotNews::Broken(stop!(Exit::Slot, "there is no slot"))
                 }
-                Server::Up => SlotNews::Fine(outside.postgres.check(&note)),
+                Server::Up => SlotNews::Fine(outside.postgres.check(&note, self.taken.1)),
                 Server::Stopping | Server::Down(_) => SlotNews::ServerStopping,
             }),
             Question::Answered(news) if !self.is_awake() => {
@@ -637,7 +659,7 @@ impl Process {
         true
     }
 
-    /// Brokers answer questions, and producers are made.
+    /// Brokers answer questions, producers are made, and giant rows are converted.
     fn ask(&mut self, outside: &mut Outside) -> bool {
         if !self.is_awake() || !self.streams() {
             return false;
@@ -661,6 +683,9 @@ impl Process {
             let room = outside.setup.in_flight_rows;
             let made = make(outside.kafka, self.number, source, room);
             events.push(Event::Producer(source, Box::new(Ok(made))));
+        }
+        if let Some((seq, conversion)) = self.conversions.pop() {
+            events.push(Event::Converted(seq, Box::new(conversion.run(|_| None))));
         }
         let moved = !events.is_empty();
         for event in events {
@@ -741,7 +766,7 @@ impl Process {
                         "stopped: {rows} rows are left at {confirmed}, the slot is at {stands}, read was up to {read_to:?}"
                     ));
                 }
-                if outside.postgres.disk.epoch == self.taken.0 {
+                if outside.postgres.disk.term() == self.taken {
                     outside.postgres.disk.reserved = confirmed;
                 }
                 outside.say(self.number, || format!("stopped at {confirmed}"));
@@ -756,18 +781,7 @@ impl Process {
         match command {
             Command::Confirm(update) if self.cut_off.is_none() => {
                 let passed = outside.postgres.hear(self.link.pid, &update, clock);
-                let kafka = outside.kafka.borrow();
-                let letters = &outside.postgres.disk.letters.rows;
-                let is_kept = |event| letters.values().any(|letter| letter.event == event);
-                let lost = passed
-                    .into_iter()
-                    .find(|event| !kafka.events[*event].has_arrived && !is_kept(*event));
-                drop(kafka);
-                if let Some(event) = lost {
-                    outside.blame(format!(
-                        "passed: the slot passes event {event}, which is nowhere"
-                    ));
-                }
+                outside.judge_passed(passed);
             }
             Command::Confirm(_) | Command::Copy(_) => {}
             Command::NoteRows(reached) => self.note_rows(reached),
@@ -781,7 +795,7 @@ impl Process {
             Command::MakeProducer { source, after, .. } => self.makes.push((source, clock + after)),
             Command::EndProducer(_, producer) => outside.kafka.borrow_mut().end(&producer),
             Command::AskTopics(topics) => self.topics = Some(topics),
-            Command::Convert(..) => unreachable!("no simulated row is giant"),
+            Command::Convert(seq, conversion) => self.conversions.push((seq, conversion)),
             Command::AskLimits(topics) => self.limits = Some(topics),
         }
     }
@@ -794,6 +808,13 @@ impl Process {
         core.sender.producers().for_each(Handle::purge_queue);
         if self.table.take().is_none() && self.streams() {
             self.left = Some((self.taken.0, confirmed.max(self.began_at)));
+        }
+        if let Some(left) = self.core().take_undecodable()
+            && self.can_reach(outside)
+        {
+            self.close(outside);
+            let passed = outside.postgres.advance(self.taken, &left);
+            outside.judge_passed(passed);
         }
         match failure {
             Failure::Passing(_) if self.is_told_to_stop => {
@@ -864,7 +885,7 @@ fn carry_out(
 ) -> Result<Reply, RequestError> {
     let clock = outside.clock;
     let disk = &mut outside.postgres.disk;
-    if owner.epoch != disk.epoch {
+    if (owner.epoch, owner.timeline) != disk.term() {
         return Err(RequestError::Fenced);
     }
     if let Request::Retire(..) = request {

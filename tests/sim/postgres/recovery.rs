@@ -30,6 +30,11 @@ impl Postgres {
         std::mem::take(&mut self.has_slot)
     }
 
+    /// `walpost recover` refuses a slot that is read.
+    pub fn is_read(&self) -> bool {
+        self.active.is_some()
+    }
+
     /// `walpost recover`: a new slot, and a request for what the lost one may not have brought.
     pub fn recover(&mut self) {
         let lost = self.disk.noted.max(Some(self.disk.consistent));
@@ -39,6 +44,7 @@ impl Postgres {
         self.mark();
         self.request(since);
         let disk = &mut self.disk;
+        disk.unpublished = None;
         disk.epoch += 1;
         disk.life = disk.new_life();
         let end = Lsn::new(disk.end);
@@ -112,10 +118,11 @@ impl Postgres {
     }
 
     /// `false`: the slot was taken over, or rows were requested again.
-    pub fn note(&mut self, epoch: i64, number: u32, reached: &Reached) -> bool {
+    pub fn note(&mut self, term: (i64, u32), number: u32, reached: &Reached) -> bool {
         let disk = &mut self.disk;
+        let is_ours = term == disk.term();
         let request = disk.request.as_mut().filter(|r| r.number == number);
-        let Some(request) = request.filter(|_| epoch == disk.epoch) else {
+        let Some(request) = request.filter(|_| is_ours) else {
             return false;
         };
         match reached {

@@ -132,14 +132,14 @@ impl Process {
         if !self.streams() || !self.is_awake() || !self.can_reach(outside) {
             return false;
         }
-        let epoch = self.taken.0;
+        let term = self.taken;
         let Some(table) = &mut self.table else {
             return false;
         };
         let Some(reached) = table.noting.take() else {
             return false;
         };
-        if outside.postgres.note(epoch, table.number, &reached) {
+        if outside.postgres.note(term, table.number, &reached) {
             outside.say(self.number, || format!("notes {reached:?}"));
             self.handle(outside, Event::RowsNoted);
             self.turn(outside);

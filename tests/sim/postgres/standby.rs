@@ -1,0 +1,61 @@
+//! A standby that is behind, and its promotion.
+
+use super::*;
+
+/// What the standby has received.
+pub struct Standby {
+    disk: Disk,
+    has_slot: bool,
+}
+
+impl Postgres {
+    pub fn catch_up(&mut self) {
+        let (disk, has_slot) = (self.disk.clone(), self.has_slot);
+        self.standby = Some(Standby { disk, has_slot });
+        self.synced = self.confirmed;
+    }
+
+    pub(super) fn wait_for_standby(&mut self, to: Lsn) {
+        if self
+            .standby
+            .as_ref()
+            .is_some_and(|standby| standby.disk.end < to.bytes())
+        {
+            self.catch_up();
+        }
+    }
+
+    /// The standby's copy of the slot follows as far as the standby has the log.
+    pub(super) fn sync_slot(&mut self) {
+        let is_there = |standby: &Standby| {
+            self.confirmed.bytes() <= standby.disk.end
+                && self.disk.consistent == standby.disk.consistent
+        };
+        if self.standby.as_ref().is_some_and(is_there) {
+            self.synced = self.synced.max(self.confirmed);
+        }
+    }
+
+    /// After a crash. Returns the events that the standby never had.
+    pub fn promote(&mut self, keeps_slot: bool) -> std::ops::Range<usize> {
+        let Some(Standby { disk, has_slot }) = self.standby.take() else {
+            return 0..0;
+        };
+        let gone = disk.events..self.disk.events;
+        self.disk = Disk {
+            events: gone.end,
+            timeline: disk.timeline + 1,
+            ..disk
+        };
+        self.disk.removed.extend(gone.clone());
+        (self.confirmed, self.saved) = (self.synced, self.synced);
+        self.disk.reserved = self.disk.reserved.max(self.synced);
+        self.passed = self
+            .disk
+            .log
+            .partition_point(|t| t.at < self.synced.bytes());
+        self.has_slot = has_slot && keeps_slot;
+        self.was_lost |= !self.has_slot;
+        gone
+    }
+}

@@ -1,0 +1,43 @@
+//! A transaction that the server cannot decode: the slot is advanced up to it by SQL, and an operator skips it.
+
+use walpost::core::Undecodable;
+
+use super::*;
+
+impl Postgres {
+    /// As `advance` of `src/postgres/monitor/statements.rs`. Events that the slot passes.
+    pub fn advance(&mut self, term: (i64, u32), left: &Undecodable) -> Vec<usize> {
+        let is_free = term == self.disk.term() && self.lock.is_none() && self.has_slot;
+        self.wait_for_standby(left.letters_end);
+        match left.settled {
+            Some(to) if is_free => self.confirm(to.lsn()),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Where the next transaction commits, if `walpost skip` would pass it.
+    pub fn skippable(&self) -> Option<u64> {
+        self.disk
+            .undecodable
+            .last()
+            .filter(|at| **at >= self.confirmed.bytes())?;
+        let log = &self.disk.log;
+        let next = log.get(log.partition_point(|t| t.at < self.confirmed.bytes()))?;
+        let is_idle = self.server == Server::Up && self.lock.is_none() && self.is_sound();
+        (is_idle && self.disk.undecodable.contains(&next.at)).then_some(next.at)
+    }
+
+    pub fn skip(&mut self, at: u64) {
+        let to = Lsn::new(at + 1);
+        self.disk.epoch += 1;
+        self.disk.reserved = self.disk.reserved.max(to);
+        self.confirm(to);
+    }
+
+    /// It has no event, so that none has to be excused.
+    pub fn commit_undecodable(&mut self, clock: Duration) {
+        self.commit(clock, &[Change::Other], 0);
+        let last = self.disk.log.last().map(|last| last.at);
+        self.disk.undecodable.extend(last);
+    }
+}
