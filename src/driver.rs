@@ -519,11 +519,13 @@ fn news(answer: Answer) -> SlotNews {
         Answer::Heard(epoch) => SlotNews::TakenOver(epoch),
         Answer::Reconnected => SlotNews::Reconnected,
         // These are asked for only without a stream.
-        Answer::TakenOver { .. } | Answer::Released | Answer::Advanced | Answer::Noted => {
-            SlotNews::Unknown(anyhow!(
-                "internal error: the reply does not match the request"
-            ))
-        }
+        Answer::TakenOver { .. }
+        | Answer::Released
+        | Answer::Advanced
+        | Answer::StandbyBehind(_)
+        | Answer::Noted => SlotNews::Unknown(anyhow!(
+            "internal error: the reply does not match the request"
+        )),
     }
 }
 

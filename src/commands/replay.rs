@@ -217,6 +217,7 @@ async fn filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<
     let owner = Owner {
         slot: slot.to_owned(),
         epoch: 0,
+        timeline: 0,
         life: 0,
     };
     // Any row may have a letter.

@@ -347,6 +347,7 @@ impl Publisher {
         let owner = Owner {
             slot: self.names.slot.clone(),
             epoch,
+            timeline: facts.server.timeline,
             life: facts
                 .record
                 .as_ref()
@@ -437,6 +438,7 @@ fn unanswered(answer: Answer) -> Failure {
         | Answer::TakenOver { .. }
         | Answer::Released
         | Answer::Advanced
+        | Answer::StandbyBehind(_)
         | Answer::Heard(_)
         | Answer::Reconnected
         | Answer::Noted => Failure::Passing(anyhow!(

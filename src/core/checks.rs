@@ -328,7 +328,11 @@ impl<P: Enqueue> Core<P> {
             }
             Course::Streaming | Course::HalfClosed { .. } => {
                 let wanted = self.ledger.wants_check() || self.is_held_by_reserve();
+                let ledger = &self.ledger;
+                let holds_reading = self.sender.dead_letters.finishes_repeating(ledger)
+                    && ledger.verified_lsn() < ledger.boundary();
                 (wanted && since >= settings.status_interval)
+                    || (holds_reading && since >= super::TICK)
                     || (self.ledger.received() > session.received_at_check
                         && since >= TRAFFIC_CHECK)
             }

@@ -715,7 +715,7 @@ impl Ledger {
     }
 
     /// As far as open rows let it.
-    fn settled_to(&self) -> Option<Lsn> {
+    pub fn settled_to(&self) -> Option<Lsn> {
         self.oldest()
             .map_or(self.boundary, |row| row.boundary_before)
     }
@@ -724,6 +724,14 @@ impl Ledger {
     pub fn is_held_back(&self) -> bool {
         let settled = self.settled_to();
         self.before_letters(settled) < settled
+    }
+
+    /// For a stream that can never come to where its dead letters were written: they no longer hold the position back.
+    /// Returns where that is. Standbys must have the log up to there before the slot moves.
+    #[must_use]
+    pub fn release_letters(&mut self) -> Lsn {
+        let last = self.stored.drain(..).next_back();
+        last.map_or(Lsn::ZERO, |(_, durable)| durable)
     }
 
     /// As far as letters let it: see `stored`.

@@ -59,6 +59,8 @@ pub struct Undecodable {
     pub commit_lsn: Option<Lsn>,
     /// All before it is settled and checked.
     pub settled: Option<ConfirmedLsn>,
+    /// Dead letters before `settled` were written below this position, which may lie beyond the transaction.
+    pub letters_end: Lsn,
 }
 
 /// What the server was told, and what its slot shows.
@@ -97,7 +99,10 @@ impl Stopping {
         }
         let oldest = ledger.first_from(Seq(0));
         let flushed = oldest.is_none_or(|seq| stuck.is_some_and(|stuck| seq >= stuck));
-        let settled_lsn = ledger.settled_lsn();
+        let settled_lsn = match self.why {
+            Why::Undecodable(_) => ledger.settled_to(),
+            Why::Signal | Why::Poison => ledger.settled_lsn(),
+        };
         if self.reads && (ledger.in_transaction() || ledger.is_held_back()) {
             Stage::Reading
         } else if !flushed {
@@ -209,7 +214,9 @@ impl<P: Enqueue> Core<P> {
     }
 
     fn stopped_by_undecodable(&mut self) -> Failure {
+        let letters_end = self.ledger.release_letters();
         self.undecodable = Some(Undecodable {
+            letters_end,
             commit_lsn: self.ledger.open_commit(),
             settled: self.ledger.confirmed(),
         });

@@ -790,6 +790,7 @@ fn no_letters() -> OwnLetters {
     let owner = Owner {
         slot: "walpost".into(),
         epoch: 1,
+        timeline: 1,
         life: 1,
     };
     OwnLetters {

@@ -78,9 +78,11 @@ async fn begin<'a>(
         Commit::Local => "pg_catalog.set_config('synchronous_commit', 'local', true)",
     };
     let text =
-        format!("SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2 FOR KEY SHARE");
+        format!("SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2
+           AND pg_catalog.starts_with(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), $3) FOR KEY SHARE");
+    let timeline = format!("{:08X}", owner.timeline);
     let ours = transaction
-        .query_opt(&text, &[&owner.slot, &owner.epoch])
+        .query_opt(&text, &[&owner.slot, &owner.epoch, &timeline])
         .await?;
     ours.map(|_| transaction).ok_or(Refused::Fenced)
 }

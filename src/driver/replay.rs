@@ -271,6 +271,7 @@ fn start(shape: &Arc<Shape>) -> Start {
     let owner = Owner {
         slot: String::new(),
         epoch: 0,
+        timeline: 0,
         life: 0,
     };
     Start {

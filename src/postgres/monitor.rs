@@ -66,8 +66,12 @@ pub enum Question {
     Check(Option<Note>),
     /// A clean stop: no position beyond this one is ours.
     Release { epoch: i64, confirmed: Lsn },
-    /// What is settled, where the stream that would tell it broke.
-    Advance { epoch: i64, to: ConfirmedLsn },
+    /// What is settled, where the stream that would tell it broke. Standbys must have the log up to `letters_end`.
+    Advance {
+        epoch: i64,
+        to: ConfirmedLsn,
+        letters_end: Lsn,
+    },
     /// The publication was missing somewhere in the stream behind this position, and the catalogue
     /// of now does not show it.
     Missed { after: Lsn },
@@ -87,6 +91,8 @@ pub enum Answer {
     },
     Released,
     Advanced,
+    /// Not advanced: the standby with this slot is behind.
+    StandbyBehind(String),
     Noted,
     /// Unasked: somebody says that he took the slot over and began this epoch. Anybody may say so.
     Heard(i64),
@@ -386,11 +392,15 @@ impl Task {
                     .await
                     .map(|()| Answer::Released)
             }
-            Question::Advance { epoch, to } => {
+            Question::Advance {
+                epoch,
+                to,
+                letters_end,
+            } => {
                 let slot = &self.names.slot;
-                advance(client, slot, epoch, to)
+                advance(client, slot, epoch, to, letters_end)
                     .await
-                    .map(|()| Answer::Advanced)
+                    .map(|behind| behind.map_or(Answer::Advanced, Answer::StandbyBehind))
             }
             Question::Missed { after } => missed(client, &self.names.slot, after)
                 .await

@@ -8,6 +8,7 @@ use crate::harness::{
     load::{Load, Plan},
     pass,
     postgres::Server,
+    proxy::Side,
     until,
 };
 
@@ -109,6 +110,25 @@ fn brokers_that_fell_silent_are_given_up_and_connected_again() {
         "connected to PostgreSQL again"
     );
     run.assert_alive();
+}
+
+#[test]
+fn a_record_whose_acknowledgement_was_lost_is_not_appended_again() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let mut walpost = scene.ready(1);
+    walpost.set("kafka.properties.compression.type", "none");
+    let _run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    way.proxy().trap("unacknowledged", Side::After);
+    scene.insert("unacknowledged", 1);
+    until("the broker answers", 60, || {
+        way.proxy().is_sprung().then_some(())
+    });
+    way.proxy().reset();
+    scene.wait_confirmed(60);
+    assert_eq!(scene.records().len(), 2);
 }
 
 #[test]

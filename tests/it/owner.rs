@@ -88,7 +88,11 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     // Who takes it over has its lock, and compares where it stands with what he knows.
     scene.insert("a", 1);
     let to = settled(scene.current_lsn());
-    let question = |epoch| Question::Advance { epoch, to };
+    let question = |epoch| Question::Advance {
+        epoch,
+        to,
+        letters_end: to.lsn(),
+    };
     let next = Sql::new(scene.server.superuser(&scene.tag));
     next.run(&format!(
         "BEGIN; SELECT pg_advisory_xact_lock(hashtext('walpost.slot'), hashtext('{}'))",
@@ -151,10 +155,24 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
     let owner = Owner {
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
+        timeline: 1,
         life: 1,
     };
     let take = all_of_key_k(&topic);
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
+
+    // The epoch alone is not enough.
+    let elsewhere = Owner {
+        timeline: 2,
+        ..owner.clone()
+    };
+    let refused = block_on(store::take(
+        &mut client,
+        &elsewhere,
+        &take,
+        &Moved::default(),
+    ));
+    assert!(matches!(refused, Err(store::Refused::Fenced)));
 
     let operator = Sql::new(scene.server.superuser(&scene.tag));
     operator.run(&format!(
@@ -206,6 +224,7 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
     let owner = Owner {
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
+        timeline: 1,
         life: 1,
     };
     let moved = Moved::default();

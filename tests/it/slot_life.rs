@@ -1,6 +1,8 @@
 //! The slot from its beginning to its end: failover, draining, skipping, uninstall.
 
-use crate::harness::{Scene, kafka_server::Breakable, pass, until};
+use crate::harness::{
+    Scene, kafka::Kafka, kafka_server::Breakable, pass, postgres::Cluster, until,
+};
 
 fn major(scene: &Scene) -> i64 {
     let version = "SELECT current_setting('server_version_num')::int / 10000";
@@ -281,6 +283,41 @@ fn mapped_columns_that_are_dropped_or_generated_stop_with_their_name_on_every_ve
         (scene.records().len() >= 3).then_some(())
     });
     pass(100);
+}
+
+#[test]
+fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_them() {
+    let cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    scene.undecodable_type();
+    scene
+        .sql
+        .run("SELECT pg_create_physical_replication_slot('standby', true)");
+    scene.insert_row(&[("headers", "'[1]'")]);
+    let after_letter = scene.current_lsn();
+    scene.insert("a", 1);
+    scene.insert_row(&[("bad", "'7'")]);
+    let after = scene.insert("b", 1).remove(0);
+
+    let mut run = walpost.start();
+    run.wait_says("physical slot standby has not received them", 60);
+    assert!(scene.confirmed() < after_letter);
+    until("the slot passes the letter", 60, || {
+        scene
+            .sql
+            .run("SELECT pg_replication_slot_advance('standby', pg_current_wal_lsn())");
+        (scene.confirmed() > after_letter).then_some(())
+    });
+    run.wait_says("walpost skip --transaction ", 60);
+    run.kill();
+    let at = run.named_transaction();
+    walpost
+        .command(&["skip", "--transaction", &at, "--reason", "broken"])
+        .expect(0, &[]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(scene.records().last().expect("records").event_id(), after);
 }
 
 #[test]

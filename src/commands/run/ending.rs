@@ -1,6 +1,6 @@
 //! How a stream ends: what is noted of it, and what is said of it when it was the last one.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use bytesize::ByteSize;
@@ -26,6 +26,9 @@ use crate::{
 
 /// How long a stop waits for its last note in `walpost.slot`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long standbys may take to receive dead letters that the stream cannot reach.
+const STANDBYS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A transaction that the server could not decode so often is named, with the way to pass it.
 const NAMED: u32 = 2;
@@ -152,6 +155,32 @@ impl Publisher {
         debug!("reserved_lsn was not lowered");
     }
 
+    /// If it fails, the next attempt sends the same rows and tries again.
+    async fn advance(&mut self, left: &Undecodable, epoch: i64) {
+        let Some(to) = left.settled else { return };
+        let (letters_end, began) = (left.letters_end, Instant::now());
+        loop {
+            let question = Question::Advance {
+                epoch,
+                to,
+                letters_end,
+            };
+            let standby = match self.monitor.ask_now(question).await {
+                Answer::Advanced => return self.driver.slot_stands(to.lsn()),
+                Answer::StandbyBehind(standby) => standby,
+                answer => return debug!(?answer, "the slot was not advanced"),
+            };
+            if began.elapsed() >= STANDBYS_WITHIN || self.shutdown.requested.is_cancelled() {
+                return warn!(
+                    "slot {} cannot pass its last dead letters, because physical slot {standby} has not received them: let that standby catch up, or drop \
+                     its slot if nobody needs it",
+                    self.names.slot
+                );
+            }
+            tokio::time::sleep(STANDBYS_WITHIN / 25).await;
+        }
+    }
+
     /// The server could not decode a transaction. What is settled before it is passed; when the same
     /// one fails again and again, it is named.
     pub(super) async fn undecodable(
@@ -160,14 +189,7 @@ impl Publisher {
         left: Undecodable,
         epoch: i64,
     ) -> Failure {
-        if let Some(to) = left.settled {
-            let question = Question::Advance { epoch, to };
-            let answer = self.monitor.ask_now(question).await;
-            match answer {
-                Answer::Advanced => self.driver.slot_stands(to.lsn()),
-                answer => debug!(?answer, "the slot was not advanced"),
-            }
-        }
+        self.advance(&left, epoch).await;
         let (error, commit) = match (failure, left.commit_lsn) {
             (Failure::Passing(error), Some(commit)) => (error, commit),
             (Failure::Passing(error), None) => {

@@ -56,7 +56,7 @@ impl Publisher {
         let mut locks = Locks::keep(session, limit);
         let stop = self.shutdown.requested.clone();
         let prepared = async {
-            let prepared = self.prepare(request, epoch).await?;
+            let prepared = self.prepare(request, epoch, facts.server.timeline).await?;
             let client = prepared.0.client();
             let known = async {
                 Ok((
@@ -110,6 +110,7 @@ impl Publisher {
         &mut self,
         request: &Backfill,
         epoch: i64,
+        timeline: u32,
     ) -> Result<(Reader, ranges::Start, Work, OwnLetters), Failure> {
         let (slot, limit) = (&self.names.slot, &self.table_limit);
         let mut mappings = self.mappings.iter();
@@ -144,6 +145,7 @@ impl Publisher {
         let owner = Owner {
             slot: slot.clone(),
             epoch,
+            timeline,
             life: work.life,
         };
         let letters = self

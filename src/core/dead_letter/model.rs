@@ -20,6 +20,8 @@ use crate::core::{
 pub struct Owner {
     pub slot: String,
     pub epoch: i64,
+    /// A promoted standby may have the same epoch, but other letters under the same ids and positions.
+    pub timeline: u32,
     pub life: i32,
 }
 

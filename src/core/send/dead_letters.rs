@@ -407,7 +407,7 @@ impl LetterState {
     }
 
     /// Rows that are to be held find no room.
-    pub(super) fn overflows(&self) -> bool {
+    pub fn overflows(&self) -> bool {
         !self.overflow.is_empty()
     }
 
@@ -417,9 +417,10 @@ impl LetterState {
         self.course.has_repeated(ledger.boundary())
     }
 
-    /// From now on nothing is repeated, if all of that is done.
+    /// From now on nothing is repeated, if all of that is done and checked. If the publication had left out a row, its letter
+    /// would not have moved, and would overtake those that have.
     pub(super) fn end_repeating(&mut self, ledger: &Ledger) {
-        if ledger.rows() == 0 && self.finishes_repeating(ledger) {
+        if ledger.rows() == 0 && self.course.has_repeated(ledger.verified_lsn()) {
             (self.course, self.with_letter) = (Course::Stream, WithLetter::default());
         }
     }

@@ -155,20 +155,31 @@ pub(super) async fn holders(client: &Client) -> Result<String, tokio_postgres::E
 
 /// Only while nobody reads the slot and it is still ours. With the lock of whoever takes the slot over: he
 /// would find it moved under him.
+/// A standby with a copy of the slot must not get the position before the dead letters. If one could, nothing is done, and
+/// the name of its physical slot is returned.
 pub(super) async fn advance(
     client: &Client,
     slot: &str,
     epoch: i64,
     to: ConfirmedLsn,
-) -> Result<(), tokio_postgres::Error> {
-    let name = literal(slot);
+    letters_end: Lsn,
+) -> Result<Option<String>, tokio_postgres::Error> {
+    let behind = format!(
+        "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND restart_lsn < '{letters_end}' LIMIT 1"
+    );
+    if letters_end > to.lsn()
+        && let Some(row) = client.query_typed(&behind, &[]).await?.first()
+    {
+        return row.try_get(0);
+    }
+    let (name, keys) = (literal(slot), crate::postgres::lock::of_slot(slot));
     let text = format!(
-        "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({name}));
+        "SELECT pg_catalog.pg_advisory_xact_lock({keys});
          SELECT pg_catalog.pg_replication_slot_advance(r.slot_name, '{to}')
          FROM pg_catalog.pg_replication_slots r JOIN walpost.slot s ON s.slot = r.slot_name AND s.epoch = {epoch}
          WHERE r.slot_name = {name} AND NOT r.active AND r.confirmed_flush_lsn < '{to}'"
     );
-    client.batch_execute(&text).await
+    client.batch_execute(&text).await.map(|()| None)
 }
 
 /// A commit of ours that waits for a standby is done on this server, and keeps its locks until the wait ends: so it ends now. A
