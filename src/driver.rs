@@ -30,7 +30,7 @@ use tokio::{
 pub use self::{
     filter::Filter,
     pace::Pace,
-    replay::{Replay, Summary, Teller},
+    replay::{FailureLog, Replay, Summary},
     table::{Locks, Table},
     time_limit::TimeLimit,
 };
@@ -59,7 +59,7 @@ use crate::{
     kafka::{
         clients::{Clients, discard},
         context::Deliveries,
-        metadata::{Metadata, Said},
+        metadata::{Metadata, Response},
         producer::{Producer, Queue},
         settings,
         tools::Tools,
@@ -272,13 +272,13 @@ impl Driver {
             biased;
             () = self.deliveries.ready() => Input::Reports,
             (source, made) = self.clients.made() => Input::Event(Event::Producer(source, Box::new(made))),
-            said = self.metadata.answered() => {
-                let (is_answered, event) = match said {
-                    Said::Topics(topics) => {
+            response = self.metadata.answered() => {
+                let (is_answered, event) = match response {
+                    Response::Topics(topics) => {
                         let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
                         (is_answered, Event::Topics(topics))
                     }
-                    Said::Reached(reached) => (reached, Event::Reached(reached)),
+                    Response::Reached(reached) => (reached, Event::Reached(reached)),
                 };
                 if is_answered {
                     self.deliveries.answered();

@@ -98,7 +98,7 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
         };
         match driver.run(&shutdown, &mut renewed).await {
             Ok(Ended::Outdated(settings)) => kafka = *settings,
-            Ok(Ended::Told) => break Ok(()),
+            Ok(Ended::Signal) => break Ok(()),
             Err(stop) => break Err(stop),
         }
     };

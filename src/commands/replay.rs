@@ -18,7 +18,7 @@ use crate::{
     config::{Config, Outbox, kafka::producer_settings, mappings},
     core::{dead_letter::model::Owner, position::Lsn, record::mapping::OnPoison, table::TableRow},
     dead_letters::store::{self, Refused},
-    driver::{Driver, Filter, Pace, Replay, Summary, Teller},
+    driver::{Driver, FailureLog, Filter, Pace, Replay, Summary},
     env::Env,
     error::Exit,
     observe::{metrics::Metrics, snapshot::State},
@@ -89,7 +89,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     // Now letters tell of each of the rows that is not published.
     let filter = filter(&client, &names.slot, outbox).await?;
-    let told = Told {
+    let told = Printer {
         out,
         outbox,
         numbers,
@@ -99,21 +99,21 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         return told.dry_run(config, reader, filter).await;
     }
     let config = Arc::new(config.clone());
-    let (state, teller) = (Arc::new(State::default()), Teller::default());
+    let (state, failure_log) = (Arc::new(State::default()), FailureLog::default());
     let mut driver = Driver::new(
         config.clone(),
         state.clone(),
         Arc::new(Metrics::new()),
         mappings,
         &producer_settings(&config.kafka)?,
-        teller.writer(),
+        failure_log.writer(),
     )?;
     let from = Replay {
         shape: reader.shape.clone(),
         rows: reader.ranges(Start::First),
         filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
-        teller,
+        failure_log,
     };
     let shutdown = Shutdown::on_signals()?;
     let mut progress = Progress::new(total)?;
@@ -269,14 +269,14 @@ struct Row<'a> {
     error_text: &'a str,
 }
 
-struct Told<'a> {
+struct Printer<'a> {
     out: Out,
     outbox: &'a Outbox,
     numbers: Result<Numbers, String>,
     nulls: Nulls,
 }
 
-impl Told<'_> {
+impl Printer<'_> {
     async fn dry_run(
         self,
         config: &Config,

@@ -69,7 +69,7 @@ pub struct Driver<'a> {
 /// Why a run ended well.
 #[derive(Debug)]
 pub enum Ended {
-    Told,
+    Signal,
     /// To go on with a client that has these settings.
     Outdated(Box<ClientConfig>),
 }
@@ -133,7 +133,7 @@ impl Driver<'_> {
             run.driver.progress.lock().turned = Some(Instant::now().into_std());
             let next = tokio::select! {
                 biased;
-                () = shutdown.requested.cancelled() => break Ok(Ended::Told),
+                () = shutdown.requested.cancelled() => break Ok(Ended::Signal),
                 Some(change) = changed.recv() => run.changes(change),
                 Some(settings) = renewed.recv() => {
                     info!("the files of Kafka's client have changed: joining the group again");
@@ -165,7 +165,7 @@ impl Driver<'_> {
         drop(member);
         let ended = run.end(shutdown, &mut told).await;
         match result {
-            Ok(Ended::Told) => ended.map(|()| Ended::Told),
+            Ok(Ended::Signal) => ended.map(|()| Ended::Signal),
             result => result,
         }
     }

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use super::progress::{Progress, Source};
-use crate::kafka::said::{Said, failure};
+use crate::kafka::log_line::{LogLine, failure};
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ pub fn leave(member: Arc<Member>) {
 impl ClientContext for Context {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         debug!(facility, "{message}");
-        if let Said::Failure(text) = Said::of(facility, message) {
+        if let LogLine::Failure(text) = LogLine::of(facility, message) {
             let mut last = self
                 .last_failure
                 .lock()

@@ -13,7 +13,7 @@ use crate::{
     backoff::Backoff,
     core::{
         dead_letter::{
-            copy::{Copy, Told},
+            copy::{Copy, Details},
             hold_key::HoldKey,
             model::{self, Fate, Fault, LetterCounts, Looked, NewLetter, Noted, Owner, Write},
             requests::{Reply, Request, RequestError, Written},
@@ -402,7 +402,7 @@ impl<P: Enqueue> Core<P> {
         if !self.settings.copies {
             return;
         }
-        let told = |outbox, fault| Told {
+        let details = |outbox, fault| Details {
             outbox,
             event_id: None,
             place: None,
@@ -419,7 +419,7 @@ impl<P: Enqueue> Core<P> {
                 let Some(fault) = &new_letter.fault else {
                     return;
                 };
-                Copy::of(&Told {
+                Copy::of(&Details {
                     event_id: new_letter.event_id.as_deref(),
                     place: Some(new_letter.place),
                     topic: &new_letter.topic,
@@ -427,20 +427,20 @@ impl<P: Enqueue> Core<P> {
                     key: new_letter.key.as_deref(),
                     stored: new_letter.stored.as_ref(),
                     raw: new_letter.raw.as_ref().map(|raw| &raw.columns),
-                    ..told(&new_letter.outbox, fault)
+                    ..details(&new_letter.outbox, fault)
                 })
             }
             Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
                 let Some(letter) = &row.letter else { return };
                 let parts = self.sender.parts_of_letter(row);
-                Copy::of(&Told {
+                Copy::of(&Details {
                     event_id: letter.event_id.as_deref(),
                     place: letter.place,
                     topic: &parts.topic,
                     key: parts.key.as_deref(),
                     stored: parts.stored.as_ref(),
                     raw: parts.raw.as_ref().map(|raw| &raw.columns),
-                    ..told(&letter.outbox, &failure.fault)
+                    ..details(&letter.outbox, &failure.fault)
                 })
             }
             _ => return,

@@ -51,7 +51,7 @@ use self::{
 };
 pub use self::{
     dead_letters::{LetterState, Task},
-    parts::Parts,
+    parts::StoredRow,
     poison::{MAX_HELD_ROWS, Poison},
     releasing::Named,
 };

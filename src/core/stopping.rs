@@ -64,7 +64,7 @@ pub struct Undecodable {
 }
 
 /// What the server was told, and what its slot shows.
-struct Told {
+struct Reported {
     confirmed: Option<Lsn>,
     stands: Option<Lsn>,
     /// How far a table was read is being written down.
@@ -91,7 +91,13 @@ impl Stopping {
     }
 
     /// `stuck`: the oldest row that nothing settles before the stop ends.
-    fn next_stage(&mut self, now: Now, ledger: &Ledger, stuck: Option<Seq>, told: &Told) -> Stage {
+    fn next_stage(
+        &mut self,
+        now: Now,
+        ledger: &Ledger,
+        stuck: Option<Seq>,
+        reported: &Reported,
+    ) -> Stage {
         let elapsed = now.since(self.began);
         self.reads &= stuck.is_none() && elapsed < self.grace / 2;
         if elapsed >= self.grace {
@@ -107,7 +113,7 @@ impl Stopping {
             Stage::Reading
         } else if !flushed {
             Stage::Flushing
-        } else if told.is_noting {
+        } else if reported.is_noting {
             Stage::Confirming
         } else if matches!(self.why, Why::Undecodable(_))
             && settled_lsn <= ledger.verified_lsn()
@@ -116,8 +122,8 @@ impl Stopping {
             // A stream that ended tells the server nothing: the slot is advanced by SQL.
             Stage::Done
         } else if settled_lsn <= ledger.verified_lsn()
-            && told.confirmed == settled_lsn
-            && settled_lsn.is_none_or(|f| told.stands >= Some(f))
+            && reported.confirmed == settled_lsn
+            && settled_lsn.is_none_or(|f| reported.stands >= Some(f))
         {
             Stage::Done
         } else {
@@ -175,12 +181,12 @@ impl<P: Enqueue> Core<P> {
         let Course::Stopping(stopping) = &mut session.course else {
             return Ok(None);
         };
-        let told = Told {
+        let reported = Reported {
             confirmed: session.reported_confirmed.map(ConfirmedLsn::lsn),
             stands: session.slot_stands_at,
             is_noting: session.table.as_ref().is_some_and(Reading::is_noting),
         };
-        stopping.stage = stopping.next_stage(now, &self.ledger, poison.or(waits), &told);
+        stopping.stage = stopping.next_stage(now, &self.ledger, poison.or(waits), &reported);
         match (stopping.stage, &stopping.why) {
             // What is in flight will not arrive, however long the grace period is.
             (Stage::Reading | Stage::Flushing, Why::Signal) if self.kafka.is_locked_out(now) => {
@@ -202,7 +208,7 @@ impl<P: Enqueue> Core<P> {
                 "stopped before the stream had come to where the last dead letters were written; the next `walpost run` sends the rows behind them once more"
             )
             .into()),
-            (Stage::Done, Why::Signal) => Ok(Some(told.confirmed.unwrap_or(session.began_at))),
+            (Stage::Done, Why::Signal) => Ok(Some(reported.confirmed.unwrap_or(session.began_at))),
             (Stage::TimedOut, Why::Signal) => Err(self.unconfirmed("the grace period ended")),
         }
     }

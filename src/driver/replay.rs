@@ -84,12 +84,12 @@ pub struct Replay {
     pub shape: Arc<Shape>,
     pub filter: Filter,
     pub pace: Pace,
-    pub teller: Teller,
+    pub failure_log: FailureLog,
 }
 
 /// Takes the place of the task that writes dead letters: there are none, and none is written.
 #[derive(Clone, Default)]
-pub struct Teller(Arc<Mutex<Failures>>);
+pub struct FailureLog(Arc<Mutex<Failures>>);
 
 impl Failures {
     fn add(&mut self, new_letter: &NewLetter) {
@@ -110,10 +110,10 @@ impl Failures {
     }
 }
 
-impl Teller {
+impl FailureLog {
     pub fn writer(&self) -> Writer {
-        let teller = self.clone();
-        Writer::answering(move |request| teller.answer(request))
+        let failure_log = self.clone();
+        Writer::answering(move |request| failure_log.answer(request))
     }
 
     fn failures(&self) -> MutexGuard<'_, Failures> {
@@ -227,7 +227,7 @@ impl Driver {
         shutdown: &Shutdown,
         told: impl FnMut(&Summary),
     ) -> anyhow::Result<Summary> {
-        let teller = from.teller.clone();
+        let failure_log = from.failure_log.clone();
         self.core.sender.dead_letters.keep_only();
         self.core.begin(clock(), start(&from.shape));
         let mut summary = Summary::default();
@@ -251,7 +251,7 @@ impl Driver {
             let done = self.writer.answer().await;
             self.core.handle(clock(), Event::Letters(Box::new(done)))?;
         }
-        summary.failures = std::mem::take(&mut *teller.failures());
+        summary.failures = std::mem::take(&mut *failure_log.failures());
         summary.published = self
             .core
             .settled_rows()

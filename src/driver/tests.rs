@@ -501,14 +501,14 @@ async fn rows_that_are_replayed_to_a_missing_topic_all_have_an_outcome() {
         .sender
         .topics
         .answer(number, TopicState::Missing);
-    let teller = Teller::default();
-    driver.writer = teller.writer();
+    let failure_log = FailureLog::default();
+    driver.writer = failure_log.writer();
     let replay = Replay {
         rows: Ranges::of(vec![tuple(TOPIC, Some("k"), "{}"); 5]),
         shape: shape_of("skip").0,
         filter: Filter::default(),
         pace: Pace::new(None, Instant::now()),
-        teller,
+        failure_log,
     };
     let shutdown = Shutdown::default();
     let done = driver.replay(replay, &shutdown, |_| {});

@@ -21,8 +21,8 @@ use tracing::debug;
 
 use super::{
     errors::no_producer,
+    log_line::{LogLine, failure},
     producer::answer,
-    said::{Said, failure},
 };
 use crate::core::send::lane::{Answer, TopicState};
 
@@ -47,10 +47,10 @@ impl Ear {
 impl ClientContext for Ear {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         debug!(facility, "{message}");
-        match Said::of(facility, message) {
-            Said::Warning(text) => self.lock().warnings.push(text.to_owned()),
-            Said::Failure(text) => self.lock().failure = Some(text.into_owned()),
-            Said::Detail => {}
+        match LogLine::of(facility, message) {
+            LogLine::Warning(text) => self.lock().warnings.push(text.to_owned()),
+            LogLine::Failure(text) => self.lock().failure = Some(text.into_owned()),
+            LogLine::Detail => {}
         }
     }
 

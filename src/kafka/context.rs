@@ -19,7 +19,7 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::said::{Said, failure};
+use super::log_line::{LogLine, failure};
 use crate::core::{
     ClientReport,
     ledger::Seq,
@@ -131,15 +131,15 @@ impl Context {
 
 impl ClientContext for Context {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        match Said::of(facility, message) {
-            Said::Warning(text) => {
+        match LogLine::of(facility, message) {
+            LogLine::Warning(text) => {
                 if self.deliveries.lock().warned.insert(text.to_owned()) {
                     warn!("kafka.properties: {text}");
                 }
                 return;
             }
-            Said::Failure(text) => self.deliveries.lock().last_error = Some(text.into_owned()),
-            Said::Detail => {}
+            LogLine::Failure(text) => self.deliveries.lock().last_error = Some(text.into_owned()),
+            LogLine::Detail => {}
         }
         // The library repeats itself with every attempt to connect; the core logs changes of state.
         match level {

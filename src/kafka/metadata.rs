@@ -22,15 +22,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// What was said of the topics with these numbers; `None`: no broker answered.
 pub type Answers = Vec<(usize, Option<Answer>)>;
 
-pub enum Said {
+pub enum Response {
     Topics(Answers),
     /// Nothing was asked about a topic: whether a broker answered.
     Reached(bool),
 }
 
 pub struct Metadata {
-    answers: mpsc::Receiver<Said>,
-    answer: mpsc::Sender<Said>,
+    answers: mpsc::Receiver<Response>,
+    answer: mpsc::Sender<Response>,
     /// How many brokers the cluster had at the last answer.
     brokers: Arc<AtomicUsize>,
 }
@@ -60,7 +60,7 @@ impl Metadata {
         tokio::task::spawn_blocking(move || {
             let _vital = Vital;
             if topics.is_empty() {
-                let _ = send.blocking_send(Said::Reached(main.reaches(ANSWER_TIMEOUT)));
+                let _ = send.blocking_send(Response::Reached(main.reaches(ANSWER_TIMEOUT)));
                 return;
             }
             let mut answers = Answers::new();
@@ -78,7 +78,7 @@ impl Metadata {
                 }
             }
             // No one receives it when the publisher is gone.
-            let _ = send.blocking_send(Said::Topics(answers));
+            let _ = send.blocking_send(Response::Topics(answers));
         });
     }
 
@@ -87,7 +87,7 @@ impl Metadata {
     }
 
     /// The next answers; cancel-safe.
-    pub async fn answered(&mut self) -> Said {
+    pub async fn answered(&mut self) -> Response {
         match self.answers.recv().await {
             Some(answers) => answers,
             // Our own end of the channel keeps it open.

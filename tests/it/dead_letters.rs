@@ -3,12 +3,12 @@
 
 mod content;
 mod copies;
-mod guilty;
 mod hot;
 mod killed;
 mod many;
 mod policies;
 mod races;
+mod rejected;
 mod servers;
 mod states;
 mod unwritten;

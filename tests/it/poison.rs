@@ -180,7 +180,7 @@ fn ten_thousand_small_rows_in_a_topic_of_small_batches_all_arrive() {
     let mut run = scene.started(&walpost);
     scene.judge(10_000);
     run.assert_alive();
-    assert!(!run.says("poison"), "somebody was found guilty");
+    assert!(!run.says("poison"), "an event was blamed");
 }
 
 #[test]

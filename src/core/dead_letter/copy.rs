@@ -18,7 +18,7 @@ pub struct Copy {
 }
 
 /// What is known of a letter.
-pub struct Told<'a> {
+pub struct Details<'a> {
     pub outbox: &'a str,
     pub event_id: Option<&'a str>,
     /// `None`: an operator sends an event once more.
@@ -36,27 +36,30 @@ pub struct Told<'a> {
 
 impl Copy {
     /// Without a record the value is the row: a JSON object of its columns' texts.
-    pub fn of(told: &Told<'_>) -> Copy {
-        let mut headers = told
+    pub fn of(details: &Details<'_>) -> Copy {
+        let mut headers = details
             .stored
             .map_or_else(Vec::new, |stored| stored.headers.clone());
         let trace = trace(&headers);
-        let (noted, fault) = (told.noted, told.fault);
+        let (noted, fault) = (details.noted, details.fault);
         let mut tell = |name: &str, text: Option<String>| {
             let text = text.map(String::into_bytes);
             headers.extend(text.map(|text| (format!("dead_letter_{name}"), Some(text))));
         };
         tell("id", Some(noted.id.to_string()));
-        tell("event_id", told.event_id.map(str::to_owned));
-        tell("outbox", Some(told.outbox.to_owned()));
+        tell("event_id", details.event_id.map(str::to_owned));
+        tell("outbox", Some(details.outbox.to_owned()));
         tell(
             "topic",
-            Some(told.topic.to_owned()).filter(|topic| !topic.is_empty()),
+            Some(details.topic.to_owned()).filter(|topic| !topic.is_empty()),
         );
-        tell("partition", told.partition.map(|number| number.to_string()));
+        tell(
+            "partition",
+            details.partition.map(|number| number.to_string()),
+        );
         tell(
             "position",
-            told.place.map(|place| place.position.to_string()),
+            details.place.map(|place| place.position.to_string()),
         );
         tell("class", Some(fault.class.to_owned()));
         tell("code", Some(fault.code.clone()));
@@ -72,11 +75,11 @@ impl Copy {
         );
         tell("trace_id", trace);
         Copy {
-            key: told.key.map(<[u8]>::to_vec),
+            key: details.key.map(<[u8]>::to_vec),
             headers,
-            value: match told.stored {
+            value: match details.stored {
                 Some(stored) => stored.payload.clone(),
-                None => told.raw.map(|raw| raw.to_string().into()),
+                None => details.raw.map(|raw| raw.to_string().into()),
             },
         }
     }
@@ -155,7 +158,7 @@ mod tests {
             commit: Lsn::new(0x16B_3748),
             ordinal: 3,
         };
-        let copy = Copy::of(&Told {
+        let copy = Copy::of(&Details {
             outbox: "public.outbox",
             event_id: Some("e"),
             place: Some(LogPosition { life: 1, position }),
@@ -197,7 +200,7 @@ mod tests {
     #[test]
     fn without_a_record_it_is_the_row_and_what_is_unknown_is_left_out() {
         let raw = json!({"headers": "[1]", "payload": null});
-        let copy = Copy::of(&Told {
+        let copy = Copy::of(&Details {
             outbox: "public.outbox",
             event_id: None,
             place: None,

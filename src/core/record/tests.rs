@@ -39,7 +39,7 @@ type Cell<'a> = (&'a str, u32, Option<&'a str>);
 
 /// A record, owned.
 #[derive(Debug, PartialEq)]
-struct Told {
+struct OwnedRecord {
     topic: String,
     key: Option<Vec<u8>>,
     headers: Vec<(String, Option<String>)>,
@@ -48,7 +48,7 @@ struct Told {
     value: Option<Vec<u8>>,
 }
 
-impl Told {
+impl OwnedRecord {
     fn text(&self) -> Option<&str> {
         self.value
             .as_deref()
@@ -108,17 +108,17 @@ fn tuple(cells: &[Cell<'_>]) -> Vec<u8> {
     bytes
 }
 
-fn told(config: &str, cells: &[Cell<'_>], origin: Origin) -> Result<Told, Unmappable> {
+fn told(config: &str, cells: &[Cell<'_>], origin: Origin) -> Result<OwnedRecord, Unmappable> {
     let mapping = mapping(&format!("table = \"outbox\"\n{config}"));
     tell(&shape(&mapping, cells), &tuple(cells), origin)
 }
 
-fn tell(shape: &Shape, tuple: &[u8], origin: Origin) -> Result<Told, Unmappable> {
+fn tell(shape: &Shape, tuple: &[u8], origin: Origin) -> Result<OwnedRecord, Unmappable> {
     let row = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
     let mut mapper = Mapper::default();
     let record = mapper.record(&row, origin, AT, COMMITTED)?;
     let text = |b: &[u8]| String::from_utf8(b.to_vec()).unwrap();
-    Ok(Told {
+    Ok(OwnedRecord {
         topic: record.topic.into(),
         key: record.key.map(<[u8]>::to_vec),
         headers: record
@@ -159,11 +159,11 @@ fn row<'a>(otherwise: &[Cell<'a>]) -> Vec<Cell<'a>> {
     cells
 }
 
-fn stream(config: &str, otherwise: &[Cell<'_>]) -> Result<Told, Unmappable> {
+fn stream(config: &str, otherwise: &[Cell<'_>]) -> Result<OwnedRecord, Unmappable> {
     told(config, &row(otherwise), Origin::Stream)
 }
 
-fn code(result: Result<Told, Unmappable>) -> &'static str {
+fn code(result: Result<OwnedRecord, Unmappable>) -> &'static str {
     result.expect_err("no record").code
 }
 
@@ -176,7 +176,7 @@ fn a_full_row_becomes_topic_key_headers_and_value() {
     let told = stream("topic = \"x.{aggregate_type}\"", &[]).unwrap();
     assert_eq!(
         told,
-        Told {
+        OwnedRecord {
             topic: "x.order".into(),
             key: Some(b"o-1".to_vec()),
             headers: vec![

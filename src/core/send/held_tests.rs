@@ -825,7 +825,7 @@ fn asks_for_smaller_batches(rows: Vec<(usize, bool)>) -> bool {
 }
 
 #[test]
-fn a_guilty_record_is_found_at_once_also_where_its_neighbours_are_told_apart() {
+fn a_rejected_record_is_found_at_once_also_where_its_neighbours_are_told_apart() {
     // The brokers name the record that is no good, and those beside it are to be sent again.
     let rows = (0..12).map(|row| (row % 2, row == 7)).collect();
     let world = World {
@@ -867,7 +867,7 @@ fn a_guilty_record_is_found_at_once_also_where_its_neighbours_are_told_apart() {
     assert_eq!(
         world.letters.len(),
         3,
-        "the guilty one, and those behind it"
+        "the rejected one, and those behind it"
     );
     assert_eq!(world.arrived.len(), 9, "{:?}", world.arrived);
     // The stream's start takes one, see `begin`.

@@ -13,7 +13,7 @@ use crate::core::{
 };
 
 /// What a row is kept with: a record, or the raw row where none could be made of it.
-pub struct Parts {
+pub struct StoredRow {
     pub topic: String,
     pub key: Option<Vec<u8>>,
     pub stored: Option<StoredRecord>,
@@ -35,12 +35,12 @@ impl<P: Enqueue> Sender<P> {
         })
     }
 
-    pub(super) fn parts(&mut self, row: &Row) -> Parts {
+    pub(super) fn parts(&mut self, row: &Row) -> StoredRow {
         let stored = self.stored(row);
         self.mapper.shrink();
         let unmappable = match stored {
             Ok(stored) => {
-                return Parts {
+                return StoredRow {
                     topic: stored.topic.clone(),
                     key: stored.key.clone(),
                     stored: Some(stored),
@@ -50,7 +50,7 @@ impl<P: Enqueue> Sender<P> {
             }
             Err(unmappable) => unmappable,
         };
-        let mut parts = Parts {
+        let mut parts = StoredRow {
             topic: String::new(),
             key: None,
             stored: None,
@@ -106,10 +106,10 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// What a letter that was sent holds.
-    pub fn parts_of_letter(&mut self, row: &Row) -> Parts {
+    pub fn parts_of_letter(&mut self, row: &Row) -> StoredRow {
         match &row.content {
             // As it was kept, without what tells of its replay.
-            Content::StoredRecord(stored) => Parts {
+            Content::StoredRecord(stored) => StoredRow {
                 topic: stored.topic.clone(),
                 key: stored.key.clone(),
                 stored: Some(StoredRecord::clone(stored)),

@@ -809,7 +809,7 @@ proptest! {
     /// Whatever fails: every event before the first rejected one arrives, first arrivals of a key are
     /// in commit order, and of the rejected one's key nothing behind it arrives.
     #[test]
-    fn everything_arrives_in_order_up_to_the_first_guilty_event(steps in prop::collection::vec(step(), 1..150)) {
+    fn everything_arrives_in_order_up_to_the_first_rejected_event(steps in prop::collection::vec(step(), 1..150)) {
         let mut run = Run::new();
         for step in steps {
             match step {

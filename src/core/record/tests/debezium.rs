@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn routed(config: &str, otherwise: &[Cell<'_>]) -> Result<Told, Unmappable> {
+fn routed(config: &str, otherwise: &[Cell<'_>]) -> Result<OwnedRecord, Unmappable> {
     let mut cells = vec![
         ("id", 2950, Some("4d47e190-0402-4048-bc2c-89dd54343cdc")),
         ("aggregatetype", TEXT, Some("order")),
@@ -33,7 +33,7 @@ fn a_row_has_the_routers_topic_key_header_and_value() {
     let told = routed("", &[]).unwrap();
     assert_eq!(
         told,
-        Told {
+        OwnedRecord {
             topic: "outbox.event.order".into(),
             key: Some(b"1".to_vec()),
             headers: vec![id()],
@@ -75,7 +75,7 @@ fn null_and_empty_are_the_routers() {
 #[test]
 fn every_option_of_the_router_has_its_like() {
     let json = r#"{"a":null,"b":[],"c":1}"#;
-    type Check = fn(&Told) -> bool;
+    type Check = fn(&OwnedRecord) -> bool;
     let cases: &[(&str, &str, &[Cell<'_>], Check)] = &[
         (
             "table.field.event.id",

@@ -6,7 +6,7 @@ use super::*;
 
 const TRACE: &str = "{\"traceparent\": \"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\", \"tracestate\": \"a=b\"}";
 
-fn body(told: &Told) -> Value {
+fn body(told: &OwnedRecord) -> Value {
     serde_json::from_str(told.text().expect("a value")).expect("JSON")
 }
 

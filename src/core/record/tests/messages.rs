@@ -6,7 +6,7 @@ use crate::core::record::{
     today::{ColumnToday, Today},
 };
 
-fn message(config: &str, content: &[u8]) -> Result<Told, Unmappable> {
+fn message(config: &str, content: &[u8]) -> Result<OwnedRecord, Unmappable> {
     let mapping = mapping(&format!("table = \"outbox\"\nmessages = true\n{config}"));
     let (shape, tuple) = Messages::new(&mapping).row(content, content.len());
     tell(&shape, &tuple, Origin::Stream)

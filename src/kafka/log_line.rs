@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// One line of librdkafka's log.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Said<'a> {
+pub enum LogLine<'a> {
     /// Of the configuration: it works, and perhaps not as meant.
     Warning(&'a str),
     /// Why a connection ended or could not be made. The library reports the end of one only here.
@@ -13,8 +13,8 @@ pub enum Said<'a> {
     Detail,
 }
 
-impl<'a> Said<'a> {
-    pub fn of(facility: &str, line: &'a str) -> Said<'a> {
+impl<'a> LogLine<'a> {
+    pub fn of(facility: &str, line: &'a str) -> LogLine<'a> {
         // `[thrd:name]: ` names the library's thread.
         let text = match line.strip_prefix("[thrd:") {
             Some(rest) => rest.split_once("]: ").map_or(line, |(_, text)| text),
@@ -22,10 +22,10 @@ impl<'a> Said<'a> {
         };
         match facility {
             // Ours, on purpose: the order of a key rests on it.
-            "CONFWARN" if text.contains("enable.gapless.guarantee") => Said::Detail,
-            "CONFWARN" => Said::Warning(text),
-            "FAIL" => Said::Failure(failure(text)),
-            _ => Said::Detail,
+            "CONFWARN" if text.contains("enable.gapless.guarantee") => LogLine::Detail,
+            "CONFWARN" => LogLine::Warning(text),
+            "FAIL" => LogLine::Failure(failure(text)),
+            _ => LogLine::Detail,
         }
     }
 }
@@ -67,16 +67,16 @@ mod tests {
     #[test]
     fn lines_are_sorted_by_what_they_are_worth() {
         let line = "[thrd:app]: Configuration property `sasl.mechanism` set to `PLAIN` but `security.protocol` is not configured for SASL";
-        let Said::Warning(text) = Said::of("CONFWARN", line) else {
+        let LogLine::Warning(text) = LogLine::of("CONFWARN", line) else {
             panic!()
         };
         assert!(text.starts_with("Configuration property `sasl"), "{text}");
         let ours = "[thrd:app]: Configuration property enable.gapless.guarantee is experimental: …";
-        assert_eq!(Said::of("CONFWARN", ours), Said::Detail);
-        assert_eq!(Said::of("BROKER", "[thrd:a]: a: b"), Said::Detail);
+        assert_eq!(LogLine::of("CONFWARN", ours), LogLine::Detail);
+        assert_eq!(LogLine::of("BROKER", "[thrd:a]: a: b"), LogLine::Detail);
         let refused = "[thrd:a:1/bootstrap]: a:1/bootstrap: Connect to ipv4#1.2.3.4:1 failed: Connection refused (after 0ms in state CONNECT)";
         let text = "a:1/bootstrap: Connect to ipv4#1.2.3.4:1 failed: Connection refused (after 0ms in state CONNECT)";
-        assert_eq!(Said::of("FAIL", refused), Said::Failure(text.into()));
+        assert_eq!(LogLine::of("FAIL", refused), LogLine::Failure(text.into()));
     }
 
     #[test]

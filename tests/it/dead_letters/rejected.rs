@@ -1,4 +1,4 @@
-//! The guilty one alone is kept, and its neighbours arrive once each, in order.
+//! The rejected one alone is kept, and its neighbours arrive once each, in order.
 
 use super::{LARGE, act, heal, large, letters, patient, seqs, small_topic, wait_statuses};
 use crate::harness::{Scene, Walpost, services, until};
