@@ -26,6 +26,7 @@ use crate::{
     core::{
         Start,
         dead_letter::model::Owner,
+        ledger::ConfirmedLsn,
         position::Lsn,
         record::relation::{Mapping, Types},
     },
@@ -139,6 +140,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         monitor,
         shutdown,
         stuck: None,
+        awaited: None,
         newest: None,
         left: None,
         epoch: 0,
@@ -172,6 +174,8 @@ struct Publisher {
     shutdown: Shutdown,
     /// A transaction that the server cannot decode, while it is tried again.
     stuck: Option<Stuck>,
+    /// A position before it that the slot may take once standbys have the log up to the second one.
+    awaited: Option<(ConfirmedLsn, Lsn)>,
     /// Where the slot was read last.
     newest: Option<ServerId>,
     /// The last stream's epoch, and how far it had confirmed.
@@ -305,6 +309,9 @@ impl Publisher {
         self.not_halted(&facts)?;
         let server = ServerId::of(&facts);
         server.not_older_than(self.newest.as_ref())?;
+        if self.newest.as_ref() != Some(&server) {
+            self.awaited = None;
+        }
         let application = format!("walpost:{}", self.names.slot);
         let mut connection = replication::connect(&self.info, &application).await?;
         server.same(&self.in_time(ServerId::identify(&mut connection)).await?)?;

@@ -59,8 +59,8 @@ pub struct Undecodable {
     pub commit_lsn: Option<Lsn>,
     /// All before it is settled and checked.
     pub settled: Option<ConfirmedLsn>,
-    /// Dead letters before `settled` were written below this position, which may lie beyond the transaction.
-    pub letters_end: Lsn,
+    /// The same beyond dead letters that hold `settled` back, and how far standbys must have the log for that.
+    pub past_letters: Option<(ConfirmedLsn, Lsn)>,
 }
 
 /// What the server was told, and what its slot shows.
@@ -220,11 +220,13 @@ impl<P: Enqueue> Core<P> {
     }
 
     fn stopped_by_undecodable(&mut self) -> Failure {
+        let settled = self.ledger.confirmed();
         let letters_end = self.ledger.release_letters();
+        let past = self.ledger.confirmed().filter(|past| Some(*past) > settled);
         self.undecodable = Some(Undecodable {
-            letters_end,
             commit_lsn: self.ledger.open_commit(),
-            settled: self.ledger.confirmed(),
+            settled,
+            past_letters: past.map(|past| (past, letters_end)),
         });
         match std::mem::replace(&mut self.session.course, Course::Streaming) {
             Course::Stopping(Stopping {

@@ -812,6 +812,13 @@ fn what_is_new_is_read_once_all_that_came_again_is_done() {
     assert!(!run.core.is_reading(run.now));
     run.flush();
     run.turn();
+    assert!(!run.core.is_reading(run.now), "before a check");
+    for _ in 0..2 {
+        run.pass(TICK);
+        run.turn();
+        run.check(Some(7));
+        run.turn();
+    }
     assert!(run.core.is_reading(run.now));
 }
 

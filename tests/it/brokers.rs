@@ -127,6 +127,7 @@ fn a_record_whose_acknowledgement_was_lost_is_not_appended_again() {
         way.proxy().is_sprung().then_some(())
     });
     way.proxy().reset();
+    way.proxy().reset_swallowed();
     scene.wait_confirmed(60);
     assert_eq!(scene.records().len(), 2);
 }

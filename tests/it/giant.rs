@@ -92,37 +92,34 @@ fn a_row_that_does_not_fit_is_named_and_can_be_skipped_without_the_rows_around_i
     until("the slot passes the row before it", 60, || {
         (scene.confirmed() > before).then_some(())
     });
-    scene.insert_row(&[]);
-    run.stop(0);
-    assert_eq!(scene.records().len(), 2);
+    let after = scene.insert("k", 1).remove(0);
+    run.assert_alive();
+    run.kill();
+    let sent = scene.records().len();
 
     let at = run.named_transaction();
     let skip = ["skip", "--transaction", &at, "--reason", "too large"];
-    let sessions = |which: &str| {
-        scene.sql.number(&format!(
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND {which}"
-        ))
-    };
-    let free = || {
-        until("the slot is free", 60, || {
-            (sessions("backend_type = 'walsender'") == 0).then_some(())
-        })
-    };
-    free();
+    scene.wait_no_walsender();
     walpost.command(&skip).expect(1, &["it can be decoded"]);
-    free();
+    scene.wait_no_walsender();
     // The command waits here until it has its limit.
     giant.run("BEGIN; LOCK walpost.slot");
     let mut skipping = walpost.spawn(&skip);
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     until("skip waits", 60, || {
-        (sessions("wait_event_type = 'Lock'") > 0).then_some(())
+        (scene.sql.number(waiting) > 0).then_some(())
     });
     skipping.limit_memory(64 << 20);
     giant.run("COMMIT");
     skipping.expect_end(0, &[], 60);
     let _run = scene.started(&walpost);
     scene.wait_confirmed(60);
-    assert_eq!(scene.records().len(), 3);
+    let records = scene.records();
+    let new: Vec<_> = records[sent..]
+        .iter()
+        .map(|record| record.event_id())
+        .collect();
+    assert_eq!(new, [after]);
     let letters = "SELECT concat_ws(' ', status, error_class, error_code) FROM walpost.dead_letter";
     assert_eq!(scene.sql.column(letters), ["ignored skipped 53200"]);
 }

@@ -294,6 +294,8 @@ fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_
     scene
         .sql
         .run("SELECT pg_create_physical_replication_slot('standby', true)");
+    let before_letter = scene.current_lsn();
+    scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     let after_letter = scene.current_lsn();
     scene.insert("a", 1);
@@ -301,16 +303,20 @@ fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_
     let after = scene.insert("b", 1).remove(0);
 
     let mut run = walpost.start();
-    run.wait_says("physical slot standby has not received them", 60);
+    run.wait_says("until physical slot standby has reached", 60);
     assert!(scene.confirmed() < after_letter);
+    assert!(scene.confirmed() > before_letter);
+    // Once: from then on it lags.
+    scene.sql.run("CHECKPOINT");
+    scene
+        .sql
+        .run("SELECT pg_replication_slot_advance('standby', pg_current_wal_lsn())");
     until("the slot passes the letter", 60, || {
-        scene
-            .sql
-            .run("SELECT pg_replication_slot_advance('standby', pg_current_wal_lsn())");
         (scene.confirmed() > after_letter).then_some(())
     });
     run.wait_says("walpost skip --transaction ", 60);
     run.kill();
+    scene.wait_no_walsender();
     let at = run.named_transaction();
     walpost
         .command(&["skip", "--transaction", &at, "--reason", "broken"])

@@ -1,6 +1,6 @@
 //! How a stream ends: what is noted of it, and what is said of it when it was the last one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use bytesize::ByteSize;
@@ -26,9 +26,6 @@ use crate::{
 
 /// How long a stop waits for its last note in `walpost.slot`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long standbys may take to receive dead letters that the stream cannot reach.
-const STANDBYS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A transaction that the server could not decode so often is named, with the way to pass it.
 const NAMED: u32 = 2;
@@ -157,27 +154,35 @@ impl Publisher {
 
     /// If it fails, the next attempt sends the same rows and tries again.
     async fn advance(&mut self, left: &Undecodable, epoch: i64) {
-        let Some(to) = left.settled else { return };
-        let (letters_end, began) = (left.letters_end, Instant::now());
-        loop {
+        // Each attempt names a later end of the same letters, which a standby that lags would never reach.
+        let awaited = self.awaited.take().zip(left.past_letters);
+        let awaited = awaited.map(|((to, letters_end), (now, _))| (to.min(now), letters_end));
+        let steps = [
+            left.settled.map(|to| (to, Lsn::ZERO)),
+            awaited,
+            left.past_letters,
+        ];
+        let mut reached = None;
+        for (to, letters_end) in steps.into_iter().flatten() {
+            if reached.replace(to) >= Some(to) {
+                continue;
+            }
             let question = Question::Advance {
                 epoch,
                 to,
                 letters_end,
             };
-            let standby = match self.monitor.ask_now(question).await {
-                Answer::Advanced => return self.driver.slot_stands(to.lsn()),
-                Answer::StandbyBehind(standby) => standby,
+            match self.monitor.ask_now(question).await {
+                Answer::Advanced => self.driver.slot_stands(to.lsn()),
+                Answer::StandbyBehind(standby) => {
+                    self.awaited = Some((to, letters_end));
+                    return warn!(
+                        "slot {} cannot pass its last dead letters until physical slot {standby} has reached {letters_end}: let that standby catch up",
+                        self.names.slot
+                    );
+                }
                 answer => return debug!(?answer, "the slot was not advanced"),
-            };
-            if began.elapsed() >= STANDBYS_WITHIN || self.shutdown.requested.is_cancelled() {
-                return warn!(
-                    "slot {} cannot pass its last dead letters, because physical slot {standby} has not received them: let that standby catch up, or drop \
-                     its slot if nobody needs it",
-                    self.names.slot
-                );
             }
-            tokio::time::sleep(STANDBYS_WITHIN / 25).await;
         }
     }
 

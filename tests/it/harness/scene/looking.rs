@@ -78,6 +78,14 @@ impl Scene {
             .expect("a walsender")
     }
 
+    /// Until the server has noticed that all replication connections to this database are closed.
+    pub fn wait_no_walsender(&self) {
+        let left = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'walsender'";
+        until("no walsender is left", 60, || {
+            (self.sql.number(left) == 0).then_some(())
+        });
+    }
+
     /// From now on `positions` knows what is committed. Needs the publication.
     pub fn observe(&self) {
         self.sql.run(&format!(
