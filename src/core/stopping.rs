@@ -176,7 +176,8 @@ impl<P: Enqueue> Core<P> {
     /// code.
     pub(super) fn stopped(&mut self, now: Now) -> Result<Option<Lsn>, Failure> {
         let poison = self.sender.poison().map(|poison| poison.seq);
-        let waits = self.waits_for_topics();
+        // Before an undecodable transaction no stream lasts long enough to ask for the topics again, so this one waits.
+        let waits = self.waits_for_topics().filter(|_| self.has_stream());
         let session = &mut self.session;
         let Course::Stopping(stopping) = &mut session.course else {
             return Ok(None);

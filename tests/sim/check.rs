@@ -73,6 +73,9 @@ impl World {
         if has_table_rows && !self.postgres.disk.removed.is_empty() {
             verdict.replace(&[Fault::NoSuffix], judge(&[], &[]));
         }
+        if self.has_jumped {
+            verdict.replace(&[Fault::NoSuffix, Fault::Stale], judge(&[], &[]));
+        }
         (!verdict.is_clean()).then(|| format!("verdict: {verdict}"))
     }
 }

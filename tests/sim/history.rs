@@ -170,6 +170,7 @@ impl History {
         kinds.extend(USUAL);
         let sum: u32 = kinds.iter().map(|(_, weight)| weight).sum();
         let count = dice.pick(&LENGTHS);
+        let count = crate::number("SIMULATE_STEPS").map_or(count, |steps| steps as usize);
         let step = |_| {
             let mut at = dice.below(sum as usize) as u32;
             let kind = kinds.iter().find(|(_, weight)| {
@@ -213,6 +214,8 @@ pub struct World {
     pub kafka: Rc<RefCell<Kafka>>,
     pub trace: Trace,
     processes: Vec<Process>,
+    /// A failover has moved the slot forward, so a repeat may have ended half-way.
+    pub has_jumped: bool,
     pub fault: Option<String>,
 }
 
@@ -272,6 +275,7 @@ impl World {
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
+            has_jumped: false,
             fault: None,
         }
     }
@@ -472,6 +476,8 @@ impl World {
                 let oid = self.dice.pick(&[None, Some(TEXT), Some(INT8)]);
                 self.postgres.disk.added = oid.map(|oid| (oid, Vec::new()));
             }
+            // Copies of a megabyte take as long as a whole history.
+            What::Giant if !self.dice.one_in(8) => {}
             What::Giant => self.postgres.disk.added = Some((TEXT, vec![b'x'; GIANT + 1])),
             What::Unpublish => {
                 self.trace
@@ -508,6 +514,7 @@ impl World {
     }
 
     fn fail_over(&mut self) {
+        self.has_jumped |= self.postgres.is_behind_copy();
         self.apply(What::Crash);
         let gone = self.postgres.promote(!self.dice.one_in(3));
         self.trace.say(self.clock, "standby", || {

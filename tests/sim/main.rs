@@ -75,8 +75,9 @@ fn tell(seed: u64, failed: &Failed) -> String {
         let text = serde_json::to_string(&history).expect("plain data");
         std::fs::write(file, text).expect("a file that can be written");
     }
+    let steps = number("SIMULATE_STEPS").map_or(String::new(), |steps| format!(" --steps {steps}"));
     format!(
-        "{}\n{}\nseed {seed}, {} steps; again: scripts/simulate --seed {seed}",
+        "{}\n{}\nseed {seed}, {} steps; again: scripts/simulate --seed {seed}{steps}",
         shown.join("\n"),
         shortest.fault,
         history.steps.len()

@@ -36,6 +36,11 @@ impl Postgres {
         }
     }
 
+    /// A crash has taken the slot back, but not the standby's copy.
+    pub fn is_behind_copy(&self) -> bool {
+        self.standby.is_some() && self.confirmed < self.synced
+    }
+
     /// After a crash. Returns the events that the standby never had.
     pub fn promote(&mut self, keeps_slot: bool) -> std::ops::Range<usize> {
         let Some(Standby { disk, has_slot }) = self.standby.take() else {
