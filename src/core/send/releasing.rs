@@ -114,6 +114,8 @@ impl<P: Enqueue> Sender<P> {
 
     /// Letters of the key that was asked for.
     pub fn taken(&mut self, ledger: &mut Ledger, relations: &Relations, taken: Taken) {
+        // Reading pauses, but a row that waited for room may have come in. It stands before the letters, so it has to be held.
+        let is_walked = self.first_unwalked(ledger).is_none();
         let dead_letters = &mut self.dead_letters;
         dead_letters.final_release = None;
         let Some(asked) = dead_letters.asked.take() else {
@@ -127,7 +129,7 @@ impl<P: Enqueue> Sender<P> {
         // What goes alone goes beside the others: rows of the key wait until it has arrived.
         let alone = taken.letters.iter().any(|letter| letter.failed);
         // Without a letter nothing holds the key, whatever its topic does.
-        let ends = last || taken.letters.is_empty();
+        let ends = (last && is_walked) || taken.letters.is_empty();
         let is_free = ends && !alone && taken.left == 0 && !dead_letters.held.has_unwritten(&of);
         let is_free = is_free || crate::faults::is_on(crate::faults::RELEASE_EARLY);
         if taken.letters.is_empty() {
