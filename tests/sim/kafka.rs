@@ -401,8 +401,10 @@ impl Kafka {
             });
         }
         request.outcome = Some(Outcome::Delivered);
-        let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
-        self.tell(|| format!("has events {events:?} of publisher {process}"));
+        if let Some(told) = &mut self.told {
+            let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
+            told.push(format!("has events {events:?} of publisher {process}"));
+        }
         true
     }
 

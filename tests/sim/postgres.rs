@@ -186,7 +186,8 @@ fn keepalive(end: u64, wants_reply: bool) -> Bytes {
 }
 
 fn relation(id: u32, name: &str, added: Option<u32>) -> Vec<u8> {
-    let mut bytes = b"R".to_vec();
+    let mut bytes = Vec::with_capacity(300);
+    bytes.put_u8(b'R');
     bytes.put_u32(id);
     bytes.put_slice(b"s\0");
     bytes.put_slice(name.as_bytes());
@@ -297,7 +298,8 @@ impl Postgres {
             end.to_be_bytes(),
             time(clock).to_be_bytes(),
         );
-        let mut frames = vec![frame(begins, clock, &[b"B", &commit, &when, &[0; 4]])];
+        let mut frames = Vec::with_capacity(changes.len() + 4);
+        frames.push(frame(begins, clock, &[b"B", &commit, &when, &[0; 4]]));
         let mut events = Vec::new();
         let added = self.disk.added.as_ref().map(|(oid, _)| *oid);
         for (id, name, added) in [(TABLE, "t", added), (OTHER, "other", None)] {

@@ -18,14 +18,12 @@ impl Postgres {
 
     /// Where the next transaction commits, if `walpost skip` would pass it.
     pub fn skippable(&self) -> Option<u64> {
-        self.disk
-            .undecodable
-            .last()
-            .filter(|at| **at >= self.confirmed.bytes())?;
+        if self.lock.is_some() || self.server != Server::Up || !self.is_sound() {
+            return None;
+        }
         let log = &self.disk.log;
         let next = log.get(log.partition_point(|t| t.at < self.confirmed.bytes()))?;
-        let is_idle = self.server == Server::Up && self.lock.is_none() && self.is_sound();
-        (is_idle && self.disk.undecodable.contains(&next.at)).then_some(next.at)
+        self.disk.undecodable.get(&next.at).copied()
     }
 
     pub fn skip(&mut self, at: u64) {
