@@ -348,10 +348,8 @@ impl<P: Enqueue> Core<P> {
         if may.dead_letter {
             let table = self.session.table.as_ref();
             let ends = self.session.course.is_stopping() || table.is_some_and(Reading::is_ending);
-            // The next stream would end at the same place, so room for held rows has to be made now.
-            let needs_room =
-                self.session.course.is_undecodable() && self.sender.dead_letters.overflows();
-            self.order_letters(now, ends && !needs_room);
+            // Rows may wait for dead letters to be sent. Before an undecodable transaction no later stream would get to that.
+            self.order_letters(now, ends && self.has_stream());
         }
         self.ask_check(now);
         self.report(now, may.confirm);

@@ -407,7 +407,7 @@ impl LetterState {
     }
 
     /// Rows that are to be held find no room.
-    pub fn overflows(&self) -> bool {
+    pub(super) fn overflows(&self) -> bool {
         !self.overflow.is_empty()
     }
 
