@@ -48,6 +48,8 @@ impl Cluster {
             fs::remove_dir_all(self.data.join("pg_replslot").join(slot)).expect("remove the slot");
         }
         put(&self.data, "standby.signal", b"");
+        // Clients connect during the replay, and each lock of theirs would hold it up for 30 s.
+        configure(&self.data, "max_standby_archive_delay = 0");
         self.restart();
         let promoted = self.server.admin().value("SELECT pg_promote()");
         assert_eq!(promoted.as_deref(), Some("t"), "its log is {:?}", self.log);
