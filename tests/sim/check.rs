@@ -73,7 +73,7 @@ impl World {
         if has_table_rows && !self.postgres.disk.removed.is_empty() {
             verdict.replace(&[Fault::NoSuffix], judge(&[], &[]));
         }
-        if self.has_jumped {
+        if self.has_cut_repeat {
             verdict.replace(&[Fault::NoSuffix, Fault::Stale], judge(&[], &[]));
         }
         (!verdict.is_clean()).then(|| format!("verdict: {verdict}"))

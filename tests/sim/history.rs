@@ -214,8 +214,8 @@ pub struct World {
     pub kafka: Rc<RefCell<Kafka>>,
     pub trace: Trace,
     processes: Vec<Process>,
-    /// A failover has moved the slot forward, so a repeat may have ended half-way.
-    pub has_jumped: bool,
+    /// A failover may have ended a repeat half-way.
+    pub has_cut_repeat: bool,
     pub fault: Option<String>,
 }
 
@@ -275,7 +275,7 @@ impl World {
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
-            has_jumped: false,
+            has_cut_repeat: false,
             fault: None,
         }
     }
@@ -514,7 +514,7 @@ impl World {
     }
 
     fn fail_over(&mut self) {
-        self.has_jumped |= self.postgres.is_behind_copy();
+        self.has_cut_repeat |= self.postgres.repeats_alone();
         self.apply(What::Crash);
         let gone = self.postgres.promote(!self.dice.one_in(3));
         self.trace.say(self.clock, "standby", || {

@@ -36,9 +36,13 @@ impl Postgres {
         }
     }
 
-    /// A crash has taken the slot back, but not the standby's copy.
-    pub fn is_behind_copy(&self) -> bool {
-        self.standby.is_some() && self.confirmed < self.synced
+    /// Events are being repeated, and the standby knows of no reason: a crash has taken the slot back but not its copy, or an
+    /// operator's request has not reached it.
+    pub fn repeats_alone(&self) -> bool {
+        let request = |disk: &Disk| disk.request.map(|request| request.number);
+        self.standby.as_ref().is_some_and(|standby| {
+            self.confirmed < self.synced || request(&self.disk) > request(&standby.disk)
+        })
     }
 
     /// After a crash. Returns the events that the standby never had.
