@@ -36,12 +36,14 @@ impl Postgres {
         }
     }
 
-    /// Events are being repeated, and the standby knows of no reason: a crash has taken the slot back but not its copy, or an
+    /// Events are being repeated, and the standby knows of no reason: its copy of the slot or its recorded position is ahead, or an
     /// operator's request has not reached it.
     pub fn repeats_alone(&self) -> bool {
         let request = |disk: &Disk| disk.request.map(|request| request.number);
         self.standby.as_ref().is_some_and(|standby| {
-            self.confirmed < self.synced || request(&self.disk) > request(&standby.disk)
+            self.confirmed < self.synced
+                || Some(self.confirmed) < standby.disk.noted
+                || request(&self.disk) > request(&standby.disk)
         })
     }
 
