@@ -150,8 +150,10 @@ impl<P: Enqueue> Core<P> {
         self.sender.topics.watch_closed(now);
         let settings = &self.settings;
         let waiting = self.sender.topics.waiting_closed();
+        // Before an undecodable transaction they hold up everything, and no stream lasts for `setup_retry_for`.
         let crowded = waiting > 0
-            && (2 * waiting >= settings.in_flight_rows
+            && (!self.has_stream()
+                || 2 * waiting >= settings.in_flight_rows
                 || 2 * self.ledger.bytes() >= settings.in_flight_bytes);
         let overdue = |topic: &Topic| {
             let waited = now.since(topic.since?.instant);

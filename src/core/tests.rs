@@ -822,6 +822,30 @@ fn what_is_new_is_read_once_all_that_came_again_is_done() {
     assert!(run.core.is_reading(run.now));
 }
 
+/// Otherwise the slot never comes to that transaction, and `walpost skip` refuses.
+#[test]
+fn rows_of_a_missing_topic_become_dead_letters_before_an_undecodable_transaction() {
+    let mut run = Run::new();
+    run.topic = TopicState::Missing;
+    for _ in 0..400 {
+        run.pass(SECOND);
+        run.tick();
+        if run.core.sender.dead_letters.has_tasks() {
+            return;
+        }
+        if run.core.has_stream() {
+            run.read_transaction();
+            run.handle(Event::StreamFailed {
+                failure: Failure::Passing(anyhow::anyhow!("invalid byte sequence")),
+                by_content: true,
+            });
+        }
+        run.turn();
+        run.check(Some(7));
+    }
+    panic!("they still wait after setup_retry_for");
+}
+
 /// An order to write dead letters was carried out, when the log stood there.
 fn written(request: Request, durable: Lsn) -> Reply {
     let Request::Write(writes) = request else {
