@@ -328,15 +328,16 @@ impl<P: Enqueue> Core<P> {
             }
             Course::Streaming | Course::HalfClosed { .. } => {
                 let wanted = self.ledger.wants_check() || self.is_held_by_reserve();
-                let ledger = &self.ledger;
-                let holds_reading = self.sender.dead_letters.finishes_repeating(ledger)
-                    && ledger.verified_lsn() < ledger.boundary();
                 (wanted && since >= settings.status_interval)
-                    || (holds_reading && since >= super::TICK)
                     || (self.ledger.received() > session.received_at_check
                         && since >= TRAFFIC_CHECK)
             }
         };
+        // Reading waits for it at the end of a repeat, also that of a stop.
+        let ledger = &self.ledger;
+        let holds_reading = self.sender.dead_letters.finishes_repeating(ledger)
+            && ledger.verified_lsn() < ledger.boundary();
+        let due = due || (holds_reading && since >= super::TICK);
         // Rows wait for it; a short `wal_sender_timeout` shortens this interval, too.
         let suspended = (!session.may(now).send && since >= session.status_interval)
             || (self.wants_to_send_what_is_left(now) && since >= PROGRESS_REPORTS);

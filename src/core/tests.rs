@@ -846,6 +846,33 @@ fn rows_of_a_missing_topic_become_dead_letters_before_an_undecodable_transaction
     panic!("they still wait after setup_retry_for");
 }
 
+/// All that came again was read, and no check has covered it.
+fn at_the_end_of_a_repeat() -> Run {
+    let mut run = Run::new();
+    let mut letters = no_letters();
+    letters.loaded.repeats_to = Some(end_of(0));
+    run.core.use_letters(Some(letters), None);
+    run.turn();
+    run.check(Some(7));
+    // The slot stays back until the stream has come to where a dead letter was written.
+    run.core.ledger.pass_letter(end_of(1));
+    run.read_transaction();
+    run.flush();
+    run
+}
+
+#[test]
+fn a_stop_reads_on_beyond_a_repeat_to_where_dead_letters_were_written() {
+    let mut run = at_the_end_of_a_repeat();
+    run.handle(Event::Stop);
+    for _ in 0..2 {
+        run.pass(TICK);
+        run.turn();
+        run.check(Some(7));
+    }
+    assert!(run.core.is_reading(run.now));
+}
+
 /// An order to write dead letters was carried out, when the log stood there.
 fn written(request: Request, durable: Lsn) -> Reply {
     let Request::Write(writes) = request else {
