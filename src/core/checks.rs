@@ -337,7 +337,12 @@ impl<P: Enqueue> Core<P> {
         let ledger = &self.ledger;
         let holds_reading = self.sender.dead_letters.finishes_repeating(ledger)
             && ledger.verified_lsn() < ledger.boundary();
-        let due = due || (holds_reading && since >= super::TICK);
+        // A check that failed, or found the publication being changed, is not repeated at once.
+        let pause = match ledger.received() > session.received_at_check {
+            true => super::TICK,
+            false => session.status_interval,
+        };
+        let due = due || (holds_reading && since >= pause);
         // Rows wait for it; a short `wal_sender_timeout` shortens this interval, too.
         let suspended = (!session.may(now).send && since >= session.status_interval)
             || (self.wants_to_send_what_is_left(now) && since >= PROGRESS_REPORTS);

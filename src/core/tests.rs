@@ -873,6 +873,22 @@ fn a_stop_reads_on_beyond_a_repeat_to_where_dead_letters_were_written() {
     assert!(run.core.is_reading(run.now));
 }
 
+#[test]
+fn checks_that_fail_at_the_end_of_a_repeat_come_at_the_usual_pace() {
+    let mut run = at_the_end_of_a_repeat();
+    let mut checks = 0;
+    for _ in 0..100 {
+        run.pass(TICK);
+        run.turn();
+        if run.pending.take().is_some() {
+            checks += 1;
+            let news = Box::new(SlotNews::Unknown(anyhow::anyhow!("too many connections")));
+            run.handle(Event::Slot { asked: true, news });
+        }
+    }
+    assert!((2..10).contains(&checks), "{checks} in five seconds");
+}
+
 /// An order to write dead letters was carried out, when the log stood there.
 fn written(request: Request, durable: Lsn) -> Reply {
     let Request::Write(writes) = request else {
