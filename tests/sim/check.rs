@@ -68,13 +68,16 @@ impl World {
             let order = std::mem::replace(&mut verdict, judge(&committed, &timely));
             verdict.replace(&[Fault::OutOfOrder], order);
         }
+        // A failover explains no jump that came before it.
+        if let Some(cut) = self.repeat_cut_at {
+            let before = timely.partition_point(|record| (record.offset as usize) < cut);
+            verdict.replace(&[Fault::NoSuffix], judge(&committed, &timely[..before]));
+            verdict.replace(&[Fault::Stale], judge(&[], &[]));
+        }
         // Where rows were removed, a table that is published again leaves them out.
         let has_table_rows = timely.iter().any(|record| record.position.is_none());
         if has_table_rows && !self.postgres.disk.removed.is_empty() {
             verdict.replace(&[Fault::NoSuffix], judge(&[], &[]));
-        }
-        if self.has_cut_repeat {
-            verdict.replace(&[Fault::NoSuffix, Fault::Stale], judge(&[], &[]));
         }
         (!verdict.is_clean()).then(|| format!("verdict: {verdict}"))
     }

@@ -214,8 +214,8 @@ pub struct World {
     pub kafka: Rc<RefCell<Kafka>>,
     pub trace: Trace,
     processes: Vec<Process>,
-    /// A failover may have ended a repeat half-way.
-    pub has_cut_repeat: bool,
+    /// So many records had arrived at the first failover that may have ended a repeat half-way.
+    pub repeat_cut_at: Option<usize>,
     pub fault: Option<String>,
 }
 
@@ -275,7 +275,7 @@ impl World {
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
-            has_cut_repeat: false,
+            repeat_cut_at: None,
             fault: None,
         }
     }
@@ -514,7 +514,10 @@ impl World {
     }
 
     fn fail_over(&mut self) {
-        self.has_cut_repeat |= self.postgres.repeats_alone();
+        if self.postgres.repeats_alone() {
+            let arrived = self.kafka.borrow().arrivals.len();
+            self.repeat_cut_at.get_or_insert(arrived);
+        }
         self.apply(What::Crash);
         let gone = self.postgres.promote(!self.dice.one_in(3));
         self.trace.say(self.clock, "standby", || {
