@@ -186,6 +186,10 @@ fn a_flood_of_notifications_stops_no_event() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
+    // Publisher and reader are connected to Kafka first, so that only the flood counts against the limit below.
+    scene.insert("a", 1);
+    let mut tail = scene.kafka.tail(&scene.topic("order"));
+    tail.wait(1, 60);
     let (flooding, is_over) = mpsc::channel::<()>();
     let flood = format!(
         "SELECT pg_notify('walpost.slot', '{} 99' || g) FROM generate_series(1, 300) g",
@@ -198,9 +202,9 @@ fn a_flood_of_notifications_stops_no_event() {
         }
     });
     run.wait_says("notifications reported a take-over", 20);
-    for count in 1..=3 {
+    for count in 2..=4 {
         scene.insert("a", 1);
-        scene.kafka.wait(&scene.topic("order"), count, 5);
+        tail.wait(count, 5);
     }
     drop(flooding);
     flood.join().expect("the flood ends");
