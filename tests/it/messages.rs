@@ -270,6 +270,7 @@ fn a_prefix_that_the_server_cannot_translate_is_passed_as_run_says() {
     let repair = format!("pg_drop_replication_slot('{}')", scene.tag);
     run.wait_says(&repair, 60);
     run.stop(0);
+    scene.wait_no_walsender();
     scene.sql.run(&format!("SELECT {repair}"));
     walpost.command(&["recover"]).expect(0, &[]);
     let _run = scene.started(&walpost);

@@ -262,6 +262,7 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     run.wait_says("walpost skip --transaction ", 60);
     let at = run.named_transaction();
     run.kill();
+    scene.wait_no_walsender();
     walpost
         .command(&["skip", "--transaction", &at, "--reason", "a test's"])
         .expect(0, &["skipped"]);

@@ -350,6 +350,7 @@ fn one_transaction_that_cannot_be_decoded_is_named_and_passed_on_every_version()
     let lines = run.log().lines().count();
     assert!(lines < 10, "a line per attempt:\n{}", run.log());
     run.kill();
+    scene.wait_no_walsender();
 
     let skip = |at: &str| walpost.command(&["skip", "--transaction", at, "--reason", "a test's"]);
     walpost
