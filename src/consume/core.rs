@@ -1,5 +1,5 @@
 //! What decides about a record of the topic. No socket, no task, no SQL, no clock and no random numbers: the
-//! database is a [`Session`], and `tests/consume` has one whose processes, connections and backups fail at any
+//! database is a [`Session`], and `tests/sim/consume` has one whose processes, connections and backups fail at any
 //! statement.
 //!
 //! One process at a time owns a partition. Its lane ([`sql::Lane`], [`http::Lane`]) keeps the records that were read and are not
@@ -31,10 +31,12 @@ pub mod record;
 pub mod session;
 pub mod sql;
 mod turns;
+mod window;
 
 pub use self::{
     batch::{Done, Settings},
     judge::{Cause, Known, NewLetter},
     record::Record,
     session::{Answer, DeadLetter, LetterEnd, Look, Owned, Session, Token},
+    window::Window,
 };

@@ -2,7 +2,7 @@
 
 mod work;
 
-use std::{collections::VecDeque, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use rdkafka::error::{KafkaError, KafkaResult};
 use tokio::{
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use self::work::{Next, Work};
 use super::{
     consumer::Consumer,
-    core::{Done, Owned, Record, Session as _},
+    core::{Done, Owned, Record, Session as _, Window},
     database::Lost,
     driver::broken,
     pool::Pool,
@@ -34,9 +34,6 @@ use crate::{
 /// whether it is still as it was left.
 const LOOK: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-
-/// What records of a partition may take here. The Kafka client reads as many ahead.
-const MOST_BYTES: usize = 1 << 19;
 
 /// What the driver is told.
 #[derive(Debug)]
@@ -179,8 +176,8 @@ impl Owner {
         let mut waits = Waiting::new(owned.position);
         let mut work = Work::new(owned, &self.consumer);
         while !self.stop.is_cancelled() {
-            waits.settled(&work);
-            while !waits.is_full()
+            waits.window.keep(work.waiting());
+            while waits.has_room(&work)
                 && let Some(next) = self.records.ready()
             {
                 self.takes(next, &mut work, &mut waits)?;
@@ -189,7 +186,7 @@ impl Owner {
                 break;
             }
             self.progress
-                .moves(partition, work.position(), waits.oldest());
+                .moves(partition, work.position(), waits.window.oldest());
             let stepped = match self.pool.borrow().await {
                 Ok(mut session) => work.step(&mut session).await,
                 Err(Failure::Passing(error)) => Err(Lost(error)),
@@ -253,7 +250,7 @@ impl Owner {
                             }
                         }
                         () = work.answered() => {}
-                        next = self.records.next(), if !waits.is_full() => self.takes(next, &mut work, &mut waits)?,
+                        next = self.records.next(), if waits.has_room(&work) => self.takes(next, &mut work, &mut waits)?,
                     }
                 }
             }
@@ -280,10 +277,9 @@ impl Owner {
     }
 }
 
-/// Weights and times of the records in hand.
+/// What was read of the partition.
 struct Waiting {
-    records: VecDeque<(usize, i64)>,
-    bytes: usize,
+    window: Window,
     /// No earlier offset comes.
     next: i64,
     /// Kafka does not have what comes next.
@@ -293,8 +289,7 @@ struct Waiting {
 impl Waiting {
     fn new(position: i64) -> Self {
         Waiting {
-            records: VecDeque::new(),
-            bytes: 0,
+            window: Window::default(),
             next: position,
             refused: None,
         }
@@ -302,30 +297,10 @@ impl Waiting {
 
     fn push(&mut self, record: &Record) {
         self.next = record.offset + 1;
-        let weight = weight(record);
-        self.bytes += weight;
-        self.records.push_back((weight, record.at));
+        self.window.push(record);
     }
 
-    fn is_full(&self) -> bool {
-        self.bytes >= MOST_BYTES
+    fn has_room(&self, work: &Work) -> bool {
+        !self.window.is_full(work.failures_of_first())
     }
-
-    fn oldest(&self) -> Option<i64> {
-        self.records.front().map(|(_, at)| *at)
-    }
-
-    /// Some may be gone since.
-    fn settled(&mut self, work: &Work) {
-        let gone = self.records.len() - work.waiting();
-        let gone = self.records.drain(..gone);
-        self.bytes -= gone.map(|(weight, _)| weight).sum::<usize>();
-    }
-}
-
-fn weight(record: &Record) -> usize {
-    let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
-    let headers = record.headers.iter();
-    let headers = headers.map(|(name, value)| name.len() + length(value) + 48);
-    length(&record.key) + length(&record.value) + headers.sum::<usize>() + 200
 }

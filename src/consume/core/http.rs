@@ -143,6 +143,12 @@ impl Lane {
         self.queue.len()
     }
 
+    /// How often the record at the position has failed.
+    pub fn failures_of_first(&self) -> u32 {
+        let suspect = self.queue.front().and_then(|entry| entry.suspect);
+        suspect.map_or(0, |suspect| suspect.tries())
+    }
+
     /// The next record of the partition.
     pub fn push(&mut self, record: Record) {
         self.queue.push_back(Entry {

@@ -93,6 +93,13 @@ impl Lane {
         self.queue.len()
     }
 
+    /// How often the record at the position has failed.
+    pub fn failures_of_first(&self) -> u32 {
+        let first = self.queue.front();
+        let suspect = first.and_then(|record| self.suspects.get(&record.offset));
+        suspect.map_or(0, Suspect::tries)
+    }
+
     /// The next record of the partition.
     pub fn push(&mut self, record: Record) {
         self.queue.push_back(record);

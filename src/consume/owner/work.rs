@@ -73,6 +73,13 @@ impl Work {
         }
     }
 
+    pub fn failures_of_first(&self) -> u32 {
+        match self {
+            Work::Sql(lane) => lane.failures_of_first(),
+            Work::Http(calls) => calls.lane.failures_of_first(),
+        }
+    }
+
     /// At rest: whether something that has failed is still being tried.
     pub fn is_failing(&self) -> bool {
         matches!(self, Work::Http(calls) if calls.lane.is_failing())

@@ -153,6 +153,21 @@ fn a_receiver_gets_each_key_in_order_and_repeats_with_the_same_id() {
 }
 
 #[test]
+fn a_failing_event_that_fills_the_window_holds_up_no_other_key() {
+    let (receiver, url) = Receiver::start();
+    receiver.set("1", 503);
+    let shop = Shop::with(1, &format!("handler = \"http\"\nurl = \"{url}\""));
+    shop.send("1", "a", &format!("\"{}\"", "x".repeat(600_000)));
+    shop.send("2", "b", "{}");
+    let mut run = shop.consume();
+    until("it is a dead letter", 60, || {
+        (shop.letters() == ["1 pending"]).then_some(())
+    });
+    assert_eq!(receiver.events(), ["2"]);
+    run.stop(0);
+}
+
+#[test]
 fn a_refused_event_holds_its_key_and_an_outage_makes_no_dead_letters_on_every_version() {
     let (receiver, url) = Receiver::start();
     receiver.set("2", 422);

@@ -11,7 +11,7 @@ use walpost::{
     consume::{
         core::{
             Answer, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
-            Settings, Token, http, sql,
+            Settings, Token, Window, http, sql,
         },
         progress::{Progress, Source},
     },
@@ -179,6 +179,46 @@ fn slow_events_become_letters_long_before_the_limit() {
         assert_eq!(bench.new_letters, Vec::from_iter(0..slow));
         assert_eq!(lane.position(), 5);
     }
+}
+
+/// Each record fills the window, so no other call is made unless a failure makes room.
+#[test]
+fn a_slow_event_in_a_full_window_becomes_a_letter_long_before_the_limit() {
+    let large = |offset| Record {
+        value: Some(vec![0; 1 << 20]),
+        ..record(offset)
+    };
+    // `feed` is how `Owner::apply` reads; the two lanes share no trait.
+    macro_rules! feed {
+        ($lane:ident, $run:expr) => {
+            let (mut window, mut records) = (Window::default(), (0..5).map(large));
+            for _ in 0..60 {
+                window.keep($lane.waiting());
+                while !window.is_full($lane.failures_of_first())
+                    && let Some(record) = records.next()
+                {
+                    window.push(&record);
+                    $lane.push(record);
+                }
+                $run;
+            }
+            assert_eq!($lane.position(), 5);
+        };
+    }
+    let mut bench = Bench::new(2, &[]);
+    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    feed!(lane, bench.run_sql(&mut lane, 1));
+    assert_eq!(bench.new_letters, [0, 1]);
+    let mut bench = Bench::new(2, &[]);
+    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    feed!(lane, bench.run_http(&mut lane, 1, None));
+    bench.new_letters.sort_unstable();
+    assert_eq!(bench.new_letters, [0, 1]);
+
+    // An outage takes no more than a few.
+    let mut window = Window::default();
+    (0..17).for_each(|offset| window.push(&large(offset)));
+    assert!(window.is_full(u32::MAX));
 }
 
 #[test]
