@@ -19,6 +19,7 @@ use crate::harness::{
     Scene, Walpost, free_port,
     kafka::Kafka,
     kafka_server::Breakable,
+    not_run,
     postgres::Cluster,
     process::{Process, new_folder},
     until,
@@ -36,14 +37,12 @@ const AT_TIMES: [&str; 4] = [
     "walpost_slot_limit_seconds",
 ];
 
-/// Says so where nobody captures it: a test that did not run is no proof.
 fn is_there(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        let _ = writeln!(
-            std::io::stderr(),
-            "NOT RUN: there is no {program} here (Debian's package prometheus), so the alerts are not proved"
-        );
+        not_run(format!(
+            "there is no {program} here (Debian's package prometheus)"
+        ));
     }
     found
 }

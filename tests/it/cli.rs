@@ -5,7 +5,7 @@ use std::{net::TcpListener, process::Command};
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{
-    Run, Scene, Walpost, always, free_port, pass, postgres::url, process::Process, until,
+    Run, Scene, Walpost, always, free_port, not_run, pass, postgres::url, process::Process, until,
 };
 
 #[test]
@@ -266,7 +266,7 @@ fn as_the_first_process_of_a_container_a_command_ends_by_sigterm() {
         command
     };
     if !as_first("true").status().is_ok_and(|code| code.success()) {
-        println!("NOT RUN: `unshare --pid` is not allowed here");
+        not_run("`unshare --pid` is not allowed here");
         return;
     }
     // It takes connections and never says a word.

@@ -5,14 +5,14 @@ use std::{
     process::{Command, Output},
 };
 
-use crate::harness::Walpost;
+use crate::harness::{Walpost, not_run};
 
 /// `None`, and a word about it, where the program isn't installed.
 fn read_by(program: &str, arguments: &[&str]) -> Option<Output> {
     match Command::new(program).args(arguments).output() {
         Ok(output) => Some(output),
         Err(_) => {
-            println!("NOT RUN: there is no {program} here");
+            not_run(format!("there is no {program} here"));
             None
         }
     }

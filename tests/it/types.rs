@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use crate::harness::{Scene, kafka::Kafka, postgres::Server, sql::hex};
+use crate::harness::{Scene, kafka::Kafka, not_run, postgres::Server, sql::hex};
 
 /// A domain over a domain over bytea, and types of our own.
 const TYPES: &str =
@@ -332,7 +332,7 @@ fn types_of_extensions_are_sent_as_they_write_themselves_and_not_looked_at_where
         .rows("SELECT 1 FROM pg_available_extensions WHERE name = 'hstore'")
         .is_empty()
     {
-        println!("this server has no contrib modules");
+        not_run("this server has no contrib modules");
         return;
     }
     // In a schema that is in nobody's search path.

@@ -14,7 +14,9 @@ use std::{
 use openssl::ssl::{SslAcceptor, SslMethod};
 
 use super::Shop;
-use crate::harness::{Run, block_on, certificates::issue, free_port, pass, services, until};
+use crate::harness::{
+    Run, block_on, certificates::issue, free_port, not_run, pass, services, until,
+};
 use futures_util::future::join_all;
 
 /// A request: its headers in lower case, and its body.
@@ -386,7 +388,7 @@ fn applies_once(language: &str, file: &str, start: impl FnOnce(&Path) -> Command
 fn the_manuals_receiver_in_java_applies_an_event_once_though_it_comes_again() {
     // It runs the source, which a runtime alone cannot.
     if !is_here("javac") {
-        eprintln!("no JDK here: the receiver in Java is not tested");
+        not_run("there is no JDK here");
         return;
     }
     applies_once("java", "Receiver.java", |_| {
@@ -400,7 +402,7 @@ fn the_manuals_receiver_in_java_applies_an_event_once_though_it_comes_again() {
 #[test]
 fn the_manuals_receiver_in_go_applies_an_event_once_though_it_comes_again() {
     if !is_here("go") {
-        eprintln!("no Go here: its receiver is not tested");
+        not_run("there is no Go here");
         return;
     }
     applies_once("go", "main.go", |folder| {

@@ -21,8 +21,10 @@ pub mod terms;
 pub mod walpost;
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     hash::BuildHasher,
+    io::Write as _,
     net::{TcpListener, TcpStream},
     ops::Range,
     sync::{LazyLock, Mutex},
@@ -70,6 +72,17 @@ pub fn always(what: impl Display, seconds: u64, mut probe: impl FnMut() -> bool)
 /// Waits as part of a scenario (load runs, a stall lasts), never for a condition.
 pub fn pass(milliseconds: u64) {
     sleep(Duration::from_millis(milliseconds));
+}
+
+/// Reports, once, a test that leaves itself out, or a part of itself. It passes, so `eprintln!` would be captured.
+pub fn not_run(why: impl Display) {
+    static REPORTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let thread = std::thread::current();
+    let line = format!("NOT RUN: {}: {why}\n", thread.name().unwrap_or("a test"));
+    let mut reported = REPORTED.lock().expect("no panic under this lock");
+    if reported.insert(line.clone()) {
+        let _ = std::io::stderr().write_all(line.as_bytes());
+    }
 }
 
 /// How often a process is killed at each crash point of the chain from order to effect.

@@ -1,6 +1,7 @@
 //! Clusters that come of other clusters: standbys, restored backups, upgraded ones.
 
 use super::*;
+use crate::harness::not_run;
 
 /// A copy of a cluster's files, without its slots.
 pub struct Backup(PathBuf);
@@ -78,7 +79,7 @@ impl Cluster {
     /// `false` where the program isn't installed.
     pub fn upgrade(&mut self) -> bool {
         if !bin("pg_upgrade").exists() {
-            eprintln!("there is no pg_upgrade beside this PostgreSQL: left out");
+            not_run("there is no pg_upgrade beside this PostgreSQL");
             return false;
         }
         let (_, port) = self.server.address();
