@@ -80,13 +80,15 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
 
 /// Root obeys no file only because it lies where he stands.
 fn is_of_stranger(path: &Path, env: &Env) -> bool {
-    if !rustix::process::geteuid().is_root() {
-        return false;
-    }
+    rustix::process::geteuid().is_root()
+        && fs::metadata(path).is_ok_and(|file| is_stranger(file.uid(), env))
+}
+
+/// Neither root nor the user that ran `sudo`.
+fn is_stranger(owner: u32, env: &Env) -> bool {
     let sudo = env.get("SUDO_UID").ok().flatten();
     let sudo: Option<u32> = sudo.and_then(|uid| uid.parse().ok());
-    let owner = fs::metadata(path).map(|file| file.uid());
-    owner.is_ok_and(|owner| owner != 0 && Some(owner) != sudo)
+    owner != 0 && Some(owner) != sudo
 }
 
 fn no_file() -> Stop {

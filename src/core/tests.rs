@@ -822,6 +822,28 @@ fn what_is_new_is_read_once_all_that_came_again_is_done() {
     assert!(run.core.is_reading(run.now));
 }
 
+#[test]
+fn a_step_of_the_wall_clock_does_not_change_how_long_rows_wait_for_their_topic() {
+    let waited = |hours: i64| {
+        let mut run = Run::new();
+        run.topic = TopicState::Missing;
+        run.read_transaction();
+        (0..400).find(|second| {
+            run.turn();
+            run.check(Some(7));
+            run.pass(SECOND);
+            if *second == 10 {
+                run.now.time += jiff::SignedDuration::from_hours(hours);
+            }
+            run.tick();
+            run.core.sender.dead_letters.has_tasks()
+        })
+    };
+    let usual = waited(0).expect("they become dead letters");
+    assert!(usual >= 299, "after {usual} s");
+    assert_eq!([waited(24), waited(-24)], [Some(usual); 2]);
+}
+
 /// Otherwise the slot never comes to that transaction, and `walpost skip` refuses.
 #[test]
 fn rows_of_a_missing_topic_become_dead_letters_before_an_undecodable_transaction() {

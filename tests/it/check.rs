@@ -161,10 +161,16 @@ fn what_is_ready_passes_before_and_while_it_runs_on_every_version() {
     assert!(!found.iter().any(|one| one.to_string().contains(&password)));
     assert!(message(&found, "table.rows", "public.outbox").contains("all 3 sampled rows"));
     assert!(message(&found, "kafka.topic", &scene.topic("order")).contains("2 partitions"));
+    // The functions differ between versions. Their rights are per database, so other tests keep theirs.
+    let emit = message(&found, "postgres.messages", "pg_logical_emit_message");
+    assert!(emit.contains("every role"), "{emit}");
+    let revoke = fix(&found, "postgres.messages").split('`').nth(1);
+    scene.sql.run(revoke.expect("statements"));
 
     let mut run = scene.started(&walpost);
     scene.wait_confirmed(60);
     let found = check(&walpost, 0);
+    assert!(found.iter().all(|one| one["id"] != "postgres.messages"));
     assert_eq!(wrong(&found), told(&[]));
     assert!(message(&found, "slot.there", &scene.tag).contains("read by pid"));
     run.assert_alive();

@@ -693,6 +693,28 @@ fn files_that_cannot_be_read_are_named() {
 }
 
 #[test]
+fn root_trusts_only_its_own_file_and_that_of_the_user_of_sudo() {
+    let sudo = |uid: &str| Env::from_iter([("SUDO_UID", uid)]);
+    for env in [Env::default(), sudo("1001"), sudo(""), sudo("alice")] {
+        assert!(!is_stranger(0, &env) && is_stranger(1000, &env));
+    }
+    assert!(!is_stranger(1000, &sudo("1000")));
+
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join(DEFAULT_FILE);
+    assert!(!is_of_stranger(&file, &Env::default()), "it is missing");
+    fs::write(&file, OUTBOX).unwrap();
+    assert!(!is_of_stranger(&file, &Env::default()), "it is our own");
+    // Only root can give a file away, and only root checks the owner.
+    if std::os::unix::fs::chown(&file, Some(54_321), None).is_ok() {
+        let is_root = rustix::process::geteuid().is_root();
+        assert_eq!(is_of_stranger(&file, &Env::default()), is_root);
+        assert!(!is_of_stranger(&file, &sudo("54321")));
+        load(Some(&file), &Env::default()).expect("it is named");
+    }
+}
+
+#[test]
 fn secrets_are_not_shown() {
     let config = good(
         "[postgres]\nurl = \"postgres://u:hunter2@h/d\"\n[kafka.properties]\n\"sasl.password\" = \"hunter2\"",

@@ -143,3 +143,18 @@ fn a_clean_up_that_never_succeeds_becomes_overdue_and_a_standby_has_none() {
     metrics.forget_tables();
     assert!(!text().contains(success));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_process_has_the_usual_metrics() {
+    let text = Metrics::new().text(&State::default(), "s", Duration::from_secs(60));
+    let value = |name: &str| {
+        let start = format!("process_{name} ");
+        let value = text.lines().find_map(|line| line.strip_prefix(&start));
+        let value = value.unwrap_or_else(|| panic!("{start}is not in\n{text}"));
+        value.parse::<f64>().unwrap()
+    };
+    assert!(value("start_time_seconds") >= 0.0 && value("cpu_seconds_total") >= 0.0);
+    assert!((1e6..=value("virtual_memory_bytes")).contains(&value("resident_memory_bytes")));
+    assert!((1.0..=value("max_fds")).contains(&value("open_fds")));
+}

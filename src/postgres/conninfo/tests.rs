@@ -275,6 +275,12 @@ fn the_password_is_looked_for_in_order_and_read_anew() {
     assert_eq!(password(&info), found("of_file", &name));
     fs::write(&file, "changed").unwrap();
     assert_eq!(password(&info), found("changed", &name));
+    // PGPASSWORD does not stand in for a secret that was mounted empty.
+    for empty in ["", "\n", "\r\nsecond line\n"] {
+        fs::write(&file, empty).unwrap();
+        let error = format!("{name} has no password in its first line");
+        assert_eq!(case.resolve(&postgres).unwrap_err(), error);
+    }
     fs::remove_file(&file).unwrap();
     let error = format!("{:#}", info.password(&info.hosts[0]).unwrap_err());
     assert!(
