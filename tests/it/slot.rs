@@ -142,7 +142,7 @@ fn slot_of_another_plugin_or_database() {
 }
 
 #[test]
-fn a_newer_schema_is_worked_with_if_it_says_so_and_refused_otherwise() {
+fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
@@ -178,6 +178,12 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_refused_otherwise() {
     }
     assert_eq!(scene.confirmed(), before);
     assert_eq!(scene.sql.number("SELECT version FROM walpost.meta"), 9999);
+    let older = format!("UPDATE walpost.meta SET version = {}", VERSION - 1);
+    scene.sql.run(&older);
+    for command in ["run", "status"] {
+        let hint = "run `walpost init`, which migrates it";
+        walpost.command(&[command]).expect(2, &[hint]);
+    }
 }
 
 #[test]
@@ -261,6 +267,9 @@ fn the_way_to_a_lost_slot_is_warned_of_and_the_end_says_what_is_at_stake() {
     walpost
         .command(&["recover"])
         .expect(0, &["`walpost run` publishes at most"]);
+    let _run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.judge(5);
 }
 
 #[test]

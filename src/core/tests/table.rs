@@ -36,9 +36,13 @@ impl Reading {
     }
 
     fn read(&mut self, count: usize) {
+        self.read_to("order", count);
+    }
+
+    fn read_to(&mut self, topic: &str, count: usize) {
         for _ in 0..count {
             assert!(self.run.core.is_reading(self.run.now));
-            let tuple = tuple("order", Some("k"), &self.rows.to_string());
+            let tuple = tuple(topic, Some("k"), &self.rows.to_string());
             self.rows += 1;
             let ends = (self.rows.is_multiple_of(RANGE)).then(|| place(self.rows));
             let tuple = tuple.into();
@@ -138,4 +142,27 @@ fn a_stop_waits_for_what_was_read_and_for_its_note() {
     reading.run.handle(Event::RowsNoted);
     assert_eq!(reading.run.turn(), Some(Lsn::new(1)));
     assert_eq!(reading.run.notes, [], "the third row's range has more");
+}
+
+#[test]
+fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
+    let mut reading = Reading::new();
+    reading.read(3);
+    reading.read_to("no topic/", 1);
+    assert!(!reading.run.core.is_reading(reading.run.now));
+    assert_eq!(reading.deliver(usize::MAX), 3);
+    assert_eq!(reading.run.arrived, [0, 1, 2]);
+    assert_eq!(reading.noted(), [Reached::Row(place(2), 2)]);
+    reading.run.handle(Event::RowsNoted);
+    let mut commands = Vec::new();
+    let Err(Failure::Stop(stop)) = reading.run.core.turn(reading.run.now, &mut commands) else {
+        panic!("it goes on");
+    };
+    assert_eq!(stop.exit, crate::error::Exit::Policy);
+    let text = stop.to_string();
+    for words in ["topic_invalid", "goes on with the rows of the table"] {
+        assert!(text.contains(words), "{text}");
+    }
+    let is_note = |command: &Command<Fake>| matches!(command, Command::NoteRows(_));
+    assert!(!commands.iter().any(is_note), "the poison row is passed");
 }
