@@ -80,6 +80,10 @@ struct World {
     arrived: Vec<Event>,
     closed: HashMap<usize, TopicState>,
     rejected: BTreeSet<u64>,
+    /// The code for those, if it is not their size.
+    rejected_with: Option<Code>,
+    /// The client library refuses them before a broker can.
+    client_rejects: bool,
     sent: HashMap<Seq, Event>,
     /// Purged while they were in the second producer: every other one was on its way already.
     purged: HashSet<Seq>,
@@ -92,6 +96,11 @@ struct World {
 impl World {
     fn state(&self, topic: usize) -> TopicState {
         self.closed.get(&topic).cloned().unwrap_or(TopicState::Open)
+    }
+
+    fn rejection(&self, event: Event) -> Option<Code> {
+        let code = self.rejected_with.unwrap_or(Code::MessageSizeTooLarge);
+        self.rejected.contains(&event.number).then_some(code)
     }
 }
 
@@ -139,6 +148,9 @@ impl Enqueue for Fake {
             number: number.parse().unwrap(),
         };
         let mut world = self.world.borrow_mut();
+        if let Some(code) = world.rejection(event).filter(|_| world.client_rejects) {
+            return Err(code);
+        }
         world.sent.insert(seq, event);
         world.time = record.timestamp;
         self.queue.borrow_mut().push_back(seq);
@@ -205,11 +217,15 @@ impl Run {
 
     fn open_event(&mut self, event: Event) {
         let Event { topic, key, number } = event;
+        let tuple = tuple(&format!("t{topic}"), KEYS[key], &number.to_string());
+        self.open_tuple(number, tuple);
+    }
+
+    fn open_tuple(&mut self, number: u64, tuple: Vec<u8>) {
         self.ledger
             .begin(Lsn::new(number + 1), PgTime::new(0))
             .unwrap();
         self.ledger.next_position().unwrap();
-        let tuple = tuple(&format!("t{topic}"), KEYS[key], &number.to_string());
         self.ledger
             .open_row(self.shape.clone(), tuple.into())
             .unwrap();
@@ -258,18 +274,13 @@ impl Run {
     /// Why the brokers refuse a batch.
     fn refusal(&self, batch: &[Seq]) -> Option<Code> {
         let world = self.world.borrow();
-        let events = batch.iter().map(|seq| world.sent[seq]);
+        let mut events = batch.iter().map(|seq| world.sent[seq]);
         match world.state(events.clone().next()?.topic) {
             // What librdkafka makes of it, whether the topic is gone or was forgotten for a moment.
             TopicState::Missing => Some(Code::UnknownPartition),
             TopicState::Denied => Some(Code::TopicAuthorizationFailed),
             TopicState::Unsupported => Some(Code::UnsupportedForMessageFormat),
-            _ => {
-                let mut rejected = events.map(|event| world.rejected.contains(&event.number));
-                rejected
-                    .any(|rejected| rejected)
-                    .then_some(Code::MessageSizeTooLarge)
-            }
+            _ => events.find_map(|event| world.rejection(event)),
         }
     }
 
@@ -317,10 +328,9 @@ impl Run {
                 TopicState::Missing => Outcome::Failed(Code::UnknownPartition),
                 TopicState::Denied => Outcome::Failed(Code::TopicAuthorizationFailed),
                 TopicState::Unsupported => Outcome::Failed(Code::UnsupportedForMessageFormat),
-                _ if world.rejected.contains(&event.number) => {
-                    Outcome::Failed(Code::MessageSizeTooLarge)
-                }
-                _ => Outcome::Delivered,
+                _ => world
+                    .rejection(event)
+                    .map_or(Outcome::Delivered, Outcome::Failed),
             }
         };
         self.settle(Source::Probe, seq, outcome);
@@ -440,12 +450,22 @@ pub fn shapes_of<const N: usize>(
 }
 
 pub fn tuple(topic: &str, key: Option<&str>, payload: &str) -> Vec<u8> {
+    tuple_with_headers(topic, key, payload, None)
+}
+
+fn tuple_with_headers(
+    topic: &str,
+    key: Option<&str>,
+    payload: &str,
+    headers: Option<&str>,
+) -> Vec<u8> {
     let mut bytes = (Role::ALL.len() as u16).to_be_bytes().to_vec();
     for role in Role::ALL {
         let text = match role {
             Role::AggregateType => Some(topic),
             Role::AggregateId => key,
             Role::Payload => Some(payload),
+            Role::Headers => headers,
             _ => None,
         };
         let Some(text) = text else {
@@ -573,6 +593,59 @@ fn a_topic_that_acknowledges_nothing_holds_up_no_suspects_and_no_letters_of_othe
         .map(|e| e.number)
         .collect();
     assert_eq!(arrived, [1, 102]);
+}
+
+/// One good event, then four that `open` makes fail, given their numbers. The guard allows two.
+#[track_caller]
+fn the_guard_stops_it(words: &str, open: impl Fn(&mut Run, usize)) {
+    let mut run = Run::new();
+    run.shape = shape_of("hold-key").0;
+    run.sender.dead_letters.guard = Guard::new(2, Duration::from_secs(60));
+    run.open(0, 0, false);
+    (1..=4).for_each(|number| open(&mut run, number));
+    for _ in 0..50 {
+        run.pump();
+        run.main_batch(3, true);
+        run.probe_report();
+        run.answer_topics();
+        run.renew();
+    }
+    let poison = run.sender.poison().expect("a stop").to_string();
+    assert!(
+        poison.contains("more than 2 events") && poison.contains(words),
+        "{poison}"
+    );
+    assert_eq!(run.sender.dead_letters.take_tasks(9).len(), 2);
+    assert_eq!(run.world.borrow().arrived, run.events[..1]);
+}
+
+#[test]
+fn rows_that_cannot_be_mapped_stop_at_the_guard() {
+    the_guard_stops_it("headers is not a JSON object", |run, number| {
+        let tuple = tuple_with_headers("t0", Some(&format!("k{number}")), "0", Some("[1]"));
+        run.open_tuple(number as u64, tuple);
+    });
+    the_guard_stops_it("not a valid topic name", |run, number| {
+        run.open_tuple(
+            number as u64,
+            tuple(&format!("no topic/{number}"), KEYS[0], "0"),
+        );
+    });
+}
+
+#[test]
+fn records_that_the_client_or_the_broker_refuses_stop_at_the_guard() {
+    // Each has a key of its own: a held row is no failure.
+    let too_large = |run: &mut Run, number: usize| run.open(number / 3, number % 3, true);
+    the_guard_stops_it("the broker's message.max.bytes", too_large);
+    the_guard_stops_it("kafka.properties", |run, number| {
+        run.world.borrow_mut().client_rejects = true;
+        too_large(run, number);
+    });
+    the_guard_stops_it("compacted", |run, _| {
+        run.world.borrow_mut().rejected_with = Some(Code::InvalidRecord);
+        run.open(1, KEYS.len() - 1, true);
+    });
 }
 
 #[test]

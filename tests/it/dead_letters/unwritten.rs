@@ -1,8 +1,8 @@
 //! A letter that cannot be written lets nothing pass; too many failures end it before it has set
 //! everything aside.
 
-use super::{LARGE, large, letters, patient, seqs, small_topic, wait_statuses};
-use crate::harness::{Scene, Walpost, always, kafka_server::KafkaServer, postgres::Server, until};
+use super::{LARGE, large, letters, seqs, small_topic, wait_statuses};
+use crate::harness::{Scene, always, until};
 
 /// While letters cannot be written the slot stays before the event, `/ready` says why, and all that
 /// can be is published; afterwards it goes on by itself.
@@ -107,122 +107,32 @@ fn a_key_of_any_length_is_kept_and_a_letter_that_the_table_refuses_holds_up_no_o
     run.stop(0);
 }
 
-/// Ten thousand events that all fail, each with a key of its own, behind some that are good.
-fn the_guard_stops_it(scene: &Scene, walpost: &mut Walpost, insert: &str, words: &[&str]) {
+/// Each has a key of its own. The other ways to fail are in `src/core/send/tests.rs`.
+#[test]
+fn ten_thousand_records_that_the_broker_refuses_stop_it_at_the_guard() {
+    let scene = Scene::new();
+    let mut walpost = small_topic(&scene);
     walpost.set("delivery.shutdown_grace", "30s");
-    let mut run = scene.started(walpost);
+    let mut run = scene.started(&walpost);
     scene.insert("L", 10);
     let before = scene.current_lsn();
     scene.wait_confirmed(60);
-    scene.sql.run(insert);
-    let all = [
-        &["more than 1000 events failed within 60 s", "guard"],
-        words,
-    ]
-    .concat();
-    run.expect_end(5, &all, 90);
-    let written = letters(scene);
+    scene.sql.run(&format!(
+        "INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'k' || i, 'T', jsonb_build_object('pad', repeat('x', {LARGE})) FROM generate_series(1, 10000) i ORDER BY i"
+    ));
+    let words = ["more than 1000 events failed within 60 s", "guard", "20000"];
+    run.expect_end(5, &words, 90);
+    let written = letters(&scene);
     assert!(written.len() <= 1_000, "{} letters", written.len());
     assert!(
         scene.confirmed() >= before,
         "what came before is not confirmed"
     );
-    assert_eq!(seqs(scene, "L").len(), 10);
+    assert_eq!(seqs(&scene, "L").len(), 10);
     assert!(
         written
             .iter()
             .all(|l| l.status == "pending" && l.class == "event")
     );
-    println!("{} letters", written.len());
-}
-
-fn ten_thousand(payload: &str, headers: &str) -> String {
-    format!(
-        "INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload, headers)
-         SELECT 'order', 'k' || i, 'T', {payload}, {headers} FROM generate_series(1, 10000) i ORDER BY i"
-    )
-}
-
-#[test]
-fn ten_thousand_rows_that_cannot_be_mapped_stop_it_at_the_guard() {
-    let scene = Scene::new();
-    scene.create_topic("order", 1, &[]);
-    let mut walpost = patient(&scene);
-    walpost.init();
-    let insert = ten_thousand("'{}'", "'[1]'");
-    the_guard_stops_it(
-        &scene,
-        &mut walpost,
-        &insert,
-        &["headers is not a JSON object"],
-    );
-}
-
-#[test]
-fn ten_thousand_records_that_the_broker_refuses_stop_it_at_the_guard() {
-    let scene = Scene::new();
-    let mut walpost = small_topic(&scene);
-    let insert = ten_thousand(
-        &format!("jsonb_build_object('pad', repeat('x', {LARGE}))"),
-        "NULL",
-    );
-    the_guard_stops_it(&scene, &mut walpost, &insert, &["20000"]);
-}
-
-#[test]
-fn ten_thousand_records_that_the_client_refuses_stop_it_at_the_guard() {
-    let scene = Scene::new();
-    scene.create_topic("order", 1, &[]);
-    let mut walpost = patient(&scene);
-    walpost.set("kafka.properties.message.max.bytes", 20_000);
-    walpost.init();
-    let insert = ten_thousand(
-        &format!("jsonb_build_object('pad', repeat('x', {LARGE}))"),
-        "NULL",
-    );
-    the_guard_stops_it(&scene, &mut walpost, &insert, &["message.max.bytes"]);
-}
-
-#[test]
-fn ten_thousand_keyless_records_for_a_compacted_topic_stop_it_at_the_guard() {
-    let scene = Scene::new();
-    scene.create_topic("order", 1, &[]);
-    let mut walpost = patient(&scene);
-    walpost.init();
-    walpost.set("outbox.topic", scene.topic("{event_type}"));
-    scene.create_topic("T", 1, &[]);
-    scene.create_topic("C", 1, &[("cleanup.policy", "compact")]);
-    let insert = ten_thousand("'{}'", "NULL")
-        .replace("'k' || i", "NULL")
-        .replace("'T'", "'C'");
-    the_guard_stops_it(&scene, &mut walpost, &insert, &["the broker refuses it"]);
-}
-
-#[test]
-fn ten_thousand_records_for_a_topic_that_cannot_be_stop_it_at_the_guard() {
-    let scene = Scene::new();
-    scene.create_topic("order", 1, &[]);
-    let mut walpost = patient(&scene);
-    walpost.init();
-    let insert = ten_thousand("'{}'", "NULL").replace("'order'", "'no topic/' || i");
-    the_guard_stops_it(
-        &scene,
-        &mut walpost,
-        &insert,
-        &["not a valid topic name", "topic_invalid"],
-    );
-}
-
-#[test]
-fn ten_thousand_records_that_are_too_large_for_the_whole_broker_stop_it_at_the_guard() {
-    let (broker, _) = KafkaServer::secured("PLAINTEXT", "message.max.bytes=20000");
-    let scene = Scene::on(Server::shared(), broker.kafka.clone());
-    scene.create_topic("order", 1, &[]);
-    let mut walpost = patient(&scene);
-    walpost.init();
-    let insert = ten_thousand(
-        &format!("jsonb_build_object('pad', repeat('x', {LARGE}))"),
-        "NULL",
-    );
-    the_guard_stops_it(&scene, &mut walpost, &insert, &["20000"]);
 }
