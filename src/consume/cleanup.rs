@@ -11,7 +11,7 @@ use tokio_postgres::{
     Client, Row,
     types::{ToSql, Type},
 };
-use tracing::{debug, info};
+use tracing::{info, warn};
 
 use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
@@ -85,6 +85,24 @@ async fn ask(
         .map_err(explain)
 }
 
+/// An error that lasts is logged once.
+#[derive(Default)]
+struct LastError(String);
+
+impl LastError {
+    fn warn(&mut self, what: &str, error: &anyhow::Error) {
+        let text = format!("{what}: {error:#}");
+        if text != self.0 {
+            warn!("{text}; trying again");
+            self.0 = text;
+        }
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
 pub struct Cleanup {
     pub info: ConnInfo,
     pub consumer: Arc<Consumer>,
@@ -98,23 +116,31 @@ impl Cleanup {
     pub async fn work(self) {
         let every = EVERY.min(self.consumer.keep / 4);
         let mut passed = Instant::now();
+        let (mut counting, mut cleaning) = (LastError::default(), LastError::default());
         loop {
-            let Ok(client) = connect(&self.info, &self.consumer).await else {
-                sleep(COUNT_EVERY).await;
-                continue;
-            };
-            while let Ok(()) = self.count(&client).await {
-                if passed.elapsed() >= every {
-                    passed = Instant::now();
-                    match self.pass(&client).await {
-                        Ok(0) => {}
-                        Ok(rows) => info!(rows, "the inbox has forgotten old events"),
-                        // The next pass does it.
-                        Err(error) => debug!("inbox not cleaned up: {error:#}"),
+            let error = match connect(&self.info, &self.consumer).await {
+                Err(failure) => failure.into(),
+                Ok(client) => loop {
+                    if let Err(error) = self.count(&client).await {
+                        break error;
                     }
-                }
-                sleep(COUNT_EVERY.min(every)).await;
-            }
+                    counting.clear();
+                    if passed.elapsed() >= every {
+                        passed = Instant::now();
+                        match self.pass(&client).await {
+                            Ok(rows) => {
+                                cleaning.clear();
+                                if rows > 0 {
+                                    info!(rows, "the inbox has forgotten old events");
+                                }
+                            }
+                            Err(error) => cleaning.warn("cannot clean up the inbox", &error),
+                        }
+                    }
+                    sleep(COUNT_EVERY.min(every)).await;
+                },
+            };
+            counting.warn("cannot count dead letters or clean up the inbox", &error);
             sleep(COUNT_EVERY).await;
         }
     }

@@ -34,13 +34,12 @@ use crate::{
         stored::{headers_from_json, headers_to_json},
     },
     error::{Exit, Failure},
-    postgres::{conninfo::ConnInfo, setup::explain, sql},
+    postgres::{conninfo::ConnInfo, setup::explain},
     stop,
 };
 
 /// A paused process must not keep its partitions.
-const SETTINGS: &str = "-c idle_in_transaction_session_timeout=10s \
-    -c default_transaction_isolation=read\\ committed";
+const SETTINGS: &str = "-c idle_in_transaction_session_timeout=10s";
 
 /// Beyond `statement_timeout`: a server that says nothing for longer is not there any more, whatever becomes of the connection.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -78,8 +77,7 @@ impl Connection {
             "{SETTINGS} -c statement_timeout={}",
             consumer.timeout.as_millis().max(1)
         );
-        let name = format!("walpost:consume:{}", consumer.name);
-        let (client, task) = sql::connect_to_abort(info, &name, &settings).await?;
+        let (client, task) = start::connect_with(info, &consumer, &settings).await?;
         // A function whose caller is gone needn't run to its end. Not every platform can tell.
         let check = "SET client_connection_check_interval = '5s'";
         if timeout(SILENCE, client.batch_execute(check)).await.is_err() {

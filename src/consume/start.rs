@@ -7,7 +7,7 @@ use rdkafka::{
     ClientConfig, Offset, TopicPartitionList,
     consumer::{BaseConsumer, Consumer as _},
 };
-use tokio::task::spawn_blocking;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::{info, warn};
 
@@ -28,6 +28,9 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// How long Kafka may take to say where a partition begins and ends.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whatever the role's default is: at a stricter level a statement that waited for a claim or a position fails with 40001.
+const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
 
 /// Why a partition with `has_gap` is not read.
 pub const REFUSED: &str = ": Kafka did not have the next record earlier, so the log was truncated";
@@ -100,10 +103,19 @@ fn has_offsets(settings: &ClientConfig, topic: &Topic) -> anyhow::Result<bool> {
         .any(|found| is_known(found.offset())))
 }
 
-/// A connection that is told to be of this consumer.
+/// A connection of this consumer.
 pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
+    Ok(connect_with(info, consumer, "").await?.0)
+}
+
+/// The same with more settings, each as `-c name=value`, and with the task that has the socket.
+pub async fn connect_with(
+    info: &ConnInfo,
+    consumer: &Consumer,
+    settings: &str,
+) -> Result<(Client, AbortHandle), Failure> {
     let name = format!("walpost:consume:{}", consumer.name);
-    sql::connect(info, &name).await
+    sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
 }
 
 fn is_missing(error: &tokio_postgres::Error) -> bool {

@@ -556,6 +556,17 @@ fn a_lost_connection_that_a_function_tells_of_is_the_functions() {
 #[test]
 fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every_version() {
     let shop = Shop::with(1, "function = \"public.on_event\"\nkeep = \"1s\"");
+    // The clean-up fails three times, and for ever at the role's isolation level.
+    shop.scene
+        .publisher_setting("default_transaction_isolation", "serializable");
+    shop.scene.sql.run(
+        "CREATE SEQUENCE public.passes; GRANT USAGE ON public.passes TO PUBLIC;
+        CREATE FUNCTION busy() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+          IF nextval('public.passes') <= 3 OR current_setting('transaction_isolation') <> 'read committed' THEN RAISE 'not now'; END IF;
+          RETURN NULL;
+        END $$;
+        CREATE TRIGGER busy BEFORE DELETE ON walpost.inbox EXECUTE FUNCTION busy()",
+    );
     let topic = shop.scene.topic("order");
     let send = |id: &str, at: i64, occurred_at: &str| {
         let header = |key, value| Header {
@@ -581,6 +592,8 @@ fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every
     until("the inbox has forgotten the others", 60, || {
         (shop.scene.sql.column("SELECT event_id FROM walpost.inbox") == ["0"]).then_some(())
     });
+    let warnings = run.log().matches("cannot clean up the inbox").count();
+    assert!((1..3).contains(&warnings), "{}", run.log());
     send("0", 1, "2999-01-01T00:00:00Z");
     send("1", 1, "");
     shop.send("2", "b", "{}");
