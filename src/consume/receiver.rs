@@ -88,7 +88,8 @@ impl Receiver {
             name.context("consumer.header_files")?;
         }
         Ok(Receiver {
-            url: url(&one.url).with_context(|| format!("consumer.url {}", one.url))?,
+            // The error leaves the URL out: it may contain a secret.
+            url: url(&one.url).context("consumer.url")?,
             timeout: one.timeout,
             headers,
             header_files: one.header_files.clone(),
@@ -241,8 +242,7 @@ impl Receiver {
         let position = format!("{}/{}", record.partition, record.offset);
         headers.insert("walpost-position", position.parse()?);
         let host = self.url.authority().context("no host in the URL")?;
-        let host = host.as_str().rsplit('@').next().unwrap_or_default();
-        headers.insert(HOST, host.parse()?);
+        headers.insert(HOST, host.as_str().parse()?);
         headers.extend(self.headers.clone());
         for (name, file) in &self.header_files {
             let text = std::fs::read_to_string(file).with_context(|| {
@@ -321,6 +321,14 @@ pub fn url(text: &str) -> anyhow::Result<Uri> {
     let url: Uri = text.parse()?;
     if !matches!(url.scheme_str(), Some("http" | "https")) || url.host().is_none() {
         bail!("write it as \"http://localhost:8080/events\"");
+    }
+    if url
+        .authority()
+        .is_some_and(|all| all.as_str().contains('@'))
+    {
+        bail!(
+            "a user or password in the URL is not sent: leave them out, and set the header authorization with consumer.header_files"
+        );
     }
     Ok(url)
 }

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use super::{FUNCTION, Shop};
-use crate::harness::{always, sql::Sql, until};
+use crate::harness::{Walpost, always, sql::Sql, until};
 
 const FAILS: &str = r#"{"fails": "P0001"}"#;
 
@@ -20,6 +20,32 @@ impl Shop {
     #[track_caller]
     fn ends(&self, code: i32, words: &[&str]) {
         self.walpost.command(&["consume"]).expect(code, words);
+    }
+}
+
+/// With servers that do not exist.
+fn calling(url: &str) -> Walpost {
+    let mut walpost = Walpost::new();
+    walpost
+        .set("postgres.url", "postgres://stock@127.0.0.1:1/stock")
+        .set("kafka.brokers", "127.0.0.1:1")
+        .outbox(format!(
+            "[[consumer]]\nname = \"stock\"\ntopic = \"order\"\nfrom = \"earliest\"\nhandler = \"http\"\nurl = \"{url}\"\n"
+        ));
+    walpost
+}
+
+#[test]
+fn a_url_with_credentials_is_refused_and_not_shown() {
+    for (url, advice) in [
+        ("http://stock:s3cret@localhost/events", "header_files"),
+        ("https://s3cret@localhost", "header_files"),
+        ("ftp://stock:s3cret@localhost", "write it as"),
+    ] {
+        let refused = calling(url).command(&["consume"]);
+        let refused = refused.expect(2, &["consumer.url", advice]);
+        let said = refused.out + &refused.err;
+        assert!(!said.contains("s3cret"), "{said}");
     }
 }
 
