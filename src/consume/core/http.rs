@@ -322,6 +322,9 @@ impl Lane {
         let token = session.commit(&owned, &batch.letters).await?;
         let done = batch.done;
         self.owned = Owned { token, ..owned };
+        for (id, letter) in &self.letters {
+            letter.end.iter().for_each(|end| end.log(*id));
+        }
         self.letters.retain(|_, letter| letter.end.is_none());
         for entry in &mut self.queue {
             if entry.is_unwritten() {

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use tracing::warn;
+
 use super::{
     judge::{Known, NewLetter},
     record::Record,
@@ -73,6 +75,14 @@ impl LetterEnd {
         match self {
             LetterEnd::Resolved => Change::Resolve,
             LetterEnd::Failed(_, pause) => rule::after_failure(*pause),
+        }
+    }
+
+    /// After the commit, so that the log agrees with the table.
+    pub(super) fn log(&self, id: i64) {
+        if let LetterEnd::Failed(Fault { code, text, .. }, pause) = self {
+            let dead = pause.is_none();
+            warn!(code, dead, "dead letter {id} failed: {text}");
         }
     }
 }

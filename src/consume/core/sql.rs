@@ -336,6 +336,7 @@ impl Lane {
         };
         session.end_letter(letter.id, &end).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
+        end.log(letter.id);
         self.letters.ends(letter.id);
         self.letter_backoff.reset();
         Ok(Step::Worked(done))

@@ -181,6 +181,8 @@ fn a_refused_event_holds_its_key_and_an_outage_makes_no_dead_letters_on_every_ve
     until("the key is held", 60, || {
         (shop.letters() == ["2 pending", "3 held"]).then_some(())
     });
+    shop.scene.sql.run("SELECT walpost.consumer_replay(1)");
+    run.wait_says("dead letter 1 failed", 60);
     receiver.set("all", 503);
     shop.send("5", "b", "{}");
     shop.send("6", "c", "{}");
