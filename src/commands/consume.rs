@@ -24,6 +24,7 @@ use crate::{
         start::{self, agree, check, connect},
     },
     core::dead_letter::circuit_breaker::Guard,
+    dead_letters::operator_session::OperatorSession,
     env::Env,
     error::Exit,
     kafka::credential_files::Files,
@@ -52,7 +53,8 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
         "walpost consume starts"
     );
     let after = config.http.not_ready_after;
-    service.serve(|guard| routes(consumer.clone(), progress.clone(), guard, after));
+    let operator = OperatorSession::of_consumer(info.clone(), consumer.name.clone());
+    service.serve(|guard| routes(consumer.clone(), progress.clone(), operator, guard, after));
     let mut start = Start {
         config,
         info: &info,

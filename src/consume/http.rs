@@ -1,4 +1,4 @@
-//! `/live`, `/ready`, `/metrics` and `/api/status` of a consumer.
+//! `/live`, `/ready`, `/metrics`, `/api/status` and `/api/dead-letters` of a consumer.
 
 use std::{
     sync::Arc,
@@ -17,7 +17,7 @@ use super::{
     consumer::Consumer,
     progress::{Progress, Seen},
 };
-use crate::observe::http::{Client, Guard, Probed, probes};
+use crate::observe::http::{Client, Guard, OperatorSession, Probed, letter_routes, probes};
 
 #[derive(Clone)]
 struct Shared {
@@ -30,6 +30,7 @@ struct Shared {
 pub fn routes(
     consumer: Arc<Consumer>,
     progress: Arc<Progress>,
+    operator: OperatorSession,
     guard: Guard,
     not_ready_after: Duration,
 ) -> Router {
@@ -41,6 +42,7 @@ pub fn routes(
     };
     probes()
         .route("/api/status", get(status))
+        .merge(letter_routes(Arc::new(operator)))
         .with_state(shared)
 }
 

@@ -23,7 +23,7 @@ const STATEMENT_TIMEOUT: &str = "SET statement_timeout = '9s'";
 
 pub struct OperatorSession {
     info: ConnInfo,
-    pub slot: String,
+    book: Book,
     /// Tables whose letters hold their keys.
     holding: Vec<String>,
     operators: Place,
@@ -51,10 +51,17 @@ impl OperatorSession {
     pub fn new(info: ConnInfo, slot: String, holding: Vec<String>) -> OperatorSession {
         OperatorSession {
             info,
-            slot,
+            book: Book::Slot(slot),
             holding,
             operators: Arc::default(),
             others: Arc::default(),
+        }
+    }
+
+    pub fn of_consumer(info: ConnInfo, name: String) -> OperatorSession {
+        OperatorSession {
+            book: Book::Consumer(name),
+            ..OperatorSession::new(info, String::new(), Vec::new())
         }
     }
 
@@ -82,7 +89,7 @@ impl OperatorSession {
 
     async fn open(&self) -> anyhow::Result<Client> {
         let client = sql::connect(&self.info, "walpost:http").await?;
-        prepare(&client, &self.info, &self.slot).await?;
+        prepare(&client, &self.info, self.book.name()).await?;
         let limited = client.batch_execute(STATEMENT_TIMEOUT).await;
         limited.map_err(explain)?;
         Ok(client)
@@ -97,7 +104,7 @@ impl OperatorSession {
         let (_, counted, unlimited) = tokio::join!(
             biased;
             client.batch_execute(&limit),
-            count(client, &self.slot, &self.holding),
+            count(client, self.book.name(), &self.holding),
             client.batch_execute(STATEMENT_TIMEOUT),
         );
         unlimited.map_err(explain)?;
@@ -109,8 +116,8 @@ impl OperatorSession {
         Ok(counted)
     }
 
-    pub fn book(&self) -> Book {
-        Book::Slot(self.slot.clone())
+    pub fn book(&self) -> &Book {
+        &self.book
     }
 
     pub fn trouble(&self, error: tokio_postgres::Error) -> anyhow::Error {

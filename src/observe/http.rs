@@ -14,12 +14,7 @@ use std::{
 };
 
 pub use crate::dead_letters::operator_session::OperatorSession;
-use axum::{
-    Extension, Json, Router,
-    extract::State as Handed,
-    http::HeaderMap,
-    routing::{get, post},
-};
+use axum::{Extension, Json, Router, extract::State as Handed, http::HeaderMap, routing::get};
 pub use guard::Guard;
 use hyper::server::conn::http1;
 use hyper_util::{
@@ -27,11 +22,12 @@ use hyper_util::{
     server::graceful::GracefulShutdown,
     service::TowerToHyperService,
 };
+pub use letters::letter_routes;
 use places::Places;
 pub use probes::{Probed, probes};
 use tokio::{
     net::TcpListener,
-    sync::{Mutex, OwnedSemaphorePermit, Semaphore},
+    sync::{Mutex, OwnedSemaphorePermit},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -70,10 +66,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub type Refresh =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Option<SlotFacts>> + Send>> + Send + Sync>;
 
-/// Lists of dead letters that are put together or sent for those without a token: who reads slowly keeps his in our
-/// memory.
-const LISTS: usize = 4;
-
 /// Who asks.
 #[derive(Clone)]
 pub struct Client {
@@ -88,20 +80,10 @@ pub struct Client {
 type Looked = (Option<SlotFacts>, Option<Counted>);
 
 /// What those who need no token share.
+#[derive(Default)]
 pub struct Anybody {
     /// When the server was last asked for `/api/status`, and what it said.
     looked: Mutex<Option<(Instant, Looked)>>,
-    /// See [`LISTS`].
-    lists: Arc<Semaphore>,
-}
-
-impl Default for Anybody {
-    fn default() -> Self {
-        Anybody {
-            looked: Mutex::default(),
-            lists: Arc::new(Semaphore::new(LISTS)),
-        }
-    }
 }
 
 #[derive(Clone)]
@@ -232,8 +214,7 @@ pub async fn serve(listener: TcpListener, routes: Router, shutdown: Cancellation
 pub fn router(shared: Shared) -> Router {
     probes()
         .route("/api/status", get(status))
-        .route("/api/dead-letters", get(letters::list))
-        .route("/api/dead-letters/{id}/{verb}", post(letters::change))
+        .merge(letter_routes(shared.operator.clone()))
         .with_state(shared)
 }
 

@@ -83,12 +83,12 @@ impl Guard {
         let token = self.token();
         let token = token.map_err(|why| {
             tracing::warn!("{why}");
-            let why = "http.admin_token_file cannot be used; the publisher's log says why";
+            let why = "http.admin_token_file cannot be used; the log says why";
             Forbidden(StatusCode::INTERNAL_SERVER_ERROR, why.into())
         })?;
         let Some(token) = token else {
             return forbidden(
-                "changes and payloads over HTTP need a token, also on the publisher's own machine: write one into a file and set \
+                "changes and payloads over HTTP need a token, also from the same machine: write one into a file and set \
                  http.admin_token_file to it, or use `walpost dead-letters`"
                     .into(),
             );
@@ -96,7 +96,7 @@ impl Guard {
         let named = one(headers, HOST.as_str());
         let Some(named) = named.filter(|named| self.is_ours(named)) else {
             return forbidden(
-                "header Host is not an address or name of this publisher: use its IP address, the name of its machine, localhost, or a name \
+                "header Host is not an address or name of this process: use its IP address, the name of its machine, localhost, or a name \
                  of a private network, such as walpost.ns.svc"
                     .into(),
             );

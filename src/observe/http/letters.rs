@@ -1,21 +1,22 @@
 //! `/api/dead-letters`: what `walpost dead-letters` does, over HTTP.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Json,
+    Extension, Json, Router,
     body::{Body, to_bytes},
     extract::{Path, Query, Request, State as Handed},
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
+    routing::{get, post},
 };
 use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 use tracing::info;
 
-use super::{Client, Probed as _, Shared, guard::Forbidden};
+use super::{Client, OperatorSession, Probed, guard::Forbidden};
 use crate::{
     core::dead_letter::state::Status,
     dead_letters::operator::{
@@ -34,6 +35,31 @@ const LONGEST_BODY: usize = 64 << 10;
 
 /// The longest list that is sent, in bytes: it is put together in memory.
 const LONGEST_LIST: usize = 16 << 20;
+
+/// Lists that are put together or sent at once for clients without a token: a slow reader keeps its list in our memory.
+pub const LISTS: usize = 4;
+
+#[derive(Clone)]
+pub struct Letters {
+    operator: Arc<OperatorSession>,
+    /// See [`LISTS`].
+    lists: Arc<Semaphore>,
+}
+
+impl Letters {
+    pub fn new(operator: Arc<OperatorSession>) -> Letters {
+        let lists = Arc::new(Semaphore::new(LISTS));
+        Letters { operator, lists }
+    }
+}
+
+/// The same for publishers and consumers: `operator` has the book.
+pub fn letter_routes<P: Probed>(operator: Arc<OperatorSession>) -> Router<P> {
+    Router::new()
+        .route("/api/dead-letters", get(list::<P>))
+        .route("/api/dead-letters/{id}/{verb}", post(change::<P>))
+        .route_layer(Extension(Letters::new(operator)))
+}
 
 /// An answer that is not 200.
 pub struct Refused {
@@ -78,7 +104,7 @@ async fn answer<T>(
         // Names of hosts and roles are not for everybody who can reach the port.
         Ok(answer) => answer.map_err(|error| {
             tracing::warn!("dead letters over HTTP: {error:#}");
-            unavailable("PostgreSQL does not answer this now; the publisher's log says why".into())
+            unavailable("PostgreSQL does not answer this now; the log says why".into())
         }),
         Err(_) => Err(unavailable(format!(
             "PostgreSQL has not answered within {} s; see /api/dead-letters for what was done",
@@ -88,20 +114,21 @@ async fn answer<T>(
 }
 
 /// The array of `dead-letters list --json`.
-pub async fn list(
-    Handed(shared): Handed<Shared>,
+pub async fn list<P: Probed>(
+    Handed(shared): Handed<P>,
+    Extension(Letters { operator, lists }): Extension<Letters>,
     Extension(client): Extension<Client>,
     headers: HeaderMap,
     Query(flags): Query<Vec<(String, String)>>,
 ) -> Result<Response, Refused> {
-    let (selection, with_content) = selection(&shared.operator.book(), &flags)
-        .map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
+    let (selection, with_content) =
+        selection(operator.book(), &flags).map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
     let is_operator = with_content || shared.is_operator(&headers, &client);
     if with_content {
         // The application's data is not for everybody who may look at figures.
         shared.allow(&headers, &client)?;
     } else if !is_operator {
-        let turn = shared.anybody.lists.clone().acquire_owned();
+        let turn = lists.acquire_owned();
         let Ok(Ok(turn)) = timeout(ANSWER_TIMEOUT, turn).await else {
             let why = "other clients are still reading their lists: try again";
             return Err(refused(StatusCode::SERVICE_UNAVAILABLE, why));
@@ -109,11 +136,11 @@ pub async fn list(
         *client.turn.lock().await = Some(turn);
     }
     let list = answer(with_content, async {
-        let session = shared.operator.session(is_operator).await?;
+        let session = operator.session(is_operator).await?;
         if with_content {
             // Letters are what was too large for others: look before they are read.
             let bytes = content_bytes(&session.client, &selection).await;
-            if bytes.map_err(|error| shared.operator.trouble(error))? > LONGEST_LIST as u64 {
+            if bytes.map_err(|error| operator.trouble(error))? > LONGEST_LIST as u64 {
                 session.give_back();
                 return Ok(None);
             }
@@ -121,7 +148,7 @@ pub async fn list(
         let (mut text, mut after, mut so_far) = (String::from("["), 0, 0);
         loop {
             let letters = page(&session.client, &selection, with_content, after, so_far).await;
-            let letters = letters.map_err(|error| shared.operator.trouble(error))?;
+            let letters = letters.map_err(|error| operator.trouble(error))?;
             let Some(last) = letters.last() else { break };
             (after, so_far) = (last.letter.id, so_far + letters.len() as u64);
             for letter in &letters {
@@ -208,8 +235,9 @@ fn flag(name: &str, value: &str) -> Result<bool, String> {
 }
 
 /// `POST /api/dead-letters/{id}/{verb}`.
-pub async fn change(
-    Handed(shared): Handed<Shared>,
+async fn change<P: Probed>(
+    Handed(shared): Handed<P>,
+    Extension(Letters { operator, .. }): Extension<Letters>,
     Extension(client): Extension<Client>,
     Path((id, verb)): Path<(String, String)>,
     request: Request,
@@ -226,6 +254,10 @@ pub async fn change(
     let body = read(&head.headers, body).await?;
     let number: i64 = id.parse().map_err(|_| unknown())?;
     let reason = match verb.as_str() {
+        "resend" if operator.book().consumer().is_some() => {
+            let why = "resend is for a publisher's dead letters: use replay or ignore";
+            return Err(refused(StatusCode::NOT_FOUND, why));
+        }
         "replay" | "resend" => String::new(),
         "ignore" => body.reason.unwrap_or_default().trim().to_owned(),
         _ => {
@@ -242,9 +274,8 @@ pub async fn change(
         ));
     }
     let outcome = answer(true, async {
-        let operator = &shared.operator;
         let session = operator.session(true).await?;
-        let found = one(&session.client, &operator.book(), number, false).await;
+        let found = one(&session.client, operator.book(), number, false).await;
         let Some(found) = found.map_err(|error| operator.trouble(error))? else {
             session.give_back();
             return Ok(None);
@@ -258,7 +289,7 @@ pub async fn change(
             },
         };
         let from = client.ip().to_string();
-        let outcome = act(&session.client, &operator.book(), verb, Some(&from)).await;
+        let outcome = act(&session.client, operator.book(), verb, Some(&from)).await;
         let outcome = outcome.map_err(|error| operator.trouble(error))?;
         session.give_back();
         Ok(Some(outcome))

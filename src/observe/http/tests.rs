@@ -11,6 +11,7 @@ use tokio::{
 };
 
 use super::{
+    letters::{LISTS, Letters},
     probes::{Wanted, ready},
     *,
 };
@@ -237,6 +238,7 @@ async fn who_opens_many_connections_keeps_out_no_probe() {
 #[tokio::test]
 async fn only_a_few_lists_are_in_memory_until_they_are_read() {
     let Server { shared, .. } = server(None).await;
+    let book = Extension(Letters::new(shared.operator.clone()));
     let ask = async |turn: &Arc<Mutex<_>>| {
         let client = Client {
             address: "192.0.2.1:1".parse().unwrap(),
@@ -244,7 +246,13 @@ async fn only_a_few_lists_are_in_memory_until_they_are_read() {
             turn: turn.clone(),
         };
         let (state, client) = (Handed(shared.clone()), Extension(client));
-        let answer = letters::list(state, client, HeaderMap::new(), Query(Vec::new()));
+        let answer = letters::list(
+            state,
+            book.clone(),
+            client,
+            HeaderMap::new(),
+            Query(Vec::new()),
+        );
         // There is no database: it answers at once that it has none.
         timeout(Duration::from_secs(2), answer).await.is_ok()
     };

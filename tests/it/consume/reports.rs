@@ -1,4 +1,6 @@
-//! What `check`, `status` and `/metrics` report of a consumer.
+//! What `check`, `status`, the log and the HTTP side report of a consumer.
+
+use serde_json::Value;
 
 use super::Shop;
 use crate::harness::until;
@@ -71,5 +73,47 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
     let status = shop.walpost.command(&["status"]);
     status.expect(0, &["running", "2 pending, 0 replaying, 1 held"]);
     sql.run("COMMIT");
+    run.stop(0);
+}
+
+#[test]
+fn failures_of_dead_letters_are_logged_and_a_token_allows_changes_over_http() {
+    let mut shop = Shop::new(1);
+    let file = shop.walpost.folder.join("token");
+    std::fs::write(&file, "secret").expect("write the token");
+    shop.walpost
+        .set("http.admin_token_file", file.to_str().expect("a path"))
+        .set("dead_letters.retry_after", ["1s"]);
+    shop.send("first", "a", r#"{"fails": "P0001"}"#);
+    shop.send("second", "a", r#"{"fails": "23514"}"#);
+    let mut run = shop.consume();
+    shop.wait_letters(&["first dead", "second held"]);
+    run.wait_says("dead letter 1 failed: no such article", 60);
+    assert!(run.says("dead=true"), "{}", run.log());
+
+    let walpost = &shop.walpost;
+    let (code, list) = walpost
+        .get("/api/dead-letters?status=dead")
+        .expect("an answer");
+    assert_eq!(code, 200, "{list}");
+    let list: Vec<Value> = serde_json::from_str(&list).expect("a list");
+    let events: Vec<_> = list.iter().map(|letter| &letter["event_id"]).collect();
+    assert_eq!(events, ["first"]);
+    let with_payloads = walpost.get("/api/dead-letters?payload=true");
+    assert_eq!(with_payloads.expect("an answer").0, 401);
+    for (verb, token, expected) in [
+        ("ignore", None, 401),
+        ("resend", Some("Bearer secret"), 404),
+        ("ignore", Some("Bearer secret"), 200),
+    ] {
+        assert_eq!(shop.letters(), ["first dead", "second held"]);
+        let mut headers = vec![("Content-Type", "application/json")];
+        headers.extend(token.map(|token| ("Authorization", token)));
+        let path = format!("/api/dead-letters/1/{verb}");
+        let (code, text) = walpost.post(&path, &headers, r#"{"reason": "sold out"}"#);
+        assert_eq!(code, expected, "{verb}: {text}");
+    }
+    run.wait_says("dead letter 2 failed", 60);
+    assert_eq!(shop.letters()[0], "first ignored");
     run.stop(0);
 }
