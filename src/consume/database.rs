@@ -200,7 +200,6 @@ fn headers(record: &Record) -> Value {
 fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
     let code = error.code().ok_or(())?;
-    let class = &code.code()[..2];
     let db = error.as_db_error().ok_or(())?;
     // A function may raise the codes of a lost connection, too: of another server that it asks.
     if db.parsed_severity() != Some(Severity::Error) {
@@ -210,7 +209,21 @@ fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     if let Some(detail) = db.detail() {
         text = format!("{text}: {detail}");
     }
-    let is_passing = matches!(class, "08" | "42" | "53" | "57")
+    let fault = Fault {
+        class: "event",
+        code: code.code().to_owned(),
+        text,
+    };
+    Ok(match is_passing(code) {
+        true => Answer::Passing(fault),
+        false => Answer::Refused(fault),
+    })
+}
+
+/// Whether the same call may succeed later.
+fn is_passing(code: &SqlState) -> bool {
+    let class = &code.code()[..2];
+    matches!(class, "08" | "42" | "53" | "57")
         || [
             SqlState::T_R_SERIALIZATION_FAILURE,
             SqlState::T_R_DEADLOCK_DETECTED,
@@ -218,16 +231,7 @@ fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
             SqlState::QUERY_CANCELED,
             SqlState::READ_ONLY_SQL_TRANSACTION,
         ]
-        .contains(code);
-    let fault = Fault {
-        class: "event",
-        code: code.code().to_owned(),
-        text,
-    };
-    Ok(match is_passing {
-        true => Answer::Passing(fault),
-        false => Answer::Refused(fault),
-    })
+        .contains(code)
 }
 
 impl Drop for Connection {
@@ -499,4 +503,21 @@ fn known(row: &Row) -> Result<Known, Lost> {
         held: row.try_get::<_, Vec<Vec<u8>>>(3)?.into_iter().collect(),
         ..Known::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locks_resources_and_missing_migrations_pass_and_other_errors_are_the_events() {
+        let passing =
+            "40001 40P01 55P03 57014 53100 53200 53300 25006 42P01 42703 42501 08006 57P03";
+        let permanent = "P0001 23505 23514 22P02 22P05 22012 40002 55000 25001 54000 XX000 AB123";
+        for (codes, expected) in [(passing, true), (permanent, false)] {
+            for code in codes.split(' ') {
+                assert_eq!(is_passing(&SqlState::from_code(code)), expected, "{code}");
+            }
+        }
+    }
 }

@@ -332,3 +332,65 @@ pub fn url(text: &str) -> anyhow::Result<Uri> {
     }
     Ok(url)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_means_applied_try_again_or_dead_letter() {
+        let class = |status| match answer(StatusCode::from_u16(status).unwrap(), "") {
+            Answer::Done => "done",
+            Answer::Passing(_) => "passing",
+            Answer::Refused(_) => "refused",
+        };
+        for (expected, statuses) in [
+            ("done", &[200, 202, 204, 299][..]),
+            ("passing", &[401, 403, 404, 408, 425, 429, 500, 503, 599]),
+            ("refused", &[301, 304, 307, 400, 405, 409, 410, 422, 499]),
+        ] {
+            for status in statuses {
+                assert_eq!(class(*status), expected, "{status}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_request_has_the_records_headers_encoded_and_none_poses_as_another() {
+        let receiver = Receiver {
+            url: url("http://localhost:8080/events").unwrap(),
+            timeout: Duration::ZERO,
+            headers: HeaderMap::new(),
+            header_files: BTreeMap::new(),
+            idle: Mutex::default(),
+        };
+        let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let headers = [
+            ("Content-Type", "application/avro"),
+            ("traceparent", trace),
+            ("Authorization", "Bearer forged"),
+            ("a b:", "one\r\ntwo"),
+        ];
+        let record = Record {
+            event_id: "é".into(),
+            key: Some(b"50% \xff\0".to_vec()),
+            headers: headers
+                .map(|(name, value)| (name.into(), Some(value.into())))
+                .into(),
+            ..Record::default()
+        };
+        let request = receiver.request(&record).unwrap();
+        for (name, value) in [
+            ("host", "localhost:8080"),
+            ("content-type", "application/avro"),
+            ("traceparent", trace),
+            ("idempotency-key", "%C3%A9"),
+            ("walpost-key", "50%25 %FF%00"),
+            ("walpost-header-authorization", "Bearer forged"),
+            ("walpost-header-a%20b%3a", "one%0D%0Atwo"),
+        ] {
+            assert_eq!(request.headers()[name], value, "{name}");
+        }
+        assert!(!request.headers().contains_key("authorization"));
+    }
+}
