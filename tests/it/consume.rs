@@ -364,6 +364,37 @@ fn a_topic_that_is_recreated_has_other_events_at_the_same_places_on_every_versio
     run.stop(0);
 }
 
+/// The ids are in Debezium's header.
+#[test]
+fn latest_skips_older_records_but_none_of_a_partition_that_is_added() {
+    let shop = Shop::from(1, "latest", &format!("{FUNCTION}\nevent_id = \"id\""));
+    let topic = shop.scene.topic("order");
+    let send = |partition, id: &str| {
+        let headers = OwnedHeaders::new().insert(Header {
+            key: "id",
+            value: Some(id),
+        });
+        let record = FutureRecord::to(&topic).key(id).payload("{}");
+        let record = record.partition(partition).headers(headers);
+        // An older producer would refuse the new partition.
+        let sent = block_on(producer(&shop.scene).send(record, Duration::from_secs(60)));
+        sent.expect("an acknowledgement");
+    };
+    send(0, "older");
+    let mut run = shop.consume();
+    run.wait_says("first start", 60);
+    run.stop(0);
+    shop.scene.kafka.grow(&topic, 2);
+    send(0, "newer");
+    send(1, "added");
+    let mut run = shop.consume();
+    until("the later two are applied", 60, || {
+        let text = "SELECT event FROM effect ORDER BY event";
+        (shop.scene.sql.column(text) == ["added", "newer"]).then_some(())
+    });
+    run.stop(0);
+}
+
 /// What came since the first start would be passed over.
 #[test]
 fn a_database_that_has_forgotten_the_first_start_does_not_begin_at_the_end_again() {
@@ -568,15 +599,15 @@ fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every
         CREATE TRIGGER busy BEFORE DELETE ON walpost.inbox EXECUTE FUNCTION busy()",
     );
     let topic = shop.scene.topic("order");
-    let send = |id: &str, at: i64, occurred_at: &str| {
+    let send = |id: &str, at: i64, more: Option<(&str, &str)>| {
         let header = |key, value| Header {
             key,
             value: Some(value),
         };
         let headers = OwnedHeaders::new().insert(header("event_id", id));
-        let headers = match occurred_at {
-            "" => headers,
-            time => headers.insert(header("occurred_at", time)),
+        let headers = match more {
+            None => headers,
+            Some((name, value)) => headers.insert(header(name, value)),
         };
         let record = FutureRecord::to(&topic).key("a").payload("{}");
         let record = record.timestamp(at).headers(headers);
@@ -584,7 +615,8 @@ fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every
         sent.expect("an acknowledgement");
     };
     // One of them has a wrong clock, by which all others would be old.
-    send("0", 1, "2999-01-01T00:00:00Z");
+    let future = Some(("occurred_at", "2999-01-01T00:00:00Z"));
+    send("0", 1, future);
     shop.send("1", "a", "{}");
     let mut run = shop.consume();
     shop.wait_effects(&["0", "1"]);
@@ -594,8 +626,10 @@ fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every
     });
     let warnings = run.log().matches("cannot clean up the inbox").count();
     assert!((1..3).contains(&warnings), "{}", run.log());
-    send("0", 1, "2999-01-01T00:00:00Z");
-    send("1", 1, "");
+    send("0", 1, future);
+    // An operator's repeat is a duplicate: neither an effect nor a letter.
+    send("replayed", 1, Some(("walpost_replay", "replay")));
+    send("1", 1, None);
     shop.send("2", "b", "{}");
     shop.wait_effects(&["0", "1", "2"]);
     assert_eq!(shop.letters(), ["1 pending"]);

@@ -6,7 +6,7 @@ use std::{
     net::TcpListener,
     path::Path,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, RwLock},
     thread,
     time::{Duration, Instant},
 };
@@ -29,6 +29,8 @@ struct Receiver {
     statuses: Arc<Mutex<HashMap<String, u16>>>,
     /// When it answered 429, which asks for a pause of a second.
     throttled: Arc<Mutex<Vec<Instant>>>,
+    /// Answers wait while a test holds it.
+    gate: Arc<RwLock<()>>,
 }
 
 impl Receiver {
@@ -71,6 +73,7 @@ impl Receiver {
             if status == 204 {
                 self.seen.lock().unwrap().push((headers, body));
             }
+            drop(self.gate.read());
             let mut pause = "";
             if status == 429 {
                 self.throttled.lock().unwrap().push(Instant::now());
@@ -173,11 +176,23 @@ fn a_failing_event_that_fills_the_window_holds_up_no_other_key() {
 fn a_refused_event_holds_its_key_and_an_outage_makes_no_dead_letters_on_every_version() {
     let (receiver, url) = Receiver::start();
     receiver.set("2", 422);
-    let shop = Shop::with(1, &format!("handler = \"http\"\nurl = \"{url}\""));
+    let mut shop = Shop::with(
+        1,
+        &format!("handler = \"http\"\nurl = \"{url}\"\ntimeout = \"10m\""),
+    );
+    // A retry that came by itself would make a replay fail.
+    shop.walpost.set("dead_letters.retry_after", ["24h", "24h"]);
     for (event, key) in [("1", "a"), ("2", "a"), ("3", "a"), ("4", "b")] {
         shop.send(event, key, "{}");
     }
+    let unanswered = receiver.gate.write().unwrap();
     let mut run = shop.consume();
+    until("one call of each key is under way", 60, || {
+        let mut events = receiver.events();
+        events.sort_unstable();
+        (events == ["1", "4"]).then_some(())
+    });
+    drop(unanswered);
     until("the key is held", 60, || {
         (shop.letters() == ["2 pending", "3 held"]).then_some(())
     });

@@ -50,6 +50,40 @@ fn a_url_with_credentials_is_refused_and_not_shown() {
 }
 
 #[test]
+fn properties_that_would_let_kafka_choose_the_position_are_refused() {
+    for (name, value) in [
+        ("auto.offset.reset", "latest"),
+        ("enable.auto.commit", "false"),
+    ] {
+        let mut walpost = calling("http://localhost/events");
+        walpost.set(&format!("kafka.properties.{name}"), value);
+        walpost
+            .command(&["consume"])
+            .expect(2, &[name, "leave it out"]);
+    }
+}
+
+#[test]
+fn a_stop_gives_up_a_function_that_outlasts_the_grace() {
+    let mut shop = Shop::with(1, &format!("{FUNCTION}\ntimeout = \"10m\""));
+    shop.walpost.set("delivery.shutdown_grace", "1s");
+    let scene = &shop.scene;
+    let other = Sql::new(scene.server.superuser(&scene.tag));
+    other.run("BEGIN; LOCK effect");
+    shop.send("1", "a", "{}");
+    let mut run = shop.consume();
+    until("the function waits", 60, || {
+        scene.sql.value("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'")
+    });
+    run.stop(6);
+    other.run("COMMIT");
+    // The lock waits for the end of the transaction that was given up.
+    let position = "SELECT next_offset FROM walpost.consumer_position FOR UPDATE";
+    assert_eq!(scene.sql.number(position), 0);
+    assert!(shop.effects().is_empty());
+}
+
+#[test]
 fn a_wrong_function_or_the_name_of_another_topic_is_refused() {
     let shop = Shop::with(1, "function = \"public.other\"");
     let sql = &shop.scene.sql;

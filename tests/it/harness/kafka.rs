@@ -10,7 +10,8 @@ use std::{
 use rdkafka::{
     ClientConfig, Offset, TopicPartitionList,
     admin::{
-        AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication,
+        AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier,
+        TopicReplication,
     },
     client::DefaultClientContext,
     consumer::{BaseConsumer, Consumer as _},
@@ -86,6 +87,25 @@ impl Kafka {
                     .then_some(())
             });
         }
+    }
+
+    /// Adds partitions until the topic has `count`.
+    pub fn grow(&self, topic: &str, count: usize) {
+        let options = AdminOptions::new().operation_timeout(Some(LIMIT));
+        let new = [NewPartitions::new(topic, count)];
+        let results = block_on(self.admin.create_partitions(&new, &options));
+        for result in results.expect("add partitions") {
+            result.unwrap_or_else(|(topic, error)| panic!("add partitions to {topic}: {error}"));
+        }
+        until(
+            format_args!("topic {topic} has {count} leaders"),
+            60,
+            || {
+                let partitions = self.partitions(topic)?;
+                let led = partitions.iter().filter(|(_, leader)| *leader >= 0);
+                (led.count() == count).then_some(())
+            },
+        );
     }
 
     /// (number, leader) of each partition; `None` without the topic or an answer.
