@@ -20,6 +20,7 @@ mod observer;
 mod occasion;
 mod operator;
 mod passed;
+mod patience;
 mod publication;
 mod report;
 mod slot_loss;

@@ -236,7 +236,7 @@ impl<'a> Keeper<'a> {
 
     /// Where the slot stands, and how much was published: the slot does not pass a dead letter before the
     /// stream has come to where that was written, so with a backlog it stands for a while.
-    fn progress(&self) -> Option<(String, i64)> {
+    pub(super) fn progress(&self) -> Option<(String, i64)> {
         let places = self.ask(&format!(
             "SELECT concat(confirmed_flush_lsn, ' ', (SELECT sum(rows_sent) FROM walpost.backfill)) FROM pg_replication_slots WHERE slot_name = '{}'",
             self.scene.tag

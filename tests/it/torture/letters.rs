@@ -1,16 +1,10 @@
 //! Operators of dead letters: they replay and ignore at random, and now and then the topic takes what
 //! it did not take before. At the end everything is replayed or given up.
 
-use std::{
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{thread::sleep, time::Duration};
 
-use super::{history::History, keeper::Keeper, world::widen};
+use super::{history::History, keeper::Keeper, patience::Patience, world::widen};
 use crate::harness::{Dice, Scene, sql::Sql};
-
-/// Everything is closed within this, at the end.
-const CLOSED_WITHIN: Duration = Duration::from_secs(180);
 
 const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
 
@@ -86,7 +80,7 @@ pub fn operate(scene: &Scene, history: &History, mut dice: Dice) {
 
 /// All that can be published is, the rest is given up. How many letters there were.
 pub fn close(scene: &Scene, keeper: &mut Keeper, history: &History) -> i64 {
-    let began = Instant::now();
+    let mut patience = Patience::new(keeper);
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     let count = |condition: &str| {
         let query = format!("SELECT count(*) FROM walpost.dead_letter WHERE {condition}");
@@ -115,11 +109,11 @@ pub fn close(scene: &Scene, keeper: &mut Keeper, history: &History) -> i64 {
         ] {
             attempt(&sql, &format!("SELECT walpost.{verb}"));
         }
-        if began.elapsed() > CLOSED_WITHIN {
+        if let Some(why) = patience.ends(keeper) {
             let open = sql.try_rows(&format!(
                 "SELECT status, count(*), min(error_code), min(error_text), min(id) FROM walpost.dead_letter WHERE {OPEN} GROUP BY status"
             ));
-            let text = format!("letters stay open: {open:?}; {}", keeper.tell());
+            let text = format!("letters stay open: {open:?}: {why}; {}", keeper.tell());
             history.found("letters", None, text);
             break;
         }

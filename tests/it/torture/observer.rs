@@ -12,6 +12,7 @@ use walpost::core::position::{Lsn, Position};
 use super::{
     history::{History, Moment},
     keeper::Keeper,
+    patience::Patience,
 };
 use crate::harness::{Scene, scene::learn_positions, sql::Sql};
 
@@ -21,9 +22,6 @@ pub struct Sample {
     pub at: Moment,
     pub confirmed: Lsn,
 }
-
-/// After all faults the publisher has everything confirmed within this.
-const DRAINS_WITHIN: Duration = Duration::from_secs(120);
 
 /// What is known from outside.
 pub struct Observed<'a> {
@@ -43,7 +41,8 @@ impl Observed<'_> {
     pub fn drain(&mut self, scene: &Scene, keeper: &mut Keeper, history: &History) -> f64 {
         let sql = Sql::new(scene.server.superuser(&scene.tag));
         let (target, began) = (scene.current_lsn(), Instant::now());
-        while began.elapsed() < DRAINS_WITHIN {
+        let mut patience = Patience::new(keeper);
+        let why = loop {
             keeper.look();
             thread::sleep(Duration::from_millis(50));
             if let Some(sample) = sample_once(scene, &sql) {
@@ -53,10 +52,13 @@ impl Observed<'_> {
                     return began.elapsed().as_secs_f64();
                 }
             }
-        }
+            if let Some(why) = patience.ends(keeper) {
+                break why;
+            }
+        };
         let stands = self.samples.last().map(|sample| sample.confirmed);
         let text = format!(
-            "the slot stands at {stands:?}, not at {target}; {}",
+            "the slot stands at {stands:?}, not at {target}: {why}; {}",
             keeper.tell()
         );
         history.found("not drained", None, text);
