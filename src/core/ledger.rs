@@ -67,6 +67,12 @@ pub fn row_count(rows: usize) -> String {
     }
 }
 
+/// Deliberate faults, and the rows that the slot passes with each.
+const PASSING: [(&str, RowState); 2] = [
+    (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::Enqueued),
+    (crate::faults::CONFIRM_UNWRITTEN, RowState::Storing),
+];
+
 /// Where an unsettled row is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowState {
@@ -700,10 +706,7 @@ impl Ledger {
 
     /// The newest boundary with every row before it settled.
     pub fn settled_lsn(&self) -> Option<Lsn> {
-        for (fault, passed) in [
-            (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::Enqueued),
-            (crate::faults::CONFIRM_UNWRITTEN, RowState::Storing),
-        ] {
+        for (fault, passed) in PASSING {
             if crate::faults::is_on(fault) {
                 let mut rows = self.stragglers.values().chain(self.window.iter().flatten());
                 let oldest = rows.find(|row| row.state != passed);
@@ -783,6 +786,10 @@ impl Ledger {
             .before_letters(self.settled_lsn().min(self.verified_lsn))
             .map(ConfirmedLsn);
         if now.is_some_and(|now| now.lsn() > self.reserved) {
+            return self.confirmed;
+        }
+        // The verdict has to find these faults, not the assertion.
+        if PASSING.iter().any(|(fault, _)| crate::faults::is_on(fault)) && now < self.confirmed {
             return self.confirmed;
         }
         assert!(

@@ -214,7 +214,7 @@ pub struct World {
     pub kafka: Rc<RefCell<Kafka>>,
     pub trace: Trace,
     processes: Vec<Process>,
-    /// So many records had arrived at the first failover that may have ended a repeat half-way.
+    /// The number of arrivals at the first failover that may have ended a repeat half-way.
     pub repeat_cut_at: Option<usize>,
     pub fault: Option<String>,
 }
