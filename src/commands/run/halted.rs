@@ -74,6 +74,9 @@ impl Publisher {
         };
         // What is behind a stop at an event may be a publication that leaves a column out.
         is_recorded |= stop.exit == Exit::Slot;
+        // Before the log line, so that `/ready` and `status` never lag behind it.
+        self.release().await;
+        self.set_role(Role::None, Some(stop.to_string()));
         match (again, stop.exit) {
             (0, Exit::Slot) => {
                 error!("{stop}. Nothing is published until then; then it goes on by itself")
@@ -81,8 +84,6 @@ impl Publisher {
             (0, _) => error!("{stop}. Nothing is published until then"),
             _ => debug!("{stop}"),
         }
-        self.release().await;
-        self.set_role(Role::None, Some(stop.to_string()));
         let shutdown = self.shutdown.clone();
         loop {
             let look = async {
