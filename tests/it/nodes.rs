@@ -49,8 +49,11 @@ fn of_several_hosts_the_primary_is_found_and_a_standby_waited_out_on_every_versi
     proxy.lead_to(standby.server.socket_address());
     scene.insert("a", 5);
     run.wait_says("standby in recovery", 60);
-    assert_ne!(walpost.ready(), Some(200));
+    // A check of the slot may say so before the stream has ended.
     pass(3_000);
+    until("it is not ready", 60, || {
+        (walpost.ready() != Some(200)).then_some(())
+    });
     run.assert_alive();
     let lines = run.log().lines().count();
     assert!(
