@@ -108,14 +108,6 @@ pub struct Driver {
     reports: Vec<Settled>,
 }
 
-/// What the parts beside the source of rows say.
-enum Input {
-    /// There are delivery reports.
-    Reports,
-    Event(Event<Producer>),
-    Tick,
-}
-
 fn clock() -> Now {
     Now {
         instant: Instant::now(),
@@ -255,56 +247,45 @@ impl Driver {
             tokio::select! {
                 biased; // The order below is the priority: memory falls before it rises.
                 () = shutdown.forced.cancelled() => return Err(self.core.unconfirmed("second stop signal")),
-                () = shutdown.requested.cancelled(), if !is_told => self.core.handle(clock(), Event::Stop)?,
-                input = self.next() => self.take(input, &source)?,
-                (asked, answer) = answer(&mut monitor) => {
-                    let news = Box::new(news(answer));
-                    self.core.handle(clock(), Event::Slot { asked, news })?;
-                }
+                () = shutdown.requested.cancelled(), if !is_told => self.tell(Event::Stop)?,
+                () = self.deliveries.ready() => self.take_reports(clock())?,
+                (of, made) = self.clients.made() => self.tell(Event::Producer(of, Box::new(made)))?,
+                response = self.metadata.answered() => self.take_metadata(response)?,
+                answers = self.limits.answered() => self.tell(Event::Limits(answers))?,
+                done = self.writer.answer(), if !self.writer.is_free() => self.tell(Event::Letters(Box::new(done)))?,
+                Some(done) = self.conversions.join_next() => self.tell(done.expect("a conversion does not panic"))?,
+                _ = self.ticks.tick() => self.tick(&source)?,
+                (asked, answer) = answer(&mut monitor) => self.tell(Event::Slot { asked, news: Box::new(news(answer)) })?,
                 given = source.next(reading), if has_stream => self.read(&mut source, given)?,
             }
         }
     }
 
-    /// What comes next from beside the source of rows. Cancel-safe.
-    async fn next(&mut self) -> Input {
-        tokio::select! {
-            biased;
-            () = self.deliveries.ready() => Input::Reports,
-            (source, made) = self.clients.made() => Input::Event(Event::Producer(source, Box::new(made))),
-            response = self.metadata.answered() => {
-                let (is_answered, event) = match response {
-                    Response::Topics(topics) => {
-                        let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
-                        (is_answered, Event::Topics(topics))
-                    }
-                    Response::Reached(reached) => (reached, Event::Reached(reached)),
-                };
-                if is_answered {
-                    self.deliveries.answered();
-                }
-                Input::Event(event)
+    fn take_metadata(&mut self, response: Response) -> Result<(), Failure> {
+        let (is_answered, event) = match response {
+            Response::Topics(topics) => {
+                let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
+                (is_answered, Event::Topics(topics))
             }
-            answers = self.limits.answered() => Input::Event(Event::Limits(answers)),
-            done = self.writer.answer(), if !self.writer.is_free() => Input::Event(Event::Letters(Box::new(done))),
-            Some(done) = self.conversions.join_next() => Input::Event(done.expect("a conversion does not panic")),
-            _ = self.ticks.tick() => Input::Tick,
+            Response::Reached(reached) => (reached, Event::Reached(reached)),
+        };
+        if is_answered {
+            self.deliveries.answered();
         }
+        self.tell(event)
     }
 
-    fn take(&mut self, input: Input, source: &impl Rows) -> Result<(), Failure> {
+    fn tell(&mut self, event: Event<Producer>) -> Result<(), Failure> {
+        self.core.handle(clock(), event)
+    }
+
+    fn tick(&mut self, source: &impl Rows) -> Result<(), Failure> {
         let now = clock();
-        match input {
-            Input::Reports => self.take_reports(now),
-            Input::Event(event) => self.core.handle(now, event),
-            Input::Tick => {
-                self.tend_clients(now)?;
-                let (heard, is_sent) = source.state();
-                self.core.handle(now, Event::Tick { heard, is_sent })?;
-                self.observer.tick(&mut self.core, now);
-                Ok(())
-            }
-        }
+        self.tend_clients(now)?;
+        let (heard, is_sent) = source.state();
+        self.core.handle(now, Event::Tick { heard, is_sent })?;
+        self.observer.tick(&mut self.core, now);
+        Ok(())
     }
 
     /// Outcomes of records, and what the client library says of itself.

@@ -367,14 +367,12 @@ impl Publisher {
                     .load_letters(owner, confirmed, facts.repeats_to())
             );
             loop {
-                tokio::select! {
-                    letters = &mut loading => break letters?,
-                    // Our locks go with the session, which must not look idle while many letters are read.
-                    () = tokio::time::sleep(AWAKE) => {
-                        let asked = tokio::time::timeout(self.patience, connection.simple_query("SELECT 1"));
-                        asked.await.unwrap_or_else(|_| Err(silent(self.patience)))?;
-                    }
+                if let Ok(letters) = tokio::time::timeout(AWAKE, &mut loading).await {
+                    break letters?;
                 }
+                // Our locks go with the session, which must not look idle while many letters are read.
+                let asked = tokio::time::timeout(self.patience, connection.simple_query("SELECT 1"));
+                asked.await.unwrap_or_else(|_| Err(silent(self.patience)))?;
             }
         };
         let wal_sender_timeout = self.in_time(wal_sender_timeout(&mut connection)).await?;

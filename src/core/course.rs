@@ -12,7 +12,7 @@
 //!
 //! | from | to | when |
 //! |---|---|---|
-//! | Streaming | HalfClosed | a check finds no process that reads the slot |
+//! | Streaming, ServerStopping | HalfClosed | a check finds no process that reads the slot |
 //! | HalfClosed, ServerStopping | Streaming | a check finds our connection reading the slot |
 //! | any | ServerStopping | the server refuses connections because it stops |
 //! | Streaming, HalfClosed | Stopping | a signal, a poison event, a transaction that the server cannot decode |

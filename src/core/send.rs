@@ -461,7 +461,7 @@ impl<P: Enqueue> Sender<P> {
                 _ => ". Create it",
             };
             fault.text = format!(
-                "{}; {} rows have waited for it for {} s (delivery.setup_retry_for){fix}",
+                "{}; {} rows have waited for it for {} s (at most delivery.setup_retry_for){fix}",
                 fault.text,
                 topic.waiting.len(),
                 waited.as_secs(),

@@ -8,6 +8,7 @@ mod count;
 mod fate;
 mod letter;
 mod select;
+mod skipped;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
@@ -17,6 +18,7 @@ pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
 pub use fate::{Fared, fared, held_behind, is_read};
 pub use letter::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use select::{Selection, content_bytes, ids, moment, page};
+pub use skipped::Skipped;
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};
 use crate::{

@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use tokio::{
     sync::watch,
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::{Given, Rows, TimeLimit};
@@ -44,9 +44,8 @@ impl Locks {
                 if !matches!(used, Ok(Ok(_))) || answer.send(began).is_err() {
                     break;
                 }
-                tokio::select! {
-                    () = sleep(USED_EVERY) => {}
-                    () = answer.closed() => break,
+                if timeout(USED_EVERY, answer.closed()).await.is_ok() {
+                    break;
                 }
             }
             // Nothing may be sent from now on.

@@ -1,6 +1,8 @@
 //! Names and text inside SQL, quoted where they must be. For statements that take no parameters
 //! and for commands in messages.
 
+use std::{collections::HashSet, sync::LazyLock};
+
 use crate::table_name::TableName;
 
 /// Words that cannot be a table's or column's plain name, of PostgreSQL 14 to 18.
@@ -24,6 +26,9 @@ const AWKWARD: &str = "between bigint bit boolean char character coalesce dec de
     xmlattributes xmlconcat xmlelement xmlexists xmlforest xmlnamespaces xmlparse xmlpi xmlroot \
     xmlserialize xmltable";
 
+static KEY_WORDS: LazyLock<HashSet<&str>> =
+    LazyLock::new(|| RESERVED.split(' ').chain(AWKWARD.split(' ')).collect());
+
 /// An identifier, in quotes unless it is plain lower case and no key word. Always on one line: statements are printed in
 /// comments too, and would go on behind them.
 pub fn ident(name: &str) -> String {
@@ -31,10 +36,7 @@ pub fn ident(name: &str) -> String {
         && name
             .bytes()
             .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
-        && !RESERVED
-            .split_whitespace()
-            .chain(AWKWARD.split_whitespace())
-            .any(|word| word == name);
+        && !KEY_WORDS.contains(name);
     if plain {
         name.to_owned()
     } else if name.contains(char::is_control) {
