@@ -4,8 +4,8 @@
 //! The loop never waits for Kafka or for SQL: a full producer leaves its row in the ledger, checks are made
 //! by a task of their own, and status updates go on while reading is paused.
 
+mod dead_letters;
 mod filter;
-mod letters;
 mod notices;
 mod observe;
 mod pace;

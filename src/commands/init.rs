@@ -27,9 +27,8 @@ use crate::{
         create_slot::Within,
         failure::ON_MANAGED,
         health::{health, is_complete, possible_failover, tables},
-        lock,
+        horizon, lock,
         lost_position::is_recorded,
-        mark,
         publication::{covers, wider},
         quote::{literal, table},
         reading::{self, or_more},
@@ -253,7 +252,7 @@ impl Init {
         // In a transaction of its own and before the slot, which knows only what was there before.
         self.publication(facts, &place).await?;
         self.migrate(facts, &place).await?;
-        mark::forget_foreign(&self.client).await?;
+        horizon::forget_foreign(&self.client).await?;
         let before = self.facts().await?;
         self.covered(&before)?;
         let at = match adopted {

@@ -2,7 +2,7 @@
 //! `walpost run` publishes the rows of the tables again from the last sure position on.
 
 mod gap;
-pub(super) mod gone;
+pub(super) mod gap_report;
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use serde_json::json;
 
 use self::{
     gap::{Gap, count, since},
-    gone::{Gone, counted},
+    gap_report::{Gone, counted},
 };
 use crate::{
     cli,
@@ -26,7 +26,7 @@ use crate::{
     postgres::{
         backfill::{self, Request, Since},
         conninfo::ConnInfo,
-        mark::Mark,
+        horizon::Mark,
         quote::table,
         record,
         slot::{Names, SlotFacts},
@@ -237,7 +237,7 @@ impl Recovery<'_> {
         let lost = format!(
             "rows that were deleted from the table {outbox} before they were published cannot be recovered"
         );
-        match gone::count(reader, since).await? {
+        match gap_report::count(reader, since).await? {
             Err(why) => {
                 self.say(&format!("{lost}, and cannot be counted: {why}"))?;
                 Ok(None)

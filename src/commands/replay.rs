@@ -11,7 +11,7 @@ use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
 use self::topics::{Topic, Topics};
-use super::recover::gone::{Gone, named};
+use super::recover::gap_report::{Gone, named};
 use crate::{
     cli,
     commands::{output::Out, progress::Progress},

@@ -13,9 +13,9 @@ mod lives;
 pub mod outcomes;
 pub mod partitioner;
 mod partitions;
-mod parts;
 mod poison;
 mod releasing;
+mod stored_row;
 mod suspicion;
 pub mod topic_settings;
 mod unavailable;
@@ -51,9 +51,9 @@ use self::{
 };
 pub use self::{
     dead_letters::{LetterState, Task},
-    parts::StoredRow,
     poison::{MAX_HELD_ROWS, Poison},
     releasing::Named,
+    stored_row::StoredRow,
 };
 
 /// What the walk needs of a producer.

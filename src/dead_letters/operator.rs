@@ -5,8 +5,8 @@
 mod act;
 mod book;
 mod count;
+mod detail;
 mod fate;
-mod letter;
 mod select;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
@@ -14,8 +14,8 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 pub use act::{Outcome, Refusal, Standing, Verb, act};
 pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
+pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
-pub use letter::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use select::{Selection, content_bytes, ids, moment, page};
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};

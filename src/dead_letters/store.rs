@@ -6,7 +6,7 @@ mod fetch;
 mod find;
 mod giant;
 mod load;
-mod look;
+mod poll;
 mod take;
 mod write;
 
@@ -23,7 +23,7 @@ pub use self::{
     find::{Source, find_event},
     giant::{Moved, STATEMENT_TIMEOUT},
     load::{Loading, load, load_page},
-    look::{Closed, look, opened, retire},
+    poll::{Closed, look, opened, retire},
     take::take,
     write::write,
 };

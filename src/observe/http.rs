@@ -1,8 +1,8 @@
 //! GET /live, /ready, /metrics, /api/status, which change nothing; and operators' work on dead
 //! letters.
 
+mod dead_letters;
 mod guard;
-mod letters;
 mod places;
 mod probes;
 
@@ -15,6 +15,7 @@ use std::{
 
 pub use crate::dead_letters::operator_session::OperatorSession;
 use axum::{Extension, Json, Router, extract::State as Handed, http::HeaderMap, routing::get};
+pub use dead_letters::letter_routes;
 pub use guard::Guard;
 use hyper::server::conn::http1;
 use hyper_util::{
@@ -22,7 +23,6 @@ use hyper_util::{
     server::graceful::GracefulShutdown,
     service::TowerToHyperService,
 };
-pub use letters::letter_routes;
 use places::Places;
 pub use probes::{Probed, probes};
 use tokio::{

@@ -18,8 +18,8 @@ use crate::{
     error::{Exit, Stop},
     postgres::{
         conninfo::ConnInfo,
+        horizon,
         letter_status::OPEN,
-        mark,
         quote::{ident, literal, table},
         ranges::Start,
         record::{NEW_LIFE, execute},
@@ -124,7 +124,7 @@ impl Reader {
     /// Where the rows begin; `None`: there are none. Reads the whole table once.
     pub async fn begin_since(&self, since: Since) -> anyhow::Result<Option<Start>> {
         let time = since.time.map(|at| self.since_time(at)).transpose()?;
-        let conditions = since.transaction.map(mark::is_recent).into_iter();
+        let conditions = since.transaction.map(horizon::is_recent).into_iter();
         let conditions: Vec<_> = conditions.chain(time).collect();
         let condition = match conditions.as_slice() {
             [] => "true".into(),

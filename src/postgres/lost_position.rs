@@ -10,7 +10,7 @@ use crate::{
     core::position::Lsn,
     postgres::{
         conninfo::ConnInfo,
-        mark::{self, Mark},
+        horizon::{self, Mark},
         quote::{ident, table},
         reading::{self, COUNT_TO, is_owned_by_us, may_read},
         setup::{explain, no_table},
@@ -154,7 +154,7 @@ async fn count(
     position: Lsn,
 ) -> anyhow::Result<Vec<Counted>> {
     let client = sql::connect(info, "walpost:run").await?;
-    let mark = mark::newest(&client, position).await?;
+    let mark = horizon::newest(&client, position).await?;
     let limit = format!("SET statement_timeout = {}", COUNT_WITHIN.as_millis());
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();

@@ -24,7 +24,7 @@ use self::statements::{
 use super::{
     conninfo::ConnInfo,
     failure::{CannotConnectNow, of_statement},
-    mark::{self, Moment},
+    horizon::{self, Moment},
     quote::ident,
     slot::{Names, Shape, SlotFacts, facts_in, health, prepare, shape},
     sql,
@@ -414,7 +414,7 @@ impl Task {
                 let noted = async {
                     match &note {
                         Some(note) => {
-                            let moment = mark::moment(client);
+                            let moment = horizon::moment(client);
                             let write = self.write(client, note);
                             let (moment, written) = tokio::join!(biased; moment, write);
                             Ok((Some(moment.map_err(|error| self.lost(error))?), written?))

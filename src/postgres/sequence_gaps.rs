@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    mark::Mark,
+    horizon::Mark,
     quote::{ident, table},
     setup::explain,
     table::Reader,

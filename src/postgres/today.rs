@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::{mark::was_before, setup::explain, slot::SlotFacts, wire::TextRow};
+use super::{horizon::was_before, setup::explain, slot::SlotFacts, wire::TextRow};
 use crate::core::{
     position::Lsn,
     record::today::{ColumnToday, Today},

@@ -10,7 +10,7 @@ use crate::{
         backfill::Request,
         create_slot::{Made, blamed, blockers, create_slot, make_failover},
         health::{lacks_failover, ours, without_two_phase},
-        mark,
+        horizon,
         quote::literal,
         record,
         setup::look_at_rest,
@@ -134,7 +134,7 @@ impl Init {
         // Below the slot's beginning: should its place be lost, rows from before it are known.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
-        mark::write(&self.client, &tables).await?;
+        horizon::write(&self.client, &tables).await?;
         let made = create_slot(&self.conninfo, &self.client, &self.names, self.within).await?;
         let (here, there) = (&facts.server.system_identifier, &made.system_identifier);
         anyhow::ensure!(

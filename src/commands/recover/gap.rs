@@ -9,8 +9,8 @@ use crate::{
     postgres::{
         backfill::{Request, Since},
         health::{health, initialised, ours, publication, tables, unfinished, unmoved},
+        horizon::{self, Mark},
         lost_position::{is_recorded, lost_position},
-        mark::{self, Mark},
         publication::{covers, wider},
         schema,
         slot::SlotFacts,
@@ -67,7 +67,7 @@ impl Recovery<'_> {
             Some(LostSince::Position(position)) => position,
             _ => gap.map_or(Lsn::ZERO, |gap| gap.position),
         };
-        mark::newest(&self.init.client, position).await
+        horizon::newest(&self.init.client, position).await
     }
 
     /// What `run` is to publish of each table.
@@ -82,7 +82,7 @@ impl Recovery<'_> {
             Some(_) => None,
             None => {
                 let stands = facts.confirmed().unwrap_or(Lsn::ZERO);
-                let mark = mark::newest(&self.init.client, stands).await?;
+                let mark = horizon::newest(&self.init.client, stands).await?;
                 Some(mark.map_or(Since::ALL, |mark| Since::transaction(mark.xid)))
             }
         };

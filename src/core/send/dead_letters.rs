@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Enqueue, Sender,
-    parts::{event_id_of, outbox_name},
+    stored_row::{event_id_of, outbox_name},
 };
 use crate::core::{
     Random,

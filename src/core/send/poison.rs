@@ -194,5 +194,5 @@ pub(super) fn poison(
 
 /// The event's id, as it is told.
 pub(super) fn event_id(row: &Row) -> String {
-    super::parts::event_id_of(row).unwrap_or_else(|| "without an id".into())
+    super::stored_row::event_id_of(row).unwrap_or_else(|| "without an id".into())
 }

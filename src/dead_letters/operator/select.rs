@@ -8,7 +8,7 @@ use tokio_postgres::{
 
 use super::{
     book::Book,
-    letter::{Listed, columns},
+    detail::{Listed, columns},
 };
 use crate::{config::parse_duration, core::dead_letter::state::Status};
 

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    letters::{LISTS, Letters},
+    dead_letters::{LISTS, Letters},
     probes::{Wanted, ready},
     *,
 };
@@ -246,7 +246,7 @@ async fn only_a_few_lists_are_in_memory_until_they_are_read() {
             turn: turn.clone(),
         };
         let (state, client) = (Handed(shared.clone()), Extension(client));
-        let answer = letters::list(
+        let answer = dead_letters::list(
             state,
             book.clone(),
             client,

@@ -6,7 +6,7 @@ use crate::{
     core::{Note, ledger::ConfirmedLsn, position::Lsn},
     postgres::{
         health::MISSED_AFTER,
-        mark::{self, Moment, write_moment},
+        horizon::{self, Moment, write_moment},
         quote::literal,
     },
 };
@@ -100,8 +100,8 @@ fn unless_locked(done: Result<(), tokio_postgres::Error>) -> Result<(), tokio_po
 }
 
 async fn write_mark(client: &Client) -> Result<(), tokio_postgres::Error> {
-    let write = mark::write_sql(client, &[]).await;
-    let write = format!("{write}; {}", mark::prune());
+    let write = horizon::write_sql(client, &[]).await;
+    let write = format!("{write}; {}", horizon::prune());
     client.batch_execute(&soon(&write)).await
 }
 
@@ -130,7 +130,7 @@ pub(super) async fn write(
             columns.join(", "),
             literal(slot),
             note.epoch,
-            mark::passed(slot, note.epoch),
+            horizon::passed(slot, note.epoch),
         );
         client.batch_execute(&soon(&text)).await?;
     }
@@ -234,5 +234,5 @@ pub(super) async fn release(
             ],
         )
         .await?;
-    client.batch_execute(&mark::passed(slot, epoch)).await
+    client.batch_execute(&horizon::passed(slot, epoch)).await
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::postgres::{mark::Mark, sequence_gaps::Numbers, table::Reader};
+use crate::postgres::{horizon::Mark, sequence_gaps::Numbers, table::Reader};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
