@@ -205,8 +205,8 @@ pub struct Core<P> {
     latest_settled: Option<PgTime>,
     /// When progress was last noted.
     noted_at: Instant,
-    /// How many rows were settled when the last mark was written.
-    marked_rows: u64,
+    /// How many rows were settled when the last horizon was written.
+    rows_at_horizon: u64,
     /// Why the slot could not be checked the last time.
     slot_trouble: Option<String>,
     last_error: Option<String>,
@@ -242,7 +242,7 @@ impl<P: Enqueue> Core<P> {
             settled_rows: 0,
             latest_settled: None,
             noted_at: now.instant,
-            marked_rows: 0,
+            rows_at_horizon: 0,
             slot_trouble: None,
             last_error: None,
             ownership: Ownership::Doubted,

@@ -52,7 +52,7 @@ pub const FORGET_WRITES: &str = "forget-writes";
 
 /// Of rows that are read again: they are sent although they have open letters.
 pub const SEND_LEFT: &str = "send-left";
-/// Their letters keep the places of an earlier life.
+/// Their letters keep the places of an earlier generation.
 pub const KEEP_PLACES: &str = "keep-places";
 /// Letters of a table are sent before their rows are read.
 pub const SEND_UNREAD: &str = "send-unread";

@@ -174,7 +174,7 @@ struct Cleaned {
     /// `null`: the table is too large to be counted each time; `--dry-run` counts it.
     kept: Option<Stays>,
     /// What committed below it was published long enough ago; `null`: no row may go.
-    horizon: Option<Horizon>,
+    horizon: Option<SlotHorizon>,
     /// The slot that keeps rows from being removed, or the slowest of several.
     held_back_by: Option<String>,
     /// Rows are left that could go.
@@ -197,7 +197,7 @@ struct Stays {
 }
 
 #[derive(Serialize)]
-struct Horizon {
+struct SlotHorizon {
     lsn: Lsn,
     at: Timestamp,
 }
@@ -225,7 +225,7 @@ impl Cleaned {
             }),
             horizon: slowest
                 .and_then(|slot| slot.at)
-                .map(|(lsn, at)| Horizon { lsn, at }),
+                .map(|(lsn, at)| SlotHorizon { lsn, at }),
             held_back_by: held_back.map(|slot| slot.slot.clone()),
             more: pass.more,
             dead_rows,

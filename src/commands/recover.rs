@@ -26,7 +26,7 @@ use crate::{
     postgres::{
         backfill::{self, Request, Since},
         conninfo::ConnInfo,
-        horizon::Mark,
+        horizon::Horizon,
         quote::table,
         record,
         slot::{Names, SlotFacts},
@@ -84,8 +84,8 @@ struct Recovered<'a> {
     outcome: Outcome,
     /// What committed up to here was published before.
     lost_lsn: Option<Lsn>,
-    /// The mark from which on rows are published again.
-    since: Option<SinceMark>,
+    /// The horizon from which on rows are published again.
+    since: Option<SinceHorizon>,
     /// Rows that `run` publishes, or that are left out: at most so many.
     rows: Option<u64>,
     /// Of the tables whose numbers could be counted.
@@ -104,7 +104,7 @@ enum Outcome {
 }
 
 #[derive(Serialize)]
-struct SinceMark {
+struct SinceHorizon {
     lsn: Lsn,
     at: Timestamp,
 }
@@ -131,8 +131,10 @@ impl Recovery<'_> {
     async fn go(&self, facts: &SlotFacts, gap: Option<&Gap>) -> anyhow::Result<Recovered<'_>> {
         let slot = &self.init.names.slot;
         let readers = self.init.readers(self.config).await?;
-        let mark = self.mark(gap).await?;
-        let requests = self.requests(facts, gap, mark.as_ref(), &readers).await?;
+        let horizon = self.horizon(gap).await?;
+        let requests = self
+            .requests(facts, gap, horizon.as_ref(), &readers)
+            .await?;
         let lost = gap
             .map(|gap| gap.position)
             .filter(|position| *position > Lsn::ZERO);
@@ -150,19 +152,19 @@ impl Recovery<'_> {
         let mut numbers = Vec::new();
         if gap.is_some() {
             for reader in &readers {
-                numbers.extend(self.count_gone(reader, mark.as_ref()).await?);
+                numbers.extend(self.count_gone(reader, horizon.as_ref()).await?);
             }
         }
         let mut done = Recovered {
             lost_lsn: lost,
-            since: mark.as_ref().map(|mark| SinceMark {
-                lsn: mark.lsn,
-                at: mark.at,
+            since: horizon.as_ref().map(|horizon| SinceHorizon {
+                lsn: horizon.lsn,
+                at: horizon.at,
             }),
             numbers,
             ..Recovered::of(slot, Outcome::Requested)
         };
-        let which = since(mark.as_ref(), &requests);
+        let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
             let rows = rows(&readers, &requests).await?;
             self.say(&format!(
@@ -197,11 +199,11 @@ impl Recovery<'_> {
     /// A new slot without what lies before it.
     async fn accept(&self, facts: &SlotFacts, gap: &Gap) -> anyhow::Result<Recovered<'_>> {
         let slot = &self.init.names.slot;
-        let mark = self.mark(Some(gap)).await?;
+        let horizon = self.horizon(Some(gap)).await?;
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
         record::audit(&self.init.client, "accept-gap", &detail).await?;
         let at = self.init.new_slot(facts, Some(&[])).await?;
-        let since = mark.map_or(Since::ALL, |mark| Since::transaction(mark.xid));
+        let since = horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid));
         let counted = async { count(&self.init.readers(self.config).await?, since).await };
         let rows = match counted.await {
             Ok(rows) => Some(rows),
@@ -231,7 +233,7 @@ impl Recovery<'_> {
     async fn count_gone(
         &self,
         reader: &Reader,
-        since: Option<&Mark>,
+        since: Option<&Horizon>,
     ) -> anyhow::Result<Option<Gone>> {
         let outbox = table(&reader.shape.mapping.table);
         let lost = format!(

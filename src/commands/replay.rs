@@ -218,7 +218,7 @@ async fn filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<
         slot: slot.to_owned(),
         epoch: 0,
         timeline: 0,
-        life: 0,
+        generation: 0,
     };
     // Any row may have a letter.
     let loaded = store::load(client, &owner, &[outbox.into()], Lsn::ZERO, Some(Lsn::ZERO)).await;

@@ -355,10 +355,10 @@ impl Publisher {
             slot: self.names.slot.clone(),
             epoch,
             timeline: facts.server.timeline,
-            life: facts
+            generation: facts
                 .record
                 .as_ref()
-                .and_then(|record| record.life)
+                .and_then(|record| record.generation)
                 .unwrap_or_default(),
         };
         let letters = {

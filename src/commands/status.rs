@@ -300,7 +300,7 @@ fn table(seen: &Seen) -> Table {
             "  initialised",
             facts.record.as_ref().map_or_else(
                 || "no".into(),
-                |r| format!("{} (life {})", r.state, or_unknown(r.life)),
+                |r| format!("{} (life {})", r.state, or_unknown(r.generation)),
             ),
         );
     }

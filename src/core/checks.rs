@@ -40,8 +40,8 @@ const TRAFFIC_CHECK: Duration = Duration::from_secs(2);
 /// reads statuses only every half of its timeout, and answers only those that ask.
 const ASK_AFTER: Duration = Duration::from_secs(2);
 
-/// With traffic a mark is written this often.
-const MARK_INTERVAL: Duration = Duration::from_secs(60);
+/// With traffic a horizon is written this often.
+const HORIZON_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A loop that did not turn for longer was paused with its process, or the machine was.
 pub const PAUSE: Duration = Duration::from_secs(2);
@@ -55,13 +55,13 @@ pub struct Note {
     pub progress: Option<Progress>,
     /// Positions up to here may be confirmed once it is written.
     pub reserve: Option<Lsn>,
-    /// Worth a mark of this moment.
-    pub mark: bool,
+    /// Worth a horizon of this moment.
+    pub horizon: bool,
 }
 
 impl Note {
     pub fn is_empty(&self) -> bool {
-        self.progress.is_none() && self.reserve.is_none() && !self.mark
+        self.progress.is_none() && self.reserve.is_none() && !self.horizon
     }
 }
 
@@ -299,16 +299,16 @@ impl<P: Enqueue> Core<P> {
             pid: self.session.pid,
             progress: self.progress(now),
             reserve: self.reserve_wanted(),
-            mark: self.is_mark_due(now),
+            horizon: self.is_horizon_due(now),
         };
         let session = &mut self.session;
         session.pending_check = Some(PendingCheck {
             boundary: self.ledger.boundary(),
             progress: note.progress.clone(),
         });
-        if note.mark {
-            self.marked_rows = self.settled_rows;
-            session.last_mark_at = now.instant;
+        if note.horizon {
+            self.rows_at_horizon = self.settled_rows;
+            session.last_horizon_at = now.instant;
         }
         session.last_check_at = now.instant;
         session.check_now = false;
@@ -359,16 +359,16 @@ impl<P: Enqueue> Core<P> {
 
     /// Worth noting: rows were settled since the last time, and the position that passes them was
     /// told to the server. Without rows, the position alone, which tells what may be removed from the
-    /// tables: once behind each mark, then seldom, as the note itself moves the position.
+    /// tables: once behind each horizon, then seldom, as the note itself moves the position.
     fn progress(&mut self, now: Now) -> Option<Progress> {
         let confirmed = self.reported_confirmed()?;
         let (session, since) = (&self.session, now.since(self.noted_at));
         let is_due = session.course.is_stopping() || since >= PROGRESS_INTERVAL;
         let committed_at = self.latest_settled.take_if(|_| is_due);
-        let is_behind_mark = self.noted_at <= session.last_mark_at
-            && now.since(session.last_mark_at) >= PROGRESS_INTERVAL;
-        let is_idle_due =
-            session.noted < Some(confirmed) && (is_behind_mark || since >= IDLE_PROGRESS_INTERVAL);
+        let is_after_horizon = self.noted_at <= session.last_horizon_at
+            && now.since(session.last_horizon_at) >= PROGRESS_INTERVAL;
+        let is_idle_due = session.noted < Some(confirmed)
+            && (is_after_horizon || since >= IDLE_PROGRESS_INTERVAL);
         if committed_at.is_none() && !is_idle_due {
             return None;
         }
@@ -379,11 +379,11 @@ impl<P: Enqueue> Core<P> {
         })
     }
 
-    /// A mark of this moment is of use: rows were settled since the last one, which taking over
+    /// A horizon of this moment is of use: rows were settled since the last one, which taking over
     /// wrote at the latest. An idle publisher writes none.
-    fn is_mark_due(&self, now: Now) -> bool {
-        now.since(self.session.last_mark_at) >= MARK_INTERVAL
-            && self.settled_rows > self.marked_rows
+    fn is_horizon_due(&self, now: Now) -> bool {
+        now.since(self.session.last_horizon_at) >= HORIZON_INTERVAL
+            && self.settled_rows > self.rows_at_horizon
     }
 
     /// Raised ahead, so that confirming seldom waits for it; `None` while enough is left.
@@ -433,7 +433,7 @@ impl<P: Enqueue> Core<P> {
             return;
         }
         let silence = now.since(session.last_message_at);
-        // The answer lets the last position pass the last mark: then clean-up knows of the last rows, too.
+        // The answer lets the last position pass the last horizon: then clean-up knows of the last rows, too.
         let is_last = session.course.is_stopping();
         self.commands.push(Command::Confirm(StatusUpdate {
             received: self.ledger.received(),

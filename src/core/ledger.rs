@@ -131,7 +131,7 @@ pub struct DeadLetter {
 pub struct Taken {
     pub hold_key: HoldKey,
     pub born: u64,
-    pub generation: u64,
+    pub revision: u64,
 }
 
 /// What was taken out of a row's tuple.

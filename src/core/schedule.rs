@@ -181,7 +181,7 @@ impl<P: Enqueue> Core<P> {
     /// Rows of the stream, or of one `table`, are read with what is known of dead letters.
     pub fn use_letters(&mut self, letters: Option<OwnLetters>, table: Option<&str>) {
         let (owner, loaded) = letters.map(|own| (own.owner, own.loaded)).unzip();
-        let life = owner.as_ref().map_or(0, |owner: &Owner| owner.life);
+        let generation = owner.as_ref().map_or(0, |owner: &Owner| owner.generation);
         let relations = &self.relations;
         let loaded = loaded.unwrap_or_default();
         let strays: BTreeSet<_> = loaded.keys.iter().map(|key| &*key.outbox).collect();
@@ -193,7 +193,8 @@ impl<P: Enqueue> Core<P> {
                 outbox.replace('\'', "''")
             );
         }
-        self.sender.load(life, loaded, table, relations.loose());
+        self.sender
+            .load(generation, loaded, table, relations.loose());
         self.schedule.restart(owner);
     }
 

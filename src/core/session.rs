@@ -82,8 +82,8 @@ pub struct Session {
     pub slot_stands_at: Option<Lsn>,
     /// The last progress that was written, as the last check saw it.
     pub noted: Option<Lsn>,
-    /// When the last mark was asked for.
-    pub last_mark_at: Instant,
+    /// When the last horizon was asked for.
+    pub last_horizon_at: Instant,
     pub last_message_at: Instant,
     /// When the last check began that found our walsender at work.
     pub at_work: Instant,
@@ -139,7 +139,7 @@ impl Session {
             is_slow: false,
             slot_stands_at: None,
             noted: None,
-            last_mark_at: now,
+            last_horizon_at: now,
             last_message_at: now,
             at_work: now,
             last_status_at: now,

@@ -127,8 +127,8 @@ struct Run {
     topic: TopicState,
     /// What is to be written down of a table.
     notes: Vec<Reached>,
-    /// Marks that checks were to write.
-    marks: usize,
+    /// Horizons that checks were to write.
+    horizons: usize,
     /// Positions that checks wrote down.
     noted: Vec<Lsn>,
     /// Those that are running.
@@ -182,7 +182,7 @@ impl Run {
             arrived: Vec::new(),
             topic: TopicState::Open,
             notes: Vec::new(),
-            marks: 0,
+            horizons: 0,
             noted: Vec::new(),
             conversions: VecDeque::new(),
         };
@@ -285,7 +285,7 @@ impl Run {
                 Command::Confirm(update) => self.confirm(update.confirmed.map(ConfirmedLsn::lsn)),
                 Command::Check(note) => {
                     assert_eq!(self.pending, None, "one at a time");
-                    self.marks += usize::from(note.mark);
+                    self.horizons += usize::from(note.horizon);
                     self.noted
                         .extend(note.progress.map(|progress| progress.confirmed));
                     self.pending = Some(self.received);
@@ -453,10 +453,10 @@ fn a_position_is_confirmed_by_a_check_that_began_after_it_was_received_and_by_no
 }
 
 #[test]
-fn each_minute_with_traffic_has_a_mark_and_an_idle_one_none() {
+fn each_minute_with_traffic_has_a_horizon_and_an_idle_one_none() {
     let mut run = Run::new();
-    let marks = [0, 0, 2, 1, 0, 1].map(|transactions| {
-        let before = run.marks;
+    let horizons = [0, 0, 2, 1, 0, 1].map(|transactions| {
+        let before = run.horizons;
         for second in 0..60 {
             if second < transactions {
                 run.read_transaction();
@@ -467,14 +467,14 @@ fn each_minute_with_traffic_has_a_mark_and_an_idle_one_none() {
             run.tick();
             run.turn();
         }
-        run.marks - before
+        run.horizons - before
     });
-    assert_eq!(marks, [0, 0, 1, 1, 0, 1]);
+    assert_eq!(horizons, [0, 0, 1, 1, 0, 1]);
 }
 
 /// What was published for how long is known by the positions that were written down.
 #[test]
-fn a_position_that_passes_the_last_mark_is_noted_and_an_idle_publisher_seldom_writes() {
+fn a_position_that_passes_the_last_horizon_is_noted_and_an_idle_publisher_seldom_writes() {
     let mut run = Run::new();
     run.read_transaction();
     let mut noted = Vec::new();
@@ -493,8 +493,8 @@ fn a_position_that_passes_the_last_mark_is_noted_and_an_idle_publisher_seldom_wr
             noted.push(second);
         }
     }
-    assert_eq!(run.marks, 1);
-    // The rows' own, one behind the mark after a minute, and then one in ten minutes.
+    assert_eq!(run.horizons, 1);
+    // The rows' own, one behind the horizon after a minute, and then one in ten minutes.
     assert!((7..=9).contains(&noted.len()), "at {noted:?}");
     assert!((60..90).contains(&noted[1]), "at {noted:?}");
 }
@@ -791,7 +791,7 @@ fn no_letters() -> OwnLetters {
         slot: "walpost".into(),
         epoch: 1,
         timeline: 1,
-        life: 1,
+        generation: 1,
     };
     OwnLetters {
         owner,

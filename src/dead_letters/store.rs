@@ -98,13 +98,17 @@ fn lsn(text: Option<String>) -> Option<Lsn> {
     text?.parse().ok()
 }
 
-fn place(life: Option<i32>, commit: Option<String>, ordinal: Option<i32>) -> Option<LogPosition> {
+fn place(
+    generation: Option<i32>,
+    commit: Option<String>,
+    ordinal: Option<i32>,
+) -> Option<LogPosition> {
     let position = Position {
         commit: lsn(commit)?,
         ordinal: u32::try_from(ordinal?).ok()?,
     };
     Some(LogPosition {
-        life: life?,
+        generation: generation?,
         position,
     })
 }

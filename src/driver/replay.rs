@@ -272,7 +272,7 @@ fn start(shape: &Arc<Shape>) -> Start {
         slot: String::new(),
         epoch: 0,
         timeline: 0,
-        life: 0,
+        generation: 0,
     };
     Start {
         confirmed: Lsn::ZERO,

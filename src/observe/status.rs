@@ -58,8 +58,8 @@ pub struct StatusObject {
     /// How often the slot was taken over, and how often it was created.
     #[serde(default)]
     pub epoch: Option<i64>,
-    #[serde(default)]
-    pub life: Option<i32>,
+    #[serde(default, rename = "life")]
+    pub generation: Option<i32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,7 +272,7 @@ pub fn object(
         started_at: publisher.and_then(|p| p.started_at),
         last_error_at: publisher.and_then(|p| p.last_error_at),
         epoch: record.and_then(|record| record.epoch),
-        life: record.and_then(|record| record.life),
+        generation: record.and_then(|record| record.generation),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
         letter_status::OPEN,
         quote::{ident, literal, table},
         ranges::Start,
-        record::{NEW_LIFE, execute},
+        record::{NEW_GENERATION, execute},
         setup::explain,
         sql,
         table::Reader,
@@ -227,20 +227,20 @@ pub struct Work {
     pub reached: Option<RowPlace>,
     /// Each attempt has one of its own, so that no dead letter of an earlier one has the position of
     /// another row.
-    pub life: i32,
+    pub generation: i32,
     /// Ids of the table's open letters and their values of `order_by`, in that order.
     pub letters: Vec<(i64, Box<str>)>,
     /// The value of `order_by` up to which the table is read, once that is known.
     pub last: Option<String>,
 }
 
-/// Another life begins, and the table's open letters take their places in it, as [`Ranks`] has them: numbers
+/// Another generation begins, and the table's open letters take their places in it, as [`Ranks`] has them: numbers
 /// compare as numbers.
 ///
 /// [`Ranks`]: crate::core::dead_letter::again::Ranks
 fn begin() -> String {
     format!(
-        "WITH s AS (UPDATE walpost.slot SET life = greatest(life + 1, {NEW_LIFE}) WHERE slot = $1 AND epoch = $2 RETURNING life),
+        "WITH s AS (UPDATE walpost.slot SET life = greatest(life + 1, {NEW_GENERATION}) WHERE slot = $1 AND epoch = $2 RETURNING life),
           letter AS (SELECT id, order_by, pg_catalog.row_number() OVER (
               ORDER BY CASE WHEN order_by ~ '^-?[0-9]{{1,38}}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal) AS rank
             FROM walpost.dead_letter WHERE slot = $1 AND outbox = $3 AND order_by IS NOT NULL AND position_lsn IS NOT NULL
@@ -270,7 +270,7 @@ impl Work {
         ];
         let rows = client.query_typed(&begin(), &values).await;
         let rows = rows.map_err(explain)?;
-        let life = rows
+        let begun = rows
             .first()
             .context("another publisher took the slot over")?;
         let text = "SELECT requested_at::text, open_below::text, reason, since_xid::text, extract(epoch FROM since_time)::float8, reached::text, last
@@ -299,10 +299,10 @@ impl Work {
             reached: reached
                 .map(|text| serde_json::from_str(&text))
                 .transpose()?,
-            life: life.try_get(0)?,
+            generation: begun.try_get(0)?,
             letters: {
-                let ids: Vec<i64> = life.try_get(1)?;
-                let values: Vec<&str> = life.try_get(2)?;
+                let ids: Vec<i64> = begun.try_get(1)?;
+                let values: Vec<&str> = begun.try_get(2)?;
                 let values = values.into_iter().map(Into::into);
                 ids.into_iter().zip(values).collect()
             },
@@ -354,7 +354,7 @@ impl Work {
         self.change(&text).await
     }
 
-    /// The table was read to its end. The stream that follows is another life, too: its rows come after all
+    /// The table was read to its end. The stream that follows is another generation, too: its rows come after all
     /// dead letters of the table's.
     async fn end(&self) -> anyhow::Result<()> {
         let text = "WITH s AS (UPDATE walpost.slot SET life = life + 1 WHERE slot = $1 AND epoch = $2 RETURNING slot)

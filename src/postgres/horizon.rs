@@ -1,5 +1,6 @@
-//! Marks: places in the log, each with a transaction number. A row that an older transaction wrote
-//! was committed below the place; that tells rows apart when their place in the log is lost.
+//! Xid horizons: WAL positions, each with the oldest transaction that was open there. A row that an older
+//! transaction wrote was committed below the position. That separates published rows from the others when
+//! the slot is lost. Each is a row of `walpost.mark`; messages and the manual call it a "mark".
 
 use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
@@ -24,7 +25,7 @@ const NUMBERS: &str = "WITH soon AS MATERIALIZED (SELECT pg_catalog.set_config('
     SELECT pg_catalog.jsonb_object_agg(seqrelid::text, coalesce(pg_catalog.pg_sequence_last_value(seqrelid), seqstart - seqincrement))::text
     FROM sequence WHERE pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')";
 
-/// Writes a mark of this moment. Of use although nothing of the log was read up to it yet.
+/// Writes a horizon of this moment. Of use although nothing of the log was read up to it yet.
 ///
 /// The statement's snapshot is taken before the position is read, so each transaction that had
 /// ended in the snapshot has its commit record below the position. `tables`: oids of outbox tables
@@ -58,8 +59,8 @@ pub fn passed(slot: &str, epoch: i64) -> String {
     )
 }
 
-/// Keeps one mark, and one place of each slot, a minute for a day, one an hour for a month, one a day for ten
-/// years. Never deletes the newest mark that every slot of the database has passed, nor one above it.
+/// Keeps one horizon, and one place of each slot, a minute for a day, one an hour for a month, one a day for ten
+/// years. Never deletes the newest horizon that every slot of the database has passed, nor one above it.
 pub fn prune() -> String {
     let is_old = "t.next IS NOT NULL AND CASE
         WHEN t.at > pg_catalog.now() - interval '1 hour' THEN false
@@ -84,17 +85,17 @@ pub async fn write(client: &Client, tables: &[i64]) -> anyhow::Result<()> {
 
 /// Rows that transactions before `xid` wrote were committed below `lsn`.
 #[derive(Clone, Debug)]
-pub struct Mark {
+pub struct Horizon {
     pub lsn: Lsn,
     /// Of 64 bits, as decimal digits.
     pub xid: u64,
     pub at: Timestamp,
-    /// A JSON object: the last number of each sequence, by its oid; `None` of older marks.
+    /// A JSON object: the last number of each sequence, by its oid; `None` of older horizons.
     pub numbers: Option<String>,
 }
 
-impl Mark {
-    /// True of a row that may have been committed at or above the mark, as SQL.
+impl Horizon {
+    /// True of a row that may have been committed at or above the horizon, as SQL.
     pub fn is_recent(&self) -> String {
         is_recent(self.xid)
     }
@@ -141,12 +142,12 @@ pub fn is_recent(xid: u64) -> String {
     format!("{next} - (({next} - xmin::text::bigint) & 4294967295) >= {xid}")
 }
 
-/// The newest mark at or below a position.
+/// The newest horizon at or below a position.
 ///
-/// Marks outlive an upgrade by `pg_upgrade` and a copy of the server's files, which keep the numbers of
+/// Horizons outlive an upgrade by `pg_upgrade` and a copy of the server's files, which keep the numbers of
 /// transactions. After a dump and restore the rows of the table were written by another transaction, all
 /// of them by the same one.
-pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Mark>> {
+pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Horizon>> {
     let text = format!(
         "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",
         newest_at("$1::pg_catalog.pg_lsn")
@@ -160,7 +161,7 @@ pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Mar
         return Ok(None);
     };
     let at: f64 = row.try_get(2)?;
-    Ok(Some(Mark {
+    Ok(Some(Horizon {
         lsn: row.try_get::<_, &str>(0)?.parse()?,
         xid: row.try_get::<_, &str>(1)?.parse()?,
         at: Timestamp::from_millisecond((at * 1000.0) as i64)?,
@@ -186,35 +187,38 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
     )
 }
 
-/// Deletes marks that mean nothing in this cluster, see [`newest`].
+/// Deletes horizons that mean nothing in this cluster, see [`newest`].
 pub async fn forget_foreign(client: &Client) -> anyhow::Result<()> {
     let text = "DELETE FROM walpost.mark WHERE xmin <> written_by::pg_catalog.xid";
     client.query_typed(text, &[]).await.map_err(explain)?;
     Ok(())
 }
 
-/// A mark that is not written yet.
+/// A horizon that is not written yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment {
+pub struct PendingHorizon {
     pub lsn: Lsn,
     xid: u64,
 }
 
 /// The end of the WAL with the oldest transaction that is open there.
-pub async fn moment(client: &Client) -> Result<Moment, tokio_postgres::Error> {
+pub async fn current(client: &Client) -> Result<PendingHorizon, tokio_postgres::Error> {
     let text = "SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint,
         pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
     let row = client.query_typed_one(text, &[]).await?;
-    Ok(Moment {
+    Ok(PendingHorizon {
         lsn: Lsn::new(row.try_get::<_, i64>(0)?.cast_unsigned()),
         xid: row.try_get::<_, i64>(1)?.cast_unsigned(),
     })
 }
 
-/// Writes a mark of an earlier moment. Sequences are taken as of the mark before it: they count rather
+/// Writes a horizon of an earlier moment. Sequences are taken as of the horizon before it: they count rather
 /// too many deleted rows than too few.
-pub async fn write_moment(client: &Client, of: Moment) -> Result<(), tokio_postgres::Error> {
-    let Moment { lsn, xid } = of;
+pub async fn write_pending(
+    client: &Client,
+    of: PendingHorizon,
+) -> Result<(), tokio_postgres::Error> {
+    let PendingHorizon { lsn, xid } = of;
     let text = format!(
         "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
            (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)

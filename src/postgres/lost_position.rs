@@ -10,7 +10,7 @@ use crate::{
     core::position::Lsn,
     postgres::{
         conninfo::ConnInfo,
-        horizon::{self, Mark},
+        horizon::{self, Horizon},
         quote::{ident, table},
         reading::{self, COUNT_TO, is_owned_by_us, may_read},
         setup::{explain, no_table},
@@ -78,7 +78,7 @@ pub async fn at_stake(info: &ConnInfo, names: &Names, facts: &SlotFacts) -> Opti
     (!parts.is_empty()).then(|| format!("At stake: {}", parts.join(", ")))
 }
 
-/// Rows of a table since a mark.
+/// Rows of a table since a horizon.
 struct Counted {
     outbox: String,
     /// Counted to [`COUNT_TO`].
@@ -143,7 +143,7 @@ pub async fn events_after(client: &Client, names: &Names, facts: &SlotFacts) -> 
         .ok()
 }
 
-/// Each table's rows since the newest mark below the position, of those that may be looked at. No
+/// Each table's rows since the newest horizon below the position, of those that may be looked at. No
 /// operator asks for it, so a table whose owner could have a function run with our rights is left
 /// out: `walpost recover --dry-run` counts its rows.
 async fn count(
@@ -154,7 +154,7 @@ async fn count(
     position: Lsn,
 ) -> anyhow::Result<Vec<Counted>> {
     let client = sql::connect(info, "walpost:run").await?;
-    let mark = horizon::newest(&client, position).await?;
+    let horizon = horizon::newest(&client, position).await?;
     let limit = format!("SET statement_timeout = {}", COUNT_WITHIN.as_millis());
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();
@@ -162,10 +162,10 @@ async fn count(
         let outbox = &outbox.table;
         let oid = found.table.as_ref().map(|table| table.oid);
         // Of a table that the slot never published, all rows are.
-        let mark = mark
+        let horizon = horizon
             .as_ref()
             .filter(|_| oid.is_none_or(|oid| is_recorded(record, oid)));
-        let since = mark.map_or("true".into(), Mark::is_recent);
+        let since = horizon.map_or("true".into(), Horizon::is_recent);
         if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
             continue;
         }
@@ -178,8 +178,8 @@ async fn count(
         let values = [(&COUNT_TO as _, Type::INT8)];
         let rows = client.query_typed(&text, &values).await.map_err(explain)?;
         let rows = rows[0].try_get(0)?;
-        let without_row = match mark {
-            Some(mark) => mark.numbers_without_row(&client, &outbox).await?,
+        let without_row = match horizon {
+            Some(horizon) => horizon.numbers_without_row(&client, &outbox).await?,
             None => None,
         };
         counted.push(Counted {

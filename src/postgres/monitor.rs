@@ -24,7 +24,7 @@ use self::statements::{
 use super::{
     conninfo::ConnInfo,
     failure::{CannotConnectNow, of_statement},
-    horizon::{self, Moment},
+    horizon::{self, PendingHorizon},
     quote::ident,
     slot::{Names, Shape, SlotFacts, facts_in, health, prepare, shape},
     sql,
@@ -53,8 +53,8 @@ const HINT_INTERVAL: Duration = Duration::from_secs(1);
 /// More of them on one connection are no take-overs. They would hold up the answers on it, too.
 const FLOOD: u64 = 100;
 
-/// Moments that are remembered for the mark of a clean stop.
-const MOMENTS: usize = 100;
+/// The most horizons that are kept in memory. A clean stop writes one of them.
+const PENDING_HORIZONS: usize = 100;
 
 /// How soon the end of an idle side connection is noticed: a server that shuts down ends it first.
 const CLOSED_POLL: Duration = Duration::from_millis(200);
@@ -161,7 +161,7 @@ impl Monitor {
             prepared: None,
             unwritten: None,
             warned: Vec::new(),
-            moments: VecDeque::new(),
+            pending_horizons: VecDeque::new(),
         };
         tokio::spawn(task.run(questioned, answer, refreshes));
         (
@@ -257,7 +257,7 @@ struct Task {
     /// What was warned of last, without its figures.
     warned: Vec<String>,
     /// Of the last checks, from the newest one on that the slot has passed.
-    moments: VecDeque<Moment>,
+    pending_horizons: VecDeque<PendingHorizon>,
 }
 
 impl Task {
@@ -353,7 +353,7 @@ impl Task {
         let client = self.client.as_ref().expect("connected above");
         let is_verified = self.verified == self.opened;
         let answer = match question {
-            // The next publisher finds a reserve that is too high, and no mark of this moment.
+            // The next publisher finds a reserve that is too high, and no horizon of this moment.
             Question::Release { .. } if !is_verified => Ok(Answer::Released),
             Question::Advance { .. } if !is_verified => {
                 return Err(Answer::Lost(anyhow!(
@@ -387,7 +387,7 @@ impl Task {
             }
             Question::Release { epoch, confirmed } => {
                 let slot = &self.names.slot;
-                let mut passed = self.moments.iter().filter(|m| m.lsn <= confirmed);
+                let mut passed = self.pending_horizons.iter().filter(|m| m.lsn <= confirmed);
                 release(client, slot, epoch, confirmed, passed.next_back().copied())
                     .await
                     .map(|()| Answer::Released)
@@ -414,10 +414,10 @@ impl Task {
                 let noted = async {
                     match &note {
                         Some(note) => {
-                            let moment = horizon::moment(client);
+                            let pending = horizon::current(client);
                             let write = self.write(client, note);
-                            let (moment, written) = tokio::join!(biased; moment, write);
-                            Ok((Some(moment.map_err(|error| self.lost(error))?), written?))
+                            let (pending, written) = tokio::join!(biased; pending, write);
+                            Ok((Some(pending.map_err(|error| self.lost(error))?), written?))
                         }
                         None => Ok((None, None)),
                     }
@@ -439,7 +439,7 @@ impl Task {
                 let shape = shape(client, names);
                 let (noted, shape, expected, prepared) =
                     tokio::join!(biased; noted, shape, expected, prepared);
-                let (moment, written) = noted?;
+                let (pending, written) = noted?;
                 let shape = shape.map_err(|error| self.lost(error))?;
                 let expected = expected.filter(|_| self.shape.as_ref() == Some(&shape));
                 self.prepared = prepared.filter(|_| expected.is_some());
@@ -450,7 +450,7 @@ impl Task {
                         .map_err(|error| self.lost(error))?,
                 };
                 self.shape = Some(shape);
-                self.moments.extend(moment);
+                self.pending_horizons.extend(pending);
                 if let Some(written) = written {
                     self.unwritten = written;
                 }
@@ -488,15 +488,15 @@ impl Task {
 
     fn forget_moments(&mut self, confirmed: Option<Lsn>) {
         while self
-            .moments
+            .pending_horizons
             .get(1)
             .is_some_and(|m| Some(m.lsn) <= confirmed)
         {
-            self.moments.pop_front();
+            self.pending_horizons.pop_front();
         }
         // The slot stands still: any of them will do.
-        if self.moments.len() > MOMENTS {
-            self.moments.remove(MOMENTS / 2);
+        if self.pending_horizons.len() > PENDING_HORIZONS {
+            self.pending_horizons.remove(PENDING_HORIZONS / 2);
         }
     }
 
@@ -586,7 +586,7 @@ impl Task {
                 self.client = Some(client);
                 self.prepared = None;
                 self.opened += 1;
-                self.moments.clear();
+                self.pending_horizons.clear();
                 Ok(())
             }
             Err(Failure::Stop(stop)) => Err(Answer::Broken(stop)),

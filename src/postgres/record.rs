@@ -16,9 +16,9 @@ use crate::{
 };
 
 /// Letters outlive the slot's row (`uninstall`) and its cluster (an upgrade). They come before all
-/// that a new slot brings, so its life is above theirs; above those of other slots too, whose letters
+/// that a new slot brings, so its generation is above theirs; above those of other slots too, whose letters
 /// an operator may hand over.
-pub(super) const NEW_LIFE: &str =
+pub(super) const NEW_GENERATION: &str =
     "(SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter)";
 
 /// Above those of an earlier row of this name: a publisher of then must not take it for its own.
@@ -32,11 +32,11 @@ pub async fn creating(
     slot: &str,
     requests: Option<&[Request]>,
 ) -> anyhow::Result<()> {
-    // Another life: positions of an earlier slot of this name may come again. Another epoch: a publisher that connects again
+    // Another generation: positions of an earlier slot of this name may come again. Another epoch: a publisher that connects again
     // compares the new slot with nothing of the old one.
     let text = format!(
         "WITH {REQUEST}
-        INSERT INTO walpost.slot AS s (slot, state, life, epoch) VALUES ($1, 'creating', {NEW_LIFE}, {NEW_EPOCH})
+        INSERT INTO walpost.slot AS s (slot, state, life, epoch) VALUES ($1, 'creating', {NEW_GENERATION}, {NEW_EPOCH})
         ON CONFLICT (slot) DO UPDATE SET state = 'creating', life = greatest(s.life + 1, excluded.life), confirmed_lsn = NULL,
           committed_at = NULL, epoch = s.epoch + 1, updated_at = pg_catalog.now()"
     );
@@ -60,7 +60,7 @@ pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
 
 /// From which transaction on the slot in `$1`, which was just made or whose publication was accepted, brings
 /// the rows of each table: every younger one began behind the slot's beginning. `tables`: an array of names. A
-/// table that is published again from a mark on keeps its beginning; one that is published from its first row on
+/// table that is published again from a horizon on keeps its beginning; one that is published from its first row on
 /// has none.
 fn covers(tables: &str) -> String {
     format!(
@@ -79,7 +79,7 @@ pub async fn begin_anew(client: &Client, slot: &str) -> anyhow::Result<()> {
     execute(client, text, &[(&slot, Type::TEXT)]).await
 }
 
-/// The slot's identity, and its state. Nothing was confirmed in this life yet.
+/// The slot's identity, and its state. Nothing was confirmed in this generation yet.
 pub async fn made(
     client: &Client,
     facts: &SlotFacts,
@@ -92,7 +92,7 @@ pub async fn made(
     let text = format!("WITH line AS (INSERT INTO walpost.timeline (slot, timeline) VALUES ($1, $6)
           ON CONFLICT (slot) DO UPDATE SET timeline = $6), {VISIBLE}, {}
         INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch)
-        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_LIFE}, {NEW_EPOCH})
+        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH})
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
           consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb,
           confirmed_lsn = NULL, committed_at = NULL,

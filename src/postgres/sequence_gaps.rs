@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    horizon::Mark,
+    horizon::Horizon,
     quote::{ident, table},
     setup::explain,
     table::Reader,
@@ -13,7 +13,7 @@ use crate::postgres::{
 /// So many of the ranges are named.
 const NAMED: usize = 20;
 
-/// Numbers without a row among those that were taken since a mark. A deleted row leaves one, and so
+/// Numbers without a row among those that were taken since a horizon. A deleted row leaves one, and so
 /// does a transaction that was rolled back: nothing tells the two apart.
 #[derive(Clone, Debug)]
 pub struct Numbers {
@@ -25,7 +25,7 @@ pub struct Numbers {
     pub missing: u64,
     /// Which ones, first and last of each range; the first ranges alone.
     pub ranges: Vec<(i64, i64)>,
-    /// The mark has no number and no row from before it is left: what lies below `from` is not known.
+    /// The horizon has no number and no row from before it is left: what lies below `from` is not known.
     pub is_open_below: bool,
     /// The sequence could not be read, so what lies above `to` is not known.
     pub is_open_above: bool,
@@ -49,14 +49,14 @@ impl Reader {
             .flatten())
     }
 
-    /// What the sequence had given out when the mark was written.
-    async fn number_at(&self, mark: &Mark) -> anyhow::Result<Option<i64>> {
+    /// What the sequence had given out when the horizon was written.
+    async fn number_at(&self, horizon: &Horizon) -> anyhow::Result<Option<i64>> {
         let text = "SELECT ($3::text::jsonb ->> pg_catalog.to_regclass(pg_catalog.pg_get_serial_sequence($1, $2))::oid::text)::int8";
         let name = table(&self.name);
         let values = [
             (&name as _, Type::TEXT),
             (&self.order_by as _, Type::TEXT),
-            (&mark.numbers as _, Type::TEXT),
+            (&horizon.numbers as _, Type::TEXT),
         ];
         let rows = self.client.query_typed(text, &values).await;
         Ok(rows.map_err(explain)?[0].try_get(0)?)
@@ -66,7 +66,7 @@ impl Reader {
     /// can be counted.
     pub async fn numbers(
         &self,
-        since: Option<&Mark>,
+        since: Option<&Horizon>,
         last: Option<i64>,
     ) -> anyhow::Result<Result<Numbers, String>> {
         let column = &self.order_by;
@@ -74,7 +74,7 @@ impl Reader {
             return Ok(Err(format!("column {column} is of type {other}")));
         }
         let n = ident(column);
-        let recent = since.map_or("true".into(), Mark::is_recent);
+        let recent = since.map_or("true".into(), Horizon::is_recent);
         let from = format!(
             "(SELECT {n}::int8 AS n, {recent} AS recent FROM {}) AS r",
             table(&self.name)
@@ -86,12 +86,12 @@ impl Reader {
         let row = rows.first().context("no answer")?;
         let (before, lowest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
         let highest: Option<i64> = row.try_get(2)?;
-        let at_mark = match since {
-            Some(mark) => self.number_at(mark).await?,
+        let at_horizon = match since {
+            Some(horizon) => self.number_at(horizon).await?,
             None => None,
         };
         // Numbers may have begun again since.
-        let at_mark = at_mark.filter(|number| last.is_none_or(|last| last >= *number));
+        let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
         // What clean-up removed was published.
         let text = "SELECT removed_to FROM walpost.cleanup WHERE outbox = $1";
         let name = self.name.to_string();
@@ -103,14 +103,14 @@ impl Reader {
             .transpose()?
             .flatten();
         let removed_to = removed_to.filter(|number| last.is_none_or(|last| last >= *number));
-        let first = at_mark.map(|number| number + 1).or(before);
+        let first = at_horizon.map(|number| number + 1).or(before);
         let low = [first, lowest].into_iter().flatten().min();
         let (Some(low), Some(high)) = (
             low.max(removed_to.map(|number| number + 1)),
             // One more is counted with.
             highest
                 .max(last)
-                .max(at_mark)
+                .max(at_horizon)
                 .map(|high| high.min(i64::MAX - 1)),
         ) else {
             return Ok(Err("the table is empty".into()));

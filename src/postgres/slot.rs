@@ -296,7 +296,10 @@ pub struct Record {
     pub consistent_point: Option<Lsn>,
     /// The fingerprint when `init` looked.
     pub publication: Option<Value>,
-    pub life: Option<i32>,
+    /// The slot generation: it rises when the slot is created again and when a table is read, as positions may
+    /// repeat then. SQL columns, JSON fields and messages call it `life`.
+    #[serde(rename = "life")]
+    pub generation: Option<i32>,
     pub epoch: Option<i64>,
     pub confirmed_lsn: Option<Lsn>,
     /// Of the newest row that was published when that was written.

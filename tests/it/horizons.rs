@@ -1,16 +1,16 @@
-//! Marks, by which `recover` knows which rows precede a lost position: which of them may go, and what they
+//! Horizons, by which `recover` knows which rows precede a lost position: which of them may go, and what they
 //! mean elsewhere.
 
 use crate::harness::{Scene, until};
 
-fn marks(scene: &Scene) -> Vec<String> {
+fn horizons(scene: &Scene) -> Vec<String> {
     scene
         .sql
         .column("SELECT lsn FROM walpost.mark ORDER BY lsn")
 }
 
 #[test]
-fn old_marks_go_but_never_the_newest_that_every_slot_has_passed() {
+fn old_horizons_go_but_never_the_newest_that_every_slot_has_passed() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
@@ -27,11 +27,11 @@ fn old_marks_go_but_never_the_newest_that_every_slot_has_passed() {
     );
     let mut run = walpost.start();
     until("the first ones are gone", 60, || {
-        (marks(&scene)[0] == "0/105").then_some(())
+        (horizons(&scene)[0] == "0/105").then_some(())
     });
     run.stop(0);
-    // The other one still needs the mark at its own position.
-    assert!(marks(&scene).len() > 57_000);
+    // The other one still needs the horizon at its own position.
+    assert!(horizons(&scene).len() > 57_000);
     scene
         .sql
         .run("DELETE FROM walpost.slot WHERE slot = 'other'");
@@ -40,7 +40,7 @@ fn old_marks_go_but_never_the_newest_that_every_slot_has_passed() {
         "each minute of a day is left, and each hour before",
         60,
         || {
-            let left = marks(&scene);
+            let left = horizons(&scene);
             (left.len() < 2500).then_some(left)
         },
     );
@@ -49,7 +49,7 @@ fn old_marks_go_but_never_the_newest_that_every_slot_has_passed() {
 }
 
 #[test]
-fn marks_of_a_restored_dump_mean_nothing_and_recover_asks() {
+fn horizons_of_a_restored_dump_mean_nothing_and_recover_asks() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
@@ -76,15 +76,15 @@ fn marks_of_a_restored_dump_mean_nothing_and_recover_asks() {
 }
 
 #[test]
-fn a_mark_more_than_two_billion_transactions_back_hides_no_row() {
+fn a_horizon_more_than_two_billion_transactions_back_hides_no_row() {
     let scene = Scene::new();
-    let (mark, next) = (3_000_000_000_u64, 6_000_000_000_u64);
+    let (horizon, next) = (3_000_000_000_u64, 6_000_000_000_u64);
     // No test can use up that many numbers, so the server's snapshot and the rows are made up.
-    let is_recent = walpost::postgres::horizon::is_recent(mark).replace(
+    let is_recent = walpost::postgres::horizon::is_recent(horizon).replace(
         "pg_catalog.pg_current_snapshot()",
         &format!("'{next}:{next}:'"),
     );
-    for (xid, wanted) in [(mark - 1, "f"), (mark, "t"), (next - 1, "t")] {
+    for (xid, wanted) in [(horizon - 1, "f"), (horizon, "t"), (next - 1, "t")] {
         let text = format!(
             "SELECT {is_recent} FROM (SELECT '{}'::xid AS xmin) r",
             xid as u32

@@ -171,7 +171,7 @@ fn after_an_upgrade_by_the_book_no_row_is_published_again_but_the_last_ones() {
     if !cluster.upgrade() {
         return;
     }
-    // Marks survive it.
+    // Horizons survive it.
     walpost
         .command(&["recover"])
         .expect(0, &["public.outbox since"]);

@@ -53,7 +53,7 @@ fn all_of_key_k(topic: &str) -> Take {
         topic: topic.into(),
         key: b"k".to_vec(),
         below: LogPosition {
-            life: 1,
+            generation: 1,
             position: Position {
                 commit: Lsn::new(u64::MAX),
                 ordinal: 0,
@@ -156,7 +156,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
         timeline: 1,
-        life: 1,
+        generation: 1,
     };
     let take = all_of_key_k(&topic);
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
@@ -225,7 +225,7 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
         timeline: 1,
-        life: 1,
+        generation: 1,
     };
     let moved = Moved::default();
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");

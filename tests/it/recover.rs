@@ -30,17 +30,17 @@ fn with_gap_in(scene: Scene) -> (Scene, Walpost, Vec<String>) {
     scene.insert("a", 5);
     scene.wait_confirmed(60);
     run.stop(0);
-    // Only a mark tells these five from what follows, and only once no older transaction is open: other tests
+    // Only a horizon tells these five from what follows, and only once no older transaction is open: other tests
     // have some on this server.
     let settled = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint > max(xmin::text::bigint) FROM public.outbox";
     until("older transactions are over", 120, || {
         (scene.sql.value(settled)? == "t").then_some(())
     });
-    let marks = || scene.sql.number("SELECT count(*) FROM walpost.mark");
-    let before = marks();
+    let horizons = || scene.sql.number("SELECT count(*) FROM walpost.mark");
+    let before = horizons();
     let mut run = scene.started(&walpost);
     until("the mark of the take-over", 60, || {
-        (marks() > before).then_some(())
+        (horizons() > before).then_some(())
     });
     scene.wait_confirmed(60);
     run.stop(0);

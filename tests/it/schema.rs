@@ -48,7 +48,7 @@ fn arrived(scene: &Scene, wanted: &[String]) {
     assert_eq!(found, wanted);
 }
 
-/// `recover` begins at the last mark, so rows that had arrived may come again.
+/// `recover` begins at the last horizon, so rows that had arrived may come again.
 #[track_caller]
 fn arrived_at_last(scene: &Scene, wanted: &[String]) {
     scene.wait_confirmed(60);

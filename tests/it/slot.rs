@@ -216,7 +216,7 @@ fn a_slot_older_than_its_publication_is_told_and_recover_closes_the_gap_on_every
     walpost
         .command(&["init", "--accept-publication"])
         .expect(4, &["walpost recover"]);
-    // Nothing was published, so no mark tells what was.
+    // Nothing was published, so no horizon tells what was.
     walpost.command(&["recover"]).expect(2, &["--all"]);
     walpost
         .command(&["recover", "--all"])

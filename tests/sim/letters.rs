@@ -97,8 +97,8 @@ impl Letters {
         found
     }
 
-    /// A table is read in this life: open letters take their places in it. Their numbers, in order.
-    pub fn rank(&mut self, life: i32) -> Vec<(i64, Box<str>)> {
+    /// A table is read in this generation: open letters take their places in it. Their numbers, in order.
+    pub fn rank(&mut self, generation: i32) -> Vec<(i64, Box<str>)> {
         let open = self.rows.iter_mut();
         let open = open.filter(|(_, letter)| letter.status.is_open());
         let mut open: Vec<_> = open.collect();
@@ -107,19 +107,22 @@ impl Letters {
         let place = |(id, letter): (&i64, &mut Stored)| {
             let commit = Lsn::new(places.next().expect("no end") * RANK);
             let position = Position { commit, ordinal: 0 };
-            letter.place = LogPosition { life, position };
+            letter.place = LogPosition {
+                generation,
+                position,
+            };
             (*id, letter.event.to_string().into())
         };
         open.into_iter().map(place).collect()
     }
 
-    pub fn last_life(&self) -> i32 {
-        let lives = self.rows.values().map(|letter| letter.place.life);
-        lives.max().unwrap_or(0)
+    pub fn last_generation(&self) -> i32 {
+        let generations = self.rows.values().map(|letter| letter.place.generation);
+        generations.max().unwrap_or(0)
     }
 
     /// What a publisher must know before it reads the stream from `confirmed` on.
-    pub fn load(&self, life: i32, confirmed: Lsn, repeats_to: Option<Lsn>) -> Loaded {
+    pub fn load(&self, generation: i32, confirmed: Lsn, repeats_to: Option<Lsn>) -> Loaded {
         let mut loaded = Loaded {
             repeats_to,
             ..Loaded::default()
@@ -140,7 +143,7 @@ impl Letters {
                 loaded.with_letter.add(id.as_bytes(), known);
             }
             let position = letter.place.position;
-            let is_here = letter.place.life == life && position.commit >= confirmed;
+            let is_here = letter.place.generation == generation && position.commit >= confirmed;
             if is_here && letter.status != Status::Resolved {
                 loaded.known.insert(position);
             }

@@ -63,14 +63,14 @@ pub struct Disk {
     pub removed: BTreeSet<usize>,
     /// Of `walpost.slot`.
     pub epoch: i64,
-    pub life: i32,
+    pub generation: i32,
     pub reserved: Lsn,
     noted: Option<Lsn>,
     /// Where the slot began.
     consistent: Lsn,
     pub timeline: u32,
     /// Positions, and how many rows were committed below each.
-    marks: Vec<(Lsn, usize)>,
+    horizons: Vec<(Lsn, usize)>,
     pub request: Option<Request>,
     /// What was read from the table comes again from the slot, up to here.
     pub repeats_to: Option<Lsn>,
@@ -94,8 +94,8 @@ impl Disk {
     }
 
     /// Above that of each letter.
-    fn new_life(&self) -> i32 {
-        self.letters.last_life().max(self.life) + 1
+    fn new_generation(&self) -> i32 {
+        self.letters.last_generation().max(self.generation) + 1
     }
 }
 
@@ -257,12 +257,12 @@ impl Postgres {
                 events: 0,
                 removed: BTreeSet::new(),
                 epoch: 0,
-                life: 1,
+                generation: 1,
                 reserved: Lsn::new(start),
                 noted: None,
                 consistent: Lsn::new(start),
                 timeline: 1,
-                marks: vec![(Lsn::new(start), 0)],
+                horizons: vec![(Lsn::new(start), 0)],
                 request: None,
                 repeats_to: None,
                 unpublished: None,
@@ -550,8 +550,8 @@ impl Postgres {
                 disk.noted = Some(progress.confirmed);
             }
             disk.reserved = disk.reserved.max(note.reserve.unwrap_or(Lsn::ZERO));
-            if note.mark {
-                disk.marks.push((Lsn::new(disk.end), disk.events));
+            if note.horizon {
+                disk.horizons.push((Lsn::new(disk.end), disk.events));
             }
             disk.end += if note.is_empty() { 0 } else { 80 };
         }

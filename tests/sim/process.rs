@@ -443,7 +443,12 @@ impl Process {
                 let confirmed = outside.postgres.confirmed;
                 let disk = &outside.postgres.disk;
                 let repeats_to = disk.repeats_to.filter(|to| *to > confirmed);
-                self.load(outside, outside.postgres.disk.life, confirmed, repeats_to);
+                self.load(
+                    outside,
+                    outside.postgres.disk.generation,
+                    confirmed,
+                    repeats_to,
+                );
                 Stage::Stream
             }
             Stage::Stream => {
@@ -482,7 +487,7 @@ impl Process {
         disk.repeats_from(stands);
         let epoch = disk.epoch;
         outside.postgres.announced = Some(epoch);
-        outside.postgres.mark();
+        outside.postgres.write_horizon();
         self.taken = (epoch, timeline);
         if stands > reserved {
             outside.blame(format!(
@@ -495,15 +500,21 @@ impl Process {
     }
 
     /// What is known of dead letters.
-    fn load(&mut self, outside: &Outside, life: i32, confirmed: Lsn, repeats_to: Option<Lsn>) {
+    fn load(
+        &mut self,
+        outside: &Outside,
+        generation: i32,
+        confirmed: Lsn,
+        repeats_to: Option<Lsn>,
+    ) {
         let disk = &outside.postgres.disk;
-        let mut loaded = disk.letters.load(life, confirmed, repeats_to);
+        let mut loaded = disk.letters.load(generation, confirmed, repeats_to);
         loaded.durable = Lsn::new(disk.end);
         let owner = Owner {
             slot: "walpost".into(),
             epoch: self.taken.0,
             timeline: self.taken.1,
-            life,
+            generation,
         };
         self.letters = Some(OwnLetters { owner, loaded });
     }

@@ -142,8 +142,8 @@ fn initialised(
         "slot.initialised",
         &names.slot,
         health::initialised(facts, names),
-        |record| match record.life {
-            Some(life) => format!("slot {}: initialised, life {life}", names.slot),
+        |record| match record.generation {
+            Some(generation) => format!("slot {}: initialised, life {generation}", names.slot),
             None => format!("slot {}: initialised", names.slot),
         },
     );

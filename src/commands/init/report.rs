@@ -14,7 +14,8 @@ pub(super) struct Initialised<'a> {
     publication: &'a str,
     tables: Vec<String>,
     state: Option<String>,
-    life: Option<i32>,
+    #[serde(rename = "life")]
+    generation: Option<i32>,
     /// Rows committed after it are in the slot.
     consistent_point: Option<Lsn>,
     confirmed_lsn: Option<Lsn>,
@@ -43,7 +44,7 @@ impl<'a> Initialised<'a> {
             publication: &names.publication,
             tables: names.tables(),
             state: record.map(|record| record.state.clone()),
-            life: record.and_then(|record| record.life),
+            generation: record.and_then(|record| record.generation),
             consistent_point: record.and_then(|record| record.consistent_point),
             confirmed_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
             report,

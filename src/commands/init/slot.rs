@@ -152,7 +152,7 @@ impl Init {
             let slot = self.facts().await?.slot;
             anyhow::ensure!(slot.is_none(), "the server is still creating it");
         }
-        // A row of an earlier attempt stays, with its life.
+        // A row of an earlier attempt stays, with its generation.
         match begun {
             true => Ok(()),
             false => record::forget(&self.client, &self.names.slot).await,

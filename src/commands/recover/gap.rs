@@ -9,7 +9,7 @@ use crate::{
     postgres::{
         backfill::{Request, Since},
         health::{health, initialised, ours, publication, tables, unfinished, unmoved},
-        horizon::{self, Mark},
+        horizon::{self, Horizon},
         lost_position::{is_recorded, lost_position},
         publication::{covers, wider},
         schema,
@@ -61,8 +61,8 @@ impl Recovery<'_> {
         }))
     }
 
-    /// The newest mark at or below the lost position, or the one that the operator names.
-    pub(super) async fn mark(&self, gap: Option<&Gap>) -> anyhow::Result<Option<Mark>> {
+    /// The newest horizon at or below the lost position, or the one that the operator names.
+    pub(super) async fn horizon(&self, gap: Option<&Gap>) -> anyhow::Result<Option<Horizon>> {
         let position = match self.options.since {
             Some(LostSince::Position(position)) => position,
             _ => gap.map_or(Lsn::ZERO, |gap| gap.position),
@@ -75,15 +75,15 @@ impl Recovery<'_> {
         &self,
         facts: &SlotFacts,
         gap: Option<&Gap>,
-        mark: Option<&Mark>,
+        horizon: Option<&Horizon>,
         readers: &[Reader],
     ) -> anyhow::Result<Vec<Request>> {
         let held = match gap {
             Some(_) => None,
             None => {
                 let stands = facts.confirmed().unwrap_or(Lsn::ZERO);
-                let mark = horizon::newest(&self.init.client, stands).await?;
-                Some(mark.map_or(Since::ALL, |mark| Since::transaction(mark.xid)))
+                let horizon = horizon::newest(&self.init.client, stands).await?;
+                Some(horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid)))
             }
         };
         let mut requests = Vec::new();
@@ -99,13 +99,13 @@ impl Recovery<'_> {
                 .as_ref()
                 .zip(oid)
                 .is_some_and(|(record, oid)| !is_recorded(record, oid));
-            let since = match (self.options.since, begun, mark) {
+            let since = match (self.options.since, begun, horizon) {
                 _ if self.options.all => Since::ALL,
                 (Some(LostSince::Time(time)), ..) => Since::time(time),
                 (None, Some(begun), _) => begun.since(),
                 _ if is_new => Since::ALL,
-                (_, _, Some(mark)) => Since::transaction(mark.xid),
-                (_, _, None) => return Err(self.without_mark(facts, readers).await?.into()),
+                (_, _, Some(horizon)) => Since::transaction(horizon.xid),
+                (_, _, None) => return Err(self.without_horizon(facts, readers).await?.into()),
             };
             // What an earlier request left, and what a slot that is fine still holds, comes no later than that.
             let since = begun.map_or(since, |begun| since.and(begun.since()));
@@ -120,7 +120,7 @@ impl Recovery<'_> {
     }
 
     /// Nothing tells which rows were published: the operator decides.
-    async fn without_mark(&self, facts: &SlotFacts, readers: &[Reader]) -> anyhow::Result<Stop> {
+    async fn without_horizon(&self, facts: &SlotFacts, readers: &[Reader]) -> anyhow::Result<Stop> {
         let all = count(readers, Since::ALL).await?;
         let last = facts.record.as_ref().and_then(|record| record.committed_at);
         let mut since = "the rows from a time on with `--since TIME`".to_owned();
@@ -154,15 +154,15 @@ pub(super) async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u6
 }
 
 /// For messages.
-pub(super) fn since(mark: Option<&Mark>, requests: &[Request]) -> String {
+pub(super) fn since(horizon: Option<&Horizon>, requests: &[Request]) -> String {
     let named = |since: &Since| match (since.time, since.transaction) {
         (None, None) => "from the first one on".to_owned(),
         (Some(time), None) => format!("from {time} on"),
         (Some(time), Some(_)) => {
             format!("from {time} on, or from the first one that the slot still holds")
         }
-        (None, Some(xid)) => match mark.filter(|mark| mark.xid == xid) {
-            Some(Mark { at, lsn, .. }) => format!("since {at} (WAL position {lsn})"),
+        (None, Some(xid)) => match horizon.filter(|horizon| horizon.xid == xid) {
+            Some(Horizon { at, lsn, .. }) => format!("since {at} (WAL position {lsn})"),
             None => "from where the interrupted attempt began".into(),
         },
     };

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::postgres::{horizon::Mark, sequence_gaps::Numbers, table::Reader};
+use crate::postgres::{horizon::Horizon, sequence_gaps::Numbers, table::Reader};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
@@ -29,10 +29,10 @@ impl Gone {
     }
 }
 
-/// Since the mark. The error says why nothing can be counted.
+/// Since the horizon. The error says why nothing can be counted.
 pub(super) async fn count(
     reader: &Reader,
-    since: Option<&Mark>,
+    since: Option<&Horizon>,
 ) -> anyhow::Result<Result<Numbers, String>> {
     let last = reader.last_number().await?;
     reader.begin().await?;

@@ -146,7 +146,7 @@ impl Publisher {
             slot: slot.clone(),
             epoch,
             timeline,
-            life: work.life,
+            generation: work.generation,
         };
         let letters = self
             .driver

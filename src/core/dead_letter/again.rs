@@ -1,7 +1,7 @@
 //! Rows that are read once more, after a slot was lost or because an operator asked for them: which of them are
 //! left to their dead letters, and which dead letters may be sent. No SQL and no clock.
 //!
-//! Each reading of a table, and the stream after it, is a life of the slot. Open letters take the places of their
+//! Each reading of a table, and the stream after it, is a generation of the slot. Open letters take the places of their
 //! rows in it: those of a table when its reading begins, by the column `order_by`; where the stream repeats what
 //! was read, as each row comes. So the order of a key's letters is always that of their places.
 
@@ -112,7 +112,7 @@ impl Cause {
     pub fn precedes(&self, place: LogPosition, rank: Option<&Rank>) -> bool {
         match (rank, &self.rank) {
             (Some(row), Some(letter))
-                if place.life != self.place.life && row.outbox == letter.outbox =>
+                if place.generation != self.place.generation && row.outbox == letter.outbox =>
             {
                 compare(&letter.value, &row.value) == Ordering::Less
             }

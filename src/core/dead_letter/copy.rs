@@ -161,7 +161,10 @@ mod tests {
         let copy = Copy::of(&Details {
             outbox: "public.outbox",
             event_id: Some("e"),
-            place: Some(LogPosition { life: 1, position }),
+            place: Some(LogPosition {
+                generation: 1,
+                position,
+            }),
             topic: "orders",
             partition: Some(4),
             key: stored.key.as_deref(),

@@ -42,7 +42,7 @@ struct Hold {
     unwritten: BTreeSet<LogPosition>,
     flying: usize,
     /// Another one whenever a letter of the key fails: those taken before belong behind it.
-    generation: u64,
+    revision: u64,
     step: Step,
 }
 
@@ -68,7 +68,7 @@ pub struct Held {
     lines: HashMap<(usize, usize), Line>,
     keys: usize,
     ready: VecDeque<HoldKey>,
-    generation: u64,
+    revision: u64,
 }
 
 /// Then places alone tell which comes first.
@@ -104,32 +104,32 @@ impl Held {
         self.get(of.group, of.topic, &of.key).is_some()
     }
 
-    /// The mark of letters that are taken now.
-    pub fn generation(&self) -> u64 {
-        self.generation
+    /// The revision of letters that are taken now.
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// A letter that was taken belongs behind another one that failed since.
-    pub fn is_behind(&self, of: &HoldKey, place: LogPosition, generation: u64) -> bool {
+    pub fn is_behind(&self, of: &HoldKey, place: LogPosition, revision: u64) -> bool {
         let hold = self.get(of.group, of.topic, &of.key);
-        hold.is_some_and(|hold| hold.generation > generation && place > hold.cause.place)
+        hold.is_some_and(|hold| hold.revision > revision && place > hold.cause.place)
     }
 
     /// The key is held from now on, with `cause` as its first open letter if it is older than what
     /// is known.
     fn hold(&mut self, of: &HoldKey, cause: Cause) -> &mut Hold {
         let line = self.lines.entry((of.group, of.topic)).or_default();
-        let (keys, generation) = (&mut self.keys, &mut self.generation);
+        let (keys, revision) = (&mut self.keys, &mut self.revision);
         let hold = line.entry(of.key.clone()).or_insert_with(|| {
             *keys += 1;
-            *generation += 1;
+            *revision += 1;
             Hold {
-                born: *generation,
+                born: *revision,
                 cause: cause.clone(),
                 waiting: 0,
                 unwritten: BTreeSet::new(),
                 flying: 0,
-                generation: 0,
+                revision: 0,
                 step: Step::Waits,
             }
         });
@@ -149,10 +149,10 @@ impl Held {
 
     /// A row failed: the key is held from now on, and letters of it that were taken before belong behind it.
     pub fn hold_cause(&mut self, of: &HoldKey, cause: Cause) {
-        self.generation += 1;
-        let (generation, place) = (self.generation, cause.place);
+        self.revision += 1;
+        let (revision, place) = (self.revision, cause.place);
         let hold = self.hold(of, cause);
-        hold.generation = generation;
+        hold.revision = revision;
         hold.unwritten.insert(place);
     }
 
@@ -174,10 +174,10 @@ impl Held {
     /// A letter that was sent failed by its own fault: it is the cause now, and those of the key
     /// that were taken with it belong behind it. It stays in flight until that is written.
     pub fn failed(&mut self, of: &HoldKey, place: LogPosition) {
-        self.generation += 1;
-        let generation = self.generation;
+        self.revision += 1;
+        let revision = self.revision;
         let hold = self.hold(of, place.into());
-        (hold.cause, hold.generation) = (place.into(), generation);
+        (hold.cause, hold.revision) = (place.into(), revision);
     }
 
     /// What became of a letter that was taken is in the table; `open`: it is an open one again.
@@ -310,9 +310,9 @@ impl Held {
 
     /// A new stream: what is held is read from the table.
     pub fn clear(&mut self) {
-        let generation = self.generation + 1;
+        let revision = self.revision + 1;
         *self = Held {
-            generation,
+            revision,
             ..Held::default()
         };
     }

@@ -22,7 +22,7 @@ pub struct Owner {
     pub epoch: i64,
     /// A promoted standby may have the same epoch, but other letters under the same ids and positions.
     pub timeline: u32,
-    pub life: i32,
+    pub generation: i32,
 }
 
 /// Why an event cannot be published.

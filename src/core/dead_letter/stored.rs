@@ -18,11 +18,11 @@ use crate::core::{
     },
 };
 
-/// Where an event stands. Positions of another life of the slot may repeat: those of an earlier one
+/// Where an event stands. Positions of another generation of the slot may repeat: those of an earlier one
 /// come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
-    pub life: i32,
+    pub generation: i32,
     pub position: Position,
 }
 

@@ -56,7 +56,7 @@ pub(super) struct Asked {
     /// They are the last ones.
     pub last: bool,
     /// A row of the key that failed since comes before them.
-    pub generation: u64,
+    pub revision: u64,
 }
 
 /// What an operator did may not be visible to the first look after it.
@@ -79,7 +79,7 @@ pub struct LetterState {
     /// Letters that are taken at once; twice as many may be in flight.
     pub(super) batch: usize,
     pub(super) guard: Guard,
-    pub(super) life: i32,
+    pub(super) generation: i32,
     pub(super) held: Held,
     pub(super) held_rows: u64,
     /// Rows at these positions are kept already.
@@ -127,7 +127,7 @@ impl LetterState {
             max_bytes: bytes / 2,
             batch: (rows / 2).clamp(1, BATCH),
             guard,
-            life: 0,
+            generation: 0,
             held: Held::default(),
             held_rows: 0,
             known: HashSet::new(),
@@ -174,7 +174,7 @@ impl LetterState {
 
     pub(super) fn place(&self, row: &Row) -> LogPosition {
         LogPosition {
-            life: self.life,
+            generation: self.generation,
             position: row.position,
         }
     }
@@ -261,8 +261,7 @@ impl LetterState {
         let (Some(taken), Some(place)) = (&letter.taken, letter.place) else {
             return false;
         };
-        self.held
-            .is_behind(&taken.hold_key, place, taken.generation)
+        self.held.is_behind(&taken.hold_key, place, taken.revision)
     }
 
     /// How many more rows of this closed topic may become letters. Of held rows there may only be half as
@@ -344,7 +343,7 @@ impl LetterState {
 
     fn waits(&self, row: &Row, cause: &Cause) -> bool {
         // What is new comes behind all letters.
-        let may_precede = cause.place.life != self.life && self.is_repeating();
+        let may_precede = cause.place.generation != self.generation && self.is_repeating();
         let rank = if may_precede { rank(row) } else { None };
         cause.precedes(self.place(row), rank.as_ref())
     }
@@ -378,7 +377,7 @@ impl LetterState {
     pub(super) fn read(&self, ledger: &Ledger) -> Option<LogPosition> {
         let position = self.course.read(ledger.boundary())?;
         Some(LogPosition {
-            life: self.life,
+            generation: self.generation,
             position: position.max(ledger.read_up_to()),
         })
     }
@@ -458,11 +457,17 @@ impl LetterState {
 }
 
 impl<P: Enqueue> Sender<P> {
-    /// A new stream, or the rows of one `table`: what walpost.dead_letter says of this life of the slot. `loose`: tables whose
+    /// A new stream, or the rows of one `table`: what walpost.dead_letter says of this generation of the slot. `loose`: tables whose
     /// letters hold no keys.
-    pub fn load(&mut self, life: i32, loaded: Loaded, table: Option<&str>, loose: Vec<Box<str>>) {
+    pub fn load(
+        &mut self,
+        generation: i32,
+        loaded: Loaded,
+        table: Option<&str>,
+        loose: Vec<Box<str>>,
+    ) {
         let dead_letters = &mut self.dead_letters;
-        (dead_letters.life, dead_letters.loose) = (life, loose);
+        (dead_letters.generation, dead_letters.loose) = (generation, loose);
         (dead_letters.known, dead_letters.known_durable) = (loaded.known, loaded.durable);
         dead_letters.held_rows = loaded.counts.held;
         dead_letters.with_letter = loaded.with_letter;

@@ -112,7 +112,10 @@ fn place_of(row: usize) -> LogPosition {
         commit: commit_of(row),
         ordinal: 1,
     };
-    LogPosition { life: 1, position }
+    LogPosition {
+        generation: 1,
+        position,
+    }
 }
 
 fn row_of(place: LogPosition) -> usize {

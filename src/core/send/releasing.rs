@@ -98,7 +98,7 @@ impl<P: Enqueue> Sender<P> {
         dead_letters.asked = Some(Asked {
             of: turn.hold_key,
             last: turn.last,
-            generation: dead_letters.held.generation(),
+            revision: dead_letters.held.revision(),
         });
         dead_letters.held.take_turn();
         Some(take)
@@ -121,11 +121,7 @@ impl<P: Enqueue> Sender<P> {
         let Some(asked) = dead_letters.asked.take() else {
             return;
         };
-        let Asked {
-            of,
-            last,
-            generation,
-        } = asked;
+        let Asked { of, last, revision } = asked;
         // What goes alone goes beside the others: rows of the key wait until it has arrived.
         let alone = taken.letters.iter().any(|letter| letter.failed);
         // Without a letter nothing holds the key, whatever its topic does.
@@ -158,7 +154,7 @@ impl<P: Enqueue> Sender<P> {
             let from = ledger::Taken {
                 hold_key: of.clone(),
                 born,
-                generation,
+                revision,
             };
             let alone = letter.failed;
             self.open_letter(ledger, relations, letter, Some(from), alone);

@@ -38,7 +38,8 @@ pub struct DeadLetter {
     pub held_behind: Option<i64>,
     pub acted_by: Option<String>,
     pub acted_at: Option<Timestamp>,
-    pub life: Option<i32>,
+    #[serde(rename = "life")]
+    pub generation: Option<i32>,
 }
 
 /// What is shown on demand only: the application's data.
@@ -137,7 +138,7 @@ impl Serialize for Listed {
         map.serialize_entry("held_behind", &l.held_behind)?;
         map.serialize_entry("acted_by", &l.acted_by)?;
         map.serialize_entry("acted_at", &l.acted_at)?;
-        map.serialize_entry("life", &l.life)?;
+        map.serialize_entry("life", &l.generation)?;
         map.end()
     }
 }

@@ -62,9 +62,9 @@ impl Loading {
     }
 
     /// Letters that have all this in common; how many.
-    fn add(&mut self, row: &Row, this_life: i32) -> Result<usize, Error> {
+    fn add(&mut self, row: &Row, this_generation: i32) -> Result<usize, Error> {
         let (outbox, topic): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
-        let (life, status): (Option<i32>, Status) = (row.try_get(2)?, row.try_get(3)?);
+        let (generation, status): (Option<i32>, Status) = (row.try_get(2)?, row.try_get(3)?);
         let holds = status == Status::Held || row.try_get(4)?;
         let keys: Vec<Option<&[u8]>> = row.try_get(7)?;
         let commits: Vec<Option<i64>> = row.try_get(8)?;
@@ -77,19 +77,23 @@ impl Loading {
         }
         let places = commits.into_iter().zip(ordinals);
         for ((key, (commit, ordinal)), order_by) in keys.into_iter().zip(places).zip(orders) {
-            let (Some(life), Some(commit), Some(ordinal)) = (life, commit, ordinal) else {
+            let (Some(generation), Some(commit), Some(ordinal)) = (generation, commit, ordinal)
+            else {
                 continue;
             };
             let position = Position {
                 commit: Lsn::new(commit.cast_unsigned()),
                 ordinal: ordinal.cast_unsigned(),
             };
-            if life == this_life && position.commit >= self.confirmed {
+            if generation == this_generation && position.commit >= self.confirmed {
                 self.known.insert(position);
             }
             let Some(key) = key else { continue };
             let first = Cause {
-                place: LogPosition { life, position },
+                place: LogPosition {
+                    generation,
+                    position,
+                },
                 rank: order_by.map(|value| Rank {
                     outbox: outbox.into(),
                     value: value.into(),
@@ -172,7 +176,7 @@ pub async fn load_page(
     let mut read = 0;
     for row in &rows {
         loading.after = loading.after.max(row.try_get(6)?);
-        read += loading.add(row, owner.life)?;
+        read += loading.add(row, owner.generation)?;
     }
     if read == PAGE as usize {
         return Ok(());
@@ -183,9 +187,9 @@ pub async fn load_page(
     );
     let confirmed = loading.confirmed.to_string();
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
-        &[&owner.slot, &owner.life, &confirmed];
+        &[&owner.slot, &owner.generation, &confirmed];
     for row in client.query(ignored, values).await? {
-        let at = place(Some(owner.life), row.try_get(0)?, row.try_get(1)?);
+        let at = place(Some(owner.generation), row.try_get(0)?, row.try_get(1)?);
         loading.known.extend(at.map(|at| at.position));
     }
     let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text";

@@ -89,13 +89,13 @@ async fn write_all(
                 Write::Resolve { id } => transaction.execute(resolve(), &[id]).await.map(|_| None),
                 Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
                 Write::Return { id, behind } => {
-                    let (life, commit, ordinal) = parts(behind);
-                    let values: &[&(dyn ToSql + Sync)] = &[id, &life, &commit, &ordinal];
+                    let (generation, commit, ordinal) = parts(behind);
+                    let values: &[&(dyn ToSql + Sync)] = &[id, &generation, &commit, &ordinal];
                     transaction.execute(hold(), values).await.map(|_| None)
                 }
                 Write::Move { id, place } => {
-                    let (life, commit, ordinal) = parts(place);
-                    let values: &[&(dyn ToSql + Sync)] = &[id, &life, &commit, &ordinal];
+                    let (generation, commit, ordinal) = parts(place);
+                    let values: &[&(dyn ToSql + Sync)] = &[id, &generation, &commit, &ordinal];
                     transaction.execute(move_to(), values).await.map(|_| None)
                 }
             }
@@ -110,7 +110,7 @@ async fn write_all(
 
 fn parts(place: &LogPosition) -> (i32, String, i32) {
     let ordinal = i32::try_from(place.position.ordinal).unwrap_or(i32::MAX);
-    (place.life, place.position.commit.to_string(), ordinal)
+    (place.generation, place.position.commit.to_string(), ordinal)
 }
 
 fn resolve() -> &'static str {
@@ -196,7 +196,7 @@ async fn write_new(
     new_letter: &NewLetter,
     ascii: bool,
 ) -> Result<Option<Noted>, tokio_postgres::Error> {
-    let (life, commit, ordinal) = parts(&new_letter.place);
+    let (generation, commit, ordinal) = parts(&new_letter.place);
     let stored = new_letter.stored.as_ref();
     let as_stored = |json| if ascii { as_ascii(json) } else { json };
     // A raw row has no headers yet, but what its record is to say of where it was read.
@@ -217,7 +217,7 @@ async fn write_new(
     let payload = stored.and_then(|stored| stored.payload.as_deref()).or(long);
     let values: &[&(dyn ToSql + Sync)] = &[
         &owner.slot,
-        &life,
+        &generation,
         &new_letter.outbox,
         &event_id,
         &commit,

@@ -6,7 +6,7 @@ use crate::{
     core::{Note, ledger::ConfirmedLsn, position::Lsn},
     postgres::{
         health::MISSED_AFTER,
-        horizon::{self, Moment, write_moment},
+        horizon::{self, PendingHorizon, write_pending},
         quote::literal,
     },
 };
@@ -68,7 +68,7 @@ pub(super) async fn take_over(
     }
     if let Some(epoch) = epoch {
         notify(client, slot, epoch).await?;
-        unless_locked(write_mark(client).await)?;
+        unless_locked(write_horizon(client).await)?;
     }
     Ok(epoch)
 }
@@ -99,7 +99,7 @@ fn unless_locked(done: Result<(), tokio_postgres::Error>) -> Result<(), tokio_po
     }
 }
 
-async fn write_mark(client: &Client) -> Result<(), tokio_postgres::Error> {
+async fn write_horizon(client: &Client) -> Result<(), tokio_postgres::Error> {
     let write = horizon::write_sql(client, &[]).await;
     let write = format!("{write}; {}", horizon::prune());
     client.batch_execute(&soon(&write)).await
@@ -134,8 +134,8 @@ pub(super) async fn write(
         );
         client.batch_execute(&soon(&text)).await?;
     }
-    if note.mark {
-        write_mark(client).await?;
+    if note.horizon {
+        write_horizon(client).await?;
     }
     Ok(())
 }
@@ -211,16 +211,16 @@ pub(super) async fn missed(
     client.query_typed(text, &values).await.map(drop)
 }
 
-/// `mark`: the newest moment that the slot has passed.
+/// `horizon`: the newest one that the slot has passed.
 pub(super) async fn release(
     client: &Client,
     slot: &str,
     epoch: i64,
     confirmed: Lsn,
-    mark: Option<Moment>,
+    horizon: Option<PendingHorizon>,
 ) -> Result<(), tokio_postgres::Error> {
-    if let Some(mark) = mark {
-        write_moment(client, mark).await?;
+    if let Some(horizon) = horizon {
+        write_pending(client, horizon).await?;
     }
     client
         .query_typed(

@@ -16,9 +16,9 @@ pub struct Request {
 
 impl Postgres {
     /// Notes how many rows were committed below the end of the log.
-    pub fn mark(&mut self) {
+    pub fn write_horizon(&mut self) {
         let disk = &mut self.disk;
-        disk.marks.push((Lsn::new(disk.end), disk.events));
+        disk.horizons.push((Lsn::new(disk.end), disk.events));
     }
 
     /// The slot is dropped or invalidated, and whoever read it is disconnected. `false`: there was none.
@@ -41,12 +41,12 @@ impl Postgres {
         let since = self.since(lost);
         // What an earlier request left begins where that began.
         let since = self.disk.request.map_or(since, |request| request.since);
-        self.mark();
+        self.write_horizon();
         self.request(since);
         let disk = &mut self.disk;
         disk.unpublished = None;
         disk.epoch += 1;
-        disk.life = disk.new_life();
+        disk.generation = disk.new_generation();
         let end = Lsn::new(disk.end);
         (disk.consistent, disk.reserved, disk.noted) = (end, end, None);
         (self.confirmed, self.saved) = (end, end);
@@ -56,12 +56,12 @@ impl Postgres {
 
     /// The first event that may not be below this position.
     fn since(&self, position: Option<Lsn>) -> usize {
-        let mut marks = self.disk.marks.iter().rev();
-        let mark = marks.find(|(mark, _)| Some(*mark) <= position);
-        mark.map_or(0, |(_, events)| *events)
+        let mut horizons = self.disk.horizons.iter().rev();
+        let horizon = horizons.find(|(horizon, _)| Some(*horizon) <= position);
+        horizon.map_or(0, |(_, events)| *events)
     }
 
-    /// As `walpost.published` has it: rows below the newest mark at or below the position that was written down. Returns
+    /// As `walpost.published` has it: rows below the newest horizon at or below the position that was written down. Returns
     /// those that were removed now.
     pub fn clean(&mut self) -> Vec<usize> {
         let disk = &mut self.disk;
@@ -111,10 +111,13 @@ impl Postgres {
         self.request(since.min(left));
     }
 
-    /// A publisher begins with what is requested: the life of what it reads, and open letters.
+    /// A publisher begins with what is requested: the generation of what it reads, and open letters.
     pub fn begin_table(&mut self) -> (i32, Vec<(i64, Box<str>)>) {
-        self.disk.life = self.disk.new_life();
-        (self.disk.life, self.disk.letters.rank(self.disk.life))
+        self.disk.generation = self.disk.new_generation();
+        (
+            self.disk.generation,
+            self.disk.letters.rank(self.disk.generation),
+        )
     }
 
     /// `false`: the slot was taken over, or rows were requested again.
@@ -132,7 +135,7 @@ impl Postgres {
             }
             Reached::End => {
                 disk.request = None;
-                disk.life += 1;
+                disk.generation += 1;
                 disk.repeats_to = Some(Lsn::new(disk.end));
             }
         }

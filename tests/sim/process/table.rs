@@ -51,7 +51,7 @@ impl Process {
             return false;
         };
         let clock = outside.clock;
-        let (life, letters) = outside.postgres.begin_table();
+        let (generation, letters) = outside.postgres.begin_table();
         self.table = Some(Table {
             number: request.number,
             next: request.next,
@@ -60,7 +60,7 @@ impl Process {
             noting: None,
             used: clock,
         });
-        self.load(outside, life, Lsn::ZERO, Some(Lsn::ZERO));
+        self.load(outside, generation, Lsn::ZERO, Some(Lsn::ZERO));
         let mut start = self.begins(outside);
         start.wal_sender_timeout = Some(HOLDS_LOCKS);
         start.table = Some(Requested {
