@@ -240,7 +240,7 @@ fn lost<'a>(
     let after = of_key()
         .filter(|other| other.seq > event.seq)
         .min_by_key(|other| other.seq);
-    let tell = |other: Option<&Committed>| match other {
+    let describe = |other: Option<&Committed>| match other {
         None => "nothing".to_owned(),
         Some(other) => match first(other) {
             Some(record) => format!("seq {} at {record}", other.seq),
@@ -252,8 +252,8 @@ fn lost<'a>(
         event.id,
         excerpt(&event.key),
         event.seq,
-        tell(before),
-        tell(after)
+        describe(before),
+        describe(after)
     )
 }
 

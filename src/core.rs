@@ -43,7 +43,7 @@ pub use self::{
     producers::{ClientReport, Fatal},
     questions::TopicQuestion,
     random::Random,
-    session::{OwnLetters, Start},
+    session::{OwnDeadLetters, Start},
     stopping::Undecodable,
 };
 use self::{
@@ -59,7 +59,7 @@ use crate::{
     core::{
         dead_letter::{
             copy::Copy,
-            model::{LetterCounts, Owner},
+            model::{DeadLetterCounts, Owner},
             requests::{Reply, Request, RequestError},
         },
         ledger::{ConfirmedLsn, Ledger, Seq},
@@ -208,7 +208,7 @@ pub struct Core<P> {
     /// How many rows were settled when the last horizon was written.
     rows_at_horizon: u64,
     /// Why the slot could not be checked the last time.
-    slot_trouble: Option<String>,
+    slot_error: Option<String>,
     last_error: Option<String>,
     /// As last logged.
     ownership: Ownership,
@@ -243,7 +243,7 @@ impl<P: Enqueue> Core<P> {
             latest_settled: None,
             noted_at: now.instant,
             rows_at_horizon: 0,
-            slot_trouble: None,
+            slot_error: None,
             last_error: None,
             ownership: Ownership::Doubted,
             last_time: None,
@@ -266,7 +266,7 @@ impl<P: Enqueue> Core<P> {
         let table = start.table.as_ref();
         let table = table.map(|table| table.shape.mapping.table.to_string());
         self.use_letters(start.letters.take(), table.as_deref());
-        self.slot_trouble = None;
+        self.slot_error = None;
         // Time without a stream is not a pause. Time that the machine slept is one: only the wall clock counts it.
         let awake = now.since(self.session.last_turn_at);
         let expected = self.last_time.and_then(|time| time.checked_add(awake).ok());
@@ -349,7 +349,7 @@ impl<P: Enqueue> Core<P> {
             let table = self.session.table.as_ref();
             let ends = self.session.course.is_stopping() || table.is_some_and(Reading::is_ending);
             // Rows may wait for dead letters to be sent. Before an undecodable transaction no later stream would get to that.
-            self.order_letters(now, ends && self.has_stream());
+            self.request_dead_letters(now, ends && self.has_stream());
         }
         self.ask_check(now);
         self.report(now, may.confirm);
@@ -439,7 +439,7 @@ impl<P: Enqueue> Core<P> {
     }
 
     /// A signal was handled: it counts once.
-    pub fn is_told_to_stop(&self) -> bool {
+    pub fn is_stop_requested(&self) -> bool {
         self.session.stop_requested.is_some()
     }
 
@@ -492,8 +492,8 @@ impl<P: Enqueue> Core<P> {
     }
 
     /// Why the slot cannot be checked, if it cannot.
-    pub fn slot_trouble(&self) -> Option<&str> {
-        self.slot_trouble.as_deref()
+    pub fn slot_error(&self) -> Option<&str> {
+        self.slot_error.as_deref()
     }
 
     /// Since when no record and no answer came from Kafka although there is trouble with it.
@@ -507,12 +507,12 @@ impl<P: Enqueue> Core<P> {
     }
 
     /// Why dead letters cannot be written, if they cannot.
-    pub fn letter_trouble(&self) -> Option<&str> {
-        self.schedule.trouble.as_deref()
+    pub fn dead_letter_error(&self) -> Option<&str> {
+        self.schedule.error.as_deref()
     }
 
     /// As last counted in the table; `None` before that.
-    pub fn letter_counts(&self) -> Option<LetterCounts> {
+    pub fn letter_counts(&self) -> Option<DeadLetterCounts> {
         self.schedule.counts
     }
 

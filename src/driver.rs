@@ -251,11 +251,11 @@ impl Driver {
                 return Ok(confirmed);
             }
             let (reading, has_stream) = (self.core.is_reading(now), self.core.has_stream());
-            let is_told = self.core.is_told_to_stop();
+            let is_stop_requested = self.core.is_stop_requested();
             tokio::select! {
                 biased; // The order below is the priority: memory falls before it rises.
                 () = shutdown.forced.cancelled() => return Err(self.core.unconfirmed("second stop signal")),
-                () = shutdown.requested.cancelled(), if !is_told => self.core.handle(clock(), Event::Stop)?,
+                () = shutdown.requested.cancelled(), if !is_stop_requested => self.core.handle(clock(), Event::Stop)?,
                 input = self.next() => self.take(input, &source)?,
                 (asked, answer) = answer(&mut monitor) => {
                     let news = Box::new(news(answer));

@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand, builder::NonEmptyStringValueParser};
 use jiff::Timestamp;
 
-use crate::{core::dead_letter::state::Status, dead_letters::operator::moment};
+use crate::{core::dead_letter::state::Status, dead_letters::operator::parse_time};
 
 #[derive(Clone, Debug, Args)]
 pub struct DeadLetters {
@@ -152,11 +152,11 @@ pub struct Selectors {
     pub status: Vec<Status>,
 
     /// Failed (held ones: committed) at this time or later: 2026-01-02T03:04:05Z, a day, or an age such as 2h
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub since: Option<Timestamp>,
 
     /// Failed (held ones: committed) before this time
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<Timestamp>,
 
     /// All dead letters that the command can change; for `list`, all instead of the first 100

@@ -58,7 +58,7 @@ pub async fn check(
 ) -> anyhow::Result<Exit> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let mut findings = Findings::new(options.json);
-    origins::tell(config, env, settings, &info, &mut findings)?;
+    origins::report(config, env, settings, &info, &mut findings)?;
     exposure::check(config, settings, &info, &mut findings);
     let client = match config.outbox.is_empty() {
         true => {

@@ -70,13 +70,13 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         .into());
     }
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = setup::look(&client, &names, &info.user).await?;
+    let facts = setup::query_facts(&client, &names, &info.user).await?;
     health(&facts, &names)?;
     unmoved(&facts, &names)?;
     let mut cleaners = Vec::new();
     // Nothing goes before everything is known to be right.
     for (outbox, mapping) in wanted {
-        let reader = Reader::look(&info, mapping, APPLICATION).await?;
+        let reader = Reader::describe(&info, mapping, APPLICATION).await?;
         let cleaner = Cleaner::new(
             reader,
             outbox.columns.event_id.as_deref(),
@@ -126,7 +126,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
                 record::audit(&client, "cleanup-before-slot", &detail).await?;
             }
             if !cleaner.lock().await? {
-                out.say(&format!(
+                out.print_line(&format!(
                     "{name} is being cleaned up by another walpost; nothing to do"
                 ))?;
                 continue;
@@ -144,7 +144,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
             dead_rows,
             advice,
         );
-        one.say(out, options)?;
+        one.print_line(out, options)?;
         cleaned.push(one);
     }
     let more = cleaned.iter().any(|one| one.more);
@@ -235,7 +235,7 @@ impl Cleaned {
         }
     }
 
-    fn say(&self, out: Out, options: &cli::Cleanup) -> anyhow::Result<()> {
+    fn print_line(&self, out: Out, options: &cli::Cleanup) -> anyhow::Result<()> {
         let verb = match options.dry_run {
             true => "would remove",
             false => "removed",
@@ -264,18 +264,18 @@ impl Cleaned {
             Some(_) if !has_rows => "no row is left".into(),
             Some(kept) => format!("left: {}", kept.join(", ")),
         };
-        out.say(&format!(
+        out.print_line(&format!(
             "{}: {verb} {} rows; {kept}",
             self.outbox, self.removed_rows
         ))?;
         if self.horizon.is_none() && has_rows {
-            out.say(&match &self.held_back_by {
+            out.print_line(&match &self.held_back_by {
                 Some(slot) => format!("slot {slot} holds them back: it has no position that is old enough, or is about to publish rows of the table again"),
                 None => "no slot publishes this table".into(),
             })?;
         }
         if let Some(Advice { why, fix }) = &self.advice {
-            out.say(&format!(
+            out.print_line(&format!(
                 "{} removed rows still take space, as {why}: {fix}",
                 self.dead_rows
             ))?;

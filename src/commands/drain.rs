@@ -84,12 +84,12 @@ pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::
         )
         .into());
     }
-    out.say(&format!(
+    out.print_line(&format!(
         "slot {} is drained: everything committed up to {target} is confirmed",
         names.slot
     ))?;
     if let Some(count @ 1..) = seen.letters {
-        out.say(&format!(
+        out.print_line(&format!(
             "{count} of its events are dead letters and not published: `walpost dead-letters list` shows them. They stay in walpost.dead_letter, \
              also after `walpost uninstall`, an upgrade and `walpost init`"
         ))?;
@@ -112,7 +112,7 @@ async fn wait(
     };
     let target = drain.begin().await?;
     loop {
-        let mut seen = drain.look().await?;
+        let mut seen = drain.query().await?;
         let done = seen.is_done(target);
         if done {
             let letters = operator::open_of(&drain.client, &names.slot).await;
@@ -145,7 +145,7 @@ impl Drain<'_> {
     /// Where the WAL ends now. Taken once: on a server where anything at all goes on, a target that
     /// moves along would never be reached.
     async fn begin(&self) -> anyhow::Result<Lsn> {
-        let seen = self.look().await?;
+        let seen = self.query().await?;
         if seen.is_idle() {
             return Err(stop!(
                 Exit::Error,
@@ -170,8 +170,8 @@ impl Drain<'_> {
         Ok(rows[0].try_get::<_, String>(0)?.parse()?)
     }
 
-    async fn look(&self) -> anyhow::Result<Seen> {
-        let facts = setup::look(&self.client, self.names, self.role).await?;
+    async fn query(&self) -> anyhow::Result<Seen> {
+        let facts = setup::query_facts(&self.client, self.names, self.role).await?;
         if facts.server.in_recovery {
             let text = "the server is a standby: run `walpost drain` against the primary";
             return Err(stop!(Exit::Error, "{text}").into());

@@ -54,7 +54,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let out = Out::new(options.json);
     if options.print_sql {
         let server = print::ask(&names, &conninfo).await;
-        out.say(&print::script(config, &names, &conninfo, &server, options)?)?;
+        out.print_line(&print::script(config, &names, &conninfo, &server, options)?)?;
         return Ok(Exit::Done);
     }
     let init = Init::open(names, conninfo, options.timeout, "walpost init", out).await?;
@@ -225,7 +225,7 @@ impl Init {
         for reader in &readers {
             rows += reader.count().await?;
         }
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
             self.names.listed()
         ))?;
@@ -281,7 +281,7 @@ impl Init {
         } else {
             "created"
         };
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "{verb} slot {}: rows committed after {at} are published by `walpost run`",
             self.names.slot
         ))?;
@@ -342,13 +342,13 @@ impl Init {
         for mapping in &missing {
             setup::create_table(&self.client, mapping, facts.server.version_num, place).await?;
             self.out
-                .say(&format!("created table {}", table(&mapping.table)))?;
+                .print_line(&format!("created table {}", table(&mapping.table)))?;
         }
         self.facts().await
     }
 
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        let mut facts = setup::look(&self.client, &self.names, &self.conninfo.user).await?;
+        let mut facts = setup::query_facts(&self.client, &self.names, &self.conninfo.user).await?;
         History::default()
             .complete(&self.conninfo, &mut facts)
             .await?;
@@ -382,7 +382,7 @@ impl Init {
         record::accept(&self.client, facts, &self.names).await?;
         let publication = &self.names.publication;
         self.out
-            .say(&format!("accepted publication {publication} as it is now"))?;
+            .print_line(&format!("accepted publication {publication} as it is now"))?;
         let record = facts.record.as_ref();
         for (outbox, found) in self.names.tables.iter().zip(&facts.tables) {
             let oid = found.table.as_ref().map(|table| table.oid);
@@ -412,7 +412,7 @@ impl Init {
             record::accept(&self.client, facts, &self.names).await?;
         }
         let also = if migrated { "nothing else" } else { "nothing" };
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "slot {} is ready; {also} was changed",
             self.names.slot
         ))
@@ -424,7 +424,7 @@ impl Init {
             return self.covered(facts);
         }
         setup::make_publication(&self.client, &self.names, place).await?;
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "created publication {} for {}, inserts only",
             self.names.publication,
             self.names.listed()
@@ -445,7 +445,7 @@ impl Init {
     async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
         let made = setup::make_schema(&self.client, facts.schema_version, place).await?;
         if let Some(made) = &made {
-            self.out.say(&format!("created {made}"))?;
+            self.out.print_line(&format!("created {made}"))?;
         }
         Ok(made.is_some())
     }

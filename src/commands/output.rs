@@ -23,7 +23,7 @@ impl Out {
     }
 
     /// A line for people. With `--json` stdout is the object's alone, and the line goes to the log.
-    pub fn say(self, line: &str) -> anyhow::Result<()> {
+    pub fn print_line(self, line: &str) -> anyhow::Result<()> {
         match self.json {
             true => {
                 tracing::info!("{line}");

@@ -37,7 +37,7 @@ use crate::{
         quote::literal,
         replication,
         server_error::ServerError,
-        setup::{explain, look},
+        setup::{explain, query_facts},
         slot::{Names, SlotFacts},
         sql,
         table::known_types,
@@ -64,7 +64,7 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
         table::from_table(config, &info, &names, &client, options.limit).await?;
         return Ok(Exit::Done);
     }
-    let facts = look(&client, &names, &info.user).await?;
+    let facts = query_facts(&client, &names, &info.user).await?;
     possible(&facts, &names)?;
     let mut relations = Relations::new(mappings(config)?);
     let tables = known_tables(&client, &facts).await?;

@@ -13,15 +13,15 @@ use tracing::info;
 use crate::postgres::{setup, slot::Names};
 
 /// Between two lines about the progress, where there is no terminal.
-const SAY_EVERY: Duration = Duration::from_secs(5);
+const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Both on stderr.
 pub struct Progress {
     bar: Option<ProgressBar>,
     total: u64,
-    said: Instant,
+    reported_at: Instant,
 }
 
 impl Progress {
@@ -34,15 +34,15 @@ impl Progress {
         Ok(Progress {
             bar,
             total,
-            said: Instant::now(),
+            reported_at: Instant::now(),
         })
     }
 
-    pub fn tell(&mut self, rows: u64) {
+    pub fn report(&mut self, rows: u64) {
         match &self.bar {
             Some(bar) => bar.set_position(rows),
-            None if self.said.elapsed() >= SAY_EVERY => {
-                self.said = Instant::now();
+            None if self.reported_at.elapsed() >= REPORT_EVERY => {
+                self.reported_at = Instant::now();
                 info!(rows, of = self.total, "publishing rows of the table");
             }
             None => {}
@@ -64,7 +64,7 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
     }
     let mut progress: Option<Progress> = None;
     loop {
-        let facts = setup::look(client, names, role).await?;
+        let facts = setup::query_facts(client, names, role).await?;
         let Some(backfill) = facts.to_publish().filter(|_| facts.record.is_some()) else {
             break;
         };
@@ -76,9 +76,9 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
             progress = Some(Progress::new(backfill.rows_sent + left)?);
         }
         if let Some(progress) = &mut progress {
-            progress.tell(backfill.rows_sent);
+            progress.report(backfill.rows_sent);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
     if let Some(progress) = progress {
         progress.end();

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use self::{
     gap::{Gap, count, since},
-    gap_report::{Gone, counted},
+    gap_report::{GapReport, counted},
 };
 use crate::{
     cli,
@@ -52,7 +52,7 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
         Some(gap) if options.accept_gap => recovery.accept(&facts, &gap).await?,
         None if options.accept_gap || !(options.all || options.since.is_some()) => {
             let slot = &recovery.init.names.slot;
-            out.say(&format!("slot {slot} is ready; nothing to recover"))?;
+            out.print_line(&format!("slot {slot} is ready; nothing to recover"))?;
             Recovered::of(slot, Outcome::NothingToRecover)
         }
         gap => recovery.go(&facts, gap.as_ref()).await?,
@@ -89,7 +89,7 @@ struct Recovered<'a> {
     /// Rows that `run` publishes, or that are left out: at most so many.
     rows: Option<u64>,
     /// Of the tables whose numbers could be counted.
-    numbers: Vec<Gone>,
+    numbers: Vec<GapReport>,
     /// Where the new slot begins.
     consistent_point: Option<Lsn>,
 }
@@ -124,8 +124,8 @@ impl<'a> Recovered<'a> {
 }
 
 impl Recovery<'_> {
-    fn say(&self, line: &str) -> anyhow::Result<()> {
-        self.init.out.say(line)
+    fn print_line(&self, line: &str) -> anyhow::Result<()> {
+        self.init.out.print_line(line)
     }
 
     async fn go(&self, facts: &SlotFacts, gap: Option<&Gap>) -> anyhow::Result<Recovered<'_>> {
@@ -139,7 +139,7 @@ impl Recovery<'_> {
             .map(|gap| gap.position)
             .filter(|position| *position > Lsn::ZERO);
         if let Some(position) = lost {
-            self.say(&format!(
+            self.print_line(&format!(
                 "slot {slot}: what committed after {position} was not published, as far as is known"
             ))?;
         }
@@ -152,7 +152,7 @@ impl Recovery<'_> {
         let mut numbers = Vec::new();
         if gap.is_some() {
             for reader in &readers {
-                numbers.extend(self.count_gone(reader, horizon.as_ref()).await?);
+                numbers.extend(self.count_gaps(reader, horizon.as_ref()).await?);
             }
         }
         let mut done = Recovered {
@@ -167,7 +167,7 @@ impl Recovery<'_> {
         let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
             let rows = rows(&readers, &requests).await?;
-            self.say(&format!(
+            self.print_line(&format!(
                 "`walpost run` would publish {rows} rows again: {which}. Nothing was changed"
             ))?;
             (done.rows, done.outcome) = (Some(rows), Outcome::WouldPublish);
@@ -189,7 +189,7 @@ impl Recovery<'_> {
         }
         // Only now: rows were committed while the server waited to create the slot.
         let rows = rows(&readers, &requests).await?;
-        self.say(&format!(
+        self.print_line(&format!(
             "`walpost run` publishes at most {rows} rows again, then what follows: {which}. Some of them arrive twice, in their order"
         ))?;
         done.rows = Some(rows);
@@ -218,7 +218,7 @@ impl Recovery<'_> {
         if self.init.names.messages {
             left += ", and events of walpost.emit, which have no row";
         }
-        self.say(&format!(
+        self.print_line(&format!(
             "accepted the gap: what committed up to {at} and was not published stays unpublished{left}. `walpost run` goes on after {at}"
         ))?;
         Ok(Recovered {
@@ -230,23 +230,23 @@ impl Recovery<'_> {
     }
 
     /// Tells what is gone for good, as far as the table's numbers show it.
-    async fn count_gone(
+    async fn count_gaps(
         &self,
         reader: &Reader,
         since: Option<&Horizon>,
-    ) -> anyhow::Result<Option<Gone>> {
+    ) -> anyhow::Result<Option<GapReport>> {
         let outbox = table(&reader.shape.mapping.table);
         let lost = format!(
             "rows that were deleted from the table {outbox} before they were published cannot be recovered"
         );
         match gap_report::count(reader, since).await? {
             Err(why) => {
-                self.say(&format!("{lost}, and cannot be counted: {why}"))?;
+                self.print_line(&format!("{lost}, and cannot be counted: {why}"))?;
                 Ok(None)
             }
-            Ok(numbers) => {
-                self.say(&format!("{lost}: {}", counted(&numbers)))?;
-                Ok(Some(Gone::of(outbox, numbers)))
+            Ok(gaps) => {
+                self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                Ok(Some(GapReport::of(outbox, gaps)))
             }
         }
     }

@@ -11,7 +11,7 @@ use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
 use self::topics::{Topic, Topics};
-use super::recover::gap_report::{Gone, named};
+use super::recover::gap_report::{GapReport, named};
 use crate::{
     cli,
     commands::{output::Out, progress::Progress},
@@ -27,7 +27,7 @@ use crate::{
         health::initialised,
         quote::table,
         ranges::Start,
-        sequence_gaps::Numbers,
+        sequence_gaps::SequenceGaps,
         setup::{self, explain},
         slot::Names,
         sql,
@@ -60,7 +60,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         .into());
     };
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = setup::look(&client, &names, &info.user).await?;
+    let facts = setup::query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
     // A row that fails holds nothing here: it is the publisher's letters that hold keys.
     let mut free = config.clone();
@@ -81,7 +81,9 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     reader.begin().await?;
     let nulls = restrict(&mut reader, outbox, options).await?;
     reader.only_present().await?;
-    let numbers = reader.gone(options.from_seq, options.to_seq, last).await?;
+    let gaps = reader
+        .gaps_between(options.from_seq, options.to_seq, last)
+        .await?;
     let total = reader.count().await?;
     reader.end().await?;
     if !options.dry_run {
@@ -89,14 +91,14 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     // Now letters tell of each of the rows that is not published.
     let filter = filter(&client, &names.slot, outbox).await?;
-    let told = Printer {
+    let printer = Printer {
         out,
         outbox,
-        numbers,
+        gaps,
         nulls,
     };
     if options.dry_run {
-        return told.dry_run(config, reader, filter).await;
+        return printer.dry_run(config, reader, filter).await;
     }
     let config = Arc::new(config.clone());
     let (state, failure_log) = (Arc::new(State::default()), FailureLog::default());
@@ -119,13 +121,13 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let mut progress = Progress::new(total)?;
     let done = driver
         .replay(from, &shutdown, |summary| {
-            progress.tell(summary.held + summary.letters + state.lock().settled_rows);
+            progress.report(summary.held + summary.letters + state.lock().settled_rows);
         })
         .await;
     progress.end();
     // Ending a producer waits for brokers that may be gone; the process ends without it.
     std::mem::forget(driver);
-    told.done(done?)
+    printer.done(done?)
 }
 
 /// To the rows that were asked for. Returns how many rows are in no range, whatever it is.
@@ -257,7 +259,7 @@ struct Replayed<'a> {
     /// The first ones.
     failures: Vec<Row<'a>>,
     /// Numbers that no row has; `null` where they cannot be counted.
-    numbers: Option<Gone>,
+    numbers: Option<GapReport>,
 }
 
 #[derive(Serialize)]
@@ -272,7 +274,7 @@ struct Row<'a> {
 struct Printer<'a> {
     out: Out,
     outbox: &'a Outbox,
-    numbers: Result<Numbers, String>,
+    gaps: Result<SequenceGaps, String>,
     nulls: Nulls,
 }
 
@@ -288,36 +290,36 @@ impl Printer<'_> {
         let shape = reader.shape.clone();
         let mut rows = reader.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
-            if summary.takes(filter.look(&shape, &tuple)) {
+            if summary.takes(filter.apply(&shape, &tuple)) {
                 would += 1;
                 topics.count(&shape, &tuple);
             }
         }
         let name = table(&self.outbox.table);
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "`walpost replay` would publish {would} of {} rows found in {name}{}",
             summary.rows,
             self.left_out(&summary)
         ))?;
-        let topics = topics.look(config).await;
+        let topics = topics.query(config).await;
         for topic in &topics {
-            self.out.say(&topic.to_string())?;
+            self.out.print_line(&topic.to_string())?;
         }
-        self.say_gone()?;
-        self.out.say("nothing was published")?;
+        self.print_gaps()?;
+        self.out.print_line("nothing was published")?;
         self.print("would_publish", &summary, None, Some(topics))?;
         Ok(Exit::Done)
     }
 
     fn done(self, summary: Summary) -> anyhow::Result<Exit> {
         let name = table(&self.outbox.table);
-        self.out.say(&format!(
+        self.out.print_line(&format!(
             "published {} of {} rows found in {name}{}",
             summary.published,
             summary.rows,
             self.left_out(&summary)
         ))?;
-        self.say_gone()?;
+        self.print_gaps()?;
         for Row {
             event_id,
             topic,
@@ -327,7 +329,7 @@ impl Printer<'_> {
         } in failures(&summary)
         {
             let event = event_id.unwrap_or("without an id");
-            self.out.say(&format!(
+            self.out.print_line(&format!(
                 "event {event} for topic {topic:?} was not published: {error_text} ({error_code})"
             ))?;
         }
@@ -355,13 +357,13 @@ impl Printer<'_> {
         .collect()
     }
 
-    fn say_gone(&self) -> anyhow::Result<()> {
-        self.out.say(&match &self.numbers {
+    fn print_gaps(&self) -> anyhow::Result<()> {
+        self.out.print_line(&match &self.gaps {
             Err(why) => format!("deleted rows cannot be counted: {why}"),
-            Ok(Numbers { column, from, to, missing: 0, .. }) => format!(
+            Ok(SequenceGaps { column, from, to, missing: 0, .. }) => format!(
                 "deleted rows: none, every number of column {column} from {from} to {to} has a row"
             ),
-            Ok(Numbers { column, from, to, missing, ranges, .. }) => format!(
+            Ok(SequenceGaps { column, from, to, missing, ranges, .. }) => format!(
                 "deleted rows: at most {missing}. These numbers of column {column} from {from} to {to} have no row: {}. Transactions that were \
                  rolled back leave the same gaps",
                 named(ranges, *missing)
@@ -388,7 +390,7 @@ impl Printer<'_> {
             without_value: self.nulls.rows,
             failed: summary.failures.rows,
             failures: failures(summary).collect(),
-            numbers: self.numbers.ok().map(|numbers| Gone::of(name, numbers)),
+            numbers: self.gaps.ok().map(|gaps| GapReport::of(name, gaps)),
         })
     }
 }

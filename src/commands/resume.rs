@@ -8,20 +8,22 @@ use crate::{
     config::Config,
     env::Env,
     error::Exit,
-    postgres::{conninfo::ConnInfo, halt, health::initialised, setup::look, slot::Names, sql},
+    postgres::{
+        conninfo::ConnInfo, halt, health::initialised, setup::query_facts, slot::Names, sql,
+    },
 };
 
 pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow::Result<Exit> {
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:resume").await?;
-    let facts = look(&client, &names, &info.user).await?;
+    let facts = query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
     let halt = halt::lift(&client, &names.slot).await?;
     let (out, slot) = (Out::new(options.json), &names.slot);
     match &halt {
-        None => out.say(&format!("slot {slot}: the publisher was not stopped by an event; nothing to resume"))?,
-        Some(halt) => out.say(&format!(
+        None => out.print_line(&format!("slot {slot}: the publisher was not stopped by an event; nothing to resume"))?,
+        Some(halt) => out.print_line(&format!(
             "slot {slot}: stopped since {}: {}\nIt goes on now: a running `walpost run` within seconds, otherwise its next start",
             halt.at, halt.reason
         ))?,

@@ -151,7 +151,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     let result = publisher.publish().await;
     service.background.abort_all();
     publisher.release().await;
-    publisher.tell_end();
+    publisher.log_end();
     let copies = publisher.driver.finish_copies();
     service.shutdown.until_forced(copies).await;
     service.end().await?;

@@ -48,7 +48,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:skip").await?;
-    let facts = setup::look_at_rest(&client, &names, &info.user).await?;
+    let facts = setup::query_facts_at_rest(&client, &names, &info.user).await?;
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost skip` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
@@ -79,7 +79,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     if proof.is_streaming {
         drop(stream);
         skip.lock_again().await?;
-        let facts = setup::look(&skip.client, &skip.names, &info.user).await?;
+        let facts = setup::query_facts(&skip.client, &skip.names, &info.user).await?;
         if facts.confirmed() != confirmed {
             return Err(skip
                 .refuse("a publisher has read the slot meanwhile")
@@ -93,7 +93,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
         Mode::Delete => ", before clean-up removes them (`cleanup.keep`)",
         Mode::None => "",
     };
-    out.say(&format!(
+    out.print_line(&format!(
         "slot {} skipped the transaction that commits at {}: {error} ({}); recorded in walpost.audit_log. Insert its rows again if they are not in Kafka{until}",
         skip.names.slot, skip.at, proof.code.code()
     ))?;

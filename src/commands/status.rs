@@ -23,7 +23,7 @@ use crate::{
     cli,
     commands::output::{TO_STDOUT, shown},
     config::Config,
-    core::{dead_letter::model::LetterCounts, ledger::row_count},
+    core::{dead_letter::model::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
     env::Env,
     error::{Exit, Stop},
@@ -50,7 +50,7 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A server that has not answered all by then is as good as away.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest answer that is read from whatever listens at `http.listen`.
 const LONGEST_ANSWER: u64 = 1 << 20;
@@ -63,22 +63,22 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
     let conninfo = ConnInfo::resolve(&config.postgres, env)?;
     let (mut client, mut has_seen) = (None, false);
     loop {
-        let looked = timeout(LOOK_TIMEOUT, look(&mut client, &names, &conninfo, config)).await;
-        let looked = looked.unwrap_or_else(|_| {
-            let seconds = LOOK_TIMEOUT.as_secs();
+        let queried = timeout(QUERY_TIMEOUT, query(&mut client, &names, &conninfo, config)).await;
+        let queried = queried.unwrap_or_else(|_| {
+            let seconds = QUERY_TIMEOUT.as_secs();
             Err(anyhow::anyhow!(
                 "PostgreSQL did not answer within {seconds} s"
             ))
         });
-        let (seen, judged) = match looked {
+        let (seen, health) = match queried {
             Ok((facts, mut seen)) => {
-                let judged = judge(&facts, &names);
-                if let Err(stop) = &judged {
+                let health = check_health(&facts, &names);
+                if let Err(stop) = &health {
                     (seen.object.ready, seen.object.reason) = (Some(false), Some(stop.to_string()));
                 }
                 seen.facts = Some(facts);
                 has_seen = true;
-                (Some(seen), judged.map_err(anyhow::Error::from))
+                (Some(seen), health.map_err(anyhow::Error::from))
             }
             Err(error) => {
                 client = None;
@@ -88,7 +88,7 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
             }
         };
         if let Some(seen) = &seen {
-            let consumers = consumers::look(config, &conninfo).await;
+            let consumers = consumers::query(config, &conninfo).await;
             let consumers = consumers.inspect_err(|error| tracing::warn!("consumers: {error:#}"));
             print(seen, &consumers.unwrap_or_default(), options).context(TO_STDOUT)?;
             let wal = &seen.object.wal;
@@ -96,10 +96,10 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
                 tracing::warn!("{danger}");
             }
         }
-        match judged {
+        match health {
             Ok(()) if options.watch => {}
             Err(error) if options.watch && has_seen => tracing::warn!("{error:#}"),
-            judged => return judged.map(|()| Exit::Done),
+            health => return health.map(|()| Exit::Done),
         }
         sleep(WATCH_EVERY).await;
     }
@@ -128,7 +128,7 @@ struct Seen {
     sizes: Option<Sizes>,
 }
 
-async fn look(
+async fn query(
     client: &mut Option<Client>,
     names: &Names,
     info: &ConnInfo,
@@ -138,7 +138,7 @@ async fn look(
         *client = Some(sql::connect(info, "walpost:status").await?);
     }
     let client = client.as_ref().expect("connected above");
-    let mut facts = setup::look(client, names, &info.user).await?;
+    let mut facts = setup::query_facts(client, names, &info.user).await?;
     if let Err(failure) = History::default().complete(info, &mut facts).await {
         tracing::warn!("cannot compare the slot's position with the timelines: {failure}");
     }
@@ -180,7 +180,7 @@ pub(super) async fn publisher(
 }
 
 /// Ends as `run` would: with 4 when the operator must act on slot or publication.
-fn judge(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     if facts.server.in_recovery {
         tracing::warn!(
             "the server is a standby: slot and schema walpost show an earlier state of the primary"
@@ -436,7 +436,7 @@ fn table(seen: &Seen) -> Table {
 }
 
 /// Letters by status, without those that there are none of.
-fn counts(letters: &LetterCounts) -> String {
+fn counts(letters: &DeadLetterCounts) -> String {
     let counts = [
         (letters.pending, "pending"),
         (letters.replaying, "replaying"),
@@ -552,10 +552,10 @@ mod tests {
     #[test]
     fn the_table_names_what_is_known() {
         let counted = Counted {
-            letters: LetterCounts {
+            letters: DeadLetterCounts {
                 dead: 1,
                 held: 41,
-                ..LetterCounts::default()
+                ..DeadLetterCounts::default()
             },
             held_keys: 1,
         };

@@ -43,7 +43,8 @@ pub async fn uninstall(
         client,
         out: Out::new(options.json),
     };
-    let facts = setup::look_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
+    let facts =
+        setup::query_facts_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
     let plan = uninstall.plan(&facts, options.drop_schema).await?;
     let mut shown = uninstall.show(&facts, &plan).await?;
     if plan.is_empty() {
@@ -152,7 +153,7 @@ impl Plan {
 
 impl Uninstall {
     async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        setup::look(&self.client, &self.names, &self.role).await
+        setup::query_facts(&self.client, &self.names, &self.role).await
     }
 
     async fn plan(&self, facts: &SlotFacts, drop_schema: bool) -> anyhow::Result<Plan> {
@@ -280,13 +281,13 @@ impl Uninstall {
                         "the {lag} of WAL after it may have events, which cannot be published once the slot is dropped"
                     ),
                 };
-                self.say(&format!("slot {slot} is at {at}: {behind}"))?;
+                self.print_line(&format!("slot {slot} is at {at}: {behind}"))?;
             }
-            None if plan.slot => self.say(&format!("slot {slot} was never read"))?,
-            None => self.say(&format!("slot {slot} does not exist"))?,
+            None if plan.slot => self.print_line(&format!("slot {slot} was never read"))?,
+            None => self.print_line(&format!("slot {slot} does not exist"))?,
         }
         if facts.publication.is_none() {
-            self.say(&format!("publication {publication} does not exist"))?;
+            self.print_line(&format!("publication {publication} does not exist"))?;
         }
         let mut total = None;
         for (outbox, found) in self.names.tables.iter().zip(&facts.tables) {
@@ -296,7 +297,7 @@ impl Uninstall {
             if let Some(count) = reading::count(&self.client, &outbox.table).await? {
                 total = Some(total.unwrap_or(0) + count);
                 let (outbox, more) = (table(&outbox.table), or_more(count));
-                self.say(&format!(
+                self.print_line(&format!(
                     "table {outbox} holds {count}{more} rows, published ones included; it stays"
                 ))?;
             }
@@ -308,25 +309,25 @@ impl Uninstall {
             None => Some(0),
         };
         if let Some(count @ 1..) = open_dead_letters {
-            self.say(&format!(
+            self.print_line(&format!(
                 "{count} events are dead letters and not published; they stay in walpost.dead_letter, and slot {slot} has them again after the next \
                  `walpost init`"
             ))?;
         }
         if let Some(left) = facts.to_publish().and_then(|left| left.rows_left) {
-            self.say(&format!(
+            self.print_line(&format!(
                 "{left} rows of the tables were still to be published again; uninstall forgets them"
             ))?;
         }
         match &plan.kept {
             None => {}
-            Some(Kept::Owner(owner)) => self.say(&format!(
+            Some(Kept::Owner(owner)) => self.print_line(&format!(
                 "publication {publication} belongs to role {owner} and stays"
             ))?,
-            Some(Kept::Shared(slots)) => self.say(&format!(
+            Some(Kept::Shared(slots)) => self.print_line(&format!(
                 "publication {publication} stays, because slot {slots} reads it too"
             ))?,
-            Some(Kept::Foreign) => self.say(&format!(
+            Some(Kept::Foreign) => self.print_line(&format!(
                 "publication {publication} stays, because `walpost init` did not create it: another program may need it. If none does, drop it with \
                  `DROP PUBLICATION {}`",
                 ident(publication)
@@ -361,20 +362,20 @@ impl Uninstall {
             if facts.slot.is_some() {
                 return Err(held(slot, &facts).into());
             }
-            self.say(&format!("dropped slot {slot}"))?;
+            self.print_line(&format!("dropped slot {slot}"))?;
         }
         if plan.publication {
             self.run(&format!("DROP PUBLICATION {}", ident(publication)))
                 .await?;
-            self.say(&format!("dropped publication {publication}"))?;
+            self.print_line(&format!("dropped publication {publication}"))?;
         }
         if plan.schema {
             self.run("DROP SCHEMA walpost CASCADE").await?;
-            return self.say("dropped schema walpost");
+            return self.print_line("dropped schema walpost");
         }
         if plan.row {
             record::remove(&self.client, slot).await?;
-            self.say("schema walpost stays, without this slot; --drop-schema drops it")?;
+            self.print_line("schema walpost stays, without this slot; --drop-schema drops it")?;
         }
         Ok(())
     }
@@ -391,16 +392,16 @@ impl Uninstall {
             left.extend(left::of_role(&self.client, &self.role).await?);
         }
         if !left.is_empty() {
-            self.say("left to drop (the role only if nothing else uses it):")?;
+            self.print_line("left to drop (the role only if nothing else uses it):")?;
         }
         for one in &left {
-            self.say(&format!("  {one}"))?;
+            self.print_line(&format!("  {one}"))?;
         }
         Ok(left)
     }
 
-    fn say(&self, line: &str) -> anyhow::Result<()> {
-        self.out.say(line)
+    fn print_line(&self, line: &str) -> anyhow::Result<()> {
+        self.out.print_line(line)
     }
 
     async fn run(&self, statement: &str) -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{Delivery, Problem, units};
 use crate::core::{
-    dead_letter::circuit_breaker, record::topic_template::is_valid_topic, send::LetterState,
+    dead_letter::circuit_breaker, record::topic_template::is_valid_topic, send::DeadLetterState,
 };
 
 #[derive(Clone, Debug, Deserialize)]
@@ -74,8 +74,8 @@ impl Default for Guard {
 
 impl DeadLetters {
     /// How the publisher deals with them.
-    pub fn dead_letters(&self, delivery: &Delivery) -> LetterState {
-        LetterState::new(
+    pub fn dead_letters(&self, delivery: &Delivery) -> DeadLetterState {
+        DeadLetterState::new(
             self.retry_after.clone(),
             self.max_held_rows,
             circuit_breaker::Guard::new(self.guard.count, self.guard.within),

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
-    core::dead_letter::model::LetterCounts,
+    core::dead_letter::model::DeadLetterCounts,
     postgres::{
         conninfo::ConnInfo,
         letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
@@ -148,7 +148,7 @@ impl Cleanup {
     async fn count(&self, client: &Client) -> anyhow::Result<()> {
         let values = [(&self.consumer.name as _, Type::TEXT)];
         let rows = ask(client, count_open(), &values).await?;
-        let mut letters = LetterCounts::default();
+        let mut letters = DeadLetterCounts::default();
         for row in rows {
             let count: i64 = row.try_get(1)?;
             letters.count(row.try_get(0)?, count.unsigned_abs());

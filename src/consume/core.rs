@@ -35,8 +35,8 @@ mod window;
 
 pub use self::{
     batch::{Done, Settings},
-    judge::{Cause, Known, NewLetter},
+    judge::{Cause, Known, NewDeadLetter},
     record::Record,
-    session::{Answer, DeadLetter, LetterEnd, Look, Owned, Session, Token},
+    session::{Answer, DeadLetter, DeadLetterEnd, Look, Owned, Session, Token},
     window::Window,
 };

@@ -24,7 +24,8 @@ use tokio_postgres::{
 use super::{
     consumer::{Consumer, Handler},
     core::{
-        Answer, Cause, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session, Token,
+        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record,
+        Session, Token,
     },
     start,
 };
@@ -145,7 +146,7 @@ impl Connection {
         known(rows.first().context("no answer").map_err(Lost)?)
     }
 
-    async fn insert(&self, letter: &NewLetter<'_>) -> Result<(), Lost> {
+    async fn insert(&self, letter: &NewDeadLetter<'_>) -> Result<(), Lost> {
         let record = letter.record;
         let headers = headers_to_json(&record.headers);
         let fault = match &letter.cause {
@@ -415,8 +416,8 @@ impl Session for Connection {
         }))
     }
 
-    async fn end_letter(&mut self, id: i64, end: &LetterEnd) -> Result<(), Lost> {
-        let LetterEnd::Failed(fault, retry_after) = end else {
+    async fn end_letter(&mut self, id: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
+        let DeadLetterEnd::Failed(fault, retry_after) = end else {
             let values: [Typed<'_>; 1] = [(&id, Type::INT8)];
             self.query(statements::resolve(), &values).await?;
             return self.query(statements::RELEASE, &values).await.map(drop);
@@ -434,7 +435,11 @@ impl Session for Connection {
         self.query(statements::fail(), &values).await.map(drop)
     }
 
-    async fn commit(&mut self, owned: &Owned, letters: &[NewLetter<'_>]) -> Result<Token, Lost> {
+    async fn commit(
+        &mut self,
+        owned: &Owned,
+        letters: &[NewDeadLetter<'_>],
+    ) -> Result<Token, Lost> {
         for written in join_all(letters.iter().map(|letter| self.insert(letter))).await {
             written?;
         }

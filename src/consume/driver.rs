@@ -108,7 +108,7 @@ impl Driver<'_> {
         renewed: &mut Receiver<ClientConfig>,
     ) -> Result<Ended, Stop> {
         let (changes, mut changed) = unbounded_channel();
-        let (news, mut told) = unbounded_channel();
+        let (news, mut inbox) = unbounded_channel();
         let member = group::join(
             &self.kafka,
             &self.consumer.topic,
@@ -140,7 +140,7 @@ impl Driver<'_> {
                     break Ok(Ended::Outdated(Box::new(settings)));
                 }
                 Some(Ok(partitions)) = run.revoking.join_next() => run.gives_back(&partitions),
-                Some(news) = told.recv() => run.hears(news),
+                Some(news) = inbox.recv() => run.hears(news),
                 _ = copy.tick() => {
                     copy_positions(&member, &run.driver.consumer, &run.driver.progress, CommitMode::Async);
                     bootstrap.tend(member.client(), Instant::now().into_std());
@@ -163,7 +163,7 @@ impl Driver<'_> {
         run.driver.progress.lock().turned = None;
         // Whoever drops the last one waits until the group is left.
         drop(member);
-        let ended = run.end(shutdown, &mut told).await;
+        let ended = run.end(shutdown, &mut inbox).await;
         match result {
             Ok(Ended::Signal) => ended.map(|()| Ended::Signal),
             result => result,
@@ -364,7 +364,7 @@ impl Run<'_> {
     async fn end(
         mut self,
         shutdown: &Shutdown,
-        told: &mut UnboundedReceiver<News>,
+        inbox: &mut UnboundedReceiver<News>,
     ) -> Result<(), Stop> {
         let hands: Vec<_> = std::mem::take(&mut self.hands).into_values().collect();
         for hand in &hands {
@@ -382,7 +382,7 @@ impl Run<'_> {
         // The next client may have other credentials.
         self.comparing.shutdown().await;
         self.driver.progress.works(Source::Comparison);
-        told.close();
+        inbox.close();
         let (member, consumer, progress) =
             (self.member, self.driver.consumer, self.driver.progress);
         // Where no broker answers it takes long, and the session ends by itself.

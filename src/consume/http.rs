@@ -55,9 +55,9 @@ impl Probed for Shared {
         self.progress.lock().turned
     }
 
-    fn not_ready(&self, tells: bool) -> Option<String> {
+    fn not_ready(&self, shows_errors: bool) -> Option<String> {
         let reason = self.progress.lock().trouble(self.not_ready_after)?;
-        match tells {
+        match shows_errors {
             true => Some(reason),
             false => Some("the consumer's log says why".into()),
         }
@@ -78,7 +78,7 @@ async fn status(
     let partitions = seen.partitions.iter().map(|(partition, seen)| {
         json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
     });
-    let reason = shared.not_ready(shared.tells(&headers, &client));
+    let reason = shared.not_ready(shared.shows_errors(&headers, &client));
     Json(json!({
         "consumer": shared.consumer.name,
         "topic": shared.consumer.topic,

@@ -9,7 +9,7 @@ use std::{
 use rdkafka::Statistics;
 
 use super::core::Done;
-use crate::core::dead_letter::model::LetterCounts;
+use crate::core::dead_letter::model::DeadLetterCounts;
 
 /// A handler may fail for so long before the process isn't ready.
 const HANDLER_PATIENCE: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub struct Seen {
     pub held: u64,
     pub failed: u64,
     /// Of all processes.
-    pub letters: Option<LetterCounts>,
+    pub letters: Option<DeadLetterCounts>,
     /// Held letters of keys that have no letter in replay.
     pub stuck: u64,
     /// Why events are not applied, and since when.

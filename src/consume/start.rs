@@ -56,7 +56,7 @@ pub struct Topic {
 }
 
 /// Asks Kafka; blocks.
-pub fn look(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic> {
+pub fn query_topic(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic> {
     // Closing a client with a group waits for its coordinator, without a limit.
     let mut settings = settings.clone();
     settings.remove("group.id");
@@ -229,7 +229,7 @@ pub async fn compare(
     let is_first = before.is_empty();
     let asks_group = is_first && consumer.from == From::Latest;
     let looked = spawn_blocking(move || {
-        let topic = look(&settings, &name)?;
+        let topic = query_topic(&settings, &name)?;
         let is_known = asks_group && has_offsets(&settings, &topic)?;
         anyhow::Ok((topic, is_known))
     });

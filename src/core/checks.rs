@@ -146,11 +146,11 @@ impl<P: Enqueue> Core<P> {
                 // What ended it may have ended the stream too, behind all that it had sent.
                 self.session.lease.doubt(now.instant);
                 let text = format!("slot check: {error:#}");
-                if self.slot_trouble.is_none() {
+                if self.slot_error.is_none() {
                     warn!("{text}");
                 }
                 self.last_error = Some(text.clone());
-                self.slot_trouble = Some(text);
+                self.slot_error = Some(text);
             }
             SlotNews::ServerStopping => {
                 let course = &mut self.session.course;
@@ -180,7 +180,7 @@ impl<P: Enqueue> Core<P> {
         if !self.is_ours(now, found)? {
             return Ok(());
         }
-        if let Some(trouble) = self.slot_trouble.take() {
+        if let Some(trouble) = self.slot_error.take() {
             debug!(was = trouble, "slot checked");
         }
         if self.session.table.is_some() {

@@ -63,7 +63,7 @@ pub struct Producers {
     /// Since when a failed producer owes reports.
     owes_since: Option<Instant>,
     /// It was warned of that.
-    owes_told: bool,
+    owes_logged: bool,
 }
 
 impl Producers {
@@ -76,7 +76,7 @@ impl Producers {
             stopped_at: None,
             purged_at: now,
             owes_since: None,
-            owes_told: false,
+            owes_logged: false,
         }
     }
 
@@ -227,11 +227,12 @@ impl<P: Enqueue> Core<P> {
             }
         }
         let Some(owed) = self.sender.draining() else {
-            (producers.owes_since, producers.owes_told) = (None, false);
+            (producers.owes_since, producers.owes_logged) = (None, false);
             return;
         };
         let since = *producers.owes_since.get_or_insert(now.instant);
-        if now.since(since) >= DRAIN_WARNING && !std::mem::replace(&mut producers.owes_told, true) {
+        if now.since(since) >= DRAIN_WARNING && !std::mem::replace(&mut producers.owes_logged, true)
+        {
             self.kafka_fails(now, Trouble::OwesReports, &owed.to_string());
         }
     }

@@ -27,7 +27,7 @@ const ASKED_AT_ONCE: usize = 200;
 const MOST_TOPICS: usize = 1000;
 
 /// Rows of a topic that is closed for so long make room for others, should they take half of it.
-const CROWDED_FOR: Duration = Duration::from_secs(30);
+const OVERFLOWING_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicQuestion {
@@ -147,18 +147,19 @@ impl<P: Enqueue> Core<P> {
 
     /// Topics that stayed closed for too long, or whose rows leave no room for the others.
     pub(super) fn give_up_on_topics(&mut self, now: Now) {
-        self.sender.topics.watch_closed(now);
+        self.sender.topics.monitor_closed(now);
         let settings = &self.settings;
         let waiting = self.sender.topics.waiting_closed();
         // Before an undecodable transaction they hold up everything, and no stream lasts for `setup_retry_for`.
-        let crowded = waiting > 0
+        let is_overflowing = waiting > 0
             && (!self.has_stream()
                 || 2 * waiting >= settings.in_flight_rows
                 || 2 * self.ledger.bytes() >= settings.in_flight_bytes);
         let overdue = |topic: &Topic| {
             let waited = now.since(topic.since?.instant);
             let closed = now.since(topic.closed_since?.instant);
-            let is_late = waited >= settings.setup_retry_for || (crowded && closed >= CROWDED_FOR);
+            let is_late =
+                waited >= settings.setup_retry_for || (is_overflowing && closed >= OVERFLOWING_FOR);
             (!topic.waiting.is_empty() && is_late).then_some(waited)
         };
         let found = self

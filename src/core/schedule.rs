@@ -8,14 +8,16 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::{Command, Core, Now, OwnLetters};
+use super::{Command, Core, Now, OwnDeadLetters};
 use crate::{
     backoff::Backoff,
     core::{
         dead_letter::{
             copy::{Copy, Details},
             hold_key::HoldKey,
-            model::{self, Fate, Fault, LetterCounts, Looked, NewLetter, Noted, Owner, Write},
+            model::{
+                self, DeadLetterCounts, Fate, Fault, NewDeadLetter, Noted, Owner, Polled, Write,
+            },
             requests::{Reply, Request, RequestError, Written},
         },
         ledger::{Row, Seq},
@@ -23,22 +25,22 @@ use crate::{
     },
 };
 
-/// The table is looked at this often although no message asks for it: one may be lost.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+/// The table is polled this often although no message asks for it: one may be lost.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A message is answered by a look at once, and by two more.
+/// A message is answered by a poll at once, and by two more.
 const ECHOES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
 
-/// But not more often than this, and after each look that found nothing to do after twice the pause: any role may
+/// But not more often than this, and after each poll that found nothing to do after twice the pause: any role may
 /// write such messages.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
-const IDLE_LOOKS: u32 = 5;
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+const IDLE_POLLS: u32 = 5;
 
 /// A letter that waits for the stream is looked at again after this.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_AGAIN: Duration = Duration::from_millis(500);
 
 /// And then only after a pause so many times as long as the last one took.
-const LOOKING: u32 = 4;
+const POLL_PAUSE_FACTOR: u32 = 4;
 
 /// Letters that operators acted on which are remembered; what is done to more at once shows at the next
 /// event of each key.
@@ -63,7 +65,7 @@ enum Doing {
     Writing,
     Taking,
     Fetching,
-    Looking,
+    Polling,
     Opening,
     Retiring,
 }
@@ -84,18 +86,18 @@ pub struct Schedule {
     wrote: bool,
     /// What could not be written and is tried again.
     again: Option<Vec<Write>>,
-    look: bool,
+    poll: bool,
     echoes: [Option<Instant>; 2],
-    /// Letters that operators acted on, and when that was read. A look may come before it can see what
+    /// Letters that operators acted on, and when that was read. A poll may come before it can see what
     /// they did.
     acted_on: Vec<(i64, Instant)>,
-    looked_at: Instant,
-    /// How long the last look took.
-    look_took: Duration,
-    /// The number of looks in a row that found nothing to do.
-    idle_looks: u32,
+    polled_at: Instant,
+    /// How long the last poll took.
+    poll_took: Duration,
+    /// The number of polls in a row that found nothing to do.
+    idle_polls: u32,
     /// Letters up to this id could not be sent.
-    look_after: i64,
+    poll_after: i64,
     /// When the next letter is due.
     due: Option<Instant>,
     fetch: Vec<Named>,
@@ -109,8 +111,8 @@ pub struct Schedule {
     pause_until: Instant,
     is_failing: bool,
     /// Why none can be written.
-    pub trouble: Option<String>,
-    pub counts: Option<LetterCounts>,
+    pub error: Option<String>,
+    pub counts: Option<DeadLetterCounts>,
 }
 
 impl Schedule {
@@ -121,13 +123,13 @@ impl Schedule {
             writing: Vec::new(),
             wrote: false,
             again: None,
-            look: false,
+            poll: false,
             echoes: [None; 2],
             acted_on: Vec::new(),
-            looked_at: now,
-            look_took: Duration::ZERO,
-            idle_looks: 0,
-            look_after: 0,
+            polled_at: now,
+            poll_took: Duration::ZERO,
+            idle_polls: 0,
+            poll_after: 0,
             due: None,
             fetch: Vec::new(),
             opening: Vec::new(),
@@ -137,7 +139,7 @@ impl Schedule {
             pauses: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
             pause_until: now,
             is_failing: false,
-            trouble: None,
+            error: None,
             counts: None,
         }
     }
@@ -153,15 +155,15 @@ impl Schedule {
         self.again = None;
         self.fetch.clear();
         (self.doing, self.final_release_since) = (Doing::Nothing, None);
-        (self.trouble, self.counts) = (None, None);
-        self.look = true;
+        (self.error, self.counts) = (None, None);
+        self.poll = true;
         self.owner = owner;
     }
 
     /// An operator may have acted on a letter. A commit is streamed a moment before others can see what
-    /// it did, so one look may come too soon.
+    /// it did, so one poll may come too soon.
     pub fn wake(&mut self, now: Now, action: &[u8]) {
-        self.look = true;
+        self.poll = true;
         let action = serde_json::from_slice(action).ok();
         if let Some(Action { id }) = action.filter(|_| self.acted_on.len() < ACTED_ON) {
             self.acted_on.push((id, now.instant));
@@ -171,15 +173,15 @@ impl Schedule {
 
     fn is_called(&mut self, now: Now) -> bool {
         for echo in &mut self.echoes {
-            self.look |= echo.take_if(|at| now.instant >= *at).is_some();
+            self.poll |= echo.take_if(|at| now.instant >= *at).is_some();
         }
-        self.look
+        self.poll
     }
 }
 
 impl<P: Enqueue> Core<P> {
     /// Rows of the stream, or of one `table`, are read with what is known of dead letters.
-    pub fn use_letters(&mut self, letters: Option<OwnLetters>, table: Option<&str>) {
+    pub fn use_letters(&mut self, letters: Option<OwnDeadLetters>, table: Option<&str>) {
         let (owner, loaded) = letters.map(|own| (own.owner, own.loaded)).unzip();
         let generation = owner.as_ref().map_or(0, |owner: &Owner| owner.generation);
         let relations = &self.relations;
@@ -208,8 +210,8 @@ impl<P: Enqueue> Core<P> {
     /// Requests what is next. Writing comes first. But rows of a held key may come as fast as they are written, and
     /// it would never be free: where only rows are left, something else has its turn after each write.
     /// `only_writes`: only what lets the slot pass.
-    pub(super) fn order_letters(&mut self, now: Now, only_writes: bool) {
-        self.watch_final_release(now);
+    pub(super) fn request_dead_letters(&mut self, now: Now, only_writes: bool) {
+        self.limit_final_release(now);
         let schedule = &mut self.schedule;
         let is_free = schedule.doing == Doing::Nothing && schedule.owner.is_some();
         if !is_free || now.instant < schedule.pause_until {
@@ -222,7 +224,7 @@ impl<P: Enqueue> Core<P> {
         let writes = dead_letters.has_tasks();
         let wrote = std::mem::take(&mut schedule.wrote);
         if !only_writes && (!writes || (wrote && dead_letters.has_only_rows())) {
-            self.order_other(now);
+            self.request_other(now);
         }
         if writes && self.schedule.doing == Doing::Nothing {
             let schedule = &mut self.schedule;
@@ -238,7 +240,7 @@ impl<P: Enqueue> Core<P> {
     }
 
     /// What operators wait for comes last.
-    fn order_other(&mut self, now: Now) {
+    fn request_other(&mut self, now: Now) {
         if let Some(take) = self.sender.next_take(&self.ledger) {
             return self.request(Doing::Taking, Request::Take(take));
         }
@@ -246,21 +248,21 @@ impl<P: Enqueue> Core<P> {
         if let Some((ids, max_bytes)) = self.sender.next_fetch(&self.ledger, &schedule.fetch) {
             return self.request(Doing::Fetching, Request::Fetch { ids, max_bytes });
         }
-        let since = now.since(schedule.looked_at);
-        let again = self.sender.dead_letters.looks_again() && since >= LOOK_AGAIN;
+        let since = now.since(schedule.polled_at);
+        let again = self.sender.dead_letters.polls_again() && since >= POLL_AGAIN;
         let is_due = schedule.due.is_some_and(|due| now.instant >= due);
-        let wanted = schedule.is_called(now) || is_due || again || since >= LOOK_INTERVAL;
-        // Whatever calls for it, a look takes at most a part of the time.
-        let pause = LOOK_PAUSE * (1 << schedule.idle_looks);
-        if wanted && since >= pause.max(schedule.look_took * LOOKING) {
-            (schedule.look, schedule.due) = (false, None);
-            schedule.looked_at = now.instant;
+        let wanted = schedule.is_called(now) || is_due || again || since >= POLL_INTERVAL;
+        // Whatever calls for it, a poll takes at most a part of the time.
+        let pause = POLL_PAUSE * (1 << schedule.idle_polls);
+        if wanted && since >= pause.max(schedule.poll_took * POLL_PAUSE_FACTOR) {
+            (schedule.poll, schedule.due) = (false, None);
+            schedule.polled_at = now.instant;
             schedule
                 .acted_on
                 .retain(|(_, at)| now.since(*at) < SEEN_WITHIN);
             let acted_on = schedule.acted_on.iter().map(|(id, _)| *id).collect();
-            let look = self.sender.next_look(schedule.look_after, acted_on);
-            return self.request(Doing::Looking, Request::Look(look));
+            let poll = self.sender.next_poll(schedule.poll_after, acted_on);
+            return self.request(Doing::Polling, Request::Poll(poll));
         }
         let opened = self.sender.topics.take_opened();
         schedule.opening.extend(opened.map(|topic| (topic, 0)));
@@ -276,7 +278,7 @@ impl<P: Enqueue> Core<P> {
         }
     }
 
-    fn watch_final_release(&mut self, now: Now) {
+    fn limit_final_release(&mut self, now: Now) {
         let schedule = &mut self.schedule;
         if !self.sender.dead_letters.pauses_reading() {
             schedule.final_release_since = None;
@@ -286,7 +288,7 @@ impl<P: Enqueue> Core<P> {
         if now.since(since) >= FINAL_RELEASE {
             schedule.final_release_since = None;
             self.sender.dead_letters.give_up_final_release();
-            schedule.pause_until = now.instant + LOOK_AGAIN;
+            schedule.pause_until = now.instant + POLL_AGAIN;
         }
     }
 
@@ -304,7 +306,7 @@ impl<P: Enqueue> Core<P> {
                     Doing::Taking => self.sender.not_taken(),
                     Doing::Fetching => {
                         self.schedule.fetch.clear();
-                        self.schedule.look = true;
+                        self.schedule.poll = true;
                     }
                     _ => {}
                 }
@@ -313,7 +315,7 @@ impl<P: Enqueue> Core<P> {
         };
         self.schedule.pauses.reset();
         if std::mem::take(&mut self.schedule.is_failing) {
-            self.schedule.trouble = None;
+            self.schedule.error = None;
             info!("dead letters can be written and read again");
         }
         match done {
@@ -326,17 +328,17 @@ impl<P: Enqueue> Core<P> {
                 if letters.is_empty() {
                     left.clear();
                 }
-                self.schedule.look |= left.is_empty();
+                self.schedule.poll |= left.is_empty();
                 self.sender
                     .fetched(&mut self.ledger, &self.relations, letters);
             }
-            Reply::Looked(looked) => self.on_looked(now, &looked),
+            Reply::Polled(polled) => self.on_polled(now, &polled),
             Reply::Opened(next) => {
                 let (topic, _) = self.schedule.opening.remove(0);
                 self.schedule
                     .opening
                     .extend(next.map(|after| (topic, after)));
-                self.schedule.look = true;
+                self.schedule.poll = true;
             }
             Reply::Retired { gone, next } => {
                 self.schedule.retire_after = next.unwrap_or(0);
@@ -364,23 +366,23 @@ impl<P: Enqueue> Core<P> {
                 }
             };
             match write {
-                Write::NewLetter(new_letter) => {
+                Write::NewDeadLetter(new_letter) => {
                     if let (Some(fault), Some(noted)) = (&new_letter.fault, noted) {
-                        tell_kept(new_letter, fault, noted.id);
+                        log_stored(new_letter, fault, noted.id);
                     }
-                    self.schedule.look |= new_letter.behind.is_none();
-                    // A look counts what else changes.
+                    self.schedule.poll |= new_letter.behind.is_none();
+                    // A poll counts what else changes.
                     if let Some(counts) = &mut self.schedule.counts {
                         counts.held += u64::from(new_letter.behind.is_some() && noted.is_some());
                     }
                 }
                 Write::Fail(failure) => {
-                    tell_failed(failure);
-                    self.schedule.look = true;
+                    log_failed(failure);
+                    self.schedule.poll = true;
                 }
                 Write::Resolve { id } => {
                     debug!(id, "dead letter resolved");
-                    self.schedule.look = true;
+                    self.schedule.poll = true;
                 }
                 Write::Return { .. } | Write::Move { .. } => {}
             }
@@ -416,7 +418,7 @@ impl<P: Enqueue> Core<P> {
             noted,
         };
         let copy = match write {
-            Write::NewLetter(new_letter) if noted.is_new() => {
+            Write::NewDeadLetter(new_letter) if noted.is_new() => {
                 let Some(fault) = &new_letter.fault else {
                     return;
                 };
@@ -433,14 +435,14 @@ impl<P: Enqueue> Core<P> {
             }
             Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
                 let Some(letter) = &row.letter else { return };
-                let parts = self.sender.parts_of_letter(row);
+                let stored_row = self.sender.stored_row_of_letter(row);
                 Copy::of(&Details {
                     event_id: letter.event_id.as_deref(),
                     place: letter.place,
-                    topic: &parts.topic,
-                    key: parts.key.as_deref(),
-                    stored: parts.stored.as_ref(),
-                    raw: parts.raw.as_ref().map(|raw| &raw.columns),
+                    topic: &stored_row.topic,
+                    key: stored_row.key.as_deref(),
+                    stored: stored_row.stored.as_ref(),
+                    raw: stored_row.raw.as_ref().map(|raw| &raw.columns),
                     ..details(&letter.outbox, &failure.fault)
                 })
             }
@@ -449,25 +451,25 @@ impl<P: Enqueue> Core<P> {
         self.commands.push(Command::Copy(copy));
     }
 
-    fn on_looked(&mut self, now: Now, looked: &Looked) {
+    fn on_polled(&mut self, now: Now, polled: &Polled) {
         let schedule = &mut self.schedule;
-        schedule.look_took = now.since(schedule.looked_at);
+        schedule.poll_took = now.since(schedule.polled_at);
         let is_idle =
-            looked.replaying.is_empty() && looked.first.is_empty() && looked.ignored.is_empty();
-        schedule.idle_looks = match is_idle {
-            true => (schedule.idle_looks + 1).min(IDLE_LOOKS),
+            polled.replaying.is_empty() && polled.first.is_empty() && polled.ignored.is_empty();
+        schedule.idle_polls = match is_idle {
+            true => (schedule.idle_polls + 1).min(IDLE_POLLS),
             false => 0,
         };
-        schedule.due = looked
+        schedule.due = polled
             .next_due
             .and_then(|after| now.instant.checked_add(after));
-        let is_seen = |id: i64| looked.ignored.iter().any(|letter| letter.id == id);
+        let is_seen = |id: i64| polled.ignored.iter().any(|letter| letter.id == id);
         schedule.acted_on.retain(|(id, _)| !is_seen(*id));
-        schedule.fetch = self.sender.looked(&self.ledger, looked);
+        schedule.fetch = self.sender.polled(&self.ledger, polled);
         // Those that were named first come first, unless none of them can be sent now.
-        let next = looked.next.filter(|_| schedule.fetch.is_empty());
-        schedule.look_after = next.unwrap_or(0);
-        schedule.counts = Some(looked.counts);
+        let next = polled.next.filter(|_| schedule.fetch.is_empty());
+        schedule.poll_after = next.unwrap_or(0);
+        schedule.counts = Some(polled.counts);
     }
 
     fn letters_fail(&mut self, now: Now, doing: Doing, error: &anyhow::Error) {
@@ -485,14 +487,14 @@ impl<P: Enqueue> Core<P> {
         let pause = self.random.up_to(schedule.pauses.longest());
         schedule.pause_until = now.instant + pause;
         if doing == Doing::Writing {
-            schedule.trouble = Some(text.clone());
+            schedule.error = Some(text.clone());
         }
         self.last_error = Some(text);
     }
 }
 
 /// Of a closed topic only the topic is told, as all its events become letters.
-fn tell_kept(new_letter: &NewLetter, fault: &Fault, id: i64) {
+fn log_stored(new_letter: &NewDeadLetter, fault: &Fault, id: i64) {
     let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
     let Fault { class, code, text } = fault;
     let position = new_letter.place.position;
@@ -508,7 +510,7 @@ fn tell_kept(new_letter: &NewLetter, fault: &Fault, id: i64) {
     }
 }
 
-fn tell_failed(failure: &model::Failure) {
+fn log_failed(failure: &model::Failure) {
     let Fault { class, code, text } = &failure.fault;
     let (id, dead) = (failure.id, failure.is_dead());
     match *class {

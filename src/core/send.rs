@@ -50,7 +50,7 @@ use self::{
     unavailable::unavailable,
 };
 pub use self::{
-    dead_letters::{LetterState, Task},
+    dead_letters::{DeadLetterState, Task},
     poison::{MAX_HELD_ROWS, Poison},
     releasing::Named,
     stored_row::StoredRow,
@@ -121,7 +121,7 @@ pub struct Sender<P> {
     oversized_rows: usize,
     /// All records of a batch that was too large were taken alone.
     batches_too_large: bool,
-    pub dead_letters: LetterState,
+    pub dead_letters: DeadLetterState,
     suspicions: Suspicions,
     /// How many records got the time of their sending, and the topic of the last one.
     stamped: (u64, usize),
@@ -137,7 +137,7 @@ impl<P: Enqueue> Sender<P> {
         main: P,
         probe: P,
         partitioner: Partitioner,
-        dead_letters: LetterState,
+        dead_letters: DeadLetterState,
         now: Now,
     ) -> Self {
         Sender {
@@ -510,8 +510,8 @@ impl<P: Enqueue> Sender<P> {
     }
 }
 
-fn sent(parked: Storing) -> Sent {
-    match parked {
+fn sent(storing: Storing) -> Sent {
+    match storing {
         Storing::Yes => Sent::Gone,
         Storing::Stop => Sent::Poison,
     }

@@ -27,7 +27,7 @@ pub struct Start {
     pub types: Types,
     pub epoch: i64,
     /// `None`: no dead letter is read or written.
-    pub letters: Option<OwnLetters>,
+    pub letters: Option<OwnDeadLetters>,
     /// How far positions are recorded as ours.
     pub reserved: Lsn,
     /// System identifier and timeline.
@@ -44,7 +44,7 @@ pub struct Start {
 
 /// What is known of dead letters before rows are read.
 #[derive(Debug)]
-pub struct OwnLetters {
+pub struct OwnDeadLetters {
     /// In whose name they are read and written.
     pub owner: Owner,
     pub loaded: Loaded,

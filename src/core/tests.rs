@@ -11,7 +11,7 @@ use crate::{
     config::{DeadLetters, Delivery},
     core::{
         dead_letter::{
-            model::{Fate, Loaded, Looked, Owner},
+            model::{Fate, Loaded, Owner, Polled},
             requests::{Reply, Request, Written},
         },
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
@@ -315,7 +315,7 @@ impl Run {
                 Command::NoteRows(reached) => self.notes.push(reached),
                 Command::Letters(_, request) => {
                     let done = match request {
-                        Request::Look(_) => Reply::Looked(Looked::default()),
+                        Request::Poll(_) => Reply::Polled(Polled::default()),
                         Request::Retire(..) => Reply::Retired {
                             gone: 0,
                             next: None,
@@ -786,14 +786,14 @@ fn a_stream_that_broke_left_rows_unless_the_slot_was_seen_behind_them_or_is_anot
     assert!(!run.core.has_left_rows(), "they are the other publisher's");
 }
 
-fn no_letters() -> OwnLetters {
+fn no_letters() -> OwnDeadLetters {
     let owner = Owner {
         slot: "walpost".into(),
         epoch: 1,
         timeline: 1,
         generation: 1,
     };
-    OwnLetters {
+    OwnDeadLetters {
         owner,
         loaded: Loaded::default(),
     }
@@ -928,7 +928,7 @@ fn written(request: Request, durable: Lsn) -> Reply {
 fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() {
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);
-    let (mut request, mut count, mut looks) = (None, 0, 0);
+    let (mut request, mut count, mut polls) = (None, 0, 0);
     for number in 0..10 {
         // Their topic's name isn't one.
         for frame in transaction_to("no topic", number) {
@@ -939,9 +939,9 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
                 count += writes.len();
                 Some(written(Request::Write(writes), Lsn::ZERO))
             }
-            Some(Request::Look(_)) => {
-                looks += 1;
-                Some(Reply::Looked(Looked::default()))
+            Some(Request::Poll(_)) => {
+                polls += 1;
+                Some(Reply::Polled(Polled::default()))
             }
             Some(other) => panic!("{other:?}"),
             None => None,
@@ -958,15 +958,15 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
             _ => None,
         });
     }
-    assert!(count > ROWS && looks > 1, "{count} written, {looks} looks");
+    assert!(count > ROWS && polls > 1, "{count} written, {polls} polls");
 }
 
 /// Any role may write them.
 #[test]
-fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
+fn messages_that_no_action_is_behind_cause_ever_fewer_polls() {
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);
-    let mut looks = 0;
+    let mut polls = 0;
     for _ in 0..60 * 20 {
         run.pass(TICK);
         run.core.schedule.wake(run.now, b"");
@@ -974,9 +974,9 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
         run.core.turn(run.now, &mut commands).unwrap();
         for command in commands {
             let done = match command {
-                Command::Letters(_, Request::Look(_)) => {
-                    looks += 1;
-                    Reply::Looked(Looked::default())
+                Command::Letters(_, Request::Poll(_)) => {
+                    polls += 1;
+                    Reply::Polled(Polled::default())
                 }
                 Command::Letters(_, Request::Retire(..)) => Reply::Retired {
                     gone: 0,
@@ -987,5 +987,5 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
             run.handle(Event::Letters(Box::new(Ok(done))));
         }
     }
-    assert!((10..100).contains(&looks), "{looks} in a minute");
+    assert!((10..100).contains(&polls), "{polls} in a minute");
 }

@@ -40,7 +40,7 @@ pub struct Kafka {
     /// Since when there is any.
     since: Option<Instant>,
     /// It was warned of.
-    is_told: bool,
+    is_logged: bool,
     /// When a refused login was last warned of.
     refused_at: Option<Instant>,
 }
@@ -84,7 +84,7 @@ impl<P: Enqueue> Core<P> {
                 .is_some_and(|at| now.since(at) < REFUSED_AGAIN);
         if before != Some(kind) && !repeated {
             warn!("kafka {text}; waiting");
-            kafka.is_told = true;
+            kafka.is_logged = true;
             if kind == Trouble::Refused {
                 kafka.refused_at = Some(now.instant);
             }
@@ -100,7 +100,7 @@ impl<P: Enqueue> Core<P> {
         let Some((kind, _)) = self.kafka.trouble.take() else {
             return;
         };
-        if std::mem::take(&mut self.kafka.is_told) {
+        if std::mem::take(&mut self.kafka.is_logged) {
             let brokers = &self.settings.brokers;
             match kind {
                 // Another one may still refuse the login.

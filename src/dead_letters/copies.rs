@@ -41,23 +41,23 @@ pub type Failed = Box<dyn Fn(&str) + Send + Sync>;
 pub struct Copies {
     /// In KiB; a copy takes at least one. What bounds the channel, too.
     room: Arc<Semaphore>,
-    orders: UnboundedSender<(Copy, Permit)>,
+    requests: UnboundedSender<(Copy, Permit)>,
     fate: Arc<Fate>,
 }
 
 impl Copies {
     pub fn to(topic: &str, settings: Settings, failed: Failed) -> Copies {
-        let (orders, ordered) = unbounded_channel();
+        let (requests, requested) = unbounded_channel();
         let fate = Arc::new(Fate {
             topic: topic.to_owned(),
             failed,
             fails: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
         });
-        tokio::spawn(publish(ordered, settings, fate.clone()));
+        tokio::spawn(publish(requested, settings, fate.clone()));
         Copies {
             room: Arc::new(Semaphore::new(ROOM_KIBIBYTES as usize)),
-            orders,
+            requests,
             fate,
         }
     }
@@ -71,10 +71,10 @@ impl Copies {
             .try_acquire_many_owned(kibibytes.min(ROOM_KIBIBYTES))
         {
             Ok(permit) => {
-                if self.orders.send((copy, Box::new(permit))).is_err() {
+                if self.requests.send((copy, Box::new(permit))).is_err() {
                     (self.fate.failed)("no_producer");
                     self.fate
-                        .say("internal error: the task that publishes copies ended");
+                        .log("internal error: the task that publishes copies ended");
                 }
             }
             Err(_) => self.fate.failed(Code::QueueFull),
@@ -106,10 +106,10 @@ impl Fate {
     fn failed(&self, code: Code) {
         let code = code_name(code);
         (self.failed)(&code);
-        self.say(&code);
+        self.log(&code);
     }
 
-    fn say(&self, reason: &str) {
+    fn log(&self, reason: &str) {
         if !self.fails.swap(true, Ordering::Relaxed) {
             warn!(
                 topic = self.topic,
@@ -131,13 +131,13 @@ impl Fate {
 type Producer = ThreadedProducer<Context>;
 
 async fn publish(
-    mut orders: UnboundedReceiver<(Copy, Permit)>,
+    mut requests: UnboundedReceiver<(Copy, Permit)>,
     settings: Settings,
     fate: Arc<Fate>,
 ) {
     let settings = Arc::new(settings);
     let mut producer: Option<Producer> = None;
-    while let Some((copy, permit)) = orders.recv().await {
+    while let Some((copy, permit)) = requests.recv().await {
         if fate.is_over.swap(false, Ordering::Relaxed)
             && let Some(old) = producer.take()
         {
@@ -154,12 +154,12 @@ async fn publish(
                 Ok(Ok(producer)) => Some(producer),
                 Ok(Err(error)) => {
                     (fate.failed)("no_producer");
-                    fate.say(&format!("{error:#}"));
+                    fate.log(&format!("{error:#}"));
                     continue;
                 }
                 Err(error) => {
                     (fate.failed)("no_producer");
-                    fate.say(&format!("internal error: {error}"));
+                    fate.log(&format!("internal error: {error}"));
                     continue;
                 }
             };

@@ -16,7 +16,7 @@ pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
-pub use select::{Selection, content_bytes, ids, moment, page};
+pub use select::{Selection, content_bytes, ids, page, parse_time};
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};
 use crate::{
@@ -58,15 +58,15 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     let Some(code) = error.code().cloned() else {
         return error.into();
     };
-    let said = explain(error);
+    let cause = explain(error);
     let stop: Stop = if code == SqlState::UNDEFINED_TABLE || code == SqlState::UNDEFINED_FUNCTION {
         stop!(
             Exit::Slot,
-            "database {database} has no table of dead letters: {said:#}; `walpost init` creates or migrates schema walpost"
+            "database {database} has no table of dead letters: {cause:#}; `walpost init` creates or migrates schema walpost"
         )
     } else if code == SqlState::INSUFFICIENT_PRIVILEGE {
-        let said = format!("{said:#}");
-        let (tables, functions) = match said.contains("consumer_") {
+        let cause = format!("{cause:#}");
+        let (tables, functions) = match cause.contains("consumer_") {
             true => (
                 "walpost.consumer_dead_letter, walpost.consumer_position",
                 "walpost.consumer_replay(bigint), walpost.consumer_ignore(bigint, text)",
@@ -78,21 +78,21 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
         };
         stop!(
             Exit::Error,
-            "{said}; let its owner grant the rights of an operator: GRANT USAGE ON SCHEMA walpost TO {user}; GRANT SELECT ON \
+            "{cause}; let its owner grant the rights of an operator: GRANT USAGE ON SCHEMA walpost TO {user}; GRANT SELECT ON \
              {tables}, walpost.audit_log TO {user}; GRANT EXECUTE ON FUNCTION {functions} TO {user}"
         )
     } else if code == SqlState::READ_ONLY_SQL_TRANSACTION {
         stop!(
             Exit::Error,
-            "{said:#}: the server is a standby or read-only; connect to the primary"
+            "{cause:#}: the server is a standby or read-only; connect to the primary"
         )
     } else if code == SqlState::LOCK_NOT_AVAILABLE {
         stop!(
             Exit::Error,
-            "{said:#}: another session has locked the dead letter for {LOCK_TIMEOUT}; look at pg_stat_activity, then try again"
+            "{cause:#}: another session has locked the dead letter for {LOCK_TIMEOUT}; look at pg_stat_activity, then try again"
         )
     } else {
-        return said;
+        return cause;
     };
     stop.into()
 }

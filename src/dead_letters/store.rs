@@ -23,7 +23,7 @@ pub use self::{
     find::{Source, find_event},
     giant::{Moved, STATEMENT_TIMEOUT},
     load::{Loading, load, load_page},
-    poll::{Closed, look, opened, retire},
+    poll::{Closed, opened, poll, retire},
     take::take,
     write::write,
 };
@@ -44,7 +44,7 @@ impl From<tokio_postgres::Error> for Refused {
 
 /// The order of letters, of `walpost.dead_letter d`. Without the `d` a position that is selected as
 /// text would be ordered as text, and 0/10000000 come before 0/F000000.
-const BY_PLACE: &str = "d.life, d.position_lsn, d.position_ordinal";
+const BY_POSITION: &str = "d.life, d.position_lsn, d.position_ordinal";
 
 /// A payload that is too large to come with its row is left out; its length tells.
 const COLUMNS: &str = "d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::text, d.position_ordinal, d.event_id,

@@ -259,9 +259,9 @@ impl Task {
             Request::Take(take) => store::take(client, owner, take, moved)
                 .await
                 .map(|taken| Step::Reply(Reply::Taken(taken))),
-            Request::Look(look) => store::look(client, owner, look, &mut self.closed)
+            Request::Poll(poll) => store::poll(client, owner, poll, &mut self.closed)
                 .await
-                .map(|looked| Step::Reply(Reply::Looked(looked))),
+                .map(|polled| Step::Reply(Reply::Polled(polled))),
             Request::Fetch { ids, max_bytes } => {
                 fetch(client, owner, &self.sources, ids, *max_bytes, moved)
                     .await

@@ -5,7 +5,7 @@ use anyhow::anyhow;
 use super::Driver;
 use crate::{
     core::{
-        OwnLetters,
+        OwnDeadLetters,
         dead_letter::{
             model::Owner,
             requests::{Reply, Request, RequestError},
@@ -23,13 +23,13 @@ impl Driver {
         owner: Owner,
         confirmed: Lsn,
         repeats_to: Option<Lsn>,
-    ) -> Result<OwnLetters, Failure> {
+    ) -> Result<OwnDeadLetters, Failure> {
         let request = Request::Load {
             confirmed,
             repeats_to,
         };
         match self.writer.request_now(owner.clone(), request).await {
-            Ok(Reply::Loaded(loaded)) => Ok(OwnLetters {
+            Ok(Reply::Loaded(loaded)) => Ok(OwnDeadLetters {
                 owner,
                 loaded: *loaded,
             }),

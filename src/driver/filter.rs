@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use crate::core::{
-    dead_letter::again::WithLetter,
+    dead_letter::again::WithDeadLetter,
     pgoutput::Tuple,
     record::{mapper::Mapper, relation::Shape, row::OutboxRow},
 };
@@ -13,7 +13,7 @@ pub struct Filter {
     /// Topic and key of each held key of the table.
     pub held: HashSet<(String, Vec<u8>)>,
     /// Events whose letters are open or ignored.
-    pub letters: WithLetter,
+    pub letters: WithDeadLetter,
     mapper: Mapper,
 }
 
@@ -27,7 +27,7 @@ pub enum Filtered {
 }
 
 impl Filter {
-    pub fn new(held: HashSet<(String, Vec<u8>)>, letters: WithLetter) -> Filter {
+    pub fn new(held: HashSet<(String, Vec<u8>)>, letters: WithDeadLetter) -> Filter {
         Filter {
             held,
             letters,
@@ -35,7 +35,7 @@ impl Filter {
         }
     }
 
-    pub fn look(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
+    pub fn apply(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
         if self.held.is_empty() && self.letters.is_empty() {
             return Filtered::Passes;
         }

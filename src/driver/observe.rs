@@ -36,7 +36,7 @@ const STAY: &str = "; its dead letters have reached dead_letters.max_held_rows, 
     blocks other topics once in_flight_rows wait: create the topic or grant the right to write to it";
 
 /// A topic that stays closed is named again this often, if more events wait for it.
-const TOLD_AGAIN: Duration = Duration::from_secs(60);
+const WARN_AGAIN: Duration = Duration::from_secs(60);
 
 /// A closed topic as the log has it.
 struct Warned {
@@ -67,8 +67,8 @@ pub struct Observer {
     ahead: f64,
     /// It was said that nothing is published.
     stands: bool,
-    told_ahead: bool,
-    told_old: bool,
+    warned_ahead: bool,
+    warned_old: bool,
 }
 
 impl Observer {
@@ -91,8 +91,8 @@ impl Observer {
             notices: Notices::default(),
             ahead: 0.0,
             stands: false,
-            told_ahead: false,
-            told_old: false,
+            warned_ahead: false,
+            warned_old: false,
         }
     }
 
@@ -196,7 +196,7 @@ impl Observer {
         let state = &mut *state;
         self.ahead = state.behind.ahead();
         state.settled_rows = core.settled_rows();
-        copy(&mut state.trouble, core.slot_trouble());
+        copy(&mut state.trouble, core.slot_error());
         copy(&mut state.kafka_trouble, core.kafka_trouble());
         state.kafka_trouble_since = core.kafka_trouble_since();
         state.stuck.take_if(|(commit, _)| boundary > Some(*commit));
@@ -227,7 +227,7 @@ impl Observer {
         stream.waiting_topics = waiting;
         stream.dead_letters = core.letter_counts();
         stream.held_keys = core.sender.dead_letters.held_keys() as u64;
-        copy(&mut stream.letter_trouble, core.letter_trouble());
+        copy(&mut stream.dead_letter_error, core.dead_letter_error());
         if let Some(error) = core.take_error() {
             state.error(error);
         }
@@ -268,7 +268,7 @@ impl Observer {
     fn count_replaced_times(&mut self, core: &mut Core<Producer>) {
         if let Some((count, mapping)) = core.sender.take_ahead() {
             self.metrics.replaced_times("ahead", count);
-            if !std::mem::replace(&mut self.told_ahead, true) {
+            if !std::mem::replace(&mut self.warned_ahead, true) {
                 warn!(
                     table = %mapping.table,
                     "rows have a time later than their commit; their records get the commit's time. `walpost check` shows whether the \
@@ -278,7 +278,7 @@ impl Observer {
         }
         if let Some((count, topic)) = core.sender.take_stamped() {
             self.metrics.replaced_times("old", count);
-            if !std::mem::replace(&mut self.told_old, true) {
+            if !std::mem::replace(&mut self.warned_old, true) {
                 let topic = &core.sender.topics.get(topic).name;
                 info!(
                     %topic,
@@ -308,14 +308,18 @@ impl Observer {
                 reason += STAY;
             }
             let name = &topic.name;
-            match self.warned.iter_mut().find(|told| told.number == number) {
-                Some(told) if told.reason == reason => {
-                    if told.rows != rows && now.duration_since(told.at) >= TOLD_AGAIN {
-                        (told.rows, told.at) = (rows, now);
+            match self
+                .warned
+                .iter_mut()
+                .find(|earlier| earlier.number == number)
+            {
+                Some(earlier) if earlier.reason == reason => {
+                    if earlier.rows != rows && now.duration_since(earlier.at) >= WARN_AGAIN {
+                        (earlier.rows, earlier.at) = (rows, now);
                         warn!(topic = %name, reason, rows, letters, "rows still wait for their topic");
                     }
                 }
-                told => {
+                earlier => {
                     let fix = (self.tools)().open(name, &topic.state);
                     warn!(topic = %name, reason, fix, "rows wait for their topic");
                     let warned = Warned {
@@ -324,8 +328,8 @@ impl Observer {
                         rows,
                         at: now,
                     };
-                    match told {
-                        Some(told) => *told = warned,
+                    match earlier {
+                        Some(earlier) => *earlier = warned,
                         None => self.warned.push(warned),
                     }
                 }
@@ -343,8 +347,8 @@ impl Observer {
             });
         }
         let topics = &core.sender.topics;
-        self.warned.retain(|told| {
-            let topic = topics.get(told.number);
+        self.warned.retain(|earlier| {
+            let topic = topics.get(earlier.number);
             if topic.state == TopicState::Open {
                 info!(topic = %topic.name, "the topic accepts records again");
             }

@@ -16,9 +16,9 @@ use super::{
 };
 use crate::{
     core::{
-        Event, OwnLetters, Start, TICK,
+        Event, OwnDeadLetters, Start, TICK,
         dead_letter::{
-            model::{Fate, Fault, Loaded, Looked, NewLetter, Owner, Taken, Write},
+            model::{Fate, Fault, Loaded, NewDeadLetter, Owner, Polled, Taken, Write},
             requests::{Reply, Request, Written},
         },
         position::Lsn,
@@ -92,7 +92,7 @@ pub struct Replay {
 pub struct FailureLog(Arc<Mutex<Failures>>);
 
 impl Failures {
-    fn add(&mut self, new_letter: &NewLetter) {
+    fn add(&mut self, new_letter: &NewDeadLetter) {
         let Some(fault) = &new_letter.fault else {
             return;
         };
@@ -124,7 +124,7 @@ impl FailureLog {
         match request {
             Request::Write(writes) => {
                 let stores = writes.iter().filter_map(|write| match write {
-                    Write::NewLetter(new_letter) => Some(new_letter),
+                    Write::NewDeadLetter(new_letter) => Some(new_letter),
                     _ => None,
                 });
                 stores.for_each(|new_letter| self.failures().add(new_letter));
@@ -141,9 +141,9 @@ impl FailureLog {
                 waits_for: None,
             }),
             // As if they had letters: their next rows don't wait once more.
-            Request::Look(look) => Reply::Looked(Looked {
-                closed_topics: look.topics.into_iter().map(|topic| (topic, 1)).collect(),
-                ..Looked::default()
+            Request::Poll(poll) => Reply::Polled(Polled {
+                closed_topics: poll.topics.into_iter().map(|topic| (topic, 1)).collect(),
+                ..Polled::default()
             }),
             Request::Fetch { .. } => Reply::Fetched(Vec::new()),
             Request::Opened(..) => Reply::Opened(None),
@@ -165,12 +165,12 @@ struct Source<'a, F> {
     is_noted: bool,
     ticks: Interval,
     /// Hears from time to time how many rows were read.
-    told: F,
+    on_progress: F,
 }
 
 impl<F> Source<'_, F> {
     fn sift(&mut self, row: TableRow) {
-        let filtered = self.from.filter.look(&self.from.shape, &row.tuple);
+        let filtered = self.from.filter.apply(&self.from.shape, &row.tuple);
         self.next = Some(row).filter(|_| self.summary.takes(filtered));
     }
 }
@@ -187,7 +187,7 @@ impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
             tokio::select! {
                 biased;
                 _ = self.ticks.tick() => {
-                    (self.told)(self.summary);
+                    (self.on_progress)(self.summary);
                     // Nobody else can have these rows to publish.
                     break Event::Locked(Instant::now());
                 }
@@ -225,7 +225,7 @@ impl Driver {
         &mut self,
         from: Replay,
         shutdown: &Shutdown,
-        told: impl FnMut(&Summary),
+        on_progress: impl FnMut(&Summary),
     ) -> anyhow::Result<Summary> {
         let failure_log = from.failure_log.clone();
         self.core.sender.dead_letters.keep_only();
@@ -237,7 +237,7 @@ impl Driver {
             next: None,
             is_noted: false,
             ticks: interval(TICK),
-            told,
+            on_progress,
         };
         // What is on its way isn't waited for: running it again is all there is to do.
         let never = Shutdown::default();
@@ -279,7 +279,7 @@ fn start(shape: &Arc<Shape>) -> Start {
         tables: Vec::new(),
         types: Types::default(),
         epoch: 0,
-        letters: Some(OwnLetters {
+        letters: Some(OwnDeadLetters {
             owner,
             loaded: Loaded::default(),
         }),

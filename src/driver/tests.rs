@@ -337,7 +337,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         facts.now = jiff::Timestamp::now();
         facts.server.wal_lsn = Some(Lsn::new(end));
         facts.slot.as_mut().unwrap().confirmed_flush_lsn = Some(Lsn::new(1));
-        state.lock().looked(facts);
+        state.lock().set_facts(facts);
     };
     let is_ready = || told(&state).0.is_none().then_some(());
     let (stream, mut server) = Script::default().keepalive(100).write().await;
@@ -524,7 +524,7 @@ async fn a_topic_that_stays_missing_is_told_as_long_as_it_has_letters() {
     let number = topics.number("gone");
     topics.set_letters(number, 5);
     topics.answer(number, TopicState::Missing);
-    topics.watch_closed(clock());
+    topics.monitor_closed(clock());
     let [waiting] = &driver.observer.waiting_topics(&driver.core, Instant::now())[..] else {
         panic!("not told");
     };

@@ -77,13 +77,13 @@ pub struct Client {
 }
 
 /// What the server says of the slot and of its dead letters; `None` where it doesn't.
-type Looked = (Option<SlotFacts>, Option<Counted>);
+type Queried = (Option<SlotFacts>, Option<Counted>);
 
 /// What those who need no token share.
 #[derive(Default)]
 pub struct Anybody {
     /// When the server was last asked for `/api/status`, and what it said.
-    looked: Mutex<Option<(Instant, Looked)>>,
+    queried: Mutex<Option<(Instant, Queried)>>,
 }
 
 #[derive(Clone)]
@@ -107,8 +107,8 @@ impl Probed for Shared {
         Some(self.state.lock().stream.as_ref()?.turned)
     }
 
-    fn not_ready(&self, tells: bool) -> Option<String> {
-        self.state(tells).not_ready(self.not_ready_after)
+    fn not_ready(&self, shows_errors: bool) -> Option<String> {
+        self.state(shows_errors).not_ready(self.not_ready_after)
     }
 
     fn metrics_text(&self) -> String {
@@ -127,17 +127,17 @@ impl Probed for Shared {
 
 impl Shared {
     /// The state of now, with what errors say or without it.
-    fn state(&self, tells: bool) -> Snapshot {
+    fn state(&self, shows_errors: bool) -> Snapshot {
         let state = self.state.lock();
-        match tells {
+        match shows_errors {
             true => state.clone(),
             false => state.without_errors(),
         }
     }
 
-    async fn look(&self) -> Looked {
-        let mut looked = self.anybody.looked.lock().await;
-        if let Some((at, known)) = &*looked
+    async fn query(&self) -> Queried {
+        let mut queried = self.anybody.queried.lock().await;
+        if let Some((at, known)) = &*queried
             && at.elapsed() < FRESH
         {
             return known.clone();
@@ -148,7 +148,7 @@ impl Shared {
         );
         let counted = counted.ok().and_then(Result::ok).flatten();
         let now = (fresh.ok().flatten(), counted);
-        *looked = Some((Instant::now(), now.clone()));
+        *queried = Some((Instant::now(), now.clone()));
         now
     }
 }
@@ -224,9 +224,9 @@ async fn status(
     headers: HeaderMap,
 ) -> Json<StatusObject> {
     // Facts first: what was confirmed then is never above what was received a moment later.
-    let (fresh, counted) = shared.look().await;
-    let tells = shared.tells(&headers, &client);
-    let state = shared.state(tells);
+    let (fresh, counted) = shared.query().await;
+    let shows_errors = shared.shows_errors(&headers, &client);
+    let state = shared.state(shows_errors);
     let known = || {
         Some(Counted {
             letters: state.stream.as_ref()?.dead_letters?,
@@ -240,7 +240,7 @@ async fn status(
     let lag = facts.and_then(SlotFacts::confirmed_lag_bytes);
     let publisher = PublisherPart::of(&state, lag, shared.not_ready_after);
     let mut object = object(&shared.names, facts, counted, Some(&publisher));
-    if let Some(holder) = object.holder.as_mut().filter(|_| !tells) {
+    if let Some(holder) = object.holder.as_mut().filter(|_| !shows_errors) {
         (holder.client, holder.application) = (None, None);
     }
     Json(object)

@@ -15,7 +15,7 @@ use self::behind::Behind;
 use super::wal::Forecast;
 use crate::{
     core::{
-        dead_letter::model::LetterCounts,
+        dead_letter::model::DeadLetterCounts,
         ledger::{Seq, row_count},
         position::{Lsn, PgTime},
     },
@@ -94,11 +94,11 @@ pub struct Streaming {
     pub waits: Option<String>,
     pub waiting_topics: Vec<WaitingTopic>,
     /// As last counted; `None` before that.
-    pub dead_letters: Option<LetterCounts>,
+    pub dead_letters: Option<DeadLetterCounts>,
     /// Keys whose later rows wait behind a letter.
     pub held_keys: u64,
     /// Why no dead letter can be written; cleared when one can.
-    pub letter_trouble: Option<String>,
+    pub dead_letter_error: Option<String>,
     /// When the last check began that found slot and publication right.
     pub checked: Instant,
     /// Since when nothing may be sent.
@@ -128,7 +128,7 @@ impl Streaming {
             waiting_topics: Vec::new(),
             dead_letters: None,
             held_keys: 0,
-            letter_trouble: None,
+            dead_letter_error: None,
             checked: now,
             suspended: None,
             turned: now,
@@ -173,9 +173,9 @@ impl State {
 
 impl Snapshot {
     /// What a look at the server found.
-    pub fn looked(&mut self, mut facts: SlotFacts) {
+    pub fn set_facts(&mut self, mut facts: SlotFacts) {
         let now = Instant::now();
-        self.behind.look(&facts, now);
+        self.behind.observe(&facts, now);
         let end = facts.server.wal_lsn.filter(|_| !facts.server.in_recovery);
         match (end, facts.retained_bytes()) {
             (Some(end), Some(retained)) => self.forecast.add(now, end.bytes(), retained),
@@ -243,8 +243,8 @@ impl Snapshot {
         }
         if let Some(stream) = &mut state.stream {
             stream.server_warning = None;
-            let trouble = stream.letter_trouble.take();
-            stream.letter_trouble = trouble.map(|_| short("dead letters cannot be written"));
+            let trouble = stream.dead_letter_error.take();
+            stream.dead_letter_error = trouble.map(|_| short("dead letters cannot be written"));
         }
         state
     }
@@ -289,7 +289,7 @@ impl Snapshot {
                 suspended.as_secs()
             ));
         }
-        if let Some(trouble) = &stream.letter_trouble {
+        if let Some(trouble) = &stream.dead_letter_error {
             return Some(trouble.clone());
         }
         if !stream.waiting_topics.is_empty() {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    core::{dead_letter::model::LetterCounts, position::Lsn},
+    core::{dead_letter::model::DeadLetterCounts, position::Lsn},
     dead_letters::operator::Counted,
     observe::{
         snapshot::{Role, Snapshot, Streaming},
@@ -36,7 +36,7 @@ pub struct StatusObject {
     pub drain_eta_seconds: Option<f64>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
-    pub dead_letters: Option<LetterCounts>,
+    pub dead_letters: Option<DeadLetterCounts>,
     pub held_keys: Option<u64>,
     /// Rows of a table that are published before the stream; `null` without any.
     #[serde(default)]
@@ -319,10 +319,10 @@ mod tests {
 
     fn letters() -> Counted {
         Counted {
-            letters: LetterCounts {
+            letters: DeadLetterCounts {
                 dead: 1,
                 held: 3,
-                ..LetterCounts::default()
+                ..DeadLetterCounts::default()
             },
             held_keys: 1,
         }

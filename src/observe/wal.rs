@@ -106,7 +106,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
     if let Some(kafka) = &state.kafka_trouble {
         return Some(format!("kafka {kafka}"));
     }
-    if let Some(trouble) = &stream.letter_trouble {
+    if let Some(trouble) = &stream.dead_letter_error {
         return Some(format!("letters cannot be written: {trouble}"));
     }
     if let Some(topic) = stream.waiting_topics.iter().find(|topic| topic.holds_slot) {
@@ -161,11 +161,11 @@ pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
             state.slot = None;
             return;
         };
-        state.looked(facts.clone());
+        state.set_facts(facts.clone());
         // Lost or missing: that is said elsewhere, and is no danger that is over.
         let is_lost = facts.retained_bytes().is_none();
-        let is_told_by_another = state.role == Role::Standby && facts.holder.is_some();
-        if is_lost || is_told_by_another {
+        let is_reported_by_another = state.role == Role::Standby && facts.holder.is_some();
+        if is_lost || is_reported_by_another {
             return;
         }
         let danger = Wal::of(&state, not_ready_after).danger(&slot, warn_before);

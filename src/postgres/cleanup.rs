@@ -360,7 +360,7 @@ pub async fn note_before(
     application: &str,
 ) -> anyhow::Result<()> {
     for mapping in mappings {
-        let reader = Reader::look(info, mapping, application).await?;
+        let reader = Reader::describe(info, mapping, application).await?;
         // Nobody may want rows to be removed.
         if reading::may_read(reader.client(), &mapping.table).await {
             let limits = Limits {

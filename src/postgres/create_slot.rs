@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How often to look who is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// How long a cancelled creation may take to answer.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,7 +99,7 @@ async fn create(
                         blamed(&waiting_for)
                     ))?;
                 }
-                () = sleep(LOOK_EVERY) => {
+                () = sleep(POLL_EVERY) => {
                     let blockers = blockers(client, pid).await.map_err(Failure::Passing)?;
                     if waiting_for.is_empty() && !blockers.is_empty() {
                         let blamed = blamed(&blockers);

@@ -140,7 +140,7 @@ fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
     Ok(RowPlace(place))
 }
 
-fn moment(at: Timestamp) -> String {
+fn time_literal(at: Timestamp) -> String {
     format!("{}::timestamptz", literal(&at.to_string()))
 }
 
@@ -202,8 +202,8 @@ impl Reader {
         to: Option<Timestamp>,
     ) -> Result<(), String> {
         let time = self.time(column)?;
-        let from = from.map(|from| format!("{time} >= {}", moment(from)));
-        let to = to.map(|to| format!("{time} < {}", moment(to)));
+        let from = from.map(|from| format!("{time} >= {}", time_literal(from)));
+        let to = to.map(|to| format!("{time} < {}", time_literal(to)));
         self.within.extend(from.into_iter().chain(to));
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Reader {
         let column = self.time_column.as_deref();
         let time = column.ok_or_else(|| "no column has role occurred_at".to_owned());
         match time.and_then(|column| self.time(column)) {
-            Ok(time) => Ok(format!("{time} >= {}", moment(at))),
+            Ok(time) => Ok(format!("{time} >= {}", time_literal(at))),
             Err(why) => Err(stop!(
                 Exit::Usage,
                 "the times of the rows of {} are not known: {why}",

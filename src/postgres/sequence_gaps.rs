@@ -16,7 +16,7 @@ const NAMED: usize = 20;
 /// Numbers without a row among those that were taken since a horizon. A deleted row leaves one, and so
 /// does a transaction that was rolled back: nothing tells the two apart.
 #[derive(Clone, Debug)]
-pub struct Numbers {
+pub struct SequenceGaps {
     pub column: String,
     /// The lowest and the highest number that were looked at.
     pub from: i64,
@@ -64,11 +64,11 @@ impl Reader {
 
     /// In the transaction of [`Reader::begin`]; `last`: taken before it. The error says why nothing
     /// can be counted.
-    pub async fn numbers(
+    pub async fn gaps_since(
         &self,
         since: Option<&Horizon>,
         last: Option<i64>,
-    ) -> anyhow::Result<Result<Numbers, String>> {
+    ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
             return Ok(Err(format!("column {column} is of type {other}")));
@@ -132,7 +132,7 @@ impl Reader {
             .first()
             .map(|row| row.try_get::<_, i64>(2))
             .transpose()?;
-        Ok(Ok(Numbers {
+        Ok(Ok(SequenceGaps {
             column: column.clone(),
             from: low,
             to: high,
@@ -146,12 +146,12 @@ impl Reader {
     /// Numbers without a row between these bounds, or where one is missing, between the lowest and the
     /// highest of the rows that were asked for. In the transaction of [`Reader::begin`]; `last`: taken
     /// before it. The error says why nothing can be counted.
-    pub async fn gone(
+    pub async fn gaps_between(
         &self,
         from: Option<i64>,
         to: Option<i64>,
         last: Option<i64>,
-    ) -> anyhow::Result<Result<Numbers, String>> {
+    ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
             return Ok(Err(format!("column {column} is of type {other}")));
@@ -194,7 +194,7 @@ impl Reader {
             .first()
             .map(|row| row.try_get::<_, i64>(2))
             .transpose()?;
-        Ok(Ok(Numbers {
+        Ok(Ok(SequenceGaps {
             column: column.clone(),
             from: low,
             to: high,

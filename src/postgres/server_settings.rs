@@ -44,7 +44,7 @@ pub struct Owner {
 }
 
 impl ServerSettings {
-    pub async fn look(
+    pub async fn query(
         client: &Client,
         names: &Names,
     ) -> Result<ServerSettings, tokio_postgres::Error> {

@@ -60,7 +60,7 @@ pub(super) fn unless_denied(
 }
 
 /// `slot::facts` for a command that ends when it may not look.
-pub async fn look(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
+pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
     facts(client, names).await.map_err(|error| {
         unless_denied(error, &format!("read the state of slot {}", names.slot), || {
             let role = ident(role);
@@ -75,12 +75,16 @@ pub async fn look(client: &Client, names: &Names, role: &str) -> anyhow::Result<
 /// The server lets go of a slot a moment after its reader ended.
 const AT_REST_WITHIN: Duration = Duration::from_secs(3);
 
-/// `look` for a command that needs a slot which nobody reads. One that is read for longer is shown
+/// `query_facts` for a command that needs a slot which nobody reads. One that is read for longer is shown
 /// so.
-pub async fn look_at_rest(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
+pub async fn query_facts_at_rest(
+    client: &Client,
+    names: &Names,
+    role: &str,
+) -> anyhow::Result<SlotFacts> {
     let deadline = Instant::now() + AT_REST_WITHIN;
     loop {
-        let facts = look(client, names, role).await?;
+        let facts = query_facts(client, names, role).await?;
         let active = facts.slot.as_ref().is_some_and(|slot| slot.active);
         if !active || Instant::now() >= deadline {
             return Ok(facts);

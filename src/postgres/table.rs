@@ -109,7 +109,7 @@ impl Reader {
         application: &str,
         limit: Duration,
     ) -> anyhow::Result<Reader> {
-        let reader = Reader::look(info, mapping, application).await?;
+        let reader = Reader::describe(info, mapping, application).await?;
         if !limit.is_zero() {
             let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
             let limits = format!(
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Reads only what the catalogue says.
-    pub async fn look(
+    pub async fn describe(
         info: &ConnInfo,
         mapping: &Arc<Mapping>,
         application: &str,

@@ -8,7 +8,7 @@ use walpost::core::{
     dead_letter::{
         again::{Cause, Known, Left, RANK, Rank},
         model::{
-            Body, DeadLetter, Fate, HeldKey, LetterCounts, Loaded, Look, Looked, Noted, Take,
+            Body, DeadLetter, DeadLetterCounts, Fate, HeldKey, Loaded, Noted, Poll, Polled, Take,
             Taken, Wanted, Write,
         },
         rule::{Candidate, Choice, choose, first_status},
@@ -78,8 +78,8 @@ impl Letters {
         }
     }
 
-    fn counts(&self) -> LetterCounts {
-        let mut counts = LetterCounts::default();
+    fn counts(&self) -> DeadLetterCounts {
+        let mut counts = DeadLetterCounts::default();
         for letter in self.rows.values() {
             counts.count(letter.status, 1);
         }
@@ -193,7 +193,7 @@ impl Letters {
     fn write_one(&mut self, write: &Write, clock: Duration) -> Fate {
         let after = |letter: &Stored| letter.status.after(write.change()?);
         let id = match write {
-            Write::NewLetter(new_letter) => {
+            Write::NewDeadLetter(new_letter) => {
                 let mut known = self.rows.iter();
                 let known = known.find(|(_, letter)| letter.place == new_letter.place);
                 let id = match known {
@@ -242,7 +242,7 @@ impl Letters {
             return Fate::Written(None);
         }
         match (write, after(letter)) {
-            (Write::NewLetter(_) | Write::Move { .. }, _) => {}
+            (Write::NewDeadLetter(_) | Write::Move { .. }, _) => {}
             (_, None) => return Fate::Written(None),
             (Write::Resolve { .. }, Some(status)) => {
                 letter.status = status;
@@ -356,8 +356,8 @@ impl Letters {
             .collect()
     }
 
-    pub fn look(&mut self, look: &Look, clock: Duration) -> Looked {
-        let mut looked = Looked::default();
+    pub fn look(&mut self, look: &Poll, clock: Duration) -> Polled {
+        let mut looked = Polled::default();
         for letter in self.rows.values_mut() {
             if !letter.status.allows(Change::Due) {
                 continue;

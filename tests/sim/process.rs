@@ -14,8 +14,8 @@ use jiff::{SignedDuration, Timestamp};
 use walpost::{
     config::Outbox,
     core::{
-        ClientReport, Command, Core, Event, Note, Now, OwnLetters, Settings, SlotNews, Start, TICK,
-        TopicQuestion,
+        ClientReport, Command, Core, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start,
+        TICK, TopicQuestion,
         dead_letter::{
             circuit_breaker::Guard,
             model::{Owner, Write},
@@ -25,7 +25,7 @@ use walpost::{
         position::Lsn,
         record::{column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
-            Enqueue, LetterState, Sender,
+            DeadLetterState, Enqueue, Sender,
             outcomes::{Settled, Source},
             partitioner::Partitioner,
             topic_settings::{Limit, Window},
@@ -160,7 +160,7 @@ pub struct Process {
     hints: Vec<Hint>,
     ticked: Duration,
     moment: Duration,
-    letters: Option<OwnLetters>,
+    letters: Option<OwnDeadLetters>,
     /// Of the last take-over: epoch and timeline.
     taken: (i64, u32),
     began_at: Lsn,
@@ -240,7 +240,7 @@ impl Process {
             copies: false,
             batch_size: 1 << 20,
         };
-        let dead_letters = LetterState::new(
+        let dead_letters = DeadLetterState::new(
             vec![5 * SECOND; setup.retries],
             setup.max_held_rows,
             Guard::new(1000, 60 * SECOND),
@@ -516,7 +516,7 @@ impl Process {
             timeline: self.taken.1,
             generation,
         };
-        self.letters = Some(OwnLetters { owner, loaded });
+        self.letters = Some(OwnDeadLetters { owner, loaded });
     }
 
     fn begins(&mut self, outside: &Outside) -> Start {
@@ -873,7 +873,7 @@ fn failed(request: Request) -> RequestError {
 
 fn tell(write: &Write) -> String {
     match write {
-        Write::NewLetter(new_letter) => {
+        Write::NewDeadLetter(new_letter) => {
             let event = new_letter.event_id.as_deref().unwrap_or_default();
             let status = if new_letter.behind.is_some() {
                 "held"
@@ -930,7 +930,7 @@ fn carry_out(
             });
             Reply::Taken(taken)
         }
-        Request::Look(look) => Reply::Looked(letters.look(look, clock)),
+        Request::Poll(look) => Reply::Polled(letters.look(look, clock)),
         Request::Fetch { ids, .. } => Reply::Fetched(letters.fetch(ids)),
         Request::Opened(topic, _) => {
             letters.opened(topic, clock, outside.dice);

@@ -90,7 +90,7 @@ pub async fn check(
 /// Where its partitions begin and end, and its settings as far as they may be asked for.
 async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, Settings)> {
     let (reader, name) = (reader(config, consumer)?, consumer.topic.clone());
-    let topic = spawn_blocking(move || start::look(&reader, &name)).await??;
+    let topic = spawn_blocking(move || start::query_topic(&reader, &name)).await??;
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     let brokers = &config.kafka.brokers;

@@ -47,8 +47,8 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     };
     let names: Vec<String> = topics.keys().cloned().collect();
     let brokers = &config.kafka.brokers;
-    let looked = match spawn_blocking(move || look(&settings, &names)).await {
-        Ok(Ok(looked)) => looked,
+    let queried = match spawn_blocking(move || query(&settings, &names)).await {
+        Ok(Ok(queried)) => queried,
         Ok(Err(error)) => {
             let message = format!("brokers {brokers}: no producer: {error:#}");
             let fix = "correct `kafka.properties`";
@@ -65,7 +65,7 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             return;
         }
     };
-    for warning in &looked.warnings {
+    for warning in &queried.warnings {
         let message = format!("kafka.properties: {warning}");
         findings.warn(
             "kafka.properties",
@@ -74,7 +74,7 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             "correct `kafka.properties`",
         );
     }
-    let tools = match &looked.brokers {
+    let tools = match &queried.brokers {
         Ok(count) => {
             let message = format!("brokers {brokers}: connected, {count} in the cluster");
             findings.pass("kafka.connect", brokers, message);
@@ -101,8 +101,8 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             .as_ref()
             .is_ok_and(|found| found.state == TopicState::Denied)
     };
-    let error = looked.fatal.as_ref();
-    if let Some(error) = error.filter(|_| !looked.topics.values().any(is_denied)) {
+    let error = queried.fatal.as_ref();
+    if let Some(error) = error.filter(|_| !queried.topics.values().any(is_denied)) {
         let message = format!("brokers {brokers}: they reject an idempotent producer: {error}");
         let allow = tools.allow_idempotence();
         let fix =
@@ -131,9 +131,9 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
         findings.warn("kafka.topics", table, message, &fix);
     }
     for (name, seen) in &topics {
-        match looked.topics.get(name) {
+        match queried.topics.get(name) {
             Some(Ok(found)) => {
-                let settings = looked.settings.get(name);
+                let settings = queried.settings.get(name);
                 let topic = Topic {
                     name,
                     seen,
@@ -160,14 +160,14 @@ pub async fn missing_topics(
     names: Vec<String>,
 ) -> anyhow::Result<BTreeMap<String, String>> {
     let settings = settings(config)?;
-    let looked = spawn_blocking(move || look(&settings, &names)).await??;
+    let queried = spawn_blocking(move || query(&settings, &names)).await??;
     let brokers = &config.kafka.brokers;
-    let count = looked
+    let count = queried
         .brokers
         .map_err(|error| anyhow!("brokers {brokers}: {error}"))?;
     let tools = Tools::new(&config.kafka, count);
     let mut missing = BTreeMap::new();
-    for (name, found) in looked.topics {
+    for (name, found) in queried.topics {
         let found = found.map_err(|error| anyhow!("topic {name}: {error}"))?;
         if found.state == TopicState::Missing {
             let create = tools.create(&name);
@@ -206,7 +206,7 @@ fn settings(config: &Config) -> anyhow::Result<ClientConfig> {
 }
 
 /// What the brokers said.
-struct Looked {
+struct Queried {
     /// About the configuration.
     warnings: Vec<String>,
     brokers: Result<usize, String>,
@@ -216,27 +216,27 @@ struct Looked {
     settings: BTreeMap<String, Settings>,
 }
 
-fn look(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Looked> {
+fn query(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Queried> {
     let cluster = Cluster::open(settings)?;
-    let mut looked = Looked {
+    let mut queried = Queried {
         brokers: cluster.brokers(PATIENCE),
         warnings: cluster.warnings(),
         fatal: None,
         topics: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
-    if looked.brokers.is_ok() {
+    if queried.brokers.is_ok() {
         for name in names {
             let found = cluster.topic(name, TOPIC_PATIENCE);
             let silent = found.is_err();
-            looked
+            queried
                 .topics
                 .insert(name.clone(), found.map_err(|error| error.to_string()));
             if silent {
                 break;
             }
         }
-        let open = looked.topics.iter().filter(|(_, found)| {
+        let open = queried.topics.iter().filter(|(_, found)| {
             found
                 .as_ref()
                 .is_ok_and(|found| found.state == TopicState::Open)
@@ -245,9 +245,9 @@ fn look(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Looked> {
         if !open.is_empty() {
             // Without the right to ask there is nothing to judge.
             let asked = cluster.settings(&open, TOPIC_PATIENCE);
-            looked.settings = Handle::current().block_on(asked).unwrap_or_default();
+            queried.settings = Handle::current().block_on(asked).unwrap_or_default();
         }
-        looked.fatal = cluster.fatal();
+        queried.fatal = cluster.fatal();
     }
-    Ok(looked)
+    Ok(queried)
 }

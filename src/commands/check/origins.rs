@@ -8,7 +8,7 @@ use crate::{
     postgres::conninfo::ConnInfo,
 };
 
-pub fn tell(
+pub fn report(
     config: &Config,
     env: &Env,
     settings: &[Setting],

@@ -15,7 +15,7 @@ use crate::postgres::{
     quote::ident,
     schema,
     server_settings::ServerSettings,
-    setup::{explain, look},
+    setup::{explain, query_facts},
     slot::{Names, Record, SlotFacts},
     timeline::History,
 };
@@ -27,7 +27,7 @@ pub async fn check(
     names: &Names,
     findings: &mut Findings,
 ) -> Option<SlotFacts> {
-    let mut facts = match look(client, names, &info.user).await {
+    let mut facts = match query_facts(client, names, &info.user).await {
         Ok(facts) => facts,
         Err(error) => {
             let error = format!("{error:#}");
@@ -47,7 +47,7 @@ pub async fn check(
             "allow the role to replicate",
         );
     }
-    let server_settings = match ServerSettings::look(client, names).await {
+    let server_settings = match ServerSettings::query(client, names).await {
         Ok(server_settings) => Some(server_settings),
         Err(error) => {
             let error = format!("cannot read the server's settings: {:#}", explain(error));

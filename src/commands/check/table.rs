@@ -139,8 +139,8 @@ impl One<'_> {
             .table
             .as_ref()
             .map_or(Ok(()), |table| columns_are_there(table, names));
-        let look = Reader::look(self.info, self.mapping, APPLICATION);
-        let reader = match within(look).await {
+        let query = Reader::describe(self.info, self.mapping, APPLICATION);
+        let reader = match within(query).await {
             Ok(reader) => reader,
             Err(error) => {
                 let message = format!("table {name}: cannot read its columns: {error:#}");
@@ -201,9 +201,9 @@ impl One<'_> {
         let columns: Vec<_> = mapping.route.template.columns().collect();
         let values = match may_read {
             true => {
-                let look = catalogue::common_values(self.client, &mapping.table, &columns);
+                let query = catalogue::common_values(self.client, &mapping.table, &columns);
                 // Only a help: without statistics the rows at hand have to do.
-                within(look).await.unwrap_or_default()
+                within(query).await.unwrap_or_default()
             }
             false => Default::default(),
         };

@@ -26,7 +26,7 @@ use crate::{
 const FARED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Between two looks at what became of the letters.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// What came of each letter.
 #[derive(Debug, Default, Serialize)]
@@ -60,10 +60,10 @@ impl Report {
 
     fn done(&mut self, id: i64, status: String) -> anyhow::Result<()> {
         let text = status.clone();
-        self.told(id, status, &text)
+        self.add(id, status, &text)
     }
 
-    fn told(&mut self, id: i64, status: String, text: &str) -> anyhow::Result<()> {
+    fn add(&mut self, id: i64, status: String, text: &str) -> anyhow::Result<()> {
         if !self.json {
             writeln!(io::stdout(), "dead letter {id}: {text}").context(TO_STDOUT)?;
         }
@@ -114,12 +114,12 @@ impl OperatorSession {
                 refused @ Outcome::Refused(_) => report.outcome(Some(id), refused)?,
             }
         }
-        self.tell_fates(replayed, &behind, &mut report).await?;
+        self.report_fates(replayed, &behind, &mut report).await?;
         report.end()
     }
 
     /// Waits for a while for what becomes of the letters. Without a publisher nothing does.
-    async fn tell_fates(
+    async fn report_fates(
         &self,
         mut ids: Vec<i64>,
         behind: &HashMap<i64, i64>,
@@ -129,7 +129,7 @@ impl OperatorSession {
         let is_read = is_read(&self.client, &self.book).await;
         let is_read = is_read.map_err(|error| self.trouble(error))?;
         while is_read && !ids.is_empty() && Instant::now() < until {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
             let fared = fared(&self.client, &self.book, &ids).await;
             for letter in fared.map_err(|error| self.trouble(error))? {
                 let id = letter.id;
@@ -141,12 +141,12 @@ impl OperatorSession {
                             Some(1) => "; the event that waited for it follows".into(),
                             Some(rows) => format!("; {rows} events that waited for it follow"),
                         };
-                        report.told(id, letter.status, &format!("{}{follow}", self.book.done()))?;
+                        report.add(id, letter.status, &format!("{}{follow}", self.book.done()))?;
                     }
                     ("pending", Some(text)) if letter.is_outage => {
                         let text =
                             format!("pending; {text}. It is published as soon as that is over");
-                        report.told(id, letter.status, &text)?;
+                        report.add(id, letter.status, &text)?;
                     }
                     ("pending" | "dead", text) => {
                         let text = text.unwrap_or_else(|| "for an unknown reason".into());
@@ -168,7 +168,7 @@ impl OperatorSession {
                 (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",
                 (false, Book::Consumer(_)) => "replaying, as soon as `walpost consume` is started",
             };
-            report.told(id, "replaying".into(), text)?;
+            report.add(id, "replaying".into(), text)?;
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let out = Out::new(options.json);
     let role = ident(&info.user);
     if options.print_sql {
-        out.say(&script(&role, &ident(&info.database), options.print_as))?;
+        out.print_line(&script(&role, &ident(&info.database), options.print_as))?;
         return Ok(Exit::Done);
     }
     let client = sql::connect(&info, "walpost:init").await?;
@@ -61,15 +61,15 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     };
     let made = make_schema(&client, version, &place).await?;
     match &made {
-        Some(made) => out.say(&format!("created {made}"))?,
-        None => out.say("schema walpost is ready; nothing was changed")?,
+        Some(made) => out.print_line(&format!("created {made}"))?,
+        None => out.print_line("schema walpost is ready; nothing was changed")?,
     }
     for consumer in &config.consumer {
         let Some(function) = &consumer.function else {
             continue;
         };
         let (schema, function) = (ident(&function.schema), table(function));
-        out.say(&format!(
+        out.print_line(&format!(
             "consumer {}: the owner of {function}(walpost.event) needs `GRANT USAGE ON SCHEMA walpost`, and role {role} `GRANT USAGE ON SCHEMA {schema}`",
             consumer.name
         ))?;

@@ -13,7 +13,7 @@ use crate::{
         horizon,
         quote::literal,
         record,
-        setup::look_at_rest,
+        setup::query_facts_at_rest,
         slot::{Slot, SlotFacts},
     },
     stop,
@@ -92,7 +92,7 @@ impl Init {
             // Half-made, or of no use any more. Perhaps the server is still at work on it.
             self.drop_old(slot, &facts.database).await?;
             self.out
-                .say(&format!("dropped slot {name}, which could not be used"))?;
+                .print_line(&format!("dropped slot {name}, which could not be used"))?;
         }
         match self.create(facts).await {
             Ok(made) => Ok(made),
@@ -120,13 +120,13 @@ impl Init {
             return Ok(false);
         };
         ours(slot, &facts.database, name)?;
-        let facts = look_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
+        let facts = query_facts_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
         if facts.slot.as_ref().is_some_and(|slot| slot.active) {
             return Err(held(name, &facts).into());
         }
         make_failover(&self.conninfo, name).await?;
         self.out
-            .say(&format!("slot {name} is now a failover slot"))?;
+            .print_line(&format!("slot {name} is now a failover slot"))?;
         Ok(true)
     }
 

@@ -89,7 +89,7 @@ fn whole(mut line: Object<'_>, record: &Record<'_>, poison: Option<Poison>) {
             .key("partition")
             .extend(partition.to_string().into_bytes()),
     }
-    tell(line, poison);
+    describe(line, poison);
 }
 
 fn broken(
@@ -110,10 +110,10 @@ fn broken(
         .extend(timestamp.to_string().into_bytes());
     line.key("partition").extend(b"null");
     let (code, text) = (fault.code.to_owned(), fault.text.clone());
-    tell(line, Some(Poison { code, text }));
+    describe(line, Some(Poison { code, text }));
 }
 
-fn tell(mut line: Object<'_>, poison: Option<Poison>) {
+fn describe(mut line: Object<'_>, poison: Option<Poison>) {
     let to = line.key("poison");
     match poison {
         None => to.extend(b"null"),

@@ -19,7 +19,7 @@ use crate::{
         conninfo::ConnInfo,
         health::tables,
         quote::table,
-        setup::{check_table, look},
+        setup::{check_table, query_facts},
         slot::Names,
         table::{Order, Reader},
     },
@@ -38,7 +38,7 @@ pub async fn from_table(
     client: &Client,
     limit: Option<u64>,
 ) -> anyhow::Result<()> {
-    let facts = look(client, names, &info.user).await?;
+    let facts = query_facts(client, names, &info.user).await?;
     tables(&facts, names)?;
     check_table(&facts, names)?;
     let limit = u32::try_from(limit.unwrap_or(ROWS)).unwrap_or(u32::MAX);
@@ -50,7 +50,7 @@ pub async fn from_table(
         ordinal: 0,
     };
     for mapping in &mappings(config)? {
-        let reader = Reader::look(info, mapping, APPLICATION).await?;
+        let reader = Reader::describe(info, mapping, APPLICATION).await?;
         reader.may_read(&info.user).await?;
         let name = table(&mapping.table);
         if reader.order != Order::Indexed {

@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::postgres::{horizon::Horizon, sequence_gaps::Numbers, table::Reader};
+use crate::postgres::{horizon::Horizon, sequence_gaps::SequenceGaps, table::Reader};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
-pub(in crate::commands) struct Gone {
+pub(in crate::commands) struct GapReport {
     table: String,
     column: String,
     from: i64,
@@ -16,15 +16,15 @@ pub(in crate::commands) struct Gone {
     ranges: Vec<(i64, i64)>,
 }
 
-impl Gone {
-    pub fn of(table: String, numbers: Numbers) -> Gone {
-        Gone {
+impl GapReport {
+    pub fn of(table: String, gaps: SequenceGaps) -> GapReport {
+        GapReport {
             table,
-            column: numbers.column,
-            from: numbers.from,
-            to: numbers.to,
-            without_row: numbers.missing,
-            ranges: numbers.ranges,
+            column: gaps.column,
+            from: gaps.from,
+            to: gaps.to,
+            without_row: gaps.missing,
+            ranges: gaps.ranges,
         }
     }
 }
@@ -33,24 +33,24 @@ impl Gone {
 pub(super) async fn count(
     reader: &Reader,
     since: Option<&Horizon>,
-) -> anyhow::Result<Result<Numbers, String>> {
+) -> anyhow::Result<Result<SequenceGaps, String>> {
     let last = reader.last_number().await?;
     reader.begin().await?;
-    let numbers = reader.numbers(since, last).await;
+    let gaps = reader.gaps_since(since, last).await;
     reader.end().await?;
-    numbers
+    gaps
 }
 
 /// How many, which ones, and how that is known.
-pub(super) fn counted(numbers: &Numbers) -> String {
-    let Numbers {
+pub(super) fn counted(gaps: &SequenceGaps) -> String {
+    let SequenceGaps {
         column,
         from,
         to,
         missing,
         ranges,
         ..
-    } = numbers;
+    } = gaps;
     let mut text = match missing {
         0 if to < from => format!("none, as column {column} got no new number"),
         0 => format!(
@@ -63,10 +63,10 @@ pub(super) fn counted(numbers: &Numbers) -> String {
             named(ranges, *missing)
         ),
     };
-    if numbers.is_open_below {
+    if gaps.is_open_below {
         text += &format!("; no older row is left, so below {from} nothing is known");
     }
-    if numbers.is_open_above {
+    if gaps.is_open_above {
         text += &format!("; the column's sequence cannot be read, so above {to} nothing is known");
     }
     text
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn numbers_without_a_row_are_counted_and_named() {
-        let mut numbers = Numbers {
+        let mut gaps = SequenceGaps {
             column: "seq".into(),
             from: 4,
             to: 12,
@@ -104,13 +104,13 @@ mod tests {
             is_open_below: false,
             is_open_above: true,
         };
-        let text = counted(&numbers);
+        let text = counted(&gaps);
         assert!(
             text.starts_with("at most 3. ") && text.contains("from 4 to 12 have no row: 5-6, 9."),
             "{text}"
         );
         assert!(text.ends_with("above 12 nothing is known"), "{text}");
-        numbers.missing = 40;
-        assert!(counted(&numbers).contains("5-6, 9, …"));
+        gaps.missing = 40;
+        assert!(counted(&gaps).contains("5-6, 9, …"));
     }
 }

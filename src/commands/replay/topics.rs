@@ -49,7 +49,7 @@ impl Topics {
         }
     }
 
-    pub async fn look(self, config: &Config) -> Vec<Topic> {
+    pub async fn query(self, config: &Config) -> Vec<Topic> {
         let names = self.rows.keys().cloned().collect();
         let missing = missing_topics(config, names).await;
         if let Err(error) = &missing {

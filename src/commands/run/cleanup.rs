@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Sizes of the tables are looked at this often, whoever removes their rows.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
+const POLL_EVERY: Duration = Duration::from_secs(600);
 
 /// Between two looks of a standby whether it is the publisher.
 const STANDBY: Duration = Duration::from_secs(1);
@@ -46,9 +46,9 @@ impl Cleanup {
             .cleanup
             .every
             .filter(|_| self.config.cleanup.mode == Mode::Delete);
-        let mut ticks = interval(every.unwrap_or(LOOK_EVERY).min(LOOK_EVERY));
+        let mut ticks = interval(every.unwrap_or(POLL_EVERY).min(POLL_EVERY));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut said = None;
+        let mut logged = None;
         loop {
             ticks.tick().await;
             // A standby leaves it to the publisher.
@@ -61,11 +61,11 @@ impl Cleanup {
                     Ok(()) => {}
                     Err(error) => {
                         let error = format!("{error:#}");
-                        match said.as_ref() == Some(&error) {
+                        match logged.as_ref() == Some(&error) {
                             true => debug!("cleanup: {error}"),
                             false => warn!("cleanup: {error}"),
                         }
-                        said = Some(error);
+                        logged = Some(error);
                     }
                 }
             }
@@ -82,7 +82,7 @@ impl Cleanup {
         if removes {
             self.metrics.cleans(&name);
         }
-        let reader = Reader::look(&self.info, mapping, "walpost:cleanup").await?;
+        let reader = Reader::describe(&self.info, mapping, "walpost:cleanup").await?;
         let cleaner = Cleaner::new(
             reader,
             outbox.columns.event_id.as_deref(),

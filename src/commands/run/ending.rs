@@ -77,7 +77,7 @@ impl Publisher {
     }
 
     /// However it ends: where the slot stands, and what is left.
-    pub(super) fn tell_end(&mut self) {
+    pub(super) fn log_end(&mut self) {
         let (rows, confirmed) = (self.in_flight(), self.driver.confirmed().max(self.stands()));
         let state = self.state.lock();
         let end = state

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// How soon a repair is noticed.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_secs(2);
 
 /// A stop that comes back each time it seems repaired is tried ever more seldom, in steps of twice the time.
 const STEPS: u32 = 5;
@@ -86,21 +86,21 @@ impl Publisher {
         }
         let shutdown = self.shutdown.clone();
         loop {
-            let look = async {
+            let query = async {
                 if is_recorded {
-                    sleep(LOOK_EVERY * (1 << again)).await;
+                    sleep(POLL_EVERY * (1 << again)).await;
                 } else {
                     while !self.record(&stop).await {
-                        sleep(LOOK_EVERY).await;
+                        sleep(POLL_EVERY).await;
                     }
                     is_recorded = true;
                 }
-                self.look_halted().await
+                self.query_halted().await
             };
-            let Some(look) = shutdown.until_requested(look).await else {
+            let Some(query) = shutdown.until_requested(query).await else {
                 return Err(stop);
             };
-            match look {
+            match query {
                 Ok(()) => break,
                 Err(Failure::Stop(now)) if !matches!(now.exit, Exit::Slot | Exit::Policy) => {
                     return Err(now);
@@ -125,7 +125,7 @@ impl Publisher {
     }
 
     /// All that a start would look at.
-    async fn look_halted(&mut self) -> Result<(), Failure> {
+    async fn query_halted(&mut self) -> Result<(), Failure> {
         let facts = self.check().await?;
         self.not_halted(&facts)?;
         Ok(unmoved(&facts, &self.names)?)

@@ -23,7 +23,7 @@ use crate::{
 const STANDBY_POLL: Duration = Duration::from_millis(500);
 
 /// How old what a standby tells of slot and holder may be.
-const STANDBY_LOOK: Duration = Duration::from_secs(10);
+const STANDBY_REFRESH: Duration = Duration::from_secs(10);
 
 /// Between two warnings that a slot which isn't read keeps WAL.
 const STANDBY_WARNING: Duration = Duration::from_secs(60);
@@ -62,13 +62,13 @@ impl Publisher {
     ) -> Result<(), Failure> {
         let sql = format!("SELECT pg_catalog.pg_try_advisory_lock({key})");
         let mut warned: Option<Instant> = None;
-        let mut looked = Instant::now();
+        let mut queried_at = Instant::now();
         loop {
             let rows = self.in_time(connection.simple_query(&sql)).await?;
             if rows.first().and_then(|row| row.first()?.as_deref()) == Some("t") {
                 return Ok(());
             }
-            self.look(&mut looked).await?;
+            self.query(&mut queried_at).await?;
             let reader = self.holder().filter(|_| matches!(lock, Lock::Slot));
             let (holder, is_ours) = match reader {
                 Some(reader) => (reader, true),
@@ -100,9 +100,9 @@ impl Publisher {
     }
 
     /// What is told of slot and holder stays true, and a slot that is lost meanwhile is no secret.
-    async fn look(&mut self, looked: &mut Instant) -> Result<(), Failure> {
-        if looked.elapsed() >= STANDBY_LOOK {
-            *looked = Instant::now();
+    async fn query(&mut self, queried_at: &mut Instant) -> Result<(), Failure> {
+        if queried_at.elapsed() >= STANDBY_REFRESH {
+            *queried_at = Instant::now();
             self.check().await?;
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Publisher {
         &mut self,
         connection: &mut Replication<Stream>,
     ) -> Result<(), Failure> {
-        let (mut warned, mut looked) = (false, Instant::now());
+        let (mut warned, mut queried_at) = (false, Instant::now());
         loop {
             let started = connection.start_replication(&self.names.slot, &self.names.publication);
             match self.in_time(started).await {
@@ -153,7 +153,7 @@ impl Publisher {
                         warned = true;
                     }
                     self.set_role(Role::Standby, Some(reason));
-                    self.look(&mut looked).await?;
+                    self.query(&mut queried_at).await?;
                     tokio::time::sleep(STANDBY_POLL).await;
                 }
                 other => return other,

@@ -7,7 +7,7 @@ use tracing::info;
 
 use super::{HOLDS_LOCKS, Publisher};
 use crate::{
-    core::{OwnLetters, Start, dead_letter::model::Owner, position::Lsn, table::Requested},
+    core::{OwnDeadLetters, Start, dead_letter::model::Owner, position::Lsn, table::Requested},
     driver::{self, Locks},
     error::{Exit, Failure},
     postgres::{
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Between two looks at transactions that must end first.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// The locks are held and the slot is taken over.
 pub(super) struct Begun {
@@ -111,7 +111,7 @@ impl Publisher {
         request: &Backfill,
         epoch: i64,
         timeline: u32,
-    ) -> Result<(Reader, ranges::Start, Work, OwnLetters), Failure> {
+    ) -> Result<(Reader, ranges::Start, Work, OwnDeadLetters), Failure> {
         let (slot, limit) = (&self.names.slot, &self.table_limit);
         let mut mappings = self.mappings.iter();
         let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == request.outbox)
@@ -131,12 +131,12 @@ impl Publisher {
             .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
             .await;
         let work = work.map_err(failure)?;
-        let mut is_told = false;
+        let mut is_logged = false;
         while !limit.bound(work.is_visible()).await.map_err(failure)? {
-            if !std::mem::replace(&mut is_told, true) {
+            if !std::mem::replace(&mut is_logged, true) {
                 info!("waiting for transactions that were open when slot {slot} was created");
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
         let start = limit
             .bound(begin(&mut reader, &work, &request.outbox))

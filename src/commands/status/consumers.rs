@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_postgres::types::Type;
 
-use super::{ASK_TIMEOUT, LOOK_TIMEOUT, WATCH_EVERY, ask};
+use super::{ASK_TIMEOUT, QUERY_TIMEOUT, WATCH_EVERY, ask};
 use crate::{
     cli,
     commands::output::shown,
@@ -19,7 +19,7 @@ use crate::{
         consumer::{Consumer, reader},
         start::{self, connect},
     },
-    core::dead_letter::model::LetterCounts,
+    core::dead_letter::model::DeadLetterCounts,
     env::Env,
     error::Exit,
     postgres::{conninfo::ConnInfo, setup::explain},
@@ -32,7 +32,7 @@ pub struct Seen {
     topic: String,
     /// Empty before the first start.
     partitions: Vec<Partition>,
-    dead_letters: LetterCounts,
+    dead_letters: DeadLetterCounts,
     /// As the process says that answers at `http.listen`; `null` without one.
     ready: Option<bool>,
     reason: Option<String>,
@@ -51,7 +51,7 @@ struct Partition {
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
     loop {
-        let seen = look(config, &info).await?;
+        let seen = query(config, &info).await?;
         let mut out = std::io::stdout().lock();
         match options.json {
             true => {
@@ -69,24 +69,24 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
 }
 
 /// All consumers of the configuration.
-pub async fn look(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
+pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
     for one in &config.consumer {
         let consumer = Consumer::of(config, Some(&one.name))?;
-        let seen = timeout(LOOK_TIMEOUT, look_at(config, info, &consumer)).await;
-        let seconds = LOOK_TIMEOUT.as_secs();
+        let seen = timeout(QUERY_TIMEOUT, query_one(config, info, &consumer)).await;
+        let seconds = QUERY_TIMEOUT.as_secs();
         all.push(seen.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {seconds} s")))?);
     }
     Ok(all)
 }
 
-async fn look_at(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
+async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
     let client = connect(info, consumer).await?;
     let name = [(&consumer.name as _, Type::TEXT)];
     let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1 ORDER BY partition";
     let positions = client.query_typed(text, &name).await.map_err(explain)?;
     let text = "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter WHERE consumer = $1 GROUP BY status";
-    let mut dead_letters = LetterCounts::default();
+    let mut dead_letters = DeadLetterCounts::default();
     for row in client.query_typed(text, &name).await.map_err(explain)? {
         let count: i64 = row.try_get(1)?;
         dead_letters.count(row.try_get(0)?, count.unsigned_abs());
@@ -120,8 +120,10 @@ async fn look_at(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyho
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
     let (settings, topic) = (reader(config, consumer)?, consumer.topic.clone());
-    let looked = spawn_blocking(move || start::look(&settings, &topic));
-    let ends = timeout(Duration::from_secs(10), looked).await???.partitions;
+    let queried = spawn_blocking(move || start::query_topic(&settings, &topic));
+    let ends = timeout(Duration::from_secs(10), queried)
+        .await???
+        .partitions;
     Ok(ends.iter().map(|ends| (ends.partition, ends.end)).collect())
 }
 
@@ -148,7 +150,7 @@ pub fn text(all: &[Seen]) -> String {
             let (partition, position) = (one.partition.to_string(), one.position.to_string());
             table.add_row([partition, position, number(one.end), number(one.lag)]);
         }
-        let LetterCounts {
+        let DeadLetterCounts {
             pending,
             replaying,
             held,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    judge::{Cause, Known, NewLetter, Verdict},
+    judge::{Cause, Known, NewDeadLetter, Verdict},
     record::Record,
 };
 use crate::core::{
@@ -47,7 +47,7 @@ pub struct Done {
 /// What a transaction settles.
 #[derive(Default)]
 pub(super) struct Batch<'a> {
-    pub letters: Vec<NewLetter<'a>>,
+    pub letters: Vec<NewDeadLetter<'a>>,
     pub repeated: Vec<&'a Record>,
     pub done: Done,
 }
@@ -67,7 +67,7 @@ impl<'a> Batch<'a> {
                     None => self.done.held += 1,
                 }
                 known.hold(record);
-                self.letters.push(NewLetter {
+                self.letters.push(NewDeadLetter {
                     record,
                     cause: Cause::Waits(wait),
                     retry_after: None,
@@ -91,7 +91,7 @@ impl<'a> Batch<'a> {
         known.hold(record);
         let failed = (record.event_id.clone(), fault.clone());
         self.done.failed.push(failed);
-        self.letters.push(NewLetter {
+        self.letters.push(NewDeadLetter {
             record,
             cause: Cause::Failed(fault),
             retry_after,

@@ -13,7 +13,7 @@ use super::{
     blame::{Call, Health, Suspect},
     judge::{Known, Verdict},
     record::Record,
-    session::{Answer, LetterEnd, Look, Owned, Session},
+    session::{Answer, DeadLetterEnd, Look, Owned, Session},
     turns::Turns,
 };
 use crate::{
@@ -86,7 +86,7 @@ enum State {
 struct Running {
     call: Call,
     attempts: u32,
-    end: Option<LetterEnd>,
+    end: Option<DeadLetterEnd>,
 }
 
 impl Entry {
@@ -310,7 +310,7 @@ impl Lane {
         for (id, letter) in &self.letters {
             if let Some(end) = &letter.end {
                 session.end_letter(*id, end).await?;
-                batch.done.applied += u64::from(*end == LetterEnd::Resolved);
+                batch.done.applied += u64::from(*end == DeadLetterEnd::Resolved);
             }
         }
         let settled = self.queue.iter().take_while(|entry| entry.is_settled());
@@ -415,7 +415,7 @@ impl Lane {
         let fault = match answer {
             Answer::Done => {
                 self.health.answers(letter.call);
-                letter.end = Some(LetterEnd::Resolved);
+                letter.end = Some(DeadLetterEnd::Resolved);
                 self.turns.ends(id);
                 return;
             }
@@ -438,7 +438,7 @@ impl Lane {
         };
         self.turns.ends(id);
         let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
-        letter.end = Some(LetterEnd::Failed(fault, pause));
+        letter.end = Some(DeadLetterEnd::Failed(fault, pause));
     }
 }
 

@@ -64,7 +64,7 @@ pub enum Cause {
 }
 
 #[derive(Clone, Debug)]
-pub struct NewLetter<'a> {
+pub struct NewDeadLetter<'a> {
     pub record: &'a Record,
     pub cause: Cause,
     /// Until it is tried again by itself.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::{
-    judge::{Known, NewLetter},
+    judge::{Known, NewDeadLetter},
     record::Record,
 };
 use crate::core::dead_letter::{model::Fault, rule, state::Change};
@@ -64,23 +64,23 @@ pub struct DeadLetter {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LetterEnd {
+pub enum DeadLetterEnd {
     Resolved,
     /// `None`: it is dead.
     Failed(Fault, Option<Duration>),
 }
 
-impl LetterEnd {
+impl DeadLetterEnd {
     pub fn change(&self) -> Change {
         match self {
-            LetterEnd::Resolved => Change::Resolve,
-            LetterEnd::Failed(_, pause) => rule::after_failure(*pause),
+            DeadLetterEnd::Resolved => Change::Resolve,
+            DeadLetterEnd::Failed(_, pause) => rule::after_failure(*pause),
         }
     }
 
     /// After the commit, so that the log agrees with the table.
     pub(super) fn log(&self, id: i64) {
-        if let LetterEnd::Failed(Fault { code, text, .. }, pause) = self {
+        if let DeadLetterEnd::Failed(Fault { code, text, .. }, pause) = self {
             let dead = pause.is_none();
             warn!(code, dead, "dead letter {id} failed: {text}");
         }
@@ -121,13 +121,13 @@ pub trait Session {
     async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Self::Lost>;
 
     /// What became of a letter, if it is still `replaying`.
-    async fn end_letter(&mut self, id: i64, end: &LetterEnd) -> Result<(), Self::Lost>;
+    async fn end_letter(&mut self, id: i64, end: &DeadLetterEnd) -> Result<(), Self::Lost>;
 
     /// Writes letters and position, and leaves a new token.
     async fn commit(
         &mut self,
         owned: &Owned,
-        letters: &[NewLetter<'_>],
+        letters: &[NewDeadLetter<'_>],
     ) -> Result<Token, Self::Lost>;
 
     async fn rollback(&mut self) -> Result<(), Self::Lost>;

@@ -10,7 +10,7 @@ use super::{
     blame::{Health, Suspect},
     judge::Verdict,
     record::Record,
-    session::{Answer, DeadLetter, LetterEnd, Owned, Session},
+    session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
     turns::Turns,
 };
 use crate::{
@@ -310,11 +310,11 @@ impl Lane {
             Answer::Done => {
                 self.health.answers(call);
                 done.applied = 1;
-                LetterEnd::Resolved
+                DeadLetterEnd::Resolved
             }
             Answer::Refused(fault) => {
                 self.health.answers(call);
-                LetterEnd::Failed(
+                DeadLetterEnd::Failed(
                     fault,
                     self.settings.pause(letter.attempts + 1, &mut self.random),
                 )
@@ -328,7 +328,7 @@ impl Lane {
                     session.rollback().await?;
                     return Ok(Step::Worked(Done::default()));
                 }
-                LetterEnd::Failed(
+                DeadLetterEnd::Failed(
                     fault,
                     self.settings.pause(letter.attempts + 1, &mut self.random),
                 )

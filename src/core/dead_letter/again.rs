@@ -18,7 +18,7 @@ use crate::core::{
 
 /// Events with an open or ignored dead letter.
 #[derive(Debug, Default)]
-pub struct WithLetter(HashMap<Box<[u8]>, Vec<Known>>);
+pub struct WithDeadLetter(HashMap<Box<[u8]>, Vec<Known>>);
 
 /// What a row that comes again is left to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Known {
     pub committed_at: PgTime,
 }
 
-impl WithLetter {
+impl WithDeadLetter {
     /// `id`: of the event; where it has none, the value of `order_by`.
     pub fn add(&mut self, id: &[u8], known: Known) {
         self.0.entry(id.into()).or_default().push(known);
@@ -285,7 +285,7 @@ mod tests {
             "table = \"s.t\"\ntopic = \"x\"\norder_by = \"payload\"\ntimestamp_column = \"aggregate_id\"",
         );
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        let mut with_letter = WithLetter::default();
+        let mut with_letter = WithDeadLetter::default();
         let known = |id, order_by: &str| Known {
             left: Left::Open(id),
             outbox: "s.t".into(),

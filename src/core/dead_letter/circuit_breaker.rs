@@ -18,7 +18,7 @@ pub struct Guard {
 }
 
 /// What is told of a guard that stopped the publisher.
-const TOLD: usize = 3;
+const REPORTED: usize = 3;
 
 impl Guard {
     pub fn new(count: u64, within: Duration) -> Self {
@@ -40,7 +40,7 @@ impl Guard {
             self.first.clear();
         }
         self.failed.push_back(now);
-        if self.first.len() < TOLD {
+        if self.first.len() < REPORTED {
             self.first.push(what());
         }
         self.failed.len() > self.count

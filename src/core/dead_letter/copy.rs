@@ -42,38 +42,38 @@ impl Copy {
             .map_or_else(Vec::new, |stored| stored.headers.clone());
         let trace = trace(&headers);
         let (noted, fault) = (details.noted, details.fault);
-        let mut tell = |name: &str, text: Option<String>| {
+        let mut add_header = |name: &str, text: Option<String>| {
             let text = text.map(String::into_bytes);
             headers.extend(text.map(|text| (format!("dead_letter_{name}"), Some(text))));
         };
-        tell("id", Some(noted.id.to_string()));
-        tell("event_id", details.event_id.map(str::to_owned));
-        tell("outbox", Some(details.outbox.to_owned()));
-        tell(
+        add_header("id", Some(noted.id.to_string()));
+        add_header("event_id", details.event_id.map(str::to_owned));
+        add_header("outbox", Some(details.outbox.to_owned()));
+        add_header(
             "topic",
             Some(details.topic.to_owned()).filter(|topic| !topic.is_empty()),
         );
-        tell(
+        add_header(
             "partition",
             details.partition.map(|number| number.to_string()),
         );
-        tell(
+        add_header(
             "position",
             details.place.map(|place| place.position.to_string()),
         );
-        tell("class", Some(fault.class.to_owned()));
-        tell("code", Some(fault.code.clone()));
-        tell("text", Some(fault.text.clone()));
-        tell("attempts", Some(noted.attempts.to_string()));
-        tell(
+        add_header("class", Some(fault.class.to_owned()));
+        add_header("code", Some(fault.code.clone()));
+        add_header("text", Some(fault.text.clone()));
+        add_header("attempts", Some(noted.attempts.to_string()));
+        add_header(
             "first_failed_at",
             noted.first_failed_at.map(|at| at.to_string()),
         );
-        tell(
+        add_header(
             "last_failed_at",
             noted.last_failed_at.map(|at| at.to_string()),
         );
-        tell("trace_id", trace);
+        add_header("trace_id", trace);
         Copy {
             key: details.key.map(<[u8]>::to_vec),
             headers,

@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    again::{Cause, WithLetter},
+    again::{Cause, WithDeadLetter},
     rule,
     state::{Change, Status},
 };
@@ -81,7 +81,7 @@ pub struct DeadLetter {
 
 /// A row to be kept.
 #[derive(Debug)]
-pub struct NewLetter {
+pub struct NewDeadLetter {
     pub place: LogPosition,
     pub outbox: String,
     pub event_id: Option<String>,
@@ -131,7 +131,7 @@ impl Failure {
 /// What is written, in order, in one transaction.
 #[derive(Debug)]
 pub enum Write {
-    NewLetter(Box<NewLetter>),
+    NewDeadLetter(Box<NewDeadLetter>),
     Resolve {
         id: i64,
     },
@@ -152,7 +152,7 @@ impl Write {
     /// What it does to the status of a letter that is in the table.
     pub fn change(&self) -> Option<Change> {
         match self {
-            Write::NewLetter(letter) => Some(rule::written_again(letter.behind.is_some())),
+            Write::NewDeadLetter(letter) => Some(rule::written_again(letter.behind.is_some())),
             Write::Resolve { .. } => Some(Change::Resolve),
             Write::Fail(failure) => Some(failure.change()),
             Write::Return { .. } => Some(Change::Return),
@@ -163,7 +163,7 @@ impl Write {
     /// About how many bytes go to the database.
     pub fn weight(&self) -> usize {
         match self {
-            Write::NewLetter(new_letter) => {
+            Write::NewDeadLetter(new_letter) => {
                 new_letter.stored.as_ref().map_or(0, StoredRecord::weight)
                     + new_letter.raw.as_ref().map_or(0, Raw::weight)
             }
@@ -220,13 +220,13 @@ pub struct Loaded {
     /// Topics with open letters of class `setup`, and how many.
     pub closed_topics: Vec<(String, u64)>,
     /// Of open letters only.
-    pub counts: LetterCounts,
+    pub counts: DeadLetterCounts,
     /// Where the log stood once all of them were durable.
     pub durable: Lsn,
     /// Rows up to this position come again; `None`: none do, and `with_letter` is empty.
     pub repeats_to: Option<Lsn>,
     /// Events whose rows are left to their letters when they come again.
-    pub with_letter: WithLetter,
+    pub with_letter: WithDeadLetter,
 }
 
 /// A letter that may have to be sent, without its bytes.
@@ -239,9 +239,9 @@ pub struct Wanted {
     pub place: Option<LogPosition>,
 }
 
-/// What a look needs to know.
+/// Parameters of a poll of `walpost.dead_letter`.
 #[derive(Clone, Debug, Default)]
-pub struct Look {
+pub struct Poll {
     /// Letters to be sent are named from this id on.
     pub after: i64,
     /// Letters in flight.
@@ -264,9 +264,9 @@ pub struct Tables {
     pub without: Vec<String>,
 }
 
-/// What a look found.
+/// The result of a poll.
 #[derive(Debug, Default)]
-pub struct Looked {
+pub struct Polled {
     /// Letters that are `replaying`.
     pub replaying: Vec<Wanted>,
     /// The last of them, if there are more.
@@ -275,10 +275,10 @@ pub struct Looked {
     pub first: Vec<Wanted>,
     /// Of those that operators acted on, the ignored ones: perhaps nothing holds their keys any more.
     pub ignored: Vec<Wanted>,
-    pub counts: LetterCounts,
+    pub counts: DeadLetterCounts,
     /// Topics with open letters of class `setup`, and how many.
     pub closed_topics: Vec<(String, u64)>,
-    /// Until the next one is due. One that somebody has locked isn't: a look cannot change it.
+    /// Until the next one is due. One that somebody has locked isn't: a poll cannot change it.
     pub next_due: Option<Duration>,
 }
 
@@ -309,7 +309,7 @@ pub struct Take {
 /// The slot's dead letters by status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LetterCounts {
+pub struct DeadLetterCounts {
     pub pending: u64,
     pub replaying: u64,
     pub held: u64,
@@ -318,7 +318,7 @@ pub struct LetterCounts {
     pub ignored: u64,
 }
 
-impl LetterCounts {
+impl DeadLetterCounts {
     /// So many more of this status.
     pub fn count(&mut self, status: Status, letters: u64) {
         *match status {

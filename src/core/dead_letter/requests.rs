@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::core::{
-    dead_letter::model::{DeadLetter, Fate, Loaded, Look, Looked, Take, Taken, Write},
+    dead_letter::model::{DeadLetter, Fate, Loaded, Poll, Polled, Take, Taken, Write},
     position::Lsn,
 };
 
@@ -18,7 +18,7 @@ pub enum Request {
     },
     Write(Vec<Write>),
     Take(Take),
-    Look(Look),
+    Poll(Poll),
     /// Letters with their bytes, as many as fit.
     Fetch {
         ids: Vec<i64>,
@@ -35,7 +35,7 @@ pub enum Reply {
     Loaded(Box<Loaded>),
     Written(Written),
     Taken(Taken),
-    Looked(Looked),
+    Polled(Polled),
     Fetched(Vec<DeadLetter>),
     /// Where to go on, if there are more.
     Opened(Option<i64>),

@@ -254,9 +254,9 @@ pub const DEAD_LETTER: &str = "dead-letter";
 
 /// Puts a letter's headers, with the reason of its replay at its place among the built-in ones.
 pub fn put_headers(stored: &[Header], reason: &str, with_position: bool, to: &mut Headers) {
-    let mut told = false;
-    let mut tell = |to: &mut Headers| {
-        if !std::mem::replace(&mut told, true) {
+    let mut is_added = false;
+    let mut add_once = |to: &mut Headers| {
+        if !std::mem::replace(&mut is_added, true) {
             to.push(WALPOST_REPLAY, reason.as_bytes());
             to.end_built_in();
         }
@@ -267,13 +267,13 @@ pub fn put_headers(stored: &[Header], reason: &str, with_position: bool, to: &mu
                 if with_position {
                     to.push_entry(name, value.as_deref());
                 }
-                tell(to);
+                add_once(to);
             }
-            WALPOST_REPLAY => tell(to),
+            WALPOST_REPLAY => add_once(to),
             _ => to.push_entry(name, value.as_deref()),
         }
     }
-    tell(to);
+    add_once(to);
 }
 
 #[cfg(test)]

@@ -70,8 +70,8 @@ impl CloudEvents {
         headers: &mut Headers,
     ) -> Result<(), Unmappable> {
         self.collect(row, happened_at, headers)?;
-        let is_told = |(name, _): &(&[u8], _)| *name != DATA_CONTENT_TYPE.as_bytes();
-        for (name, value) in self.attributes.iter().filter(is_told) {
+        let is_included = |(name, _): &(&[u8], _)| *name != DATA_CONTENT_TYPE.as_bytes();
+        for (name, value) in self.attributes.iter().filter(is_included) {
             let value = value.unwrap_or_default();
             // The binding wants UTF-8 of each header.
             json::utf8(value, std::str::from_utf8(name).unwrap_or_default())?;
@@ -167,8 +167,8 @@ impl CloudEvents {
 
 /// As the specification writes times. `false`: it is none, such as infinity.
 fn write_time(text: &[u8], to: &mut String) -> bool {
-    let moment = std::str::from_utf8(text).ok().and_then(parse);
-    moment.is_some_and(|moment| write!(to, "{moment}").is_ok())
+    let event_time = std::str::from_utf8(text).ok().and_then(parse);
+    event_time.is_some_and(|event_time| write!(to, "{event_time}").is_ok())
 }
 
 /// The text of a role that an event cannot be without.

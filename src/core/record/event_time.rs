@@ -16,15 +16,15 @@ const CLOCKS_DIFFER: i64 = 60_000;
 
 /// Reads times. It remembers the last one: the rows of a transaction mostly have the same, its `now()`.
 #[derive(Default)]
-pub struct Moments {
+pub struct EventTimes {
     text: String,
-    moment: Option<Timestamp>,
+    event_time: Option<Timestamp>,
     /// Rows whose time lay ahead of their commit, and the table of the last one.
     ahead: u64,
     table: Option<Arc<Mapping>>,
 }
 
-impl Moments {
+impl EventTimes {
     /// The column's time; `None` where it is NULL or no time at which an event can have happened:
     /// infinity, BC, beyond the year 9999, after the row's commit. A number is milliseconds since 1970.
     /// `name` is the column's role or key, for messages.
@@ -35,13 +35,13 @@ impl Moments {
         name: &str,
         committed_at: PgTime,
     ) -> Result<Option<Timestamp>, Unmappable> {
-        let moment = moment(row, field, name, |text| self.parse(text))?;
-        let ahead = moment.map_or(0, |at| at.as_millisecond() - committed_at.unix_millis());
+        let event_time = event_time(row, field, name, |text| self.parse(text))?;
+        let ahead = event_time.map_or(0, |at| at.as_millisecond() - committed_at.unix_millis());
         if ahead > CLOCKS_DIFFER {
             self.ahead += 1;
             self.table = Some(row.shape.mapping.clone());
         }
-        Ok(moment.filter(|_| ahead <= 0))
+        Ok(event_time.filter(|_| ahead <= 0))
     }
 
     /// How many times lay ahead of their rows' commits since the last call, and in which table.
@@ -54,13 +54,13 @@ impl Moments {
         if self.text != text {
             self.text.clear();
             self.text.push_str(text);
-            self.moment = parse(text);
+            self.event_time = parse(text);
         }
-        self.moment
+        self.event_time
     }
 }
 
-fn moment(
+fn event_time(
     row: &OutboxRow<'_>,
     field: Option<Field>,
     name: &str,
@@ -99,7 +99,7 @@ pub(super) fn parse(text: &str) -> Option<Timestamp> {
 
 /// The time in milliseconds that a record of the row has if it was committed then; `None`: the row has no time of its own.
 pub fn own_time(row: &OutboxRow<'_>, committed_at: PgTime) -> Option<i64> {
-    let (_, ms) = told_time(row)?;
+    let (_, ms) = configured_time(row)?;
     let commit = committed_at.unix_millis();
     Some(if (1..=commit).contains(&ms) {
         ms
@@ -110,15 +110,15 @@ pub fn own_time(row: &OutboxRow<'_>, committed_at: PgTime) -> Option<i64> {
 
 /// The row's time says that it was written after this commit. One without a time zone says nothing.
 pub fn is_later(row: &OutboxRow<'_>, committed_at: PgTime) -> bool {
-    told_time(row).is_some_and(|(form, ms)| {
+    configured_time(row).is_some_and(|(form, ms)| {
         form != Form::LocalTime && ms > committed_at.unix_millis() + CLOCKS_DIFFER
     })
 }
 
-fn told_time(row: &OutboxRow<'_>) -> Option<(Form, i64)> {
+fn configured_time(row: &OutboxRow<'_>) -> Option<(Form, i64)> {
     let field = time_field(row)?;
-    let moment = moment(row, Some(field), "the timestamp", parse).ok()??;
-    Some((field.form, moment.as_millisecond()))
+    let event_time = event_time(row, Some(field), "the timestamp", parse).ok()??;
+    Some((field.form, event_time.as_millisecond()))
 }
 
 /// The column that gives the record's timestamp.
@@ -151,8 +151,8 @@ pub fn other_unit<'a>(row: &OutboxRow<'a>, now: PgTime) -> Option<(&'static str,
 
 /// The record's timestamp in milliseconds: the row's time, or that of its commit where there is none
 /// that a record can have. 0 and less are none: the client library takes 0 for "now".
-pub fn millis(moment: Option<Timestamp>, committed_at: PgTime) -> i64 {
-    moment
+pub fn millis(event_time: Option<Timestamp>, committed_at: PgTime) -> i64 {
+    event_time
         .map(Timestamp::as_millisecond)
         .filter(|ms| *ms > 0)
         .unwrap_or_else(|| committed_at.unix_millis())
@@ -166,7 +166,7 @@ mod tests {
     fn times_that_no_record_can_have_become_the_commit_time() {
         let committed = PgTime::new(1_500);
         let commit = committed.unix_millis();
-        let mut moments = Moments::default();
+        let mut event_times = EventTimes::default();
         for (text, expected) in [
             ("1970-01-01 00:00:00.001+00", 1),
             ("2024-01-01 00:00:00.0006+00", 1_704_067_200_000),
@@ -181,7 +181,11 @@ mod tests {
             ("10000-01-01 00:00:00+00", commit),
         ] {
             for _ in 0..2 {
-                assert_eq!(millis(moments.parse(text), committed), expected, "{text}");
+                assert_eq!(
+                    millis(event_times.parse(text), committed),
+                    expected,
+                    "{text}"
+                );
             }
         }
         assert_eq!(millis(None, committed), commit);

@@ -18,7 +18,7 @@ use super::{
     tracing_context,
 };
 use crate::core::record::{
-    event_time::{Moments, millis},
+    event_time::{EventTimes, millis},
     json_expansion::Pruner,
     topic_template::{TOPIC_NAMES, is_valid_topic},
 };
@@ -71,7 +71,7 @@ pub struct Mapper {
     /// What the topic is made of, where an expression makes it.
     routed: String,
     headers: Headers,
-    moments: Moments,
+    event_times: EventTimes,
     key: Vec<u8>,
     payload: Vec<u8>,
     value: Vec<u8>,
@@ -142,8 +142,8 @@ impl Mapper {
         self.render_topic(row)?;
         self.make_headers(row, origin, position)?;
         let partition = partition(row)?;
-        let moments = &mut self.moments;
-        let mut time = |field, name| moments.of(row, field, name, committed_at);
+        let event_times = &mut self.event_times;
+        let mut time = |field, name| event_times.of(row, field, name, committed_at);
         let occurred_at = time(shape.role(Role::OccurredAt), "role occurred_at")?;
         let timestamp = match mapping.timestamp {
             Some(_) => time(shape.timestamp, "timestamp_column")?,
@@ -248,7 +248,7 @@ impl Mapper {
                 headers.push_entry(name, value);
             }
         }
-        if mapping.tells_position() && matches!(origin, Origin::Stream | Origin::DeadLetter) {
+        if mapping.includes_position() && matches!(origin, Origin::Stream | Origin::DeadLetter) {
             headers.push_with(
                 |to| to.extend_from_slice(WAL_POSITION.as_bytes()),
                 |to| position.append_to(to),
@@ -256,7 +256,7 @@ impl Mapper {
         }
         match origin {
             Origin::Stream => {}
-            Origin::DeadLetter | Origin::TableLetter => {
+            Origin::DeadLetter | Origin::TableDeadLetter => {
                 headers.push(WALPOST_REPLAY, DEAD_LETTER.as_bytes())
             }
             Origin::Table(reread) => headers.push(WALPOST_REPLAY, reread.name().as_bytes()),
@@ -353,7 +353,7 @@ impl Mapper {
 
     /// Rows since the last call whose time lay ahead of their commit, and the table of one of them.
     pub fn take_ahead(&mut self) -> Option<(u64, Arc<Mapping>)> {
-        self.moments.take_ahead()
+        self.event_times.take_ahead()
     }
 
     /// Entries of the JSON column that were dropped for their built-in name, since the last call.

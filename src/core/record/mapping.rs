@@ -236,7 +236,7 @@ impl Mapping {
     }
 
     /// Records tell where in the log they come from. Those of the router have its headers and no more.
-    pub fn tells_position(&self) -> bool {
+    pub fn includes_position(&self) -> bool {
         self.preset == Preset::Walpost
     }
 
@@ -251,7 +251,7 @@ impl Mapping {
         self.headers().iter().any(|(_, header)| is(header))
             || is(WALPOST_REPLAY)
             || is(OCCURRED_AT)
-            || self.tells_position() && is(WAL_POSITION)
+            || self.includes_position() && is(WAL_POSITION)
             || self.is_cloudevents() && (name.starts_with(b"ce_") || is("content-type"))
     }
 

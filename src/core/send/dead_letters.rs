@@ -13,10 +13,10 @@ use super::{
 use crate::core::{
     Random,
     dead_letter::{
-        again::{Cause, Course, Left, Rank, WithLetter},
+        again::{Cause, Course, Left, Rank, WithDeadLetter},
         circuit_breaker::Guard,
         hold_key::{BATCH, Held, HoldKey},
-        model::{Fault, Loaded, NewLetter, Tables, Write},
+        model::{Fault, Loaded, NewDeadLetter, Tables, Write},
         rule,
         stored::{LogPosition, StoredRecord},
     },
@@ -32,7 +32,7 @@ use crate::core::{
 };
 
 /// Keys named when too many rows are held.
-const TOLD: usize = 3;
+const REPORTED: usize = 3;
 
 /// What is to be written, and whose row it settles.
 pub struct Task {
@@ -59,8 +59,8 @@ pub(super) struct Asked {
     pub revision: u64,
 }
 
-/// What an operator did may not be visible to the first look after it.
-const LOOKS_FOR_ROOM: u8 = 2;
+/// What an operator did may not be visible to the first poll after it.
+const POLLS_FOR_ROOM: u8 = 2;
 
 /// What a letter takes of the room for all.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +70,7 @@ pub(super) struct Flight {
 }
 
 /// All that is known of dead letters in memory.
-pub struct LetterState {
+pub struct DeadLetterState {
     /// Of the pauses between attempts.
     pub random: Random,
     retry_after: Vec<Duration>,
@@ -87,7 +87,7 @@ pub struct LetterState {
     /// Where the log stood once all of them were durable.
     pub known_durable: Lsn,
     /// Events whose rows are left to their letters when they come again.
-    with_letter: WithLetter,
+    with_letter: WithDeadLetter,
     course: Course,
     /// Tables whose letters hold no keys.
     loose: Vec<Box<str>>,
@@ -98,20 +98,20 @@ pub struct LetterState {
     /// The key whose last letters are to be taken: nothing is read meanwhile.
     pub(super) final_release: Option<HoldKey>,
     /// A letter could not be sent yet, because the stream was not read so far.
-    pub(super) look_again: bool,
+    pub(super) poll_again: bool,
     /// Letters are written, and none is sent.
     keeps_only: bool,
-    /// The look under way began when rows had no room already.
-    is_looking_for_room: bool,
+    /// The poll under way began when rows had no room already.
+    is_polling_for_room: bool,
     /// Rows to be held that find no room, in order.
     overflow: VecDeque<Task>,
     /// For who counts them.
     failures: Vec<(&'static str, String)>,
-    /// How often the table must still be looked at before there is no hope for room.
+    /// How often the table must still be polled before there is no hope for room.
     full: Option<u8>,
 }
 
-impl LetterState {
+impl DeadLetterState {
     /// `rows` and `bytes` may be in flight.
     pub fn new(
         retry_after: Vec<Duration>,
@@ -120,7 +120,7 @@ impl LetterState {
         rows: usize,
         bytes: u64,
     ) -> Self {
-        LetterState {
+        DeadLetterState {
             random: Random::new(0),
             retry_after,
             max_held_rows,
@@ -132,16 +132,16 @@ impl LetterState {
             held_rows: 0,
             known: HashSet::new(),
             known_durable: Lsn::ZERO,
-            with_letter: WithLetter::default(),
+            with_letter: WithDeadLetter::default(),
             course: Course::default(),
             loose: Vec::new(),
             flying: HashMap::new(),
             tasks: Vec::new(),
             asked: None,
             final_release: None,
-            look_again: false,
+            poll_again: false,
             keeps_only: false,
-            is_looking_for_room: false,
+            is_polling_for_room: false,
             overflow: VecDeque::new(),
             failures: Vec::new(),
             full: None,
@@ -159,7 +159,7 @@ impl LetterState {
 
     /// Tells of a topic whether its letters take as much room as is left, in number or bytes. They may wait for a broker that is
     /// away: letters of other topics still have a way.
-    pub(super) fn crowds(&self, bytes_left: u64) -> impl Fn(usize) -> bool + use<> {
+    pub(super) fn exceeds_share(&self, bytes_left: u64) -> impl Fn(usize) -> bool + use<> {
         let mut taken = HashMap::<usize, (usize, u64)>::new();
         for letter in self.flying.values() {
             let (letters, bytes) = taken.entry(letter.topic).or_default();
@@ -228,7 +228,7 @@ impl LetterState {
     /// What is to be written is of rows alone: those are known in memory until then. What became of a letter
     /// isn't, and the table would show it as it was.
     pub fn has_only_rows(&self) -> bool {
-        let is_row = |task: &Task| matches!(task.write, Write::NewLetter(_));
+        let is_row = |task: &Task| matches!(task.write, Write::NewDeadLetter(_));
         self.tasks.iter().all(is_row)
     }
 
@@ -390,18 +390,18 @@ impl LetterState {
     }
 
     /// A letter waits for the stream, or a row for room.
-    pub fn looks_again(&self) -> bool {
-        self.look_again || self.full.is_some_and(|looks| looks > 0)
+    pub fn polls_again(&self) -> bool {
+        self.poll_again || self.full.is_some_and(|polls| polls > 0)
     }
 
-    pub(super) fn begin_look(&mut self) {
-        self.is_looking_for_room = self.full.is_some();
+    pub(super) fn begin_poll(&mut self) {
+        self.is_polling_for_room = self.full.is_some();
     }
 
-    /// All of the table was looked at.
-    pub(super) fn end_look(&mut self) {
-        if std::mem::take(&mut self.is_looking_for_room) {
-            self.full = self.full.map(|looks| looks.saturating_sub(1));
+    /// All of the table was polled.
+    pub(super) fn end_poll(&mut self) {
+        if std::mem::take(&mut self.is_polling_for_room) {
+            self.full = self.full.map(|polls| polls.saturating_sub(1));
         }
     }
 
@@ -420,7 +420,7 @@ impl LetterState {
     /// would not have moved, and would overtake those that have.
     pub(super) fn end_repeating(&mut self, ledger: &Ledger) {
         if ledger.rows() == 0 && self.course.has_repeated(ledger.verified_lsn()) {
-            (self.course, self.with_letter) = (Course::Stream, WithLetter::default());
+            (self.course, self.with_letter) = (Course::Stream, WithDeadLetter::default());
         }
     }
 
@@ -451,8 +451,8 @@ impl LetterState {
         if self.keeps_only {
             return false;
         }
-        let looks = *self.full.get_or_insert(LOOKS_FOR_ROOM);
-        looks > 0 || !self.flying.is_empty() || self.held.is_releasing()
+        let polls = *self.full.get_or_insert(POLLS_FOR_ROOM);
+        polls > 0 || !self.flying.is_empty() || self.held.is_releasing()
     }
 }
 
@@ -586,21 +586,21 @@ impl<P: Enqueue> Sender<P> {
             return Storing::Yes;
         };
         let (policy, place) = (on_poison(row), self.dead_letters.place(row));
-        let parts = self.parts(row);
-        let topic = self.topics.number(&parts.topic);
+        let stored_row = self.stored_row(row);
+        let topic = self.topics.number(&stored_row.topic);
         let outbox = outbox_name(row);
         let group = self.dead_letters.group_named(&outbox);
-        let hold_key = parts.key.as_deref().map(|key| HoldKey {
+        let hold_key = stored_row.key.as_deref().map(|key| HoldKey {
             group,
             topic,
             key: key.into(),
         });
         let behind = self
             .dead_letters
-            .behind(row, group, topic, parts.key.as_deref());
+            .behind(row, group, topic, stored_row.key.as_deref());
         // A row that waits for its key's letter may have a fault of its own, too.
         let fault = fault.or_else(|| {
-            let unmappable = parts.unmappable.as_ref()?;
+            let unmappable = stored_row.unmappable.as_ref()?;
             Some(Fault {
                 class: "event",
                 code: unmappable.code.into(),
@@ -645,20 +645,20 @@ impl<P: Enqueue> Sender<P> {
         let Some(row) = ledger.row(seq) else {
             return Storing::Yes;
         };
-        let write = Write::NewLetter(Box::new(NewLetter {
+        let write = Write::NewDeadLetter(Box::new(NewDeadLetter {
             place,
             outbox,
             event_id: event_id_of(row),
             order_by: order_by(row),
             committed_at: row.committed_at,
-            topic: parts.topic,
+            topic: stored_row.topic,
             partition,
-            key: parts.key,
-            stored: parts.stored,
-            raw: parts.raw,
+            key: stored_row.key,
+            stored: stored_row.stored,
+            raw: stored_row.raw,
             reread: match row.origin {
                 Origin::Table(reread) => Some(reread),
-                Origin::Stream | Origin::DeadLetter | Origin::TableLetter => None,
+                Origin::Stream | Origin::DeadLetter | Origin::TableDeadLetter => None,
             },
             fault,
             behind,
@@ -701,7 +701,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     pub(super) fn too_many_held(&self) -> String {
-        let keys = self.dead_letters.held.largest(TOLD).into_iter();
+        let keys = self.dead_letters.held.largest(REPORTED).into_iter();
         let keys: Vec<_> = keys
             .map(|(of, rows)| {
                 let topic = &self.topics.get(of.topic).name;

@@ -21,7 +21,7 @@ use crate::{
     core::{
         dead_letter::{
             model::{
-                self, Body, HeldKey, LetterCounts, Loaded, Looked, Take, Taken, Wanted, Write,
+                self, Body, DeadLetterCounts, HeldKey, Loaded, Polled, Take, Taken, Wanted, Write,
             },
             rule::{self, Candidate, Choice},
             state::{Change, Status},
@@ -84,12 +84,12 @@ impl World {
         self.rows[row].1 && !self.healed.contains(&row)
     }
 
-    fn counts(&self) -> LetterCounts {
+    fn counts(&self) -> DeadLetterCounts {
         let held = self.letters.values();
         let held = held.filter(|letter| letter.status == Status::Held).count();
-        LetterCounts {
+        DeadLetterCounts {
             held: held as u64,
-            ..LetterCounts::default()
+            ..DeadLetterCounts::default()
         }
     }
 
@@ -174,7 +174,7 @@ impl Enqueue for Fake {
 enum Order {
     Write(Vec<Task>),
     Take(Take),
-    Look,
+    Poll,
     Fetch(Vec<i64>),
 }
 
@@ -189,7 +189,7 @@ struct Run {
     order: Option<Order>,
     wrote: bool,
     fetch: Vec<Named>,
-    look: bool,
+    poll: bool,
     next: usize,
 }
 
@@ -223,7 +223,7 @@ impl Run {
             order: None,
             wrote: false,
             fetch: Vec::new(),
-            look: true,
+            poll: true,
             next: 0,
             world,
         };
@@ -241,7 +241,7 @@ impl Run {
         };
         self.ledger.restart(at, Lsn::new(u64::MAX));
         self.sender.restart();
-        (self.next, self.look, self.order) = (from, true, None);
+        (self.next, self.poll, self.order) = (from, true, None);
         self.fetch.clear();
         let loaded = self.load(at);
         self.sender.load(1, loaded, None, Vec::new());
@@ -440,8 +440,8 @@ impl Run {
         } else if let Some((ids, _)) = self.sender.next_fetch(&self.ledger, &self.fetch) {
             self.fetch.clear();
             Some(Order::Fetch(ids))
-        } else if std::mem::take(&mut self.look) || self.sender.dead_letters.looks_again() {
-            Some(Order::Look)
+        } else if std::mem::take(&mut self.poll) || self.sender.dead_letters.polls_again() {
+            Some(Order::Poll)
         } else {
             None
         };
@@ -467,7 +467,7 @@ impl Run {
                     self.sender
                         .written(&mut self.ledger, *seq, hold_key.as_ref(), write, durable);
                 }
-                self.look = true;
+                self.poll = true;
             }
             Some(Order::Take(take)) => {
                 let taken = self.take(&take);
@@ -478,10 +478,10 @@ impl Run {
                 self.sender
                     .fetched(&mut self.ledger, &self.relations, letters);
             }
-            Some(Order::Look) => {
-                self.sender.next_look(0, Vec::new());
-                let looked = self.looked();
-                self.fetch = self.sender.looked(&self.ledger, &looked);
+            Some(Order::Poll) => {
+                self.sender.next_poll(0, Vec::new());
+                let polled = self.polled();
+                self.fetch = self.sender.polled(&self.ledger, &polled);
             }
         }
         true
@@ -492,7 +492,7 @@ impl Run {
         for task in tasks {
             match &task.write {
                 Write::Move { .. } => unreachable!("no row comes from a table"),
-                Write::NewLetter(new_letter) => {
+                Write::NewDeadLetter(new_letter) => {
                     let row = row_of(new_letter.place);
                     let known = world.letters.get(&row).map(|letter| letter.status);
                     let is_behind = new_letter.behind.is_some();
@@ -582,7 +582,7 @@ impl Run {
         }
     }
 
-    fn looked(&self) -> Looked {
+    fn polled(&self) -> Polled {
         let wanted = |row: usize, key: &str| Wanted {
             id: row as i64,
             outbox: outbox_of(row),
@@ -590,36 +590,36 @@ impl Run {
             key: Some(key.as_bytes().to_vec()),
             place: Some(place_of(row)),
         };
-        let mut looked = Looked {
+        let mut polled = Polled {
             counts: self.world.borrow().counts(),
-            ..Looked::default()
+            ..Polled::default()
         };
         if self.world.borrow().is_missing {
             let letters = self.world.borrow().letters.len() as u64;
-            looked.closed_topics.push((TOPIC.into(), letters));
+            polled.closed_topics.push((TOPIC.into(), letters));
         }
         for key in KEYS {
             let open = self.open_of(key.as_bytes(), &[]);
             let replaying = open
                 .iter()
                 .filter(|(_, letter)| letter.status == Status::Replaying);
-            looked
+            polled
                 .replaying
                 .extend(replaying.map(|(row, _)| wanted(*row, key)));
             if let Some((row, first)) = open.first()
                 && first.status == Status::Held
             {
-                looked.first.push(wanted(*row, key));
+                polled.first.push(wanted(*row, key));
             }
         }
         let world = self.world.borrow();
         for (row, letter) in &world.letters {
             if letter.status == Status::Ignored {
-                looked.ignored.push(wanted(*row, KEYS[world.rows[*row].0]));
+                polled.ignored.push(wanted(*row, KEYS[world.rows[*row].0]));
             }
         }
         drop(world);
-        looked
+        polled
     }
 
     /// An operator does something about a letter, sensible or not.
@@ -652,7 +652,7 @@ impl Run {
             world.change(row, Change::Replay);
         }
         drop(world);
-        self.look = true;
+        self.poll = true;
     }
 
     /// Killed: part of what was queued arrives, an order to the database is carried out or not, and
@@ -734,7 +734,7 @@ impl Run {
                 world.healed.insert(row);
                 world.change(row, Change::Replay);
                 drop(world);
-                (self.look, moved) = (true, true);
+                (self.poll, moved) = (true, true);
             }
             if !moved {
                 let held = self.sender.dead_letters.held_keys();

@@ -100,7 +100,7 @@ impl<P: Enqueue> Sender<P> {
     ) -> Option<Row> {
         let row = ledger.settle_written(seq, durable)?;
         let open = match write {
-            Write::NewLetter(new_letter) => {
+            Write::NewDeadLetter(new_letter) => {
                 if let Some(hold_key) = hold_key {
                     self.dead_letters.held.written(hold_key, new_letter.place);
                 }

@@ -567,7 +567,7 @@ impl Topics {
     }
 
     /// Notes how long topics are closed without a break.
-    pub fn watch_closed(&mut self, now: Now) {
+    pub fn monitor_closed(&mut self, now: Now) {
         for topic in &mut self.topics {
             // Its next event asks again, as for a new topic.
             let is_old = |since: Now| now.since(since.instant) >= MISSED_FOR;
@@ -709,9 +709,9 @@ mod tests {
         }
         topics.wait(rows, Seq(1), now);
         topics.set_letters(letters, 1);
-        topics.watch_closed(now);
+        topics.monitor_closed(now);
         now.instant += MISSED_FOR;
-        topics.watch_closed(now);
+        topics.monitor_closed(now);
         let asked = |topics: &Topics| -> Vec<_> { topics.to_ask().map(|(n, _)| n).collect() };
         assert_eq!(asked(&topics), [rows, letters]);
         topics.wait(idle, Seq(2), now);

@@ -38,7 +38,7 @@ impl fmt::Display for Poison {
         write!(f, "event {}", self.event_id)?;
         match self.origin {
             Origin::Stream | Origin::DeadLetter => write!(f, " at {}", self.position)?,
-            Origin::TableLetter | Origin::Table(_) => write!(f, " of the table")?,
+            Origin::TableDeadLetter | Origin::Table(_) => write!(f, " of the table")?,
         }
         self.topic
             .iter()

@@ -4,14 +4,14 @@
 use std::collections::HashMap;
 
 use super::{
-    Enqueue, LetterState, Main, Sender, Task,
+    DeadLetterState, Enqueue, Main, Sender, Task,
     dead_letters::{Asked, Flight, nothing},
     poison::event_fault,
 };
 use crate::core::{
     dead_letter::{
         hold_key::{HoldKey, Turn},
-        model::{self, Body, Look, Looked, Take, Taken, Wanted, Write},
+        model::{self, Body, Poll, Polled, Take, Taken, Wanted, Write},
         stored::LogPosition,
     },
     ledger::{self, Content, DeadLetter, Ledger, RowState},
@@ -138,7 +138,7 @@ impl<P: Enqueue> Sender<P> {
                     dead_letters.held.not_yet(&of);
                 }
                 None => {
-                    dead_letters.look_again = true;
+                    dead_letters.poll_again = true;
                     dead_letters.held.waits_for_stream(&of);
                 }
             }
@@ -164,11 +164,11 @@ impl<P: Enqueue> Sender<P> {
         }
     }
 
-    /// What the next look needs to know; `after`: letters up to this id could not be sent.
-    pub fn next_look(&mut self, after: i64, acted_on: Vec<i64>) -> Look {
-        self.dead_letters.begin_look();
+    /// What the next poll needs to know; `after`: letters up to this id could not be sent.
+    pub fn next_poll(&mut self, after: i64, acted_on: Vec<i64>) -> Poll {
+        self.dead_letters.begin_poll();
         let closed = self.topics.iter().filter(|(_, topic)| topic.has_letters);
-        Look {
+        Poll {
             after,
             except: self.dead_letters.flying.keys().copied().collect(),
             topics: closed.map(|(_, topic)| topic.name.to_string()).collect(),
@@ -181,26 +181,26 @@ impl<P: Enqueue> Sender<P> {
     /// Which of these letters to fetch now, and how many bytes of them; a larger one alone.
     pub fn next_fetch(&mut self, ledger: &Ledger, named: &[Named]) -> Option<(Vec<i64>, u64)> {
         let left = self.letter_room(ledger).filter(|_| !named.is_empty())?;
-        let crowds = self.dead_letters.crowds(left);
-        let ids = named.iter().filter(|letter| !crowds(letter.topic));
+        let exceeds_share = self.dead_letters.exceeds_share(left);
+        let ids = named.iter().filter(|letter| !exceeds_share(letter.topic));
         let ids: Vec<i64> = ids.map(|letter| letter.id).collect();
-        self.dead_letters.look_again |= ids.len() < named.len();
+        self.dead_letters.poll_again |= ids.len() < named.len();
         (!ids.is_empty()).then(|| (ids, half(left)))
     }
 
     /// What there is to do in the table: keys wake up, and letters of keys that aren't held are named
     /// to be fetched.
-    pub fn looked(&mut self, ledger: &Ledger, looked: &Looked) -> Vec<Named> {
-        self.dead_letters.look_again = looked.next.is_some();
-        // Rows that were held during the look are not written yet.
-        let is_held = |task: &&Task| matches!(&task.write, Write::NewLetter(new_letter) if new_letter.behind.is_some());
+    pub fn polled(&mut self, ledger: &Ledger, polled: &Polled) -> Vec<Named> {
+        self.dead_letters.poll_again = polled.next.is_some();
+        // Rows that were held during the poll are not written yet.
+        let is_held = |task: &&Task| matches!(&task.write, Write::NewDeadLetter(new_letter) if new_letter.behind.is_some());
         let unwritten = self.dead_letters.tasks.iter().filter(is_held).count();
-        self.dead_letters.held_rows = looked.counts.held + unwritten as u64;
+        self.dead_letters.held_rows = polled.counts.held + unwritten as u64;
         // What is held and not written yet is not in the table.
         if !self.dead_letters.has_tasks() {
-            self.topics.keep_letters(&looked.closed_topics);
+            self.topics.keep_letters(&polled.closed_topics);
         }
-        for wanted in looked.first.iter().chain(&looked.ignored) {
+        for wanted in polled.first.iter().chain(&polled.ignored) {
             if !self.dead_letters.leaves_out(&wanted.outbox)
                 && let Some(of) = self.hold_key(wanted)
                 && self.dead_letters.held.contains(&of)
@@ -209,12 +209,12 @@ impl<P: Enqueue> Sender<P> {
             }
         }
         let mut fetch = Vec::new();
-        let crowds = self
+        let exceeds_share = self
             .dead_letters
-            .crowds(self.letter_room(ledger).unwrap_or(0));
+            .exceeds_share(self.letter_room(ledger).unwrap_or(0));
         // How many more of each topic may be named.
         let mut shares = HashMap::new();
-        for wanted in &looked.replaying {
+        for wanted in &polled.replaying {
             if self.dead_letters.flying.contains_key(&wanted.id) {
                 continue;
             }
@@ -226,16 +226,18 @@ impl<P: Enqueue> Sender<P> {
                 continue;
             }
             if !self.is_read(ledger, wanted) {
-                self.dead_letters.look_again = true;
+                self.dead_letters.poll_again = true;
                 continue;
             }
             let topic = self.topics.number(&wanted.topic);
-            let share = shares.entry(topic).or_insert_with(|| match crowds(topic) {
-                true => 0,
-                false => half(self.dead_letters.free() as u64),
-            });
+            let share = shares
+                .entry(topic)
+                .or_insert_with(|| match exceeds_share(topic) {
+                    true => 0,
+                    false => half(self.dead_letters.free() as u64),
+                });
             if *share == 0 || fetch.len() >= self.dead_letters.free() {
-                self.dead_letters.look_again = true;
+                self.dead_letters.poll_again = true;
                 continue;
             }
             *share -= 1;
@@ -243,8 +245,8 @@ impl<P: Enqueue> Sender<P> {
             fetch.push(Named { id, topic });
         }
         // Behind these there may be some that make room for held rows.
-        if looked.next.is_none() {
-            self.dead_letters.end_look();
+        if polled.next.is_none() {
+            self.dead_letters.end_poll();
         }
         fetch
     }
@@ -360,17 +362,24 @@ fn half(left: u64) -> u64 {
 }
 
 /// The next key whose topic was asked for; what cannot be routed has none to ask for.
-fn next_turn(dead_letters: &mut LetterState, topics: &mut Topics, bytes_left: u64) -> Option<Turn> {
+fn next_turn(
+    dead_letters: &mut DeadLetterState,
+    topics: &mut Topics,
+    bytes_left: u64,
+) -> Option<Turn> {
     if dead_letters.held.ready() == 0 {
         return None;
     }
-    let (crowded, crowds) = (dead_letters.overflows(), dead_letters.crowds(bytes_left));
+    let (overflows, exceeds_share) = (
+        dead_letters.overflows(),
+        dead_letters.exceeds_share(bytes_left),
+    );
     for _ in 0..dead_letters.held.ready() {
         let turn = dead_letters.held.turn(dead_letters.batch)?;
         // What is released makes room among held rows and takes some in memory; to free a key does neither.
         let has_room = match turn.is_empty {
-            true => !crowded,
-            false => !crowds(turn.hold_key.topic),
+            true => !overflows,
+            false => !exceeds_share(turn.hold_key.topic),
         };
         let held = &mut dead_letters.held;
         if !has_room {

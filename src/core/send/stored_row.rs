@@ -1,4 +1,4 @@
-//! What a row is kept with as a letter: the record that it became, or its columns.
+//! A row as its dead letter stores it: the record that it became, or its columns.
 
 use super::{Enqueue, Sender, map};
 use crate::core::{
@@ -12,7 +12,7 @@ use crate::core::{
     },
 };
 
-/// What a row is kept with: a record, or the raw row where none could be made of it.
+/// What is stored of a row: a record, or the raw row where none could be made of it.
 pub struct StoredRow {
     pub topic: String,
     pub key: Option<Vec<u8>>,
@@ -35,7 +35,7 @@ impl<P: Enqueue> Sender<P> {
         })
     }
 
-    pub(super) fn parts(&mut self, row: &Row) -> StoredRow {
+    pub(super) fn stored_row(&mut self, row: &Row) -> StoredRow {
         let stored = self.stored(row);
         self.mapper.shrink();
         let unmappable = match stored {
@@ -50,7 +50,7 @@ impl<P: Enqueue> Sender<P> {
             }
             Err(unmappable) => unmappable,
         };
-        let mut parts = StoredRow {
+        let mut stored_row = StoredRow {
             topic: String::new(),
             key: None,
             stored: None,
@@ -63,10 +63,10 @@ impl<P: Enqueue> Sender<P> {
                 Some(Converted::Unmappable(whole, _)) => whole.clone(),
                 Some(_) => unreachable!("the conversion has mapped this row"),
             };
-            parts.raw = Some(Raw::of(shape, &whole));
-            (parts.topic, parts.key, _) = self.address(row);
+            stored_row.raw = Some(Raw::of(shape, &whole));
+            (stored_row.topic, stored_row.key, _) = self.address(row);
         }
-        parts
+        stored_row
     }
 
     /// Topic, key and chosen partition, as far as the row has them. Does not touch the payload, which may be giant.
@@ -106,9 +106,9 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// What a letter that was sent holds.
-    pub fn parts_of_letter(&mut self, row: &Row) -> StoredRow {
+    pub fn stored_row_of_letter(&mut self, row: &Row) -> StoredRow {
         match &row.content {
-            // As it was kept, without what tells of its replay.
+            // As it was stored, without the header of its replay.
             Content::StoredRecord(stored) => StoredRow {
                 topic: stored.topic.clone(),
                 key: stored.key.clone(),
@@ -116,7 +116,7 @@ impl<P: Enqueue> Sender<P> {
                 raw: None,
                 unmappable: None,
             },
-            Content::Tuple { .. } => self.parts(row),
+            Content::Tuple { .. } => self.stored_row(row),
         }
     }
 }

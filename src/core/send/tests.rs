@@ -65,7 +65,7 @@ pub fn at_epoch() -> Now {
     at(jiff::Timestamp::UNIX_EPOCH)
 }
 
-fn dead_letters() -> LetterState {
+fn dead_letters() -> DeadLetterState {
     DeadLetters::default().dead_letters(&Delivery::default())
 }
 
@@ -689,11 +689,11 @@ fn letters_that_wait_for_a_broker_leave_room_for_those_of_other_topics() {
                 key: None,
                 place: None,
             });
-            let looked = model::Looked {
+            let polled = model::Polled {
                 replaying: wanted.collect(),
-                ..model::Looked::default()
+                ..model::Polled::default()
             };
-            let named = run.sender.looked(&run.ledger, &looked);
+            let named = run.sender.polled(&run.ledger, &polled);
             let next = run.sender.next_fetch(&run.ledger, &named);
             let (ids, bytes) = next.unwrap_or_default();
             let fitting = (bytes / size).max(1) as usize;

@@ -8,7 +8,7 @@ use tokio_postgres::{
 
 use crate::{
     config::Config,
-    core::{dead_letter::model::LetterCounts, record::mapping::OnPoison},
+    core::{dead_letter::model::DeadLetterCounts, record::mapping::OnPoison},
     postgres::{
         letter_status::{HELD, OPEN, statement},
         slot::FromJson,
@@ -18,7 +18,7 @@ use crate::{
 /// The slot's letters, at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
-    pub letters: LetterCounts,
+    pub letters: DeadLetterCounts,
     /// Keys whose later rows wait behind a letter.
     pub held_keys: u64,
 }
@@ -54,10 +54,10 @@ pub async fn count(
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return Ok(None),
         Err(error) => return Err(error),
     };
-    let letters: Option<FromJson<LetterCounts>> = rows[0].try_get(0)?;
+    let letters: Option<FromJson<DeadLetterCounts>> = rows[0].try_get(0)?;
     let held_keys: i64 = rows[0].try_get(1)?;
     Ok(Some(Counted {
-        letters: letters.map_or_else(LetterCounts::default, |FromJson(letters)| letters),
+        letters: letters.map_or_else(DeadLetterCounts::default, |FromJson(letters)| letters),
         held_keys: held_keys.cast_unsigned(),
     }))
 }

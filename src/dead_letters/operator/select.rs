@@ -145,7 +145,7 @@ pub async fn page(
 const FIRST: Timestamp = Timestamp::constant(-62_135_596_800, 0);
 
 /// A moment: `2026-01-02T03:04:05Z`, a day (its start in UTC), or how long ago, such as `2h`.
-pub fn moment(text: &str) -> Result<Timestamp, String> {
+pub fn parse_time(text: &str) -> Result<Timestamp, String> {
     let day = || {
         format!("{}T00:00:00Z", text.parse::<Date>().ok()?)
             .parse()
@@ -173,19 +173,19 @@ mod tests {
 
     #[test]
     fn a_time_is_a_moment_a_day_or_an_age() {
-        let at = |text: &str| moment(text).map(|at| at.to_string());
+        let at = |text: &str| parse_time(text).map(|at| at.to_string());
         assert_eq!(
             at("2026-01-02T03:04:05+01:00").unwrap(),
             "2026-01-02T02:04:05Z"
         );
         assert_eq!(at("2026-01-02").unwrap(), "2026-01-02T00:00:00Z");
         let hours = Timestamp::now()
-            .duration_since(moment("2h").unwrap())
+            .duration_since(parse_time("2h").unwrap())
             .as_secs_f64()
             / 3600.0;
         assert!((1.99..2.01).contains(&hours), "{hours}");
         for bad in ["yesterday", "", "5", "9999999d", "800000d", "-000001-01-01"] {
-            assert!(moment(bad).is_err(), "{bad}");
+            assert!(parse_time(bad).is_err(), "{bad}");
         }
     }
 }

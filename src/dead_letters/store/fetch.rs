@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tokio_postgres::{Client, GenericClient, Row};
 
-use super::{BY_PLACE, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
+use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
 use crate::{
     core::{
         dead_letter::{
@@ -28,7 +28,7 @@ pub async fn fetch(
     let transaction = begin(client, owner, Commit::Local).await?;
     let which = statement!("slot = $1 AND id = ANY ($2) AND {REPLAYING}");
     let sizes = format!(
-        "SELECT id, {SIZE} FROM walpost.dead_letter d WHERE {which} ORDER BY {BY_PLACE}, id"
+        "SELECT id, {SIZE} FROM walpost.dead_letter d WHERE {which} ORDER BY {BY_POSITION}, id"
     );
     let (mut fitting, mut bytes) = (Vec::new(), 0);
     for row in transaction.query(&sizes, &[&owner.slot, &ids]).await? {
@@ -41,7 +41,7 @@ pub async fn fetch(
     }
     moved.allow(&transaction, bytes).await?;
     let text = format!(
-        "SELECT {COLUMNS} FROM walpost.dead_letter d WHERE {which} ORDER BY {BY_PLACE}, id"
+        "SELECT {COLUMNS} FROM walpost.dead_letter d WHERE {which} ORDER BY {BY_POSITION}, id"
     );
     let rows = transaction.query(&text, &[&owner.slot, &fitting]).await?;
     let letters = letters(&transaction, &rows, moved).await?;
@@ -114,7 +114,7 @@ pub(super) async fn body(
                 tuple,
                 origin: match row.try_get::<_, Option<Value>>(11)? {
                     _ if letter.resend => Origin::Table(Reread::Resend),
-                    Some(_) => Origin::TableLetter,
+                    Some(_) => Origin::TableDeadLetter,
                     None => Origin::DeadLetter,
                 },
             },

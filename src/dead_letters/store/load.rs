@@ -9,8 +9,8 @@ use super::{Refused, Source, lsn, place};
 use crate::{
     core::{
         dead_letter::{
-            again::{Cause, Known, Left, Rank, WithLetter},
-            model::{HeldKey, LetterCounts, Loaded, Owner},
+            again::{Cause, Known, Left, Rank, WithDeadLetter},
+            model::{DeadLetterCounts, HeldKey, Loaded, Owner},
             state::Status,
             stored::LogPosition,
         },
@@ -36,10 +36,10 @@ pub struct Loading {
     keys: HashMap<(String, String, Vec<u8>), HeldKey>,
     closed_topics: HashMap<String, u64>,
     known: HashSet<Position>,
-    counts: LetterCounts,
+    counts: DeadLetterCounts,
     durable: Lsn,
     repeats_to: Option<Lsn>,
-    with_letter: WithLetter,
+    with_letter: WithDeadLetter,
     /// Once only the events are left to be read: the tables whose rows `order_by` tells apart.
     ordered: Option<Vec<String>>,
 }
@@ -49,14 +49,14 @@ impl Loading {
         Loading {
             confirmed,
             repeats_to,
-            with_letter: WithLetter::default(),
+            with_letter: WithDeadLetter::default(),
             ordered: None,
             after: 0,
             is_done: false,
             keys: HashMap::new(),
             closed_topics: HashMap::new(),
             known: HashSet::new(),
-            counts: LetterCounts::default(),
+            counts: DeadLetterCounts::default(),
             durable: Lsn::ZERO,
         }
     }

@@ -1,15 +1,15 @@
 //! What there is to do in the table: letters that are due, and those that operators asked for. What a
-//! look reads does not grow with the table, but for figures, which are counted the less often the
+//! poll reads does not grow with the table, but for figures, which are counted the less often the
 //! longer that takes.
 
 use std::time::{Duration, Instant};
 
 use tokio_postgres::{Client, Error, Row, error::SqlState};
 
-use super::{BY_PLACE, Commit, Refused, begin, place};
+use super::{BY_POSITION, Commit, Refused, begin, place};
 use crate::{
     core::dead_letter::{
-        model::{LetterCounts, Look, Looked, Owner, Wanted},
+        model::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
         state::Change,
     },
     postgres::letter_status::{CLOSED, IGNORED, OPEN, REPLAYING, allows, statement, target},
@@ -18,7 +18,7 @@ use crate::{
 /// Letters whose time has come that are sent at once, at most.
 const DUE: i64 = 200;
 
-/// Letters to be sent that one look names, at most.
+/// Letters to be sent that one poll names, at most.
 const NAMED: i64 = 1000;
 
 /// Counting takes at most this part of the time.
@@ -27,7 +27,7 @@ const COUNTING: u32 = 20;
 /// Closed letters: all that were ever published, until they are removed.
 #[derive(Debug, Default)]
 pub struct Closed {
-    counts: LetterCounts,
+    counts: DeadLetterCounts,
     /// When they were last counted, and how long that took.
     counted: Option<(Instant, Duration)>,
 }
@@ -44,7 +44,7 @@ impl Closed {
         );
         match client.query(text, &[&slot]).await {
             Ok(rows) => self.counts = counts(&rows)?,
-            // The last figures are better than no look.
+            // The last figures are better than no poll.
             Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => {}
             Err(error) => return Err(error),
         }
@@ -53,8 +53,8 @@ impl Closed {
     }
 }
 
-fn counts(rows: &[Row]) -> Result<LetterCounts, Error> {
-    let mut counts = LetterCounts::default();
+fn counts(rows: &[Row]) -> Result<DeadLetterCounts, Error> {
+    let mut counts = DeadLetterCounts::default();
     for row in rows {
         counts.count(row.try_get(0)?, row.try_get::<_, i64>(1)?.cast_unsigned());
     }
@@ -62,16 +62,16 @@ fn counts(rows: &[Row]) -> Result<LetterCounts, Error> {
 }
 
 /// Letters whose time has come are `replaying` from now on; then what there is to do.
-pub async fn look(
+pub async fn poll(
     client: &mut Client,
     owner: &Owner,
-    look: &Look,
+    poll: &Poll,
     closed: &mut Closed,
-) -> Result<Looked, Refused> {
+) -> Result<Polled, Refused> {
     let next_due = make_due(client, owner).await?;
-    let mut looked = Looked {
+    let mut polled = Polled {
         next_due,
-        ..Looked::default()
+        ..Polled::default()
     };
     let transaction = client.transaction().await?;
     let replaying = statement!(
@@ -79,61 +79,61 @@ pub async fn look(
         WHERE slot = $1 AND {REPLAYING} AND id > $2 AND id <> ALL ($3) ORDER BY id LIMIT $4"
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
-        &[&owner.slot, &look.after, &look.except, &NAMED];
+        &[&owner.slot, &poll.after, &poll.except, &NAMED];
     for row in transaction.query(replaying, values).await? {
-        looked.replaying.push(wanted(&row)?);
+        polled.replaying.push(wanted(&row)?);
     }
-    let is_full = looked.replaying.len() as i64 == NAMED;
-    looked.next = looked.replaying.last().map(|l| l.id).filter(|_| is_full);
+    let is_full = polled.replaying.len() as i64 == NAMED;
+    polled.next = polled.replaying.last().map(|l| l.id).filter(|_| is_full);
     // Only a key with held letters may have one that nobody waits for any more.
     let first = statement!(
         "SELECT f.id, f.outbox, f.topic, f.key, f.life, f.position_lsn::text, f.position_ordinal
          FROM (SELECT DISTINCT topic, key, CASE WHEN outbox = ANY ($3) THEN outbox END AS alone FROM walpost.dead_letter
              WHERE slot = $1 AND {from} AND key IS NOT NULL AND position_lsn IS NOT NULL AND ($2::text IS NULL OR outbox = $2)) k,
            LATERAL (SELECT * FROM walpost.dead_letter d WHERE d.slot = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(k.key) AND d.key = k.key
-             AND d.topic = k.topic AND ($2::text IS NULL OR d.outbox = $2) AND (d.outbox = k.alone OR k.alone IS NULL AND d.outbox <> ALL ($3)) AND {OPEN} AND d.position_lsn IS NOT NULL ORDER BY {BY_PLACE} LIMIT 1) f
+             AND d.topic = k.topic AND ($2::text IS NULL OR d.outbox = $2) AND (d.outbox = k.alone OR k.alone IS NULL AND d.outbox <> ALL ($3)) AND {OPEN} AND d.position_lsn IS NOT NULL ORDER BY {BY_POSITION} LIMIT 1) f
          WHERE f.{from}",
         from = allows(Change::Release)
     );
     for row in transaction
         .query(
             first,
-            &[&owner.slot, &look.tables.only, &look.tables.without],
+            &[&owner.slot, &poll.tables.only, &poll.tables.without],
         )
         .await?
     {
-        looked.first.push(wanted(&row)?);
+        polled.first.push(wanted(&row)?);
     }
     let ignored = statement!(
         "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
         WHERE slot = $1 AND id = ANY ($2) AND {IGNORED} AND key IS NOT NULL AND position_lsn IS NOT NULL"
     );
-    let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] = &[&owner.slot, &look.acted_on];
+    let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] = &[&owner.slot, &poll.acted_on];
     for row in transaction.query(ignored, values).await? {
-        looked.ignored.push(wanted(&row)?);
+        polled.ignored.push(wanted(&row)?);
     }
     let open = statement!(
         "SELECT status, pg_catalog.count(*) FROM walpost.dead_letter WHERE slot = $1 AND {OPEN} GROUP BY status"
     );
-    looked.counts = counts(&transaction.query(open, &[&owner.slot]).await?)?;
+    polled.counts = counts(&transaction.query(open, &[&owner.slot]).await?)?;
     let setup = statement!(
         "SELECT t, (SELECT pg_catalog.count(*) FROM (SELECT FROM walpost.dead_letter
              WHERE slot = $1 AND topic = t AND {IS_SETUP} AND {OPEN} LIMIT $3) l)
          FROM unnest($2::text[]) t"
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
-        &[&owner.slot, &look.topics, &look.most];
+        &[&owner.slot, &poll.topics, &poll.most];
     for row in transaction.query(setup, values).await? {
         let letters = row.try_get::<_, i64>(1)?.cast_unsigned();
         if letters > 0 {
-            looked.closed_topics.push((row.try_get(0)?, letters));
+            polled.closed_topics.push((row.try_get(0)?, letters));
         }
     }
     transaction.commit().await?;
     closed.count(client, &owner.slot).await?;
-    looked.counts.resolved = closed.counts.resolved;
-    looked.counts.ignored = closed.counts.ignored;
-    Ok(looked)
+    polled.counts.resolved = closed.counts.resolved;
+    polled.counts.ignored = closed.counts.ignored;
+    Ok(polled)
 }
 
 /// As the index has them: a name that Kafka takes is no longer.

@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, Transaction, error::SqlState, types::ToSql};
 
-use super::{BY_PLACE, COLUMNS, Commit, Moved, Refused, SIZE, begin, fetch::letters, place};
+use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, fetch::letters, place};
 use crate::{
     core::dead_letter::{
         model::{Owner, Take, Taken},
@@ -34,7 +34,7 @@ pub async fn take(
         "SELECT id, life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL, {SIZE}
          FROM walpost.dead_letter d
          WHERE slot = $1 AND {OF_TABLES} AND topic = $3 AND {OF_KEY} AND {OPEN} AND position_lsn IS NOT NULL AND id <> ALL ($5)
-         ORDER BY {BY_PLACE} LIMIT $7 FOR UPDATE"
+         ORDER BY {BY_POSITION} LIMIT $7 FOR UPDATE"
     );
     let limit = take.max_rows as i64 + 1;
     let values: &[&(dyn ToSql + Sync)] = &[
@@ -47,7 +47,7 @@ pub async fn take(
         &limit,
     ];
     let rows = match transaction.query(text, values).await {
-        // An operator has one of them locked: a later look names the key again.
+        // An operator has one of them locked: a later poll names the key again.
         Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
             return Ok(Taken {
                 letters: Vec::new(),

@@ -6,11 +6,11 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio_postgres::{Client, Row, Statement, Transaction, error::SqlState, types::ToSql};
 
-use super::{BY_PLACE, Commit, Moved, Refused, begin, giant, lsn, reason};
+use super::{BY_POSITION, Commit, Moved, Refused, begin, giant, lsn, reason};
 use crate::{
     core::{
         dead_letter::{
-            model::{Failure, Fate, NewLetter, Noted, Owner, Write},
+            model::{Failure, Fate, NewDeadLetter, Noted, Owner, Write},
             rule,
             state::Change,
             stored::{LogPosition, as_ascii, headers_to_json},
@@ -83,7 +83,7 @@ async fn write_all(
         let (transaction, new_letter) = (&transaction, &new_letter);
         async move {
             match write {
-                Write::NewLetter(row) => {
+                Write::NewDeadLetter(row) => {
                     write_new(transaction, new_letter, owner, row, ascii).await
                 }
                 Write::Resolve { id } => transaction.execute(resolve(), &[id]).await.map(|_| None),
@@ -193,7 +193,7 @@ async fn write_new(
     transaction: &Transaction<'_>,
     statement: &Statement,
     owner: &Owner,
-    new_letter: &NewLetter,
+    new_letter: &NewDeadLetter,
     ascii: bool,
 ) -> Result<Option<Noted>, tokio_postgres::Error> {
     let (generation, commit, ordinal) = parts(&new_letter.place);
@@ -284,7 +284,7 @@ async fn write_failure(
             "UPDATE walpost.dead_letter SET held_behind = $1
             WHERE id IN (SELECT d.id FROM walpost.dead_letter f JOIN walpost.dead_letter d ON d.slot = f.slot AND pg_catalog.sha256(d.key) = pg_catalog.sha256(f.key)
                 AND d.key = f.key AND d.topic = f.topic AND d.{OPEN}
-              WHERE f.id = $1 AND d.{HELD} ORDER BY {BY_PLACE} LIMIT 1000 FOR UPDATE OF d SKIP LOCKED) AND held_behind IS DISTINCT FROM $1"
+              WHERE f.id = $1 AND d.{HELD} ORDER BY {BY_POSITION} LIMIT 1000 FOR UPDATE OF d SKIP LOCKED) AND held_behind IS DISTINCT FROM $1"
         );
         transaction.execute(text, &[&failure.id]).await?;
     }

@@ -20,7 +20,7 @@ use super::{Client, OperatorSession, Probed, guard::Forbidden};
 use crate::{
     core::dead_letter::state::Status,
     dead_letters::operator::{
-        Book, Outcome, Selection, Verb, act, content_bytes, moment, one, page,
+        Book, Outcome, Selection, Verb, act, content_bytes, one, page, parse_time,
     },
 };
 
@@ -209,8 +209,8 @@ fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool
                     .map_err(|why| format!("status: {why}"))?;
                 selection.statuses.get_or_insert_default().extend(statuses);
             }
-            "since" => selection.since = Some(moment(value)?),
-            "until" => selection.until = Some(moment(value)?),
+            "since" => selection.since = Some(parse_time(value)?),
+            "until" => selection.until = Some(parse_time(value)?),
             "limit" => selection.limit = Some(value.parse().map_err(|_| number(value))?),
             "payload" => with_content = flag(name, value)?,
             // There is no other limit than what is given.

@@ -28,7 +28,7 @@ use crate::{
 pub struct Forbidden(pub StatusCode, pub String);
 
 /// The shortest time between two warnings about refused requests.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 pub struct Guard {
     /// The host of `http.listen`, which may be a name.
@@ -36,7 +36,7 @@ pub struct Guard {
     /// This machine's name.
     machine: Option<String>,
     token_file: Option<PathBuf>,
-    told: Mutex<Option<Instant>>,
+    logged_at: Mutex<Option<Instant>>,
 }
 
 impl Guard {
@@ -46,7 +46,7 @@ impl Guard {
             listen: host(&config.listen).to_owned(),
             machine: whoami::hostname().ok(),
             token_file: config.admin_token_file.clone(),
-            told: Mutex::default(),
+            logged_at: Mutex::default(),
         };
         guard.token().map_err(|why| stop!(Exit::Usage, "{why}"))?;
         Ok(guard)
@@ -69,11 +69,14 @@ impl Guard {
     }
 
     /// A refused request may be told of now.
-    pub fn is_time_to_tell(&self) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_time = told.is_none_or(|at| at.elapsed() >= TELL_EVERY);
+    pub fn is_time_to_log(&self) -> bool {
+        let mut logged_at = self
+            .logged_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_time = logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY);
         if is_time {
-            *told = Some(Instant::now());
+            *logged_at = Some(Instant::now());
         }
         is_time
     }

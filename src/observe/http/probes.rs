@@ -25,7 +25,7 @@ pub trait Probed: Clone + Send + Sync + 'static {
     fn turned(&self) -> Option<Instant>;
 
     /// Why it is not ready. `tells`: with the text of errors.
-    fn not_ready(&self, tells: bool) -> Option<String>;
+    fn not_ready(&self, shows_errors: bool) -> Option<String>;
 
     fn metrics_text(&self) -> String;
 
@@ -42,7 +42,7 @@ pub trait Probed: Clone + Send + Sync + 'static {
         if let Err(Forbidden(code, why)) = &allowed {
             let code = code.as_u16();
             self.refused(code);
-            if self.guard().is_time_to_tell() {
+            if self.guard().is_time_to_log() {
                 let client = client.address;
                 tracing::warn!(%client, code, "request refused: {why}");
             }
@@ -56,7 +56,7 @@ pub trait Probed: Clone + Send + Sync + 'static {
     }
 
     /// Whether this client may see the text of errors. They name hosts, databases and roles, which are no secret on this machine.
-    fn tells(&self, headers: &HeaderMap, client: &Client) -> bool {
+    fn shows_errors(&self, headers: &HeaderMap, client: &Client) -> bool {
         client.is_here || self.is_operator(headers, client)
     }
 }
@@ -91,7 +91,7 @@ pub(super) async fn ready<P: Probed>(
     headers: HeaderMap,
 ) -> impl IntoResponse {
     let is_fine = wanted.standby.as_deref() == Some("ok") && process.is_standby();
-    let reason = process.not_ready(process.tells(&headers, &client));
+    let reason = process.not_ready(process.shows_errors(&headers, &client));
     let reason = reason.filter(|_| !is_fine);
     let code = match reason {
         None => StatusCode::OK,

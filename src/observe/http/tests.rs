@@ -302,7 +302,7 @@ async fn what_errors_say_is_not_for_strangers() {
             state.kafka_trouble = Some(secret());
             state.stream.as_mut().unwrap().in_flight_rows = 1;
         },
-        &|state| state.stream.as_mut().unwrap().letter_trouble = Some(secret()),
+        &|state| state.stream.as_mut().unwrap().dead_letter_error = Some(secret()),
     ];
     for (index, change) in changes.into_iter().enumerate() {
         set(change);

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    core::{dead_letter::model::LetterCounts, position::Lsn},
+    core::{dead_letter::model::DeadLetterCounts, position::Lsn},
     observe::snapshot::Streaming,
     postgres::slot::tests::{facts, good},
 };
@@ -53,9 +53,9 @@ fn what_is_known_is_told_and_the_rest_left_out() {
     now.stream = Some(Streaming {
         received: Lsn::new(4096),
         held_keys: 2,
-        dead_letters: Some(LetterCounts {
+        dead_letters: Some(DeadLetterCounts {
             held: 7,
-            ..LetterCounts::default()
+            ..DeadLetterCounts::default()
         }),
         ..Streaming::begin(std::time::Instant::now())
     });
@@ -119,7 +119,7 @@ fn the_manual_lists_every_metric() {
     now.slot = Some((facts, std::time::Instant::now()));
     now.stream = Some(Streaming {
         confirmed: Some(Lsn::new(1)),
-        dead_letters: Some(LetterCounts::default()),
+        dead_letters: Some(DeadLetterCounts::default()),
         ..Streaming::begin(std::time::Instant::now())
     });
     drop(now);

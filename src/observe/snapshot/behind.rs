@@ -44,7 +44,7 @@ impl Default for Behind {
 }
 
 impl Behind {
-    pub fn look(&mut self, facts: &SlotFacts, now: Instant) {
+    pub fn observe(&mut self, facts: &SlotFacts, now: Instant) {
         self.ahead = PgTime::from(jiff::Timestamp::now()).seconds_until(facts.now.into());
         let (Some(end), Some(slot)) = (facts.server.wal_lsn, facts.confirmed()) else {
             return;
@@ -139,25 +139,25 @@ mod tests {
             moved: start,
             ..Behind::default()
         };
-        let look = |behind: &mut Behind, end: u64, slot: u64, second| {
+        let observe = |behind: &mut Behind, end: u64, slot: u64, second| {
             let mut facts = facts();
             facts.server.wal_lsn = Some(Lsn::new(end));
             facts.slot.as_mut().unwrap().confirmed_flush_lsn = Some(Lsn::new(slot));
-            behind.look(&facts, at(second));
+            behind.observe(&facts, at(second));
         };
         // Idle for an hour.
-        look(&mut behind, 100, 100, 0);
-        look(&mut behind, 100, 100, 3600);
+        observe(&mut behind, 100, 100, 0);
+        observe(&mut behind, 100, 100, 3600);
         assert_eq!(
             (behind.waits(at(3600)), behind.stands(at(3600))),
             (None, Duration::ZERO)
         );
         // An open transaction has filled a page.
-        look(&mut behind, PAGE, 100, 3605);
+        observe(&mut behind, PAGE, 100, 3605);
         assert_eq!(behind.waits(at(3609)), None);
         // The server goes on and sends nothing.
         for second in [3610, 3620, 3630] {
-            look(&mut behind, second, 100, second);
+            observe(&mut behind, second, 100, second);
         }
         assert_eq!(behind.waits(at(3640)), Some(Duration::from_secs(30)));
         assert_eq!(behind.stands(at(3640)), Duration::from_secs(30));
@@ -187,7 +187,7 @@ mod tests {
         let mut ahead = |milliseconds| {
             let mut facts = facts();
             facts.now = jiff::Timestamp::now() + jiff::SignedDuration::from_millis(milliseconds);
-            behind.look(&facts, Instant::now());
+            behind.observe(&facts, Instant::now());
             behind.ahead().round()
         };
         assert_eq!(

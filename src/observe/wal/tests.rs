@@ -20,7 +20,7 @@ fn state(retained: u64, lag: u64, transaction: Value) -> State {
     facts["oldest_transaction"] = transaction;
     let state = State::default();
     let mut now = state.lock();
-    now.looked(serde_json::from_value(facts).expect("facts"));
+    now.set_facts(serde_json::from_value(facts).expect("facts"));
     (now.role, now.trouble) = (Role::Publisher, None);
     now.stream = Some(Streaming {
         in_flight_rows: 1,
@@ -62,7 +62,7 @@ fn an_old_transaction_of_somebody_else_is_named_and_a_young_one_is_not() {
     if let Some(open) = &mut later.oldest_transaction {
         open.seen = None;
     }
-    now.looked(later);
+    now.set_facts(later);
     drop(now);
     let cause = cause_of(&held).expect("a cause");
     assert!(
@@ -103,7 +103,7 @@ fn what_keeps_the_position_back_is_named() {
     );
     let cause = change(&|_, stream| stream.waiting_topics = vec![topic(true)]);
     assert_eq!(cause, "topic a waits: the topic does not exist");
-    let cause = change(&|_, stream| stream.letter_trouble = Some("the disk is full".into()));
+    let cause = change(&|_, stream| stream.dead_letter_error = Some("the disk is full".into()));
     assert_eq!(cause, "letters cannot be written: the disk is full");
     let cause = change(&|now, _| now.kafka_trouble = Some("cannot be reached".into()));
     assert_eq!(cause, "kafka cannot be reached");

@@ -77,11 +77,11 @@ impl Cleaner {
         let row = row.map_err(explain)?;
         let (low, is_due): (Option<String>, bool) = (row.try_get(0)?, row.try_get(1)?);
         let before = self.before().await?;
-        let is_told = match &before {
+        let is_decided = match &before {
             Before::Unknown => which == Which::BeforeSlot,
             _ => true,
         };
-        if !is_told {
+        if !is_decided {
             return Ok(Pass::default());
         }
         let later = match which {
@@ -181,7 +181,7 @@ impl Batches<'_> {
             }
             let began = Instant::now();
             let within = format!("o.ctid >= '({at},0)' AND o.ctid < '({},0)'", at + pages);
-            let Some(part) = self.look(&within, None).await? else {
+            let Some(part) = self.query(&within, None).await? else {
                 return Ok(false);
             };
             if part.rows > self.batch_rows && pages > 1 {
@@ -217,7 +217,7 @@ impl Batches<'_> {
                 Some(low) => format!("{n} > {}", literal(low)),
                 None => format!("{n} IS NOT NULL"),
             };
-            let Some(part) = self.look(&above, Some(&n)).await? else {
+            let Some(part) = self.query(&above, Some(&n)).await? else {
                 break;
             };
             let Some(high) = &part.high else { break };
@@ -235,7 +235,7 @@ impl Batches<'_> {
     }
 
     /// Counts the rows of a part, or of the next batch in an order. `None`: no row may go at all.
-    async fn look(&self, within: &str, order: Option<&str>) -> anyhow::Result<Option<Part>> {
+    async fn query(&self, within: &str, order: Option<&str>) -> anyhow::Result<Option<Part>> {
         let source = self.cleaner.reader.source();
         let (value, next) = match order {
             Some(n) => (n, format!("ORDER BY {n} LIMIT {}", self.batch_rows)),

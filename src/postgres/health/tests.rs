@@ -184,7 +184,7 @@ fn partitions_come_under_the_name_that_is_configured() {
 
 #[test]
 fn from_18_on_a_publication_decides_about_stored_generated_columns() {
-    let judged = |kind: &str, published: bool, list: serde_json::Value| {
+    let health_of = |kind: &str, published: bool, list: serde_json::Value| {
         let mut facts = good();
         facts["server"]["version_num"] = json!(180_004);
         facts["tables"][0]["table"]["columns"][6]["generated"] = json!(kind);
@@ -193,14 +193,14 @@ fn from_18_on_a_publication_decides_about_stored_generated_columns() {
         health(&serde_json::from_value(facts).unwrap(), &names())
     };
     let all = json!(names().tables[0].columns);
-    assert!(judged("s", true, Value::Null).is_ok());
-    assert!(judged("s", false, all.clone()).is_ok());
+    assert!(health_of("s", true, Value::Null).is_ok());
+    assert!(health_of("s", false, all.clone()).is_ok());
     for (stop, words) in [
         (
-            judged("s", false, Value::Null),
+            health_of("s", false, Value::Null),
             "publish_generated_columns = stored",
         ),
-        (judged("v", true, all), "does not publish such a column"),
+        (health_of("v", true, all), "does not publish such a column"),
     ] {
         let stop = stop.unwrap_err();
         let text = stop.to_string();
@@ -257,7 +257,7 @@ fn every_table_of_several_is_looked_at() {
         ..names.tables[0].clone()
     };
     names.tables.push(second);
-    let judged = |change: fn(&mut Value)| {
+    let health_of = |change: fn(&mut Value)| {
         let mut facts = good();
         let mut other = facts["tables"][0].clone();
         other["table"]["oid"] = json!(16_999);
@@ -269,7 +269,7 @@ fn every_table_of_several_is_looked_at() {
         let told = health(&serde_json::from_value(facts).unwrap(), &names);
         told.map_err(|stop| stop.to_string())
     };
-    assert_eq!(judged(|_| {}), Ok(Vec::new()));
+    assert_eq!(health_of(|_| {}), Ok(Vec::new()));
     for (change, words) in [
         (
             (|other| other["table"] = Value::Null) as fn(&mut Value),
@@ -288,7 +288,7 @@ fn every_table_of_several_is_looked_at() {
             "has changed since",
         ),
     ] {
-        let told = judged(change).unwrap_err();
+        let told = health_of(change).unwrap_err();
         assert!(told.contains(words), "{told}");
     }
 }
@@ -304,7 +304,7 @@ fn an_attached_partition_of_any_table_is_told_and_one_that_went_away_is_not() {
         ..names.tables[0].clone()
     };
     names.tables.push(second);
-    let judged = |recorded: Value, first: Value, second: Value| {
+    let health_of = |recorded: Value, first: Value, second: Value| {
         let mut facts = good();
         let mut other = facts["tables"][0].clone();
         facts["tables"][0]["published"]["fingerprint"] = json!({"table": 9, "attached": first});
@@ -319,26 +319,29 @@ fn an_attached_partition_of_any_table_is_told_and_one_that_went_away_is_not() {
             {"table": 9, "attached": null}])
     };
     let (none, old) = (Value::Null, json!({"51": "sales.old"}));
-    assert_eq!(judged(recorded(), none.clone(), old.clone()), Ok(vec![]));
-    assert_eq!(judged(recorded(), none.clone(), none.clone()), Ok(vec![]));
+    assert_eq!(health_of(recorded(), none.clone(), old.clone()), Ok(vec![]));
+    assert_eq!(
+        health_of(recorded(), none.clone(), none.clone()),
+        Ok(vec![])
+    );
     let both = json!({"51": "sales.old", "52": "sales.new"});
-    let told = judged(recorded(), none.clone(), both).unwrap_err();
+    let told = health_of(recorded(), none.clone(), both).unwrap_err();
     assert!(
         told.contains("sales.new became a partition of table sales.events"),
         "{told}"
     );
-    let told = judged(recorded(), json!({"91": "bulk"}), old.clone()).unwrap_err();
+    let told = health_of(recorded(), json!({"91": "bulk"}), old.clone()).unwrap_err();
     assert!(
         told.contains("bulk became a partition of table public."),
         "{told}"
     );
-    let told = judged(json!({"missed_after": "0/16B3748"}), none, old).unwrap_err();
+    let told = health_of(json!({"missed_after": "0/16B3748"}), none, old).unwrap_err();
     assert!(told.contains("after 0/16B3748"), "{told}");
 }
 
 #[test]
 fn a_column_that_only_the_stream_lacks_is_refused_although_the_table_may_lack_it() {
-    let judged = |generated: &str, list: Value| {
+    let health_of = |generated: &str, list: Value| {
         let mut facts = good();
         let columns = facts["tables"][0]["table"]["columns"].as_array_mut();
         let region = json!({"name": "region", "generated": generated});
@@ -347,13 +350,13 @@ fn a_column_that_only_the_stream_lacks_is_refused_although_the_table_may_lack_it
         let told = health(&serde_json::from_value(facts).unwrap(), &names());
         told.map_err(|stop| (stop.exit, stop.to_string()))
     };
-    assert_eq!(judged("", Value::Null), Ok(vec![]));
-    let (exit, text) = judged("s", Value::Null).unwrap_err();
+    assert_eq!(health_of("", Value::Null), Ok(vec![]));
+    let (exit, text) = health_of("s", Value::Null).unwrap_err();
     assert!(
         exit == Exit::Slot && text.contains("column region "),
         "{text}"
     );
-    let (exit, text) = judged("", json!(names().tables[0].columns)).unwrap_err();
+    let (exit, text) = health_of("", json!(names().tables[0].columns)).unwrap_err();
     assert!(
         exit == Exit::Slot && text.contains("without region"),
         "{text}"
@@ -376,7 +379,7 @@ fn a_child_with_an_outbox_of_its_own_is_no_fault() {
 
 #[test]
 fn what_an_earlier_version_did_not_record_is_no_change_of_the_publication() {
-    let judged = |recorded: Value| {
+    let health_of = |recorded: Value| {
         let mut facts = good();
         facts["tables"][0]["published"]["fingerprint"] = json!({"table": 5, "reach": ["741"], "rewritten": null, "schemas": [{"oid": 9, "xmin": "740"}]});
         facts["record"]["publication"] = recorded;
@@ -385,19 +388,22 @@ fn what_an_earlier_version_did_not_record_is_no_change_of_the_publication() {
     };
     let schemas = json!([{"oid": 9, "xmin": "740"}]);
     assert_eq!(
-        judged(json!({"table": 5, "schemas": schemas})),
+        health_of(json!({"table": 5, "schemas": schemas})),
         (true, false)
     );
     let with =
         |reach: &str| json!({"table": 5, "reach": [reach], "rewritten": null, "schemas": schemas});
-    assert_eq!(judged(with("741")), (true, true));
-    assert_eq!(judged(with("739")), (false, true));
-    assert_eq!(judged(json!({"table": 5, "schemas": []})), (false, false));
+    assert_eq!(health_of(with("741")), (true, true));
+    assert_eq!(health_of(with("739")), (false, true));
+    assert_eq!(
+        health_of(json!({"table": 5, "schemas": []})),
+        (false, false)
+    );
 }
 
 #[test]
 fn on_a_new_timeline_a_slot_is_ours_up_to_where_the_timelines_part() {
-    let judged = |timeline: u32, parted: Value, reserved: &str| {
+    let health_of = |timeline: u32, parted: Value, reserved: &str| {
         let mut facts = good();
         facts["record"]["timeline"] = json!(1);
         facts["record"]["reserved_lsn"] = json!(reserved);
@@ -408,8 +414,11 @@ fn on_a_new_timeline_a_slot_is_ours_up_to_where_the_timelines_part() {
         unmoved(&facts, &names()).map_err(|stop| stop.exit)
     };
     // It stands at 0/1000100. The record may reach beyond the end of its timeline, or be too old.
-    assert_eq!(judged(1, Value::Null, "0/5000000"), Ok(()));
-    assert_eq!(judged(1, Value::Null, "0/1000000"), Err(Exit::Slot));
-    assert_eq!(judged(2, json!("0/1000000"), "0/5000000"), Err(Exit::Slot));
-    assert_eq!(judged(2, json!("0/1000100"), "0/1000000"), Ok(()));
+    assert_eq!(health_of(1, Value::Null, "0/5000000"), Ok(()));
+    assert_eq!(health_of(1, Value::Null, "0/1000000"), Err(Exit::Slot));
+    assert_eq!(
+        health_of(2, json!("0/1000000"), "0/5000000"),
+        Err(Exit::Slot)
+    );
+    assert_eq!(health_of(2, json!("0/1000100"), "0/1000000"), Ok(()));
 }

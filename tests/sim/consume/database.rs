@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Answer, Cause, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
-        Token, judge::Wait,
+        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record,
+        Session, Token, judge::Wait,
     },
     core::dead_letter::{model::Fault, rule, state::Change},
 };
@@ -33,7 +33,7 @@ pub struct Transaction {
     letters: Vec<(usize, world::DeadLetter)>,
     /// A letter that is locked.
     letter: Option<usize>,
-    ended: Vec<(usize, LetterEnd)>,
+    ended: Vec<(usize, DeadLetterEnd)>,
     effects: Vec<usize>,
     next: Option<(i64, i64)>,
 }
@@ -500,7 +500,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn end_letter(&mut self, letter: i64, end: &LetterEnd) -> Result<(), Lost> {
+    async fn end_letter(&mut self, letter: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
         let id = self.id;
         self.statement(|world| {
             world.note(|| format!("session {id}: letter {letter} ends as {end:?}"));
@@ -511,7 +511,11 @@ impl Session for Connection {
         .await
     }
 
-    async fn commit(&mut self, owned: &Owned, letters: &[NewLetter<'_>]) -> Result<Token, Lost> {
+    async fn commit(
+        &mut self,
+        owned: &Owned,
+        letters: &[NewDeadLetter<'_>],
+    ) -> Result<Token, Lost> {
         let (id, part) = (self.id, owned.partition as usize);
         let token = self.statement(|world| {
             let token = world.new_token();
@@ -572,7 +576,7 @@ impl Look for Connection {
 }
 
 impl World {
-    fn put_letter(&mut self, session: usize, part: usize, letter: &NewLetter<'_>) {
+    fn put_letter(&mut self, session: usize, part: usize, letter: &NewDeadLetter<'_>) {
         let event: usize = letter.record.event_id.parse().expect("a number");
         self.note(|| {
             format!(

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Answer, DeadLetter, Known, LetterEnd, Look, NewLetter, Owned, Record, Session,
+            Answer, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record, Session,
             Settings, Token, Window, http, sql,
         },
         progress::{Progress, Source},
@@ -147,12 +147,12 @@ impl Session for Bench {
         }))
     }
 
-    async fn end_letter(&mut self, id: i64, _: &LetterEnd) -> Result<(), ()> {
+    async fn end_letter(&mut self, id: i64, _: &DeadLetterEnd) -> Result<(), ()> {
         self.due.retain(|due| *due != id);
         Ok(())
     }
 
-    async fn commit(&mut self, _: &Owned, letters: &[NewLetter<'_>]) -> Result<Token, ()> {
+    async fn commit(&mut self, _: &Owned, letters: &[NewDeadLetter<'_>]) -> Result<Token, ()> {
         let offsets = letters.iter().map(|letter| letter.record.offset);
         self.new_letters.extend(offsets);
         Ok(Token(0))
