@@ -25,7 +25,7 @@
 //!
 //! 1. The confirmed position never moves back on a connection. It is a commit's end or, between
 //!    transactions, a keepalive's position; it was received on this connection, every row before it
-//!    is settled, a check of slot and publication that began after it was received vouches for it,
+//!    is settled, a check of slot and publication that began after it was received has verified it,
 //!    and it lies within what `walpost.slot` records as ours. Asserted in `Ledger::confirmed`.
 //! 2. A row is settled by its successful delivery report or by its committed dead letter, and by
 //!    nothing else.

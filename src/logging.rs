@@ -20,7 +20,7 @@ use crate::{
     commands::output::shown,
 };
 
-/// Libraries whose lines below `info` may hold what is nobody's business: tokio-postgres logs
+/// Libraries whose lines below `info` may contain secrets or event data: tokio-postgres logs
 /// statements with their parameters, rdkafka the client's configuration, hyper what it reads.
 const DISCREET: [&str; 4] = ["tokio_postgres", "rdkafka", "librdkafka", "hyper"];
 
@@ -59,7 +59,7 @@ pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
     }));
 }
 
-/// An event is one line, whatever its data holds: nobody adds lines to the log by writing events.
+/// An event is one line, whatever its data holds: the data of outbox events cannot forge log lines.
 struct OneLine<W>(W);
 
 impl<W: io::Write> io::Write for OneLine<W> {

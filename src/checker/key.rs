@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{Fault, Sight, Stream, Verdict, excerpt};
 
-/// So many runs tell how a violation came about.
+/// This many runs tell how a violation came about.
 const RUNS: usize = 12;
 
 impl Verdict {

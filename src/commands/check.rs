@@ -1,5 +1,5 @@
 //! `walpost check`: all that can be known before it goes wrong, of PostgreSQL and of Kafka, each with
-//! what mends it. Changes nothing.
+//! its fix. Changes nothing.
 
 mod cleanup;
 mod consumers;
@@ -140,14 +140,14 @@ async fn connect(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
 }
 
 async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
-    const MEND: &str = "correct `postgres.url`, or make the server accept the connection; `walpost init --print-sql --as dba` prints the SQL that creates the role";
+    const FIX: &str = "correct `postgres.url`, or make the server accept the connection; `walpost init --print-sql --as dba` prints the SQL that creates the role";
     let hosts: Vec<_> = info.hosts.iter().map(ToString::to_string).collect();
     let server = hosts.join(", ");
     let client = match within(sql::connect(info, APPLICATION)).await {
         Ok(client) => client,
         Err(error) => {
             let message = format!("no connection to PostgreSQL: {error:#}");
-            findings.fail("postgres.connect", &server, message, MEND);
+            findings.fail("postgres.connect", &server, message, FIX);
             return None;
         }
     };

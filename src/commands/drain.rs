@@ -187,7 +187,7 @@ impl Drain<'_> {
 }
 
 impl Seen {
-    /// Nobody reads, and nobody is about to read again.
+    /// No publisher reads the slot, and none is about to read it again.
     fn is_idle(&self) -> bool {
         let active = self.facts.slot.as_ref().is_some_and(|slot| slot.active);
         !active && self.publisher.is_none()
@@ -217,8 +217,8 @@ impl Seen {
     /// What is in the way, for the end of a sentence.
     fn trouble(&self) -> String {
         let Some(publisher) = &self.publisher else {
-            let nobody = ", and no publisher reads the slot";
-            return if self.is_idle() { nobody } else { "" }.into();
+            let idle = ", and no publisher reads the slot";
+            return if self.is_idle() { idle } else { "" }.into();
         };
         let rows = format!(", {} rows are in flight", self.rows());
         match &publisher.last_error {

@@ -371,7 +371,7 @@ impl Init {
             .record
             .as_ref()
             .and_then(|record| record.publication.clone());
-        // Told by the check that follows: no look at the publication can mend it.
+        // The check that follows reports this: a change of the publication cannot fix it.
         let is_missed = facts
             .record
             .as_ref()

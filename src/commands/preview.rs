@@ -151,7 +151,7 @@ async fn copy_slot(
             sleep(Duration::from_millis(50)).await;
             continue;
         }
-        let mend = match error {
+        let fix = match error {
             Some(SqlState::CONFIGURATION_LIMIT_EXCEEDED) => {
                 "; the copy needs a free slot: drop an unused slot (`SELECT slot_name, active FROM pg_replication_slots`), or raise \
                  max_replication_slots and restart the server"
@@ -160,7 +160,7 @@ async fn copy_slot(
         };
         return Err(stop!(
             Exit::of(&failure),
-            "cannot copy slot {slot}: {failure:#}{mend}"
+            "cannot copy slot {slot}: {failure:#}{fix}"
         )
         .into());
     }
@@ -236,7 +236,7 @@ impl Preview {
                 }
             }
         }
-        // The copy goes with its connection; whoever reads the output may take his time.
+        // The copy goes with its connection; the reader of the output may be slow.
         drop(self.stream);
         let is_read = self.printer.end().await?;
         if is_cut && is_read {

@@ -86,7 +86,7 @@ struct Recovered<'a> {
     lost_lsn: Option<Lsn>,
     /// The horizon from which on rows are published again.
     since: Option<SinceHorizon>,
-    /// Rows that `run` publishes, or that are left out: at most so many.
+    /// Rows that `run` publishes, or that are left out: at most this many.
     rows: Option<u64>,
     /// Of the tables whose numbers could be counted.
     numbers: Vec<GapReport>,

@@ -418,7 +418,7 @@ impl Publisher {
         }
     }
 
-    /// Before the stream nobody else notices that the replication connection fell silent.
+    /// Before the stream nothing else detects that the replication connection fell silent.
     async fn in_time<T>(
         &self,
         answer: impl Future<Output = Result<T, Failure>>,

@@ -45,7 +45,7 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 24 * 60 * 60);
 impl Default for DeadLetters {
     fn default() -> Self {
         DeadLetters {
-            // The first ones outlast a deployment that mends the cause, the last a night.
+            // The first ones outlast a deployment that fixes the cause, the last a night.
             retry_after: vec![
                 MINUTE,
                 5 * MINUTE,
@@ -64,7 +64,7 @@ impl Default for DeadLetters {
 
 impl Default for Guard {
     fn default() -> Self {
-        // So many bad events at once are a mistake of everybody's, not of one event.
+        // This many bad events at once indicate a systemic fault.
         Guard {
             count: 1000,
             within: MINUTE,

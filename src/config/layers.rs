@@ -78,7 +78,7 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
     }
 }
 
-/// Root obeys no file only because it lies where he stands.
+/// Root does not trust a file only because it is in the working directory.
 fn is_of_stranger(path: &Path, env: &Env) -> bool {
     rustix::process::geteuid().is_root()
         && fs::metadata(path).is_ok_and(|file| is_stranger(file.uid(), env))

@@ -62,7 +62,7 @@ pub struct Outbox {
 pub enum Fields {
     #[default]
     Keep,
-    /// Left out, and the payload is written anew without them.
+    /// Left out, and the payload is rewritten without them.
     Drop,
 }
 

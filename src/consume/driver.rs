@@ -35,7 +35,7 @@ use crate::{
     stop,
 };
 
-/// The group's offsets in Kafka follow this often. Nobody reads them but tools that show the lag.
+/// The group's offsets in Kafka follow this often. Only tools that show the lag read them.
 const COPY_EVERY: Duration = Duration::from_secs(5);
 
 /// How long Kafka may take to read from another offset.

@@ -33,7 +33,7 @@ pub enum Change {
 pub struct Context {
     changes: UnboundedSender<Change>,
     progress: Arc<Progress>,
-    /// The client ends: nobody carries out what the group decides.
+    /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
     /// Why no broker answers.
     last_failure: Mutex<Option<String>>,

@@ -112,7 +112,7 @@ pub struct Checked {
     pub has_backfill: bool,
 }
 
-/// What a check under way will vouch for.
+/// What a check under way will verify.
 pub struct PendingCheck {
     boundary: Option<Lsn>,
     /// To be written with it.

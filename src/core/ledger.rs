@@ -78,7 +78,7 @@ const PASSING: [(&str, RowState); 2] = [
 pub enum RowState {
     /// To be sent.
     Waiting,
-    /// To be sent alone: it failed by its own fault or a neighbour's.
+    /// To be sent alone: it failed by its own fault or a batch-mate's.
     Suspect,
     /// In the main producer; its outcome will come.
     Enqueued,
@@ -258,7 +258,7 @@ pub struct Ledger {
     /// The same of the last transaction with a row.
     rows_to: Option<Lsn>,
     received: Lsn,
-    /// The newest boundary that a check of slot and publication vouches for.
+    /// The newest boundary that a check of slot and publication has verified.
     verified_lsn: Option<Lsn>,
     /// No position beyond it is confirmed before the server's own record of it is raised.
     reserved: Lsn,
@@ -298,7 +298,7 @@ impl Ledger {
 
     /// A new stream from a slot that stands at `start`, with positions up to `reserved` recorded as
     /// ours: open rows are forgotten, the server will send them again. Sequence numbers go on, so
-    /// outcomes of the old rows find nobody.
+    /// reports for rows of the earlier stream are ignored.
     pub fn restart(&mut self, start: Lsn, reserved: Lsn) {
         let base = match crate::faults::is_on(crate::faults::COUNT_FROM_ONE) {
             true => 1,
@@ -647,7 +647,7 @@ impl Ledger {
         Seq(self.base + self.window.len() as u64)
     }
 
-    /// Whether a row of so many bytes may be opened now.
+    /// Whether a row of this many bytes may be opened now.
     pub fn has_room(&self, tuple: usize) -> bool {
         self.rows == 0
             || crate::faults::is_on(crate::faults::NO_BOUND)
@@ -699,7 +699,7 @@ impl Ledger {
         }
     }
 
-    /// The newest boundary received, settled or not; a check that begins now vouches for it.
+    /// The newest boundary received, settled or not; a check that begins now verifies it.
     pub fn boundary(&self) -> Option<Lsn> {
         self.boundary
     }
@@ -765,7 +765,7 @@ impl Ledger {
         self.verified_lsn
     }
 
-    /// Something is settled that no check vouches for yet.
+    /// Something is settled that no check has verified yet.
     pub fn wants_check(&self) -> bool {
         self.settled_lsn() > self.verified_lsn
     }

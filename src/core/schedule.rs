@@ -39,7 +39,7 @@ const IDLE_POLLS: u32 = 5;
 /// A letter that waits for the stream is looked at again after this.
 const POLL_AGAIN: Duration = Duration::from_millis(500);
 
-/// And then only after a pause so many times as long as the last one took.
+/// And then only after a pause this many times as long as the last one took.
 const POLL_PAUSE_FACTOR: u32 = 4;
 
 /// Letters that operators acted on which are remembered; what is done to more at once shows at the next
@@ -493,7 +493,7 @@ impl<P: Enqueue> Core<P> {
     }
 }
 
-/// Of a closed topic only the topic is told, as all its events become letters.
+/// Of a closed topic only the topic is logged, as all its events become letters.
 fn log_stored(new_letter: &NewDeadLetter, fault: &Fault, id: i64) {
     let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
     let Fault { class, code, text } = fault;

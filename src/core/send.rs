@@ -3,7 +3,7 @@
 //!
 //! The walk passes the open rows once, in commit order. A row goes into the main producer at once, or
 //! waits in the lane of its topic ([`crate::core::send::lane`]). After a failure the walk begins again at the
-//! oldest open row, and rows that failed by their own or a neighbour's fault (suspects) go alone.
+//! oldest open row, and rows that failed by their own or a batch-mate's fault (suspects) go alone.
 
 mod dead_letters;
 pub mod fault;
@@ -421,8 +421,8 @@ impl<P: Enqueue> Sender<P> {
         self.poison.as_ref()
     }
 
-    /// So many rows are suspects for their batches' size that the failed producer told all: with
-    /// smaller batches most are cleared at once, each alone would cost a round trip.
+    /// More than `MANY_SUSPECTS` rows failed because their batch was too large, and the failed producer has
+    /// reported all. They are sent again in smaller batches: a probe costs a round trip each.
     pub fn has_many_oversized(&self) -> bool {
         self.oversized_rows > MANY_SUSPECTS
             && self.in_main == 0

@@ -115,7 +115,7 @@ struct Run {
     received: Lsn,
     /// The same when the check under way began.
     pending: Option<Lsn>,
-    /// As far as a check that was answered vouches for.
+    /// As far as a check that was answered has verified.
     checked: Lsn,
     confirmed: Option<Lsn>,
     /// Where checks show the slot.
@@ -341,7 +341,7 @@ impl Run {
         self.confirmed = confirmed;
     }
 
-    /// Reports of the oldest records, at most so many. `fails`: the first one, which may have arrived; the
+    /// Reports of the oldest records, at most this many. `fails`: the first one, which may have arrived; the
     /// others were not sent then.
     fn deliver(&mut self, most: usize, fails: bool) -> usize {
         let mut queue = self.producer.0.borrow_mut();
@@ -550,7 +550,7 @@ fn nothing_comes_back_into_the_queue_of_a_publisher_that_may_have_lost_the_slot(
     run.turn();
     assert!(run.core.ledger.enqueued() > 0);
     let producer = run.producer.clone();
-    // Somebody says that he took it over; no check is answered any more, and no report comes.
+    // A take-over notification arrives; no check is answered any more, and no report comes.
     let news = Box::new(SlotNews::TakenOver(run.epoch + 1));
     run.handle(Event::Slot { asked: false, news });
     let mut purges = |seconds: u32| {

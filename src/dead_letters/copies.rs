@@ -31,7 +31,7 @@ pub const ROOM_KIBIBYTES: u32 = 16 << 10;
 /// Its part of the room, in KiB; given back when the copy's fate is known.
 type Permit = Box<OwnedSemaphorePermit>;
 
-/// Settings of the producer, made anew for each: files may hold other credentials by then.
+/// Settings of the producer, made again for each: files may hold other credentials by then.
 pub type Settings = Box<dyn Fn() -> anyhow::Result<ClientConfig> + Send + Sync>;
 
 /// Counts a copy that failed, by its reason.
@@ -213,7 +213,7 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             Ok(_) => self.0.delivered(),
             Err((error, _)) => {
                 let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
-                // Perhaps it was never let in: the next one reads its credentials anew.
+                // Perhaps it was never let in: the next one reads its credentials again.
                 if code == Code::MessageTimedOut {
                     self.0.is_over.store(true, Ordering::Relaxed);
                 }

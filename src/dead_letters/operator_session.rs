@@ -27,7 +27,7 @@ pub struct OperatorSession {
     /// Tables whose letters hold their keys.
     holding: Vec<String>,
     operators: Place,
-    /// Those without a token wait for each other, and nobody waits for them.
+    /// Requests without a token wait for each other and never delay an operator.
     others: Place,
 }
 
@@ -35,7 +35,7 @@ type Place = Arc<Mutex<Option<Kept>>>;
 
 struct Kept {
     client: Client,
-    /// Closes it when nobody takes it before.
+    /// Closes it unless it is used before.
     closing: AbortHandle,
 }
 

@@ -1,4 +1,4 @@
-//! So many rows a second, evenly; what was not used is not made up for.
+//! This many rows a second, evenly; what was not used is not made up for.
 
 use std::{num::NonZeroU32, time::Instant};
 

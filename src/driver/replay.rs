@@ -62,7 +62,7 @@ pub struct Failed {
     pub fault: Fault,
 }
 
-/// So many are named.
+/// This many are named.
 const NAMED: usize = 100;
 
 impl Summary {
@@ -161,7 +161,7 @@ struct Source<'a, F> {
     summary: &'a mut Summary,
     /// A row that is to be published, once it is its turn.
     next: Option<TableRow>,
-    /// The core's last note is to be answered: nobody goes on from there.
+    /// The core's last note is to be answered: no publisher resumes from there.
     is_noted: bool,
     ticks: Interval,
     /// Hears from time to time how many rows were read.
@@ -188,7 +188,7 @@ impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
                 biased;
                 _ = self.ticks.tick() => {
                     (self.on_progress)(self.summary);
-                    // Nobody else can have these rows to publish.
+                    // No other process can have these rows to publish.
                     break Event::Locked(Instant::now());
                 }
                 row = self.from.rows.next(), if reading && self.next.is_none() => match row.map_err(Failure::Passing)? {
@@ -220,7 +220,7 @@ impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
 }
 
 impl Driver {
-    /// Publishes them and tells what became of each. `told` hears from time to time how far that is.
+    /// Publishes them and reports what became of each. Calls `on_progress` from time to time.
     pub async fn replay(
         &mut self,
         from: Replay,
@@ -266,7 +266,7 @@ impl Driver {
     }
 }
 
-/// As for a table that is read before the stream, but nobody can take over.
+/// As for a table that is read before the stream, but without take-overs.
 fn start(shape: &Arc<Shape>) -> Start {
     let owner = Owner {
         slot: String::new(),

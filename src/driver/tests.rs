@@ -40,7 +40,7 @@ fn config(change: impl FnOnce(&mut Config)) -> Config {
     config
         .outbox
         .push(toml::from_str::<Outbox>(outbox).unwrap());
-    // Nobody listens there.
+    // Nothing listens there.
     config.postgres.url = Some(Secret::new("postgres://nobody@127.0.0.1:1/none"));
     config.kafka.brokers = "127.0.0.1:1".into();
     change(&mut config);
@@ -165,7 +165,7 @@ fn in_flight(state: &State) -> usize {
         .map_or(0, |stream| stream.in_flight_rows)
 }
 
-/// Ends once so many rows were settled since the driver was made.
+/// Ends once this many rows were settled since the driver was made.
 async fn settled(state: &State, rows: u64) {
     while state.lock().settled_rows < rows {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -367,7 +367,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         let reason = until(|| {
             end += 100;
             let script = Script::default().begin(end).rows(TOPIC, 1).commit(end);
-            // As much as fits: nobody waits here.
+            // As much as fits: this must not block.
             let _ = futures_util::FutureExt::now_or_never(server.write_all(&script.0));
             told(&state).0.filter(|reason| reason.contains("waits for"))
         });

@@ -56,7 +56,7 @@ impl ClientContext for Ear {
 
     fn error(&self, error: KafkaError, reason: &str) {
         debug!(%error, "{reason}");
-        // It says only that nobody answers; what came before says why.
+        // It says only that no broker answers; what came before says why.
         if error.rdkafka_error_code() != Some(Code::AllBrokersDown) {
             self.lock().failure = Some(failure(reason).into_owned());
         }

@@ -82,7 +82,7 @@ impl Poller {
             let sleeper = ptr::from_ref(&*sleeper).cast_mut().cast();
             rd_kafka_queue_cb_event_enable(queue.0, Some(wake), sleeper);
         }
-        // What came before that woke nobody.
+        // Earlier events did not wake this thread.
         sleeper.unpark();
         Ok(Poller {
             queue,
@@ -92,7 +92,7 @@ impl Poller {
         })
     }
 
-    /// The thread ended though nobody asked it to.
+    /// The thread ended unexpectedly.
     pub fn is_over(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
@@ -101,7 +101,7 @@ impl Poller {
 impl Drop for Poller {
     fn drop(&mut self) {
         // SAFETY: the handle is held. librdkafka calls back with the queue locked, and this locks it:
-        // afterwards nobody has the sleeper's address.
+        // afterwards no thread has the sleeper's address.
         unsafe { rd_kafka_queue_cb_event_enable(self.queue.0, None, ptr::null_mut()) };
         self.stop.store(true, Ordering::Relaxed);
         self.sleeper.unpark();

@@ -221,7 +221,7 @@ impl Producer {
         self.client.client().fatal_error()
     }
 
-    /// The thread that polls the reports ended though nobody asked it to.
+    /// The thread that polls the reports ended unexpectedly.
     pub fn is_deaf(&self) -> bool {
         self.poller.is_over()
     }

@@ -28,7 +28,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(30);
 /// With nothing to send, Kafka is asked every few seconds whether its trouble is over.
 const KAFKA_LIMIT: Duration = Duration::from_secs(15);
 
-/// A publisher that was paused, or connected anew, sends again after the next check: that takes less.
+/// A publisher that was paused, or has reconnected, sends again after the next check: that takes less.
 const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
 
 /// Who this process is at the moment.
@@ -198,7 +198,7 @@ impl Snapshot {
     }
 
     /// Age in seconds of the oldest event that is not published; 0 when there is none, `None` when
-    /// nobody knows.
+    /// unknown.
     pub fn oldest_unpublished(&self) -> Option<f64> {
         let commit = self.stream.as_ref().and_then(|stream| stream.oldest_commit);
         let row = commit.map(|at| self.behind.age(at));
@@ -211,7 +211,7 @@ impl Snapshot {
         [row, log, known].into_iter().flatten().reduce(f64::max)
     }
 
-    /// Seconds until so many bytes of WAL are confirmed, at the present rate. While something stands still there is
+    /// Seconds until this many bytes of WAL are confirmed, at the present rate. While something stands still there is
     /// no telling.
     pub fn drain_eta(&self, lag_bytes: u64, not_ready_after: Duration) -> Option<f64> {
         let stream = self.stream.as_ref()?;

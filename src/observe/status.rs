@@ -15,7 +15,7 @@ use crate::{
     postgres::slot::{self, Names, SlotFacts},
 };
 
-/// Lags and sizes in bytes; `null` is what nobody knows at the moment.
+/// Lags and sizes in bytes; `null` means unknown at the moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatusObject {
     pub slot: String,
@@ -107,7 +107,7 @@ pub struct Backfill {
     /// The first row's value of `order_by`; `null` before it was looked for.
     pub from: Option<String>,
     pub rows_sent: u64,
-    /// About so many.
+    /// About this many.
     pub rows_left: Option<u64>,
     /// When it was requested.
     pub since: Timestamp,

@@ -30,7 +30,7 @@ const OPEN: f64 = 30.0;
 /// A forecast near the limit comes and goes: it is over after this time without one.
 const OVER: Duration = Duration::from_secs(60);
 
-/// Object `wal` of `walpost status --json`; `null` is what nobody knows, or what there is none of.
+/// Object `wal` of `walpost status --json`; `null` means unknown or not applicable.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Wal {

@@ -1,4 +1,4 @@
-//! What is left of a long message that nobody reads. Any role that may connect can write logical
+//! What is left of a long message that walpost does not read. Any role that may connect can write logical
 //! messages of up to 1 GB: they count in the positions of rows, and their content is of no use, or
 //! too long for any record. So do rows of other tables in the publication.
 
@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::core::pgoutput::{CUT, bytes::Reader, message::ServerMessage};
 use crate::core::record::emitted::{COMMAND, PREFIX};
 
-/// So many bytes of a message's body tell what of it is needed.
+/// This many bytes of a message's body tell what of it is needed.
 pub const HEAD: usize = 64;
 
 /// In bytes: so much stays of a body that is cut. It holds what `walpost.emit` writes before the payload.

@@ -361,7 +361,7 @@ pub async fn note_before(
 ) -> anyhow::Result<()> {
     for mapping in mappings {
         let reader = Reader::describe(info, mapping, application).await?;
-        // Nobody may want rows to be removed.
+        // Clean-up is optional, so the role may lack the right.
         if reading::may_read(reader.client(), &mapping.table).await {
             let limits = Limits {
                 keep: Duration::ZERO,

@@ -171,7 +171,7 @@ impl ConnInfo {
         Ok(())
     }
 
-    /// The password for this host, read anew; `None` when there is none anywhere.
+    /// The password for this host, read again each time; `None` when there is none anywhere.
     pub fn password(&self, host: &Host) -> anyhow::Result<Option<Password>> {
         self.passwords.find(host, &self.database, &self.user)
     }

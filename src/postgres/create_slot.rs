@@ -63,7 +63,7 @@ async fn create(
         .await
         .map_err(|_| stop!(Exit::Grace, "no replication connection within --timeout"))??;
     // Also ends the waiting when this process is gone: the server does not notice a closed socket
-    // while it waits for a lock. It counts for each lock anew, so the deadline is kept here too.
+    // while it waits for a lock. It counts for each lock separately, so the deadline is kept here too.
     let left = deadline.saturating_duration_since(Instant::now());
     let lock_timeout = format!("SET lock_timeout = {}", left.as_millis().max(1));
     replication.simple_query(&lock_timeout).await?;
@@ -131,7 +131,7 @@ async fn create(
 }
 
 /// Lets standbys keep the slot in step, so that it is there after a promotion. PostgreSQL 17 and
-/// later; nobody may read the slot meanwhile.
+/// later; no process may read the slot meanwhile.
 pub async fn make_failover(conninfo: &ConnInfo, slot: &str) -> anyhow::Result<()> {
     let mut replication = replication::connect(conninfo, "walpost:init").await?;
     let alter = format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(slot));
@@ -169,11 +169,11 @@ fn code(failure: &Failure) -> Option<SqlState> {
     server.map(|error| error.code.clone())
 }
 
-/// What the server refuses for want of a right or a free place, with the command that mends it.
+/// What the server refuses for want of a right or a free place, with the command that fixes it.
 async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -> anyhow::Error {
     let error = code(&failure);
     let failure = anyhow::Error::from(failure);
-    let mend = match error {
+    let fix = match error {
         Some(SqlState::INSUFFICIENT_PRIVILEGE) => {
             let rows = client.query_typed("SELECT current_user::text", &[]).await;
             let role = rows
@@ -206,11 +206,7 @@ async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -
         _ if Exit::of(&failure) != Exit::Error => return failure,
         _ => return failure.context(format!("cannot create slot {slot}")),
     };
-    stop!(
-        Exit::Error,
-        "cannot create slot {slot}: {failure:#}; {mend}"
-    )
-    .into()
+    stop!(Exit::Error, "cannot create slot {slot}: {failure:#}; {fix}").into()
 }
 
 async fn cancel(client: &Client, pid: i32) -> anyhow::Result<()> {

@@ -18,7 +18,7 @@ use crate::{
     stop,
 };
 
-/// What a superuser does elsewhere. It follows his statement.
+/// Follows a statement that needs a superuser: the alternative on managed servers.
 pub const ON_MANAGED: &str = "; managed servers (RDS, Aurora, Cloud SQL, Azure) have their own command: `walpost docs install`, heading \
     \"Managed PostgreSQL\"";
 

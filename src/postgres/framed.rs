@@ -124,8 +124,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.incoming)
     }
 
-    /// A whole message at the front of what was read: its tag and its body. Of a long one that nobody
-    /// reads, what is left of it.
+    /// A whole message at the front of what was read: its tag and its body. A long one that walpost does
+    /// not read is abridged.
     pub fn parse(&mut self) -> Result<Option<(u8, Bytes)>, Failure> {
         if self.unwanted > 0 {
             let here = self.unwanted.min(self.incoming.len());

@@ -1,4 +1,4 @@
-//! May the publisher read this slot? What is lost or waiting, and the command that mends it.
+//! May the publisher read this slot? What is lost or waiting, and the command that fixes it.
 
 use serde_json::Value;
 

@@ -11,7 +11,7 @@ pub fn of_slot(slot: &str) -> String {
     format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})")
 }
 
-/// Gives one row, or none while nobody has the lock with these two keys: the session, and whether its role is ours.
+/// Gives one row, or none while no session has the lock with these two keys: the session, and whether its role is ours.
 pub fn holder(keys: &str) -> String {
     format!(
         "SELECT pg_catalog.format('pid %s (%s, role %s)', a.pid, a.application_name, a.usename) || CASE WHEN a.usename <> current_user THEN

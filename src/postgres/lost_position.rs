@@ -114,7 +114,7 @@ impl fmt::Display for Counted {
 /// More than this is not decoded only to count its events.
 const DECODE_TO: u64 = 64 << 20;
 
-/// How many events the log has behind the slot's position. Nobody may read the slot meanwhile. `None` where that
+/// How many events the log has behind the slot's position. No process may read the slot meanwhile. `None` where that
 /// cannot be said, or not soon.
 pub async fn events_after(client: &Client, names: &Names, facts: &SlotFacts) -> Option<i64> {
     facts.retained_bytes().filter(|bytes| *bytes <= DECODE_TO)?;

@@ -39,7 +39,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is given up here ends on the server too, and so does a session whose client it cannot hear:
-/// otherwise each attempt would leave one behind, until nobody can connect. No commit of this connection
+/// otherwise each attempt would leave one behind, until no connection is left. No commit of this connection
 /// lets a position pass, so none waits for a standby; if we were taken for one ourselves, it would wait
 /// for us.
 /// The check is planned once.
@@ -94,13 +94,13 @@ pub enum Answer {
     /// Not advanced: the standby with this slot is behind.
     StandbyBehind(String),
     Noted,
-    /// Unasked: somebody says that he took the slot over and began this epoch. Anybody may say so.
+    /// Unasked: a notification of a take-over that began this epoch. Any role can send one.
     Heard(i64),
     /// Unasked: the connection was lost, and there is a new one.
     Reconnected,
-    /// They aren't, or nobody may look: no position may move.
+    /// They aren't, or we may not read the catalogue: no position may move.
     Broken(Stop),
-    /// Nothing is known: the connection failed. Also told when nobody asked.
+    /// Nothing is known: the connection failed. Also sent without a question.
     Lost(anyhow::Error),
     /// The server refuses new connections because it stops (or starts).
     ServerStopping,
@@ -279,7 +279,7 @@ impl Task {
                     let before = self.opened;
                     match self.answer(Question::Check(None)).await {
                         Answer::Fine(facts) => {
-                            // Nobody waits for it any more: then nobody needs it.
+                            // If the receiver is gone, the answer is not needed.
                             let _ = ask.send(*facts);
                             if self.opened == before {
                                 continue;
@@ -500,7 +500,7 @@ impl Task {
         }
     }
 
-    /// Notes wait for nobody, and a check doesn't fail for them: why they could not be written. `None`: there
+    /// Notes do not wait for locks, and a check doesn't fail for them: why they could not be written. `None`: there
     /// was nothing to write.
     async fn write(&self, client: &Client, note: &Note) -> Result<Option<Option<String>>, Answer> {
         if note.is_empty() {

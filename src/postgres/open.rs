@@ -174,7 +174,7 @@ async fn within<T>(
         .unwrap_or_else(|_| Err(anyhow!("no answer within {limit:?} (connect_timeout)")))
 }
 
-/// Anew each time: after a failover the name leads elsewhere.
+/// Resolved each time: after a failover the name leads elsewhere.
 async fn look_up(host: &Host) -> anyhow::Result<Vec<Target>> {
     match &host.address {
         Address::Unix(folder) => Ok(vec![Target::Unix(socket(folder, host.port))]),

@@ -1,5 +1,5 @@
 //! Some rows of the table, read in ranges of `order_by`: no lock and no snapshot outlives a range, so
-//! whoever changes the table waits for none of them, and neither does the application behind him.
+//! a change of the table does not wait for them, nor does the application that is queued behind it.
 
 use std::vec;
 
@@ -21,7 +21,7 @@ use crate::{
     stop,
 };
 
-/// A range has at most so many rows, and about so many bytes.
+/// A range has at most this many rows, and about this many bytes.
 const ROWS: usize = 5_000;
 const BYTES: usize = 4 << 20;
 
@@ -271,7 +271,7 @@ impl Reader {
                 };
                 let released = range.as_mut().ok().and_then(Range::brake);
                 let is_end = range.as_ref().map_or(true, |range| range.is_end);
-                // Nobody reads on when the command ends.
+                // The receiver is gone when the command ends.
                 if ranges.send(range).await.is_err() || is_end {
                     return;
                 }

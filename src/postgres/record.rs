@@ -146,7 +146,7 @@ fn tables(names: &Names) -> Vec<String> {
     tables.map(|outbox| outbox.table.to_string()).collect()
 }
 
-/// Drops the slot if it is there and nobody reads it.
+/// Drops the slot if it is there and no process reads it.
 pub async fn drop_slot(client: &Client, slot: &str) -> anyhow::Result<()> {
     let text =
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots

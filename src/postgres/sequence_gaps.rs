@@ -1,4 +1,4 @@
-//! What the table's own numbers tell of rows that are gone: those of `order_by` that no row has.
+//! Sequence gaps: numbers of `order_by` that no row has. They indicate deleted rows.
 
 use anyhow::Context as _;
 use tokio_postgres::types::Type;
@@ -10,7 +10,7 @@ use crate::postgres::{
     table::Reader,
 };
 
-/// So many of the ranges are named.
+/// This many of the ranges are named.
 const NAMED: usize = 20;
 
 /// Numbers without a row among those that were taken since a horizon. A deleted row leaves one, and so
@@ -164,7 +164,7 @@ impl Reader {
         let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
         let row = rows.first().context("no answer")?;
         let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
-        // What nobody wrote yet is not gone.
+        // A number that was not used yet is not a gap.
         let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
         let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
         let high = high.map(|high| high.min(i64::MAX - 1));

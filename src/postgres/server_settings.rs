@@ -1,4 +1,4 @@
-//! What of the server around the slot may do harm, now or one day. Looked at by `check` alone.
+//! Server settings that can endanger the slot; read by `check` alone.
 
 use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};

@@ -75,7 +75,7 @@ pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::
 /// The server lets go of a slot a moment after its reader ended.
 const AT_REST_WITHIN: Duration = Duration::from_secs(3);
 
-/// `query_facts` for a command that needs a slot which nobody reads. One that is read for longer is shown
+/// `query_facts` for a command that needs a slot which no process reads. One that is read for longer is shown
 /// so.
 pub async fn query_facts_at_rest(
     client: &Client,
@@ -240,7 +240,7 @@ pub async fn make_schema(
     if let Some(row) = rows.first()
         && !row.try_get::<_, bool>(0)?
     {
-        // Whoever owns it could put functions of his own into it, which would run with our rights.
+        // Its owner could put functions into it, which would run with our rights.
         let (owner, role): (String, _) = (row.try_get(1)?, ident(place.role));
         return Err(stop!(
             Exit::Error,

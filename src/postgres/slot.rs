@@ -106,7 +106,7 @@ pub struct SlotFacts {
     #[serde(default)]
     pub is_changing: bool,
     /// Where the timeline that the slot was last read on ended, if the server is on another one now
-    /// and nobody has read the slot there.
+    /// and the slot has not been read there.
     #[serde(default)]
     pub parted: Option<Lsn>,
     /// One entry a table, where such were requested.
@@ -534,7 +534,7 @@ fn query(shape: &Shape) -> String {
         )
     };
     // Older servers do not notice that a table became a partition: those that were not made as one
-    // are listed. Attaching writes every column anew, so none is of the command that made the
+    // are listed. Attaching rewrites every column, so none is of the command that made the
     // table, as its system columns are.
     let attached = match shape.version_num {
         150_000.. => "",

@@ -55,7 +55,7 @@ const MUCH: usize = 8 << 10;
 const SENDERS_TIMER: RangeInclusive<Duration> =
     Duration::from_millis(150)..=Duration::from_millis(600);
 
-/// In reads: so many windows in a row that came after the sender's timer are no chance.
+/// In reads: this many consecutive windows that came after the sender's timer are a stall, not jitter.
 const STALLED: u32 = 16;
 
 /// In bytes: the receive buffer after that, as large as the one Linux grows for a fast sender at most.
@@ -93,7 +93,7 @@ pub struct Socket {
     /// Registered to be woken by what arrives, while nothing is there.
     arrival: Option<AsyncFd<Arc<socket2::Socket>>>,
     /// Another descriptor of the same socket, registered for room to write alone: what arrives wakes
-    /// nobody through it.
+    /// no task through it.
     room: AsyncFd<Arc<socket2::Socket>>,
     reading: Reading,
     /// Its receive buffer is small, see [`connect`].
@@ -198,7 +198,7 @@ impl AsyncRead for Socket {
             // SAFETY: nothing but `recv` writes there, and it makes no initialized byte uninitialized.
             match self.inner.recv(unsafe { buf.unfilled_mut() }) {
                 Ok(read) => {
-                    // SAFETY: `recv` wrote so many bytes.
+                    // SAFETY: `recv` wrote this many bytes.
                     unsafe { buf.assume_init(read) };
                     buf.advance(read);
                     return Poll::Ready(self.has_read(read));

@@ -77,7 +77,7 @@ fn others_can_read(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|facts| facts.uid() == ours && facts.mode() & 0o044 != 0)
 }
 
-/// Nobody is between this process and a server on the same machine.
+/// Traffic to a server on the same machine cannot be intercepted.
 fn is_local(host: &str) -> bool {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())

@@ -177,7 +177,7 @@ pub async fn missing_topics(
     Ok(missing)
 }
 
-/// SASL without a mechanism would be Kerberos, whose error nobody understands.
+/// SASL without a mechanism would be Kerberos, whose error message is misleading.
 fn mechanism(config: &Config, findings: &mut Findings) {
     let kafka = &config.kafka;
     let is_set =

@@ -57,7 +57,7 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
     found
 }
 
-/// Never, what is wrong, and what mends it.
+/// Never, what is wrong, and the fix.
 type Verdict = (bool, String, &'static str);
 
 fn headers(form: Form) -> Option<Verdict> {

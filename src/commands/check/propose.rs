@@ -14,7 +14,7 @@ use crate::{
     table_name::TableName,
 };
 
-/// So many tables are named as what may have been meant.
+/// This many tables are named as what may have been meant.
 const MOST_MEANT: usize = 3;
 
 /// The tables whose names are most like the one that doesn't exist; the same name in another schema

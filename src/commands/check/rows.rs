@@ -15,7 +15,7 @@ use crate::core::{
     },
 };
 
-/// So many topics are asked for; names made of columns may be without number.
+/// This many topics are asked for; names made of columns may be without number.
 const MOST_TOPICS: usize = 100;
 
 /// Topics that records go to, with what the rows at hand ask of them.
@@ -48,7 +48,7 @@ pub struct Use {
     pub keyless: Option<String>,
     /// By the table's statistics or a proposed mapping alone, so perhaps no later row goes there.
     pub is_guessed: bool,
-    /// So many rows wait for it in the publisher that is running.
+    /// This many rows wait for it in the publisher that is running.
     pub waiting: usize,
 }
 

@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// So many rows are mapped.
+/// This many rows are mapped.
 const ROWS: u32 = 1000;
 
 /// Types that write equal values in different ways.

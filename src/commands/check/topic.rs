@@ -16,7 +16,7 @@ pub struct Topic<'a> {
     pub name: &'a str,
     pub seen: &'a Use,
     pub found: &'a Found,
-    /// `None`: nobody may tell.
+    /// `None`: we may not read them.
     pub settings: Option<&'a Settings>,
     /// It takes copies of dead letters.
     pub is_letters: bool,

@@ -7,7 +7,7 @@ use jiff::SignedDuration;
 use super::finding::Findings;
 use crate::postgres::slot::{Names, OtherSlot, SlotFacts};
 
-/// A slot that no process reads may keep so many bytes, and be idle for so long, before it counts as forgotten.
+/// A slot that no process reads may keep this many bytes, and be idle for so long, before it counts as forgotten.
 const MUCH: u64 = 1 << 30;
 const LONG: SignedDuration = SignedDuration::from_hours(1);
 

@@ -15,7 +15,7 @@ use crate::{
     stop,
 };
 
-/// A table for people ends after so many unless more is asked for.
+/// A table for people ends after this many unless more is asked for.
 const SHORT: u64 = 100;
 
 impl OperatorSession {

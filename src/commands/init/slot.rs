@@ -1,4 +1,4 @@
-//! The slot: made, taken over, or made anew after an init that was interrupted.
+//! The slot: made, taken over, or made again after an init that was interrupted.
 
 use tokio::time::{Instant, sleep};
 

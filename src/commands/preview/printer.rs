@@ -51,7 +51,7 @@ impl Printer {
         self.lines.len() < WAITING
     }
 
-    /// Hands on what there is, in pieces worth while; `false`: nobody reads any more. Cancel-safe.
+    /// Hands on what there is, in pieces worth while; `false`: the output is closed. Cancel-safe.
     pub async fn print(&mut self) -> bool {
         if self.lines.len() < PIECE {
             return std::future::pending().await;

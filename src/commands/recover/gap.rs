@@ -26,7 +26,7 @@ pub(super) struct Gap {
 }
 
 impl Recovery<'_> {
-    /// `None`: the slot is fine. What a new slot would not mend is an error.
+    /// `None`: the slot is fine. A problem that a new slot would not fix is an error.
     pub(super) fn gap(&self, facts: &SlotFacts) -> anyhow::Result<Option<Gap>> {
         let names = &self.init.names;
         if let Some(version) = facts.schema_version {

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// So many are named; names made of columns may be without number.
+/// This many are named; names made of columns may be without number.
 const NAMED: usize = 100;
 
 #[derive(Default)]

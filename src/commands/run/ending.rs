@@ -55,7 +55,7 @@ impl Stuck {
 }
 
 impl Publisher {
-    /// A stop that asks for the operator says how much waits for him.
+    /// A stop that asks for the operator reports how much is waiting.
     pub(super) async fn last_words(&mut self, stop: Stop) -> Stop {
         let stop = self.behind(stop).await;
         let facts = self.state.lock().slot.clone();
@@ -109,7 +109,7 @@ impl Publisher {
             return stop;
         }
         match self.check().await {
-            // A publication that leaves a column out makes each event look broken, and mending
+            // A publication that leaves a column out makes each event look broken, and repairing
             // events would be in vain.
             Err(Failure::Stop(cause)) if cause.exit != Exit::Policy => {
                 warn!("{stop}");
@@ -120,7 +120,7 @@ impl Publisher {
         }
     }
 
-    /// Rows that never came by the slot: without a note nobody would know what to recover. `false`: it is no such
+    /// Rows that never came by the slot: only this note records what to recover. `false`: it is no such
     /// stop.
     pub(super) async fn note_missed(&mut self, stop: &Stop) -> bool {
         let after = match stop.cause.downcast_ref::<Missed>() {

@@ -35,7 +35,7 @@ pub(super) struct Halted {
 struct Recorded(halt::Halt);
 
 impl Publisher {
-    /// An earlier stop that nobody lifted holds this start, too.
+    /// An earlier stop that was not lifted holds this start, too.
     pub(super) fn not_halted(&self, facts: &SlotFacts) -> Result<(), Stop> {
         let record = facts.record.as_ref();
         let halt = record.and_then(|record| record.halted.clone());

@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// Between two looks at locks that another publisher holds.
+/// Between two polls of locks that another publisher holds.
 const STANDBY_POLL: Duration = Duration::from_millis(500);
 
-/// How old what a standby tells of slot and holder may be.
+/// A standby queries slot and holder for its status this often.
 const STANDBY_REFRESH: Duration = Duration::from_secs(10);
 
 /// Between two warnings that a slot which isn't read keeps WAL.

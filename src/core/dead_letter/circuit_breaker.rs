@@ -1,5 +1,5 @@
-//! How many events failed by their own fault of late: when everything fails, something else is
-//! wrong, and the publisher stops before it has made dead letters of everything.
+//! Circuit breaker: too many recent failures of events indicate a systemic fault, so
+//! the publisher stops before it has made dead letters of everything.
 
 use std::{
     collections::VecDeque,

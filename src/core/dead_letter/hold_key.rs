@@ -260,7 +260,7 @@ impl Held {
         }
     }
 
-    /// So many letters were taken, and so many open ones are left in the table. Returns the hold's
+    /// This many letters were taken, and this many open ones are left in the table. Returns the hold's
     /// number.
     pub fn taken(&mut self, of: &HoldKey, taken: usize, left: usize) -> u64 {
         self.get_mut(of).map_or(0, |hold| {

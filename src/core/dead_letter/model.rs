@@ -248,7 +248,7 @@ pub struct Poll {
     pub except: Vec<i64>,
     /// Closed topics, whose letters of class `setup` are counted.
     pub topics: Vec<String>,
-    /// More of them are as good as so many.
+    /// More of them are as good as this many.
     pub most: i64,
     /// Letters that operators acted on.
     pub acted_on: Vec<i64>,
@@ -319,7 +319,7 @@ pub struct DeadLetterCounts {
 }
 
 impl DeadLetterCounts {
-    /// So many more of this status.
+    /// This many more of this status.
     pub fn count(&mut self, status: Status, letters: u64) {
         *match status {
             Status::Pending => &mut self.pending,

@@ -22,7 +22,7 @@ pub enum Form {
     Bytea,
     /// Bytes as they are.
     Bytes,
-    /// The type was dropped since the row was written, and nobody can tell any more.
+    /// The type was dropped since the row was written, so its form is unknown.
     Gone,
 }
 

@@ -52,7 +52,7 @@ impl Payload<'_> {
     }
 }
 
-/// The row's payload; `None`: it is NULL, or the role is switched off. `buffer` takes what has to be written anew.
+/// The row's payload; `None`: it is NULL, or the role is switched off. `buffer` takes what has to be rewritten.
 pub fn payload<'a>(
     row: &OutboxRow<'a>,
     buffer: &'a mut Vec<u8>,

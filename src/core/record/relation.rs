@@ -54,7 +54,7 @@ pub struct Shape {
     pub additional: Vec<Option<Field>>,
     /// Values of columns that the table got since. Their fields follow those of the tuple.
     pub added: Vec<Option<Vec<u8>>>,
-    /// Rows have a key or a topic, but under a name that nobody knows any more.
+    /// Rows have a key or a topic, but under a name that is no longer known.
     pub hides_place: bool,
     /// Why rows of this version of the table cannot be mapped: a mapped column that it doesn't have.
     pub fault: Option<Unmappable>,

@@ -61,7 +61,7 @@ impl Route {
 pub struct Rewrite {
     regex: Regex,
     replacement: Vec<Piece>,
-    /// Kept, so that a match allocates nothing. One thread maps rows, so nobody waits for it.
+    /// Kept, so that a match allocates nothing. One thread maps rows, so the lock is never contended.
     locations: Mutex<CaptureLocations>,
 }
 

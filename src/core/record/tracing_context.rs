@@ -40,7 +40,7 @@ fn logical_line(text: &str) -> (&str, &str) {
     (text, "")
 }
 
-/// The name ends at the first `=`, `:` or blank; blanks around that are nobody's.
+/// The name ends at the first `=`, `:` or blank; whitespace around the separator is ignored.
 fn split(line: &str) -> (&str, &str) {
     let blank = [' ', '\t', '\x0c'];
     let mut escaped = false;
@@ -75,7 +75,7 @@ fn unescape(text: &str, to: &mut Vec<u8>) {
                 let code = u32::from_str_radix(&digits, 16).ok();
                 push(to, code.and_then(char::from_u32).unwrap_or('\u{fffd}'));
             }
-            // A line that goes on: its end and the blanks that follow are nobody's.
+            // A line that goes on: its end and the blanks that follow are ignored.
             Some('\n' | '\r') => {
                 let rest = chars.as_str().trim_start_matches(['\n', ' ', '\t', '\x0c']);
                 chars = rest.chars();

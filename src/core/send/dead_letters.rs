@@ -157,7 +157,7 @@ impl DeadLetterState {
         (2 * self.batch).saturating_sub(self.flying.len())
     }
 
-    /// Tells of a topic whether its letters take as much room as is left, in number or bytes. They may wait for a broker that is
+    /// Whether a topic's letters take as much room as is left, in number or bytes. They may wait for a broker that is
     /// away: letters of other topics still have a way.
     pub(super) fn exceeds_share(&self, bytes_left: u64) -> impl Fn(usize) -> bool + use<> {
         let mut taken = HashMap::<usize, (usize, u64)>::new();
@@ -196,7 +196,7 @@ impl DeadLetterState {
         })
     }
 
-    /// What is to be written next, in order; at most so many.
+    /// What is to be written next, in order; at most this many.
     pub fn take_tasks(&mut self, most: usize) -> Vec<Task> {
         let count = self.tasks.len().min(most);
         self.tasks.drain(..count).collect()
@@ -232,7 +232,7 @@ impl DeadLetterState {
         self.tasks.iter().all(is_row)
     }
 
-    /// A hand-over would stop reading until many others are written or find room.
+    /// A final release would stop reading until many others are written or find room.
     pub(super) fn is_busy(&self) -> bool {
         self.overflows() || self.tasks.len() > self.batch
     }
@@ -246,7 +246,7 @@ impl DeadLetterState {
         self.final_release.is_some()
     }
 
-    /// Without SQL nobody waits for a hand-over for long.
+    /// Abandons the final release if the database does not answer.
     pub fn give_up_final_release(&mut self) {
         if self.asked.is_none() && self.final_release.take().is_some() {
             self.held.put_off();

@@ -9,7 +9,7 @@ pub enum Class {
     Passing,
     /// The topic doesn't exist, may not be written or takes no records like ours: its rows wait.
     Setup,
-    /// The record itself, or a neighbour in its batch, can never be delivered.
+    /// The record itself, or a batch-mate, can never be delivered.
     Event,
 }
 

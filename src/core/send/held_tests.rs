@@ -691,7 +691,7 @@ impl Run {
         {
             self.write(&tasks);
         }
-        // Of the queue nothing is sent any more, and its reports find nobody.
+        // Of the queue nothing is sent any more, and its reports are ignored.
         let purged: Vec<Seq> = self.main.queue.borrow_mut().drain(..).collect();
         self.begin();
         for seq in purged {

@@ -27,7 +27,7 @@ use crate::core::{Now, ledger::Seq, record::mapper::Record};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub state: TopicState,
-    /// How many partitions it has; 0 when nobody said so.
+    /// How many partitions it has; 0 when unknown.
     pub partitions: usize,
 }
 
@@ -488,13 +488,13 @@ impl Topics {
         }
     }
 
-    /// Has so many dead letters for being closed.
+    /// Has this many dead letters for being closed.
     pub fn set_letters(&mut self, number: usize, letters: u64) {
         let topic = &mut self.topics[number];
         (topic.has_letters, topic.letters) = (true, letters);
     }
 
-    /// Only these have dead letters for being closed, and so many; rows of the others wait again.
+    /// Only these have dead letters for being closed, and this many; rows of the others wait again.
     pub fn keep_letters(&mut self, closed: &[(String, u64)]) {
         for topic in self.topics.iter_mut().filter(|topic| topic.has_letters) {
             let found = closed.iter().find(|(name, _)| **name == *topic.name);

@@ -38,7 +38,7 @@ impl Partitions {
         self.partitions.len()
     }
 
-    /// Every partition is warm: nobody has to wait.
+    /// Every partition is warm: no record has to wait.
     pub fn are_warm(&self) -> bool {
         self.cold == 0
     }

@@ -58,7 +58,7 @@ pub(super) enum Refusal {
     Held,
     /// A letter that belongs behind one that failed since.
     Behind,
-    /// Like records that failed of late: to be tried alone first.
+    /// Like records that failed recently: to be tried alone first.
     Suspicious,
     Fault(Box<Fault>),
 }

@@ -1,4 +1,4 @@
-//! Records like one that the brokers refused of late are tried alone before they fail in a batch: a
+//! Records similar to a recently rejected one are probed alone before they fail in a batch: a
 //! run of bad events costs round trips, not a new producer each.
 
 use std::{
@@ -15,7 +15,7 @@ const LASTS: Duration = Duration::from_secs(60);
 /// What the refused record had.
 #[derive(Clone, Copy, Debug)]
 enum Trait {
-    /// Key and value of at least so many bytes.
+    /// Key and value of at least this many bytes.
     Size(usize),
     NoKey,
 }

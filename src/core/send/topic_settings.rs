@@ -11,7 +11,7 @@ pub enum Limit {
         /// As a person is told.
         text: String,
     },
-    /// Nobody may tell us.
+    /// The setting cannot be read.
     Unknown,
 }
 

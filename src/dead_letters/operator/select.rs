@@ -26,7 +26,7 @@ pub struct Selection {
     /// Of the first failure; of a row that is only held, of its commit.
     pub since: Option<Timestamp>,
     pub until: Option<Timestamp>,
-    /// The first so many by id.
+    /// The first this many by id.
     pub limit: Option<u64>,
 }
 

@@ -85,7 +85,7 @@ pub async fn poll(
     }
     let is_full = polled.replaying.len() as i64 == NAMED;
     polled.next = polled.replaying.last().map(|l| l.id).filter(|_| is_full);
-    // Only a key with held letters may have one that nobody waits for any more.
+    // Only a key with held letters may have one that is no longer held back.
     let first = statement!(
         "SELECT f.id, f.outbox, f.topic, f.key, f.life, f.position_lsn::text, f.position_ordinal
          FROM (SELECT DISTINCT topic, key, CASE WHEN outbox = ANY ($3) THEN outbox END AS alone FROM walpost.dead_letter

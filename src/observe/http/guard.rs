@@ -123,7 +123,7 @@ impl Guard {
         }
     }
 
-    /// An address, or a name that nobody else can point at this machine. A Service finds a container
+    /// An address, or a name that no outsider can point at this machine. A Service finds a container
     /// by a name that the container doesn't know, so every name of a private network counts.
     fn is_ours(&self, named: &str) -> bool {
         let name = host(named);
@@ -135,7 +135,7 @@ impl Guard {
     }
 }
 
-/// A name that public DNS gives to nobody: of one label, as Docker's and a namespace's own, of a
+/// A name that public DNS never assigns: of one label, as Docker's and a namespace's own, of a
 /// Kubernetes Service, or of a top-level domain that is set aside (RFC 6762, and ICANN's `.internal`).
 fn is_private(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);

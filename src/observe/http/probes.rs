@@ -24,7 +24,7 @@ pub trait Probed: Clone + Send + Sync + 'static {
     /// When the loop last turned; `None` while none runs.
     fn turned(&self) -> Option<Instant>;
 
-    /// Why it is not ready. `tells`: with the text of errors.
+    /// Why it is not ready. `shows_errors`: with the text of errors.
     fn not_ready(&self, shows_errors: bool) -> Option<String>;
 
     fn metrics_text(&self) -> String;

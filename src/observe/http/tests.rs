@@ -64,7 +64,7 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
     }
 }
 
-/// A database that nobody runs.
+/// A database that is not running.
 fn nowhere() -> ConnInfo {
     let postgres = config::Postgres {
         url: Some(crate::env::Secret::new(

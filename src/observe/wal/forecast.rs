@@ -9,7 +9,7 @@ use std::{
 /// Of the samples that a trend is read from, shortest first. The last one is as long as samples are kept.
 const WINDOWS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
 
-/// A short window says nothing of a time that is more than so many times as long: one busy minute is no trend of hours.
+/// A short window says nothing of a time that is more than this many times as long: one busy minute is no trend of hours.
 const AHEAD: f64 = 10.0;
 
 /// Part of the samples' variance that a line must explain. Below it the slot moves on again and again, and what is kept
@@ -68,7 +68,7 @@ impl Forecast {
         Some(self.trend(headroom)?.rate)
     }
 
-    /// Seconds until `headroom` is used up; `None` when it isn't being used up, or nobody can say yet.
+    /// Seconds until `headroom` is used up; `None` when it isn't being used up, or that is not known yet.
     pub fn seconds(&self, headroom: u64) -> Option<f64> {
         let trend = self.trend(Some(headroom))?;
         trend.grows().then(|| headroom as f64 / trend.rate)

@@ -30,7 +30,7 @@ pub struct Password {
 }
 
 impl Passwords {
-    /// Files are read anew each time.
+    /// Files are read again each time.
     pub fn find(
         &self,
         host: &Host,

@@ -85,7 +85,7 @@ pub struct Tls {
 /// Who may sign the server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Root {
-    /// Nobody is asked; `verify-ca` and `verify-full` are impossible.
+    /// No root certificate is used; `verify-ca` and `verify-full` are impossible.
     None,
     File(PathBuf),
     /// The authorities that the operating system trusts.
@@ -111,7 +111,7 @@ impl SessionAttrs {
 
 impl Tcp {
     /// What the string leaves out follows `receive_timeout`, so that a server that is gone is
-    /// noticed after that time also where nobody reads.
+    /// noticed after that time also on a connection that is not read.
     pub fn read(given: &Parameters, receive_timeout: Duration) -> Result<Tcp, Stop> {
         let seconds = |number| positive(number).map(Duration::from_secs);
         let part = |of: u32| Some((receive_timeout / of).max(Duration::from_secs(1)));

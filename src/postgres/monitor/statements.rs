@@ -27,7 +27,7 @@ pub(super) async fn listen(client: &Client) -> Result<(), tokio_postgres::Error>
     }
 }
 
-/// The epoch that somebody began who says that he took the slot over. Anyone may say so.
+/// The epoch in a take-over notification. Any role can send one.
 pub(super) fn heard(notification: &Notification, slot: &str) -> Option<i64> {
     let (of, epoch) = notification.payload().rsplit_once(' ')?;
     (notification.channel() == CHANNEL && of == slot)
@@ -153,8 +153,8 @@ pub(super) async fn holders(client: &Client) -> Result<String, tokio_postgres::E
     Ok(pids.unwrap_or_else(|| "another session".into()))
 }
 
-/// Only while nobody reads the slot and it is still ours. With the lock of whoever takes the slot over: he
-/// would find it moved under him.
+/// Only while no process reads the slot and it is still ours. Holds the lock of a take-over, so that the slot
+/// does not move under a new publisher.
 /// A standby with a copy of the slot must not get the position before the dead letters. If one could, nothing is done, and
 /// the name of its physical slot is returned.
 pub(super) async fn advance(
