@@ -4,8 +4,8 @@
 //! The loop never waits for Kafka or for SQL: a full producer leaves its row in the ledger, checks are made
 //! by a task of their own, and status updates go on while reading is paused.
 
+mod dead_letters;
 mod filter;
-mod letters;
 mod notices;
 mod observe;
 mod pace;
@@ -243,19 +243,19 @@ impl Driver {
                 return Ok(confirmed);
             }
             let (reading, has_stream) = (self.core.is_reading(now), self.core.has_stream());
-            let is_told = self.core.is_told_to_stop();
+            let is_stop_requested = self.core.is_stop_requested();
             tokio::select! {
                 biased; // The order below is the priority: memory falls before it rises.
                 () = shutdown.forced.cancelled() => return Err(self.core.unconfirmed("second stop signal")),
-                () = shutdown.requested.cancelled(), if !is_told => self.tell(Event::Stop)?,
+                () = shutdown.requested.cancelled(), if !is_stop_requested => self.handle(Event::Stop)?,
                 () = self.deliveries.ready() => self.take_reports(clock())?,
-                (of, made) = self.clients.made() => self.tell(Event::Producer(of, Box::new(made)))?,
+                (of, made) = self.clients.made() => self.handle(Event::Producer(of, Box::new(made)))?,
                 response = self.metadata.answered() => self.take_metadata(response)?,
-                answers = self.limits.answered() => self.tell(Event::Limits(answers))?,
-                done = self.writer.answer(), if !self.writer.is_free() => self.tell(Event::Letters(Box::new(done)))?,
-                Some(done) = self.conversions.join_next() => self.tell(done.expect("a conversion does not panic"))?,
+                answers = self.limits.answered() => self.handle(Event::Limits(answers))?,
+                done = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(done)))?,
+                Some(done) = self.conversions.join_next() => self.handle(done.expect("a conversion does not panic"))?,
                 _ = self.ticks.tick() => self.tick(&source)?,
-                (asked, answer) = answer(&mut monitor) => self.tell(Event::Slot { asked, news: Box::new(news(answer)) })?,
+                (asked, answer) = answer(&mut monitor) => self.handle(Event::Slot { asked, news: Box::new(news(answer)) })?,
                 given = source.next(reading), if has_stream => self.read(&mut source, given)?,
             }
         }
@@ -272,10 +272,10 @@ impl Driver {
         if is_answered {
             self.deliveries.answered();
         }
-        self.tell(event)
+        self.handle(event)
     }
 
-    fn tell(&mut self, event: Event<Producer>) -> Result<(), Failure> {
+    fn handle(&mut self, event: Event<Producer>) -> Result<(), Failure> {
         self.core.handle(clock(), event)
     }
 

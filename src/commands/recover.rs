@@ -2,7 +2,7 @@
 //! `walpost run` publishes the rows of the tables again from the last sure position on.
 
 mod gap;
-pub(super) mod gone;
+pub(super) mod gap_report;
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use serde_json::json;
 
 use self::{
     gap::{Gap, count, since},
-    gone::{Gone, counted},
+    gap_report::{GapReport, counted},
 };
 use crate::{
     cli,
@@ -26,7 +26,7 @@ use crate::{
     postgres::{
         backfill::{self, Request, Since},
         conninfo::ConnInfo,
-        mark::Mark,
+        horizon::Horizon,
         quote::table,
         record,
         slot::{Names, SlotFacts},
@@ -52,7 +52,7 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
         Some(gap) if options.accept_gap => recovery.accept(&facts, &gap).await?,
         None if options.accept_gap || !(options.all || options.since.is_some()) => {
             let slot = &recovery.init.names.slot;
-            out.say(&format!("slot {slot} is ready; nothing to recover"))?;
+            out.print_line(&format!("slot {slot} is ready; nothing to recover"))?;
             Recovered::of(slot, Outcome::NothingToRecover)
         }
         gap => recovery.go(&facts, gap.as_ref()).await?,
@@ -84,12 +84,12 @@ struct Recovered<'a> {
     outcome: Outcome,
     /// What committed up to here was published before.
     lost_lsn: Option<Lsn>,
-    /// The mark from which on rows are published again.
-    since: Option<SinceMark>,
-    /// Rows that `run` publishes, or that are left out: at most so many.
+    /// The horizon from which on rows are published again.
+    since: Option<SinceHorizon>,
+    /// Rows that `run` publishes, or that are left out: at most this many.
     rows: Option<u64>,
     /// Of the tables whose numbers could be counted.
-    numbers: Vec<Gone>,
+    numbers: Vec<GapReport>,
     /// Where the new slot begins.
     consistent_point: Option<Lsn>,
 }
@@ -104,7 +104,7 @@ enum Outcome {
 }
 
 #[derive(Serialize)]
-struct SinceMark {
+struct SinceHorizon {
     lsn: Lsn,
     at: Timestamp,
 }
@@ -124,20 +124,22 @@ impl<'a> Recovered<'a> {
 }
 
 impl Recovery<'_> {
-    fn say(&self, line: &str) -> anyhow::Result<()> {
-        self.init.out.say(line)
+    fn print_line(&self, line: &str) -> anyhow::Result<()> {
+        self.init.out.print_line(line)
     }
 
     async fn go(&self, facts: &SlotFacts, gap: Option<&Gap>) -> anyhow::Result<Recovered<'_>> {
         let slot = &self.init.names.slot;
         let readers = self.init.readers(self.config).await?;
-        let mark = self.mark(gap).await?;
-        let requests = self.requests(facts, gap, mark.as_ref(), &readers).await?;
+        let horizon = self.horizon(gap).await?;
+        let requests = self
+            .requests(facts, gap, horizon.as_ref(), &readers)
+            .await?;
         let lost = gap
             .map(|gap| gap.position)
             .filter(|position| *position > Lsn::ZERO);
         if let Some(position) = lost {
-            self.say(&format!(
+            self.print_line(&format!(
                 "slot {slot}: what committed after {position} was not published, as far as is known"
             ))?;
         }
@@ -150,22 +152,22 @@ impl Recovery<'_> {
         let mut numbers = Vec::new();
         if gap.is_some() {
             for reader in &readers {
-                numbers.extend(self.count_gone(reader, mark.as_ref()).await?);
+                numbers.extend(self.count_gaps(reader, horizon.as_ref()).await?);
             }
         }
         let mut done = Recovered {
             lost_lsn: lost,
-            since: mark.as_ref().map(|mark| SinceMark {
-                lsn: mark.lsn,
-                at: mark.at,
+            since: horizon.as_ref().map(|horizon| SinceHorizon {
+                lsn: horizon.lsn,
+                at: horizon.at,
             }),
             numbers,
             ..Recovered::of(slot, Outcome::Requested)
         };
-        let which = since(mark.as_ref(), &requests);
+        let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
             let rows = rows(&readers, &requests).await?;
-            self.say(&format!(
+            self.print_line(&format!(
                 "`walpost run` would publish {rows} rows again: {which}. Nothing was changed"
             ))?;
             (done.rows, done.outcome) = (Some(rows), Outcome::WouldPublish);
@@ -187,7 +189,7 @@ impl Recovery<'_> {
         }
         // Only now: rows were committed while the server waited to create the slot.
         let rows = rows(&readers, &requests).await?;
-        self.say(&format!(
+        self.print_line(&format!(
             "`walpost run` publishes at most {rows} rows again, then what follows: {which}. Some of them arrive twice, in their order"
         ))?;
         done.rows = Some(rows);
@@ -197,11 +199,11 @@ impl Recovery<'_> {
     /// A new slot without what lies before it.
     async fn accept(&self, facts: &SlotFacts, gap: &Gap) -> anyhow::Result<Recovered<'_>> {
         let slot = &self.init.names.slot;
-        let mark = self.mark(Some(gap)).await?;
+        let horizon = self.horizon(Some(gap)).await?;
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
         record::audit(&self.init.client, "accept-gap", &detail).await?;
         let at = self.init.new_slot(facts, Some(&[])).await?;
-        let since = mark.map_or(Since::ALL, |mark| Since::transaction(mark.xid));
+        let since = horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid));
         let counted = async { count(&self.init.readers(self.config).await?, since).await };
         let rows = match counted.await {
             Ok(rows) => Some(rows),
@@ -216,7 +218,7 @@ impl Recovery<'_> {
         if self.init.names.messages {
             left += ", and events of walpost.emit, which have no row";
         }
-        self.say(&format!(
+        self.print_line(&format!(
             "accepted the gap: what committed up to {at} and was not published stays unpublished{left}. `walpost run` goes on after {at}"
         ))?;
         Ok(Recovered {
@@ -228,23 +230,23 @@ impl Recovery<'_> {
     }
 
     /// Tells what is gone for good, as far as the table's numbers show it.
-    async fn count_gone(
+    async fn count_gaps(
         &self,
         reader: &Reader,
-        since: Option<&Mark>,
-    ) -> anyhow::Result<Option<Gone>> {
+        since: Option<&Horizon>,
+    ) -> anyhow::Result<Option<GapReport>> {
         let outbox = table(&reader.shape.mapping.table);
         let lost = format!(
             "rows that were deleted from the table {outbox} before they were published cannot be recovered"
         );
-        match gone::count(reader, since).await? {
+        match gap_report::count(reader, since).await? {
             Err(why) => {
-                self.say(&format!("{lost}, and cannot be counted: {why}"))?;
+                self.print_line(&format!("{lost}, and cannot be counted: {why}"))?;
                 Ok(None)
             }
-            Ok(numbers) => {
-                self.say(&format!("{lost}: {}", counted(&numbers)))?;
-                Ok(Some(Gone::of(outbox, numbers)))
+            Ok(gaps) => {
+                self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                Ok(Some(GapReport::of(outbox, gaps)))
             }
         }
     }

@@ -151,7 +151,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     let result = publisher.publish().await;
     service.background.abort_all();
     publisher.release().await;
-    publisher.tell_end();
+    publisher.log_end();
     let copies = publisher.driver.finish_copies();
     service.shutdown.until_forced(copies).await;
     service.end().await?;
@@ -355,10 +355,10 @@ impl Publisher {
             slot: self.names.slot.clone(),
             epoch,
             timeline: facts.server.timeline,
-            life: facts
+            generation: facts
                 .record
                 .as_ref()
-                .and_then(|record| record.life)
+                .and_then(|record| record.generation)
                 .unwrap_or_default(),
         };
         let letters = {
@@ -416,7 +416,7 @@ impl Publisher {
         }
     }
 
-    /// Before the stream nobody else notices that the replication connection fell silent.
+    /// Before the stream nothing else detects that the replication connection fell silent.
     async fn in_time<T>(
         &self,
         answer: impl Future<Output = Result<T, Failure>>,

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{Delivery, Problem, units};
 use crate::core::{
-    dead_letter::circuit_breaker, record::topic_template::is_valid_topic, send::LetterState,
+    dead_letter::circuit_breaker, record::topic_template::is_valid_topic, send::DeadLetterState,
 };
 
 #[derive(Clone, Debug, Deserialize)]
@@ -45,7 +45,7 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 24 * 60 * 60);
 impl Default for DeadLetters {
     fn default() -> Self {
         DeadLetters {
-            // The first ones outlast a deployment that mends the cause, the last a night.
+            // The first ones outlast a deployment that fixes the cause, the last a night.
             retry_after: vec![
                 MINUTE,
                 5 * MINUTE,
@@ -64,7 +64,7 @@ impl Default for DeadLetters {
 
 impl Default for Guard {
     fn default() -> Self {
-        // So many bad events at once are a mistake of everybody's, not of one event.
+        // This many bad events at once indicate a systemic fault.
         Guard {
             count: 1000,
             within: MINUTE,
@@ -74,8 +74,8 @@ impl Default for Guard {
 
 impl DeadLetters {
     /// How the publisher deals with them.
-    pub fn dead_letters(&self, delivery: &Delivery) -> LetterState {
-        LetterState::new(
+    pub fn dead_letters(&self, delivery: &Delivery) -> DeadLetterState {
+        DeadLetterState::new(
             self.retry_after.clone(),
             self.max_held_rows,
             circuit_breaker::Guard::new(self.guard.count, self.guard.within),

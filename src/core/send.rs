@@ -3,7 +3,7 @@
 //!
 //! The walk passes the open rows once, in commit order. A row goes into the main producer at once, or
 //! waits in the lane of its topic ([`crate::core::send::lane`]). After a failure the walk begins again at the
-//! oldest open row, and rows that failed by their own or a neighbour's fault (suspects) go alone.
+//! oldest open row, and rows that failed by their own or a batch-mate's fault (suspects) go alone.
 
 mod dead_letters;
 pub mod fault;
@@ -13,9 +13,9 @@ mod lives;
 pub mod outcomes;
 pub mod partitioner;
 mod partitions;
-mod parts;
 mod poison;
 mod releasing;
+mod stored_row;
 mod suspicion;
 pub mod topic_settings;
 mod unavailable;
@@ -50,10 +50,10 @@ use self::{
     unavailable::unavailable,
 };
 pub use self::{
-    dead_letters::{LetterState, Task},
-    parts::StoredRow,
+    dead_letters::{DeadLetterState, Task},
     poison::{MAX_HELD_ROWS, Poison},
     releasing::Named,
+    stored_row::StoredRow,
 };
 
 /// What the walk needs of a producer.
@@ -121,7 +121,7 @@ pub struct Sender<P> {
     oversized_rows: usize,
     /// All records of a batch that was too large were taken alone.
     batches_too_large: bool,
-    pub dead_letters: LetterState,
+    pub dead_letters: DeadLetterState,
     suspicions: Suspicions,
     /// How many records got the time of their sending, and the topic of the last one.
     stamped: (u64, usize),
@@ -137,7 +137,7 @@ impl<P: Enqueue> Sender<P> {
         main: P,
         probe: P,
         partitioner: Partitioner,
-        dead_letters: LetterState,
+        dead_letters: DeadLetterState,
         now: Now,
     ) -> Self {
         Sender {
@@ -421,8 +421,8 @@ impl<P: Enqueue> Sender<P> {
         self.poison.as_ref()
     }
 
-    /// So many rows are suspects for their batches' size that the failed producer told all: with
-    /// smaller batches most are cleared at once, each alone would cost a round trip.
+    /// More than `MANY_SUSPECTS` rows failed because their batch was too large, and the failed producer has
+    /// reported all. They are sent again in smaller batches: a probe costs a round trip each.
     pub fn has_many_oversized(&self) -> bool {
         self.oversized_rows > MANY_SUSPECTS
             && self.in_main == 0
@@ -510,8 +510,8 @@ impl<P: Enqueue> Sender<P> {
     }
 }
 
-fn sent(parked: Storing) -> Sent {
-    match parked {
+fn sent(storing: Storing) -> Sent {
+    match storing {
         Storing::Yes => Sent::Gone,
         Storing::Stop => Sent::Poison,
     }

@@ -11,7 +11,7 @@ use crate::{
     config::{DeadLetters, Delivery},
     core::{
         dead_letter::{
-            model::{Fate, Loaded, Looked, Owner},
+            model::{Fate, Loaded, Owner, Polled},
             requests::{Reply, Request, Written},
         },
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
@@ -115,7 +115,7 @@ struct Run {
     received: Lsn,
     /// The same when the check under way began.
     pending: Option<Lsn>,
-    /// As far as a check that was answered vouches for.
+    /// As far as a check that was answered has verified.
     checked: Lsn,
     confirmed: Option<Lsn>,
     /// Where checks show the slot.
@@ -127,8 +127,8 @@ struct Run {
     topic: TopicState,
     /// What is to be written down of a table.
     notes: Vec<Reached>,
-    /// Marks that checks were to write.
-    marks: usize,
+    /// Horizons that checks were to write.
+    horizons: usize,
     /// Positions that checks wrote down.
     noted: Vec<Lsn>,
     /// Those that are running.
@@ -182,7 +182,7 @@ impl Run {
             arrived: Vec::new(),
             topic: TopicState::Open,
             notes: Vec::new(),
-            marks: 0,
+            horizons: 0,
             noted: Vec::new(),
             conversions: VecDeque::new(),
         };
@@ -285,7 +285,7 @@ impl Run {
                 Command::Confirm(update) => self.confirm(update.confirmed.map(ConfirmedLsn::lsn)),
                 Command::Check(note) => {
                     assert_eq!(self.pending, None, "one at a time");
-                    self.marks += usize::from(note.mark);
+                    self.horizons += usize::from(note.horizon);
                     self.noted
                         .extend(note.progress.map(|progress| progress.confirmed));
                     self.pending = Some(self.received);
@@ -315,7 +315,7 @@ impl Run {
                 Command::NoteRows(reached) => self.notes.push(reached),
                 Command::Letters(_, request) => {
                     let done = match request {
-                        Request::Look(_) => Reply::Looked(Looked::default()),
+                        Request::Poll(_) => Reply::Polled(Polled::default()),
                         Request::Retire(..) => Reply::Retired {
                             gone: 0,
                             next: None,
@@ -341,7 +341,7 @@ impl Run {
         self.confirmed = confirmed;
     }
 
-    /// Reports of the oldest records, at most so many. `fails`: the first one, which may have arrived; the
+    /// Reports of the oldest records, at most this many. `fails`: the first one, which may have arrived; the
     /// others were not sent then.
     fn deliver(&mut self, most: usize, fails: bool) -> usize {
         let mut queue = self.producer.0.borrow_mut();
@@ -453,10 +453,10 @@ fn a_position_is_confirmed_by_a_check_that_began_after_it_was_received_and_by_no
 }
 
 #[test]
-fn each_minute_with_traffic_has_a_mark_and_an_idle_one_none() {
+fn each_minute_with_traffic_has_a_horizon_and_an_idle_one_none() {
     let mut run = Run::new();
-    let marks = [0, 0, 2, 1, 0, 1].map(|transactions| {
-        let before = run.marks;
+    let horizons = [0, 0, 2, 1, 0, 1].map(|transactions| {
+        let before = run.horizons;
         for second in 0..60 {
             if second < transactions {
                 run.read_transaction();
@@ -467,14 +467,14 @@ fn each_minute_with_traffic_has_a_mark_and_an_idle_one_none() {
             run.tick();
             run.turn();
         }
-        run.marks - before
+        run.horizons - before
     });
-    assert_eq!(marks, [0, 0, 1, 1, 0, 1]);
+    assert_eq!(horizons, [0, 0, 1, 1, 0, 1]);
 }
 
 /// What was published for how long is known by the positions that were written down.
 #[test]
-fn a_position_that_passes_the_last_mark_is_noted_and_an_idle_publisher_seldom_writes() {
+fn a_position_that_passes_the_last_horizon_is_noted_and_an_idle_publisher_seldom_writes() {
     let mut run = Run::new();
     run.read_transaction();
     let mut noted = Vec::new();
@@ -493,8 +493,8 @@ fn a_position_that_passes_the_last_mark_is_noted_and_an_idle_publisher_seldom_wr
             noted.push(second);
         }
     }
-    assert_eq!(run.marks, 1);
-    // The rows' own, one behind the mark after a minute, and then one in ten minutes.
+    assert_eq!(run.horizons, 1);
+    // The rows' own, one behind the horizon after a minute, and then one in ten minutes.
     assert!((7..=9).contains(&noted.len()), "at {noted:?}");
     assert!((60..90).contains(&noted[1]), "at {noted:?}");
 }
@@ -550,7 +550,7 @@ fn nothing_comes_back_into_the_queue_of_a_publisher_that_may_have_lost_the_slot(
     run.turn();
     assert!(run.core.ledger.enqueued() > 0);
     let producer = run.producer.clone();
-    // Somebody says that he took it over; no check is answered any more, and no report comes.
+    // A take-over notification arrives; no check is answered any more, and no report comes.
     let news = Box::new(SlotNews::TakenOver(run.epoch + 1));
     run.handle(Event::Slot { asked: false, news });
     let mut purges = |seconds: u32| {
@@ -786,14 +786,14 @@ fn a_stream_that_broke_left_rows_unless_the_slot_was_seen_behind_them_or_is_anot
     assert!(!run.core.has_left_rows(), "they are the other publisher's");
 }
 
-fn no_letters() -> OwnLetters {
+fn no_letters() -> OwnDeadLetters {
     let owner = Owner {
         slot: "walpost".into(),
         epoch: 1,
         timeline: 1,
-        life: 1,
+        generation: 1,
     };
-    OwnLetters {
+    OwnDeadLetters {
         owner,
         loaded: Loaded::default(),
     }
@@ -928,7 +928,7 @@ fn written(request: Request, durable: Lsn) -> Reply {
 fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() {
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);
-    let (mut request, mut count, mut looks) = (None, 0, 0);
+    let (mut request, mut count, mut polls) = (None, 0, 0);
     for number in 0..10 {
         // Their topic's name isn't one.
         for frame in transaction_to("no topic", number) {
@@ -939,9 +939,9 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
                 count += writes.len();
                 Some(written(Request::Write(writes), Lsn::ZERO))
             }
-            Some(Request::Look(_)) => {
-                looks += 1;
-                Some(Reply::Looked(Looked::default()))
+            Some(Request::Poll(_)) => {
+                polls += 1;
+                Some(Reply::Polled(Polled::default()))
             }
             Some(other) => panic!("{other:?}"),
             None => None,
@@ -958,15 +958,15 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
             _ => None,
         });
     }
-    assert!(count > ROWS && looks > 1, "{count} written, {looks} looks");
+    assert!(count > ROWS && polls > 1, "{count} written, {polls} polls");
 }
 
 /// Any role may write them.
 #[test]
-fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
+fn messages_that_no_action_is_behind_cause_ever_fewer_polls() {
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);
-    let mut looks = 0;
+    let mut polls = 0;
     for _ in 0..60 * 20 {
         run.pass(TICK);
         run.core.schedule.wake(run.now, b"");
@@ -974,9 +974,9 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
         run.core.turn(run.now, &mut commands).unwrap();
         for command in commands {
             let done = match command {
-                Command::Letters(_, Request::Look(_)) => {
-                    looks += 1;
-                    Reply::Looked(Looked::default())
+                Command::Letters(_, Request::Poll(_)) => {
+                    polls += 1;
+                    Reply::Polled(Polled::default())
                 }
                 Command::Letters(_, Request::Retire(..)) => Reply::Retired {
                     gone: 0,
@@ -987,5 +987,5 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_looks() {
             run.handle(Event::Letters(Box::new(Ok(done))));
         }
     }
-    assert!((10..100).contains(&looks), "{looks} in a minute");
+    assert!((10..100).contains(&polls), "{polls} in a minute");
 }

@@ -6,7 +6,7 @@ mod fetch;
 mod find;
 mod giant;
 mod load;
-mod look;
+mod poll;
 mod take;
 mod write;
 
@@ -23,7 +23,7 @@ pub use self::{
     find::{Source, find_event},
     giant::{Moved, STATEMENT_TIMEOUT},
     load::{Loading, load, load_page},
-    look::{Closed, look, opened, retire},
+    poll::{Closed, opened, poll, retire},
     take::take,
     write::write,
 };
@@ -44,7 +44,7 @@ impl From<tokio_postgres::Error> for Refused {
 
 /// The order of letters, of `walpost.dead_letter d`. Without the `d` a position that is selected as
 /// text would be ordered as text, and 0/10000000 come before 0/F000000.
-const BY_PLACE: &str = "d.life, d.position_lsn, d.position_ordinal";
+const BY_POSITION: &str = "d.life, d.position_lsn, d.position_ordinal";
 
 /// A payload that is too large to come with its row is left out; its length tells.
 const COLUMNS: &str = "d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::text, d.position_ordinal, d.event_id,
@@ -98,13 +98,17 @@ fn lsn(text: Option<String>) -> Option<Lsn> {
     text?.parse().ok()
 }
 
-fn place(life: Option<i32>, commit: Option<String>, ordinal: Option<i32>) -> Option<LogPosition> {
+fn place(
+    generation: Option<i32>,
+    commit: Option<String>,
+    ordinal: Option<i32>,
+) -> Option<LogPosition> {
     let position = Position {
         commit: lsn(commit)?,
         ordinal: u32::try_from(ordinal?).ok()?,
     };
     Some(LogPosition {
-        life: life?,
+        generation: generation?,
         position,
     })
 }

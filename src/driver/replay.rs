@@ -16,9 +16,9 @@ use super::{
 };
 use crate::{
     core::{
-        Event, OwnLetters, Start, TICK,
+        Event, OwnDeadLetters, Start, TICK,
         dead_letter::{
-            model::{Fate, Fault, Loaded, Looked, NewLetter, Owner, Taken, Write},
+            model::{Fate, Fault, Loaded, NewDeadLetter, Owner, Polled, Taken, Write},
             requests::{Reply, Request, Written},
         },
         position::Lsn,
@@ -62,7 +62,7 @@ pub struct Failed {
     pub fault: Fault,
 }
 
-/// So many are named.
+/// This many are named.
 const NAMED: usize = 100;
 
 impl Summary {
@@ -92,7 +92,7 @@ pub struct Replay {
 pub struct FailureLog(Arc<Mutex<Failures>>);
 
 impl Failures {
-    fn add(&mut self, new_letter: &NewLetter) {
+    fn add(&mut self, new_letter: &NewDeadLetter) {
         let Some(fault) = &new_letter.fault else {
             return;
         };
@@ -124,7 +124,7 @@ impl FailureLog {
         match request {
             Request::Write(writes) => {
                 let stores = writes.iter().filter_map(|write| match write {
-                    Write::NewLetter(new_letter) => Some(new_letter),
+                    Write::NewDeadLetter(new_letter) => Some(new_letter),
                     _ => None,
                 });
                 stores.for_each(|new_letter| self.failures().add(new_letter));
@@ -141,9 +141,9 @@ impl FailureLog {
                 waits_for: None,
             }),
             // As if they had letters: their next rows don't wait once more.
-            Request::Look(look) => Reply::Looked(Looked {
-                closed_topics: look.topics.into_iter().map(|topic| (topic, 1)).collect(),
-                ..Looked::default()
+            Request::Poll(poll) => Reply::Polled(Polled {
+                closed_topics: poll.topics.into_iter().map(|topic| (topic, 1)).collect(),
+                ..Polled::default()
             }),
             Request::Fetch { .. } => Reply::Fetched(Vec::new()),
             Request::Opened(..) => Reply::Opened(None),
@@ -161,16 +161,16 @@ struct Source<'a, F> {
     summary: &'a mut Summary,
     /// A row that is to be published, once it is its turn.
     next: Option<TableRow>,
-    /// The core's last note is to be answered: nobody goes on from there.
+    /// The core's last note is to be answered: no publisher resumes from there.
     is_noted: bool,
     ticks: Interval,
     /// Hears from time to time how many rows were read.
-    told: F,
+    on_progress: F,
 }
 
 impl<F> Source<'_, F> {
     fn sift(&mut self, row: TableRow) {
-        let filtered = self.from.filter.look(&self.from.shape, &row.tuple);
+        let filtered = self.from.filter.apply(&self.from.shape, &row.tuple);
         self.next = Some(row).filter(|_| self.summary.takes(filtered));
     }
 }
@@ -187,8 +187,8 @@ impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
             tokio::select! {
                 biased;
                 _ = self.ticks.tick() => {
-                    (self.told)(self.summary);
-                    // Nobody else can have these rows to publish.
+                    (self.on_progress)(self.summary);
+                    // No other process can have these rows to publish.
                     break Event::Locked(Instant::now());
                 }
                 row = self.from.rows.next(), if reading && self.next.is_none() => match row.map_err(Failure::Passing)? {
@@ -220,12 +220,12 @@ impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
 }
 
 impl Driver {
-    /// Publishes them and tells what became of each. `told` hears from time to time how far that is.
+    /// Publishes them and reports what became of each. Calls `on_progress` from time to time.
     pub async fn replay(
         &mut self,
         from: Replay,
         shutdown: &Shutdown,
-        told: impl FnMut(&Summary),
+        on_progress: impl FnMut(&Summary),
     ) -> anyhow::Result<Summary> {
         let failure_log = from.failure_log.clone();
         self.core.sender.dead_letters.keep_only();
@@ -237,7 +237,7 @@ impl Driver {
             next: None,
             is_noted: false,
             ticks: interval(TICK),
-            told,
+            on_progress,
         };
         // What is on its way isn't waited for: running it again is all there is to do.
         let never = Shutdown::default();
@@ -266,20 +266,20 @@ impl Driver {
     }
 }
 
-/// As for a table that is read before the stream, but nobody can take over.
+/// As for a table that is read before the stream, but without take-overs.
 fn start(shape: &Arc<Shape>) -> Start {
     let owner = Owner {
         slot: String::new(),
         epoch: 0,
         timeline: 0,
-        life: 0,
+        generation: 0,
     };
     Start {
         confirmed: Lsn::ZERO,
         tables: Vec::new(),
         types: Types::default(),
         epoch: 0,
-        letters: Some(OwnLetters {
+        letters: Some(OwnDeadLetters {
             owner,
             loaded: Loaded::default(),
         }),

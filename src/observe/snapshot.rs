@@ -15,7 +15,7 @@ use self::behind::Behind;
 use super::wal::Forecast;
 use crate::{
     core::{
-        dead_letter::model::LetterCounts,
+        dead_letter::model::DeadLetterCounts,
         ledger::{Seq, row_count},
         position::{Lsn, PgTime},
     },
@@ -28,7 +28,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(30);
 /// With nothing to send, Kafka is asked every few seconds whether its trouble is over.
 const KAFKA_LIMIT: Duration = Duration::from_secs(15);
 
-/// A publisher that was paused, or connected anew, sends again after the next check: that takes less.
+/// A publisher that was paused, or has reconnected, sends again after the next check: that takes less.
 const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
 
 /// Who this process is at the moment.
@@ -94,11 +94,11 @@ pub struct Streaming {
     pub waits: Option<String>,
     pub waiting_topics: Vec<WaitingTopic>,
     /// As last counted; `None` before that.
-    pub dead_letters: Option<LetterCounts>,
+    pub dead_letters: Option<DeadLetterCounts>,
     /// Keys whose later rows wait behind a letter.
     pub held_keys: u64,
     /// Why no dead letter can be written; cleared when one can.
-    pub letter_trouble: Option<String>,
+    pub dead_letter_error: Option<String>,
     /// When the last check began that found slot and publication right.
     pub checked: Instant,
     /// Since when nothing may be sent.
@@ -128,7 +128,7 @@ impl Streaming {
             waiting_topics: Vec::new(),
             dead_letters: None,
             held_keys: 0,
-            letter_trouble: None,
+            dead_letter_error: None,
             checked: now,
             suspended: None,
             turned: now,
@@ -173,9 +173,9 @@ impl State {
 
 impl Snapshot {
     /// What a look at the server found.
-    pub fn looked(&mut self, mut facts: SlotFacts) {
+    pub fn set_facts(&mut self, mut facts: SlotFacts) {
         let now = Instant::now();
-        self.behind.look(&facts, now);
+        self.behind.observe(&facts, now);
         let end = facts.server.wal_lsn.filter(|_| !facts.server.in_recovery);
         match (end, facts.retained_bytes()) {
             (Some(end), Some(retained)) => self.forecast.add(now, end.bytes(), retained),
@@ -198,7 +198,7 @@ impl Snapshot {
     }
 
     /// Age in seconds of the oldest event that is not published; 0 when there is none, `None` when
-    /// nobody knows.
+    /// unknown.
     pub fn oldest_unpublished(&self) -> Option<f64> {
         let commit = self.stream.as_ref().and_then(|stream| stream.oldest_commit);
         let row = commit.map(|at| self.behind.age(at));
@@ -211,7 +211,7 @@ impl Snapshot {
         [row, log, known].into_iter().flatten().reduce(f64::max)
     }
 
-    /// Seconds until so many bytes of WAL are confirmed, at the present rate. While something stands still there is
+    /// Seconds until this many bytes of WAL are confirmed, at the present rate. While something stands still there is
     /// no telling.
     pub fn drain_eta(&self, lag_bytes: u64, not_ready_after: Duration) -> Option<f64> {
         let stream = self.stream.as_ref()?;
@@ -243,8 +243,8 @@ impl Snapshot {
         }
         if let Some(stream) = &mut state.stream {
             stream.server_warning = None;
-            let trouble = stream.letter_trouble.take();
-            stream.letter_trouble = trouble.map(|_| short("dead letters cannot be written"));
+            let trouble = stream.dead_letter_error.take();
+            stream.dead_letter_error = trouble.map(|_| short("dead letters cannot be written"));
         }
         state
     }
@@ -289,7 +289,7 @@ impl Snapshot {
                 suspended.as_secs()
             ));
         }
-        if let Some(trouble) = &stream.letter_trouble {
+        if let Some(trouble) = &stream.dead_letter_error {
             return Some(trouble.clone());
         }
         if !stream.waiting_topics.is_empty() {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    core::{dead_letter::model::LetterCounts, position::Lsn},
+    core::{dead_letter::model::DeadLetterCounts, position::Lsn},
     dead_letters::operator::Counted,
     observe::{
         snapshot::{Role, Snapshot, Streaming},
@@ -15,7 +15,7 @@ use crate::{
     postgres::slot::{self, Names, SlotFacts},
 };
 
-/// Lags and sizes in bytes; `null` is what nobody knows at the moment.
+/// Lags and sizes in bytes; `null` means unknown at the moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatusObject {
     pub slot: String,
@@ -36,7 +36,7 @@ pub struct StatusObject {
     pub drain_eta_seconds: Option<f64>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
-    pub dead_letters: Option<LetterCounts>,
+    pub dead_letters: Option<DeadLetterCounts>,
     pub held_keys: Option<u64>,
     /// Rows of a table that are published before the stream; `null` without any.
     #[serde(default)]
@@ -58,8 +58,8 @@ pub struct StatusObject {
     /// How often the slot was taken over, and how often it was created.
     #[serde(default)]
     pub epoch: Option<i64>,
-    #[serde(default)]
-    pub life: Option<i32>,
+    #[serde(default, rename = "life")]
+    pub generation: Option<i32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +107,7 @@ pub struct Backfill {
     /// The first row's value of `order_by`; `null` before it was looked for.
     pub from: Option<String>,
     pub rows_sent: u64,
-    /// About so many.
+    /// About this many.
     pub rows_left: Option<u64>,
     /// When it was requested.
     pub since: Timestamp,
@@ -272,7 +272,7 @@ pub fn object(
         started_at: publisher.and_then(|p| p.started_at),
         last_error_at: publisher.and_then(|p| p.last_error_at),
         epoch: record.and_then(|record| record.epoch),
-        life: record.and_then(|record| record.life),
+        generation: record.and_then(|record| record.generation),
     }
 }
 
@@ -319,10 +319,10 @@ mod tests {
 
     fn letters() -> Counted {
         Counted {
-            letters: LetterCounts {
+            letters: DeadLetterCounts {
                 dead: 1,
                 held: 3,
-                ..LetterCounts::default()
+                ..DeadLetterCounts::default()
             },
             held_keys: 1,
         }

@@ -30,7 +30,7 @@ const OPEN: f64 = 30.0;
 /// A forecast near the limit comes and goes: it is over after this time without one.
 const OVER: Duration = Duration::from_secs(60);
 
-/// Object `wal` of `walpost status --json`; `null` is what nobody knows, or what there is none of.
+/// Object `wal` of `walpost status --json`; `null` means unknown or not applicable.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Wal {
@@ -106,7 +106,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
     if let Some(kafka) = &state.kafka_trouble {
         return Some(format!("kafka {kafka}"));
     }
-    if let Some(trouble) = &stream.letter_trouble {
+    if let Some(trouble) = &stream.dead_letter_error {
         return Some(format!("letters cannot be written: {trouble}"));
     }
     if let Some(topic) = stream.waiting_topics.iter().find(|topic| topic.holds_slot) {
@@ -161,11 +161,11 @@ pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
             state.slot = None;
             return;
         };
-        state.looked(facts.clone());
+        state.set_facts(facts.clone());
         // Lost or missing: that is said elsewhere, and is no danger that is over.
         let is_lost = facts.retained_bytes().is_none();
-        let is_told_by_another = state.role == Role::Standby && facts.holder.is_some();
-        if is_lost || is_told_by_another {
+        let is_reported_by_another = state.role == Role::Standby && facts.holder.is_some();
+        if is_lost || is_reported_by_another {
             return;
         }
         let danger = Wal::of(&state, not_ready_after).danger(&slot, warn_before);

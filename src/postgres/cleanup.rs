@@ -360,8 +360,8 @@ pub async fn note_before(
     application: &str,
 ) -> anyhow::Result<()> {
     for mapping in mappings {
-        let reader = Reader::look(info, mapping, application).await?;
-        // Nobody may want rows to be removed.
+        let reader = Reader::describe(info, mapping, application).await?;
+        // Clean-up is optional, so the role may lack the right.
         if reading::may_read(reader.client(), &mapping.table).await {
             let limits = Limits {
                 keep: Duration::ZERO,

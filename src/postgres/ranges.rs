@@ -1,5 +1,5 @@
 //! Some rows of the table, read in ranges of `order_by`: no lock and no snapshot outlives a range, so
-//! whoever changes the table waits for none of them, and neither does the application behind him.
+//! a change of the table does not wait for them, nor does the application that is queued behind it.
 
 use std::vec;
 
@@ -21,7 +21,7 @@ use crate::{
     stop,
 };
 
-/// A range has at most so many rows, and about so many bytes.
+/// A range has at most this many rows, and about this many bytes.
 const ROWS: usize = 5_000;
 const BYTES: usize = 4 << 20;
 
@@ -140,7 +140,7 @@ fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
     Ok(RowPlace(place))
 }
 
-fn moment(at: Timestamp) -> String {
+fn time_literal(at: Timestamp) -> String {
     format!("{}::timestamptz", literal(&at.to_string()))
 }
 
@@ -202,8 +202,8 @@ impl Reader {
         to: Option<Timestamp>,
     ) -> Result<(), String> {
         let time = self.time(column)?;
-        let from = from.map(|from| format!("{time} >= {}", moment(from)));
-        let to = to.map(|to| format!("{time} < {}", moment(to)));
+        let from = from.map(|from| format!("{time} >= {}", time_literal(from)));
+        let to = to.map(|to| format!("{time} < {}", time_literal(to)));
         self.within.extend(from.into_iter().chain(to));
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Reader {
         let column = self.time_column.as_deref();
         let time = column.ok_or_else(|| "no column has role occurred_at".to_owned());
         match time.and_then(|column| self.time(column)) {
-            Ok(time) => Ok(format!("{time} >= {}", moment(at))),
+            Ok(time) => Ok(format!("{time} >= {}", time_literal(at))),
             Err(why) => Err(stop!(
                 Exit::Usage,
                 "the times of the rows of {} are not known: {why}",
@@ -271,7 +271,7 @@ impl Reader {
                 };
                 let released = range.as_mut().ok().and_then(Range::brake);
                 let is_end = range.as_ref().map_or(true, |range| range.is_end);
-                // Nobody reads on when the command ends.
+                // The receiver is gone when the command ends.
                 if ranges.send(range).await.is_err() || is_end {
                     return;
                 }

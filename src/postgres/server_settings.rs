@@ -1,4 +1,4 @@
-//! What of the server around the slot may do harm, now or one day. Looked at by `check` alone.
+//! Server settings that can endanger the slot; read by `check` alone.
 
 use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
@@ -44,7 +44,7 @@ pub struct Owner {
 }
 
 impl ServerSettings {
-    pub async fn look(
+    pub async fn query(
         client: &Client,
         names: &Names,
     ) -> Result<ServerSettings, tokio_postgres::Error> {

@@ -14,8 +14,8 @@ use jiff::{SignedDuration, Timestamp};
 use walpost::{
     config::Outbox,
     core::{
-        ClientReport, Command, Core, Event, Note, Now, OwnLetters, Settings, SlotNews, Start, TICK,
-        TopicQuestion,
+        ClientReport, Command, Core, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start,
+        TICK, TopicQuestion,
         dead_letter::{
             circuit_breaker::Guard,
             model::{Owner, Write},
@@ -25,7 +25,7 @@ use walpost::{
         position::Lsn,
         record::{column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
-            Enqueue, LetterState, Sender,
+            DeadLetterState, Enqueue, Sender,
             outcomes::{Settled, Source},
             partitioner::Partitioner,
             topic_settings::{Limit, Window},
@@ -160,7 +160,7 @@ pub struct Process {
     hints: Vec<Hint>,
     ticked: Duration,
     moment: Duration,
-    letters: Option<OwnLetters>,
+    letters: Option<OwnDeadLetters>,
     /// Of the last take-over: epoch and timeline.
     taken: (i64, u32),
     began_at: Lsn,
@@ -240,7 +240,7 @@ impl Process {
             copies: false,
             batch_size: 1 << 20,
         };
-        let dead_letters = LetterState::new(
+        let dead_letters = DeadLetterState::new(
             vec![5 * SECOND; setup.retries],
             setup.max_held_rows,
             Guard::new(1000, 60 * SECOND),
@@ -443,7 +443,12 @@ impl Process {
                 let confirmed = outside.postgres.confirmed;
                 let disk = &outside.postgres.disk;
                 let repeats_to = disk.repeats_to.filter(|to| *to > confirmed);
-                self.load(outside, outside.postgres.disk.life, confirmed, repeats_to);
+                self.load(
+                    outside,
+                    outside.postgres.disk.generation,
+                    confirmed,
+                    repeats_to,
+                );
                 Stage::Stream
             }
             Stage::Stream => {
@@ -482,7 +487,7 @@ impl Process {
         disk.repeats_from(stands);
         let epoch = disk.epoch;
         outside.postgres.announced = Some(epoch);
-        outside.postgres.mark();
+        outside.postgres.write_horizon();
         self.taken = (epoch, timeline);
         if stands > reserved {
             outside.blame(format!(
@@ -495,17 +500,23 @@ impl Process {
     }
 
     /// What is known of dead letters.
-    fn load(&mut self, outside: &Outside, life: i32, confirmed: Lsn, repeats_to: Option<Lsn>) {
+    fn load(
+        &mut self,
+        outside: &Outside,
+        generation: i32,
+        confirmed: Lsn,
+        repeats_to: Option<Lsn>,
+    ) {
         let disk = &outside.postgres.disk;
-        let mut loaded = disk.letters.load(life, confirmed, repeats_to);
+        let mut loaded = disk.letters.load(generation, confirmed, repeats_to);
         loaded.durable = Lsn::new(disk.end);
         let owner = Owner {
             slot: "walpost".into(),
             epoch: self.taken.0,
             timeline: self.taken.1,
-            life,
+            generation,
         };
-        self.letters = Some(OwnLetters { owner, loaded });
+        self.letters = Some(OwnDeadLetters { owner, loaded });
     }
 
     fn begins(&mut self, outside: &Outside) -> Start {
@@ -862,7 +873,7 @@ fn failed(request: Request) -> RequestError {
 
 fn tell(write: &Write) -> String {
     match write {
-        Write::NewLetter(new_letter) => {
+        Write::NewDeadLetter(new_letter) => {
             let event = new_letter.event_id.as_deref().unwrap_or_default();
             let status = if new_letter.behind.is_some() {
                 "held"
@@ -919,7 +930,7 @@ fn carry_out(
             });
             Reply::Taken(taken)
         }
-        Request::Look(look) => Reply::Looked(letters.look(look, clock)),
+        Request::Poll(look) => Reply::Polled(letters.look(look, clock)),
         Request::Fetch { ids, .. } => Reply::Fetched(letters.fetch(ids)),
         Request::Opened(topic, _) => {
             letters.opened(topic, clock, outside.dice);

@@ -1,4 +1,4 @@
-//! The slot: made, taken over, or made anew after an init that was interrupted.
+//! The slot: made, taken over, or made again after an init that was interrupted.
 
 use tokio::time::{Instant, sleep};
 
@@ -10,10 +10,10 @@ use crate::{
         backfill::Request,
         create_slot::{Made, blamed, blockers, create_slot, make_failover},
         health::{lacks_failover, ours, without_two_phase},
-        mark,
+        horizon,
         quote::literal,
         record,
-        setup::look_at_rest,
+        setup::query_facts_at_rest,
         slot::{Slot, SlotFacts},
     },
     stop,
@@ -92,7 +92,7 @@ impl Init {
             // Half-made, or of no use any more. Perhaps the server is still at work on it.
             self.drop_old(slot, &facts.database).await?;
             self.out
-                .say(&format!("dropped slot {name}, which could not be used"))?;
+                .print_line(&format!("dropped slot {name}, which could not be used"))?;
         }
         match self.create(facts).await {
             Ok(made) => Ok(made),
@@ -120,13 +120,13 @@ impl Init {
             return Ok(false);
         };
         ours(slot, &facts.database, name)?;
-        let facts = look_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
+        let facts = query_facts_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
         if facts.slot.as_ref().is_some_and(|slot| slot.active) {
             return Err(held(name, &facts).into());
         }
         make_failover(&self.conninfo, name).await?;
         self.out
-            .say(&format!("slot {name} is now a failover slot"))?;
+            .print_line(&format!("slot {name} is now a failover slot"))?;
         Ok(true)
     }
 
@@ -134,7 +134,7 @@ impl Init {
         // Below the slot's beginning: should its place be lost, rows from before it are known.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
-        mark::write(&self.client, &tables).await?;
+        horizon::write(&self.client, &tables).await?;
         let made = create_slot(&self.conninfo, &self.client, &self.names, self.within).await?;
         let (here, there) = (&facts.server.system_identifier, &made.system_identifier);
         anyhow::ensure!(
@@ -152,7 +152,7 @@ impl Init {
             let slot = self.facts().await?.slot;
             anyhow::ensure!(slot.is_none(), "the server is still creating it");
         }
-        // A row of an earlier attempt stays, with its life.
+        // A row of an earlier attempt stays, with its generation.
         match begun {
             true => Ok(()),
             false => record::forget(&self.client, &self.names.slot).await,

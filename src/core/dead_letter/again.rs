@@ -1,7 +1,7 @@
 //! Rows that are read once more, after a slot was lost or because an operator asked for them: which of them are
 //! left to their dead letters, and which dead letters may be sent. No SQL and no clock.
 //!
-//! Each reading of a table, and the stream after it, is a life of the slot. Open letters take the places of their
+//! Each reading of a table, and the stream after it, is a generation of the slot. Open letters take the places of their
 //! rows in it: those of a table when its reading begins, by the column `order_by`; where the stream repeats what
 //! was read, as each row comes. So the order of a key's letters is always that of their places.
 
@@ -18,7 +18,7 @@ use crate::core::{
 
 /// Events with an open or ignored dead letter.
 #[derive(Debug, Default)]
-pub struct WithLetter(HashMap<Box<[u8]>, Vec<Known>>);
+pub struct WithDeadLetter(HashMap<Box<[u8]>, Vec<Known>>);
 
 /// What a row that comes again is left to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Known {
     pub committed_at: PgTime,
 }
 
-impl WithLetter {
+impl WithDeadLetter {
     /// `id`: of the event; where it has none, the value of `order_by`.
     pub fn add(&mut self, id: &[u8], known: Known) {
         self.0.entry(id.into()).or_default().push(known);
@@ -112,7 +112,7 @@ impl Cause {
     pub fn precedes(&self, place: LogPosition, rank: Option<&Rank>) -> bool {
         match (rank, &self.rank) {
             (Some(row), Some(letter))
-                if place.life != self.place.life && row.outbox == letter.outbox =>
+                if place.generation != self.place.generation && row.outbox == letter.outbox =>
             {
                 compare(&letter.value, &row.value) == Ordering::Less
             }
@@ -285,7 +285,7 @@ mod tests {
             "table = \"s.t\"\ntopic = \"x\"\norder_by = \"payload\"\ntimestamp_column = \"aggregate_id\"",
         );
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        let mut with_letter = WithLetter::default();
+        let mut with_letter = WithDeadLetter::default();
         let known = |id, order_by: &str| Known {
             left: Left::Open(id),
             outbox: "s.t".into(),

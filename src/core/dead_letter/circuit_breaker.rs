@@ -1,5 +1,5 @@
-//! How many events failed by their own fault of late: when everything fails, something else is
-//! wrong, and the publisher stops before it has made dead letters of everything.
+//! Circuit breaker: too many recent failures of events indicate a systemic fault, so
+//! the publisher stops before it has made dead letters of everything.
 
 use std::{
     collections::VecDeque,
@@ -18,7 +18,7 @@ pub struct Guard {
 }
 
 /// What is told of a guard that stopped the publisher.
-const TOLD: usize = 3;
+const REPORTED: usize = 3;
 
 impl Guard {
     pub fn new(count: u64, within: Duration) -> Self {
@@ -40,7 +40,7 @@ impl Guard {
             self.first.clear();
         }
         self.failed.push_back(now);
-        if self.first.len() < TOLD {
+        if self.first.len() < REPORTED {
             self.first.push(what());
         }
         self.failed.len() > self.count

@@ -27,7 +27,7 @@ use crate::core::{Now, ledger::Seq, record::mapper::Record};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub state: TopicState,
-    /// How many partitions it has; 0 when nobody said so.
+    /// How many partitions it has; 0 when unknown.
     pub partitions: usize,
 }
 
@@ -488,13 +488,13 @@ impl Topics {
         }
     }
 
-    /// Has so many dead letters for being closed.
+    /// Has this many dead letters for being closed.
     pub fn set_letters(&mut self, number: usize, letters: u64) {
         let topic = &mut self.topics[number];
         (topic.has_letters, topic.letters) = (true, letters);
     }
 
-    /// Only these have dead letters for being closed, and so many; rows of the others wait again.
+    /// Only these have dead letters for being closed, and this many; rows of the others wait again.
     pub fn keep_letters(&mut self, closed: &[(String, u64)]) {
         for topic in self.topics.iter_mut().filter(|topic| topic.has_letters) {
             let found = closed.iter().find(|(name, _)| **name == *topic.name);
@@ -567,7 +567,7 @@ impl Topics {
     }
 
     /// Notes how long topics are closed without a break.
-    pub fn watch_closed(&mut self, now: Now) {
+    pub fn monitor_closed(&mut self, now: Now) {
         for topic in &mut self.topics {
             // Its next event asks again, as for a new topic.
             let is_old = |since: Now| now.since(since.instant) >= MISSED_FOR;
@@ -709,9 +709,9 @@ mod tests {
         }
         topics.wait(rows, Seq(1), now);
         topics.set_letters(letters, 1);
-        topics.watch_closed(now);
+        topics.monitor_closed(now);
         now.instant += MISSED_FOR;
-        topics.watch_closed(now);
+        topics.monitor_closed(now);
         let asked = |topics: &Topics| -> Vec<_> { topics.to_ask().map(|(n, _)| n).collect() };
         assert_eq!(asked(&topics), [rows, letters]);
         topics.wait(idle, Seq(2), now);

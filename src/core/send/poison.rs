@@ -38,7 +38,7 @@ impl fmt::Display for Poison {
         write!(f, "event {}", self.event_id)?;
         match self.origin {
             Origin::Stream | Origin::DeadLetter => write!(f, " at {}", self.position)?,
-            Origin::TableLetter | Origin::Table(_) => write!(f, " of the table")?,
+            Origin::TableDeadLetter | Origin::Table(_) => write!(f, " of the table")?,
         }
         self.topic
             .iter()
@@ -58,7 +58,7 @@ pub(super) enum Refusal {
     Held,
     /// A letter that belongs behind one that failed since.
     Behind,
-    /// Like records that failed of late: to be tried alone first.
+    /// Like records that failed recently: to be tried alone first.
     Suspicious,
     Fault(Box<Fault>),
 }
@@ -194,5 +194,5 @@ pub(super) fn poison(
 
 /// The event's id, as it is told.
 pub(super) fn event_id(row: &Row) -> String {
-    super::parts::event_id_of(row).unwrap_or_else(|| "without an id".into())
+    super::stored_row::event_id_of(row).unwrap_or_else(|| "without an id".into())
 }

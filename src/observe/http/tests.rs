@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    letters::{LISTS, Letters},
+    dead_letters::{LISTS, Letters},
     probes::{Wanted, ready},
     *,
 };
@@ -64,7 +64,7 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
     }
 }
 
-/// A database that nobody runs.
+/// A database that is not running.
 fn nowhere() -> ConnInfo {
     let postgres = config::Postgres {
         url: Some(crate::env::Secret::new(
@@ -246,7 +246,7 @@ async fn only_a_few_lists_are_in_memory_until_they_are_read() {
             turn: turn.clone(),
         };
         let (state, client) = (Handed(shared.clone()), Extension(client));
-        let answer = letters::list(
+        let answer = dead_letters::list(
             state,
             book.clone(),
             client,
@@ -302,7 +302,7 @@ async fn what_errors_say_is_not_for_strangers() {
             state.kafka_trouble = Some(secret());
             state.stream.as_mut().unwrap().in_flight_rows = 1;
         },
-        &|state| state.stream.as_mut().unwrap().letter_trouble = Some(secret()),
+        &|state| state.stream.as_mut().unwrap().dead_letter_error = Some(secret()),
     ];
     for (index, change) in changes.into_iter().enumerate() {
         set(change);

@@ -6,7 +6,7 @@ use crate::{
     core::{Note, ledger::ConfirmedLsn, position::Lsn},
     postgres::{
         health::MISSED_AFTER,
-        mark::{self, Moment, write_moment},
+        horizon::{self, PendingHorizon, write_pending},
         quote::literal,
     },
 };
@@ -27,7 +27,7 @@ pub(super) async fn listen(client: &Client) -> Result<(), tokio_postgres::Error>
     }
 }
 
-/// The epoch that somebody began who says that he took the slot over. Anyone may say so.
+/// The epoch in a take-over notification. Any role can send one.
 pub(super) fn heard(notification: &Notification, slot: &str) -> Option<i64> {
     let (of, epoch) = notification.payload().rsplit_once(' ')?;
     (notification.channel() == CHANNEL && of == slot)
@@ -68,7 +68,7 @@ pub(super) async fn take_over(
     }
     if let Some(epoch) = epoch {
         notify(client, slot, epoch).await?;
-        unless_locked(write_mark(client).await)?;
+        unless_locked(write_horizon(client).await)?;
     }
     Ok(epoch)
 }
@@ -99,9 +99,9 @@ fn unless_locked(done: Result<(), tokio_postgres::Error>) -> Result<(), tokio_po
     }
 }
 
-async fn write_mark(client: &Client) -> Result<(), tokio_postgres::Error> {
-    let write = mark::write_sql(client, &[]).await;
-    let write = format!("{write}; {}", mark::prune());
+async fn write_horizon(client: &Client) -> Result<(), tokio_postgres::Error> {
+    let write = horizon::write_sql(client, &[]).await;
+    let write = format!("{write}; {}", horizon::prune());
     client.batch_execute(&soon(&write)).await
 }
 
@@ -130,12 +130,12 @@ pub(super) async fn write(
             columns.join(", "),
             literal(slot),
             note.epoch,
-            mark::passed(slot, note.epoch),
+            horizon::passed(slot, note.epoch),
         );
         client.batch_execute(&soon(&text)).await?;
     }
-    if note.mark {
-        write_mark(client).await?;
+    if note.horizon {
+        write_horizon(client).await?;
     }
     Ok(())
 }
@@ -153,8 +153,8 @@ pub(super) async fn holders(client: &Client) -> Result<String, tokio_postgres::E
     Ok(pids.unwrap_or_else(|| "another session".into()))
 }
 
-/// Only while nobody reads the slot and it is still ours. With the lock of whoever takes the slot over: he
-/// would find it moved under him.
+/// Only while no process reads the slot and it is still ours. Holds the lock of a take-over, so that the slot
+/// does not move under a new publisher.
 /// A standby with a copy of the slot must not get the position before the dead letters. If one could, nothing is done, and
 /// the name of its physical slot is returned.
 pub(super) async fn advance(
@@ -211,16 +211,16 @@ pub(super) async fn missed(
     client.query_typed(text, &values).await.map(drop)
 }
 
-/// `mark`: the newest moment that the slot has passed.
+/// `horizon`: the newest one that the slot has passed.
 pub(super) async fn release(
     client: &Client,
     slot: &str,
     epoch: i64,
     confirmed: Lsn,
-    mark: Option<Moment>,
+    horizon: Option<PendingHorizon>,
 ) -> Result<(), tokio_postgres::Error> {
-    if let Some(mark) = mark {
-        write_moment(client, mark).await?;
+    if let Some(horizon) = horizon {
+        write_pending(client, horizon).await?;
     }
     client
         .query_typed(
@@ -234,5 +234,5 @@ pub(super) async fn release(
             ],
         )
         .await?;
-    client.batch_execute(&mark::passed(slot, epoch)).await
+    client.batch_execute(&horizon::passed(slot, epoch)).await
 }
