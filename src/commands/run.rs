@@ -371,7 +371,8 @@ impl Publisher {
                     break letters?;
                 }
                 // Our locks go with the session, which must not look idle while many letters are read.
-                let asked = tokio::time::timeout(self.patience, connection.simple_query("SELECT 1"));
+                let asked =
+                    tokio::time::timeout(self.patience, connection.simple_query("SELECT 1"));
                 asked.await.unwrap_or_else(|_| Err(silent(self.patience)))?;
             }
         };

@@ -7,11 +7,7 @@ use std::{
 };
 
 use anyhow::anyhow;
-use tokio::{
-    sync::watch,
-    task::JoinHandle,
-    time::timeout,
-};
+use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 use super::{Given, Rows, TimeLimit};
 use crate::{

@@ -40,9 +40,7 @@ const AT_TIMES: [&str; 4] = [
 fn is_there(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        not_run(format!(
-            "there is no {program} here (Debian's package prometheus)"
-        ));
+        not_run(program);
     }
     found
 }

@@ -266,7 +266,7 @@ fn as_the_first_process_of_a_container_a_command_ends_by_sigterm() {
         command
     };
     if !as_first("true").status().is_ok_and(|code| code.success()) {
-        not_run("`unshare --pid` is not allowed here");
+        not_run("unshare");
         return;
     }
     // It takes connections and never says a word.

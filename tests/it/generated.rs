@@ -12,7 +12,7 @@ fn read_by(program: &str, arguments: &[&str]) -> Option<Output> {
     match Command::new(program).args(arguments).output() {
         Ok(output) => Some(output),
         Err(_) => {
-            not_run(format!("there is no {program} here"));
+            not_run(program);
             None
         }
     }

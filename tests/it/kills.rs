@@ -157,17 +157,25 @@ impl<'a> Place<'a> {
 }
 
 /// Before each of these places, and after the last one: after one is before the next.
-fn each(lists: &[&[&'static str]]) -> impl Iterator<Item = (&'static str, Side)> {
-    let places = lists.concat();
+fn each(places: &[&'static str]) -> impl Iterator<Item = (&'static str, Side)> {
     let last = places.last().map(|words| (*words, Side::After));
-    let before = places.into_iter().map(|words| (words, Side::Before));
-    before.chain(last)
+    let before = places.iter().map(|words| (*words, Side::Before));
+    share(before.chain(last))
+}
+
+/// The places are the same on every version. So where all versions are tested, one has all of them, and the other four
+/// a quarter each.
+fn share<T>(places: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    let quarter = std::env::var("WALPOST_TEST_QUARTER").ok();
+    let quarter = quarter.map(|text| text.parse().expect("0 to 3"));
+    let step = if quarter.is_some() { 4 } else { 1 };
+    places.into_iter().skip(quarter.unwrap_or(0)).step_by(step)
 }
 
 #[test]
 fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version() {
     let kafka = Breakable::take();
-    for (index, (words, side)) in each(&[INIT]).enumerate() {
+    for (index, (words, side)) in each(INIT).enumerate() {
         println!("{side:?} {words:?}");
         let place = Place::new(&kafka);
         let (scene, walpost) = (&place.scene, &place.walpost);
@@ -208,7 +216,7 @@ fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version(
 #[test]
 fn recover_killed_at_any_place_misses_nothing_on_every_version() {
     let kafka = Breakable::take();
-    for (words, side) in each(&[RECOVER]) {
+    for (words, side) in each(RECOVER) {
         let (place, _) = with_gap(&kafka);
         let (scene, walpost) = (&place.scene, &place.walpost);
         place.kill_at(&["recover"], words, side);
@@ -235,13 +243,13 @@ fn a_publisher_killed_while_it_publishes_the_table_goes_on_from_there_on_every_v
         scene.insert("a", 1);
         println!("{killed}: {}", scene.judge(7));
     };
-    for (words, side) in each(&[ROWS]) {
+    for (words, side) in each(ROWS) {
         let (place, _) = with_gap(&kafka);
         place.walpost.command(&["recover"]).expect(0, &[]);
         place.kill_at(&["run"], words, side);
         finish(&place, &format!("{side:?} {words:?}"));
     }
-    for side in SIDES {
+    for side in share(SIDES) {
         let (place, late) = with_gap(&kafka);
         place.walpost.command(&["recover"]).expect(0, &[]);
         place.kill_at_event(&["run"], &late[1], side);
@@ -289,14 +297,14 @@ fn a_publisher_killed_while_it_takes_over_leaves_all_to_the_next_on_every_versio
         let ids = scene.insert("a", 3);
         (place, ids)
     };
-    for (words, side) in each(&[TAKE_OVER]) {
+    for (words, side) in each(TAKE_OVER) {
         let (place, _) = with_rows();
         place.kill_at(&["run"], words, side);
         finish(&place, &format!("{side:?} {words:?}"));
         // `init` came by the same way.
         place.is_whole(&[INIT, TAKE_OVER, NOTES]);
     }
-    for side in SIDES {
+    for side in share(SIDES) {
         let (place, ids) = with_rows();
         place.kill_at_event(&["run"], &ids[1], side);
         finish(&place, &format!("{side:?} the second row was sent"));

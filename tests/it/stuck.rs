@@ -71,6 +71,10 @@ fn a_connection_that_falls_silent_at_any_statement_is_given_up() {
                 scene.insert("a", 1);
                 scene.wait_confirmed(60);
                 run.assert_alive();
+                let is_known = |text: &String| PLACES.iter().any(|(_, words, _)| text.contains(words));
+                let mut missed = proxy.statements();
+                missed.retain(|text| !is_known(text));
+                assert!(missed.is_empty(), "nothing fell silent at {missed:?}");
             });
         }
     });

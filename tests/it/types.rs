@@ -332,7 +332,7 @@ fn types_of_extensions_are_sent_as_they_write_themselves_and_not_looked_at_where
         .rows("SELECT 1 FROM pg_available_extensions WHERE name = 'hstore'")
         .is_empty()
     {
-        not_run("this server has no contrib modules");
+        not_run("contrib");
         return;
     }
     // In a schema that is in nobody's search path.

@@ -405,7 +405,7 @@ fn applies_once(language: &str, file: &str, start: impl FnOnce(&Path) -> Command
 fn the_manuals_receiver_in_java_applies_an_event_once_though_it_comes_again() {
     // It runs the source, which a runtime alone cannot.
     if !is_here("javac") {
-        not_run("there is no JDK here");
+        not_run("javac");
         return;
     }
     applies_once("java", "Receiver.java", |_| {
@@ -419,7 +419,7 @@ fn the_manuals_receiver_in_java_applies_an_event_once_though_it_comes_again() {
 #[test]
 fn the_manuals_receiver_in_go_applies_an_event_once_though_it_comes_again() {
     if !is_here("go") {
-        not_run("there is no Go here");
+        not_run("go");
         return;
     }
     applies_once("go", "main.go", |folder| {

@@ -74,11 +74,23 @@ pub fn pass(milliseconds: u64) {
     sleep(Duration::from_millis(milliseconds));
 }
 
-/// Reports, once, a test that leaves itself out, or a part of itself. It passes, so `eprintln!` would be captured.
-pub fn not_run(why: impl Display) {
+/// What tests use where it happens to be there. `WALPOST_TEST_MAY_LACK` names more, with blanks between.
+const OPTIONAL: &str = "fish go javac man mandoc unshare zsh";
+
+/// A test leaves itself out, or a part of itself, for want of this; it fails unless that may be missing. It is reported once,
+/// and past the capture of a test's output.
+#[track_caller]
+pub fn not_run(lacks: &str) {
     static REPORTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let more = std::env::var("WALPOST_TEST_MAY_LACK").unwrap_or_default();
+    let mut optional = OPTIONAL.split(' ').chain(more.split(' '));
+    assert!(
+        optional.any(|name| name == lacks),
+        "{lacks} is missing: install it (scripts/test does), or name it in WALPOST_TEST_MAY_LACK"
+    );
     let thread = std::thread::current();
-    let line = format!("NOT RUN: {}: {why}\n", thread.name().unwrap_or("a test"));
+    let test = thread.name().unwrap_or("a test");
+    let line = format!("NOT RUN: {test}: no {lacks} here\n");
     let mut reported = REPORTED.lock().expect("no panic under this lock");
     if reported.insert(line.clone()) {
         let _ = std::io::stderr().write_all(line.as_bytes());

@@ -17,6 +17,7 @@ use tokio_postgres::{Config, config::Host};
 
 mod copies;
 mod leftovers;
+mod login;
 
 use super::{
     free_port,
@@ -30,7 +31,7 @@ use super::{
 pub struct Server {
     superuser: Config,
     publisher: Config,
-    is_shared: bool,
+    pub(super) is_shared: bool,
 }
 
 impl Server {
@@ -48,6 +49,7 @@ impl Server {
                 is_shared: true,
             };
             server.drop_leftovers();
+            server.make_logins_cheap();
             Arc::new(server)
         });
         SHARED.clone()
@@ -139,7 +141,7 @@ const PASSWORD: &str = "cluster-secret-4711";
 /// Enough for any test; durability is not what is tested here.
 const SETTINGS: &str = "wal_level = logical\nfsync = off\nfull_page_writes = off\nmax_wal_senders = 20\n\
     max_replication_slots = 20\nmax_prepared_transactions = 20\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n\
-    max_wal_size = '4GB'\nlog_replication_commands = on\n";
+    max_wal_size = '4GB'\nlog_replication_commands = on\nwal_init_zero = off\n";
 
 impl Cluster {
     /// A cluster with these lines at the end of postgresql.conf.
@@ -165,7 +167,8 @@ impl Cluster {
         };
         cluster.wait();
         cluster.server.admin().run(&format!(
-            "CREATE ROLE walpost LOGIN REPLICATION PASSWORD '{PASSWORD}'"
+            "CREATE ROLE walpost LOGIN REPLICATION PASSWORD '{}'",
+            login::verifier(PASSWORD.as_bytes())
         ));
         cluster
     }

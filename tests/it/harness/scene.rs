@@ -52,8 +52,14 @@ impl Scene {
     /// `options` go to CREATE DATABASE.
     pub fn with_options(server: Arc<Server>, kafka: Arc<Kafka>, options: &str) -> Scene {
         let tag = format!("it{}", &super::uuid()[..8]);
-        server.admin().run(&format!(
-            "CREATE DATABASE {tag} OWNER {} {options}",
+        let admin = server.admin();
+        // As up to 14. Otherwise the template goes through the WAL, and the walsender of every other test reads it.
+        let strategy = match admin.number("SHOW server_version_num") {
+            150_000.. if server.is_shared => "STRATEGY FILE_COPY",
+            _ => "",
+        };
+        admin.run(&format!(
+            "CREATE DATABASE {tag} OWNER {} {options} {strategy}",
             server.publisher_name()
         ));
         let sql = Sql::new(server.superuser(&tag));

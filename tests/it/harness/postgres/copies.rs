@@ -79,7 +79,7 @@ impl Cluster {
     /// `false` where the program isn't installed.
     pub fn upgrade(&mut self) -> bool {
         if !bin("pg_upgrade").exists() {
-            not_run("there is no pg_upgrade beside this PostgreSQL");
+            not_run("pg_upgrade");
             return false;
         }
         let (_, port) = self.server.address();
