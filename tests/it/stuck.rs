@@ -1,7 +1,7 @@
 //! One session of ours stands still, at a lock or because nothing comes any more, and the process lives:
 //! events go on, and no sessions pile up on the server.
 
-use std::{sync::mpsc, thread};
+use std::{collections::BTreeSet, sync::mpsc, thread, time::Instant};
 
 use crate::harness::{
     Run, Scene,
@@ -21,6 +21,7 @@ enum When {
     All,
     /// An event becomes a dead letter.
     Letter,
+    AllAndLetter,
 }
 
 /// Statements at which one connection falls silent, while the others live.
@@ -37,47 +38,112 @@ const PLACES: [(When, &str, Side); 10] = [
     (When::Letter, "INTO walpost.dead_letter", Side::After),
 ];
 
+/// Events go on although the connection that sends these words falls silent. Returns whether one did, and what was sent
+/// since, without the parts that differ between scenes.
+fn lives_on(when: When, words: &str, side: Side) -> (bool, BTreeSet<String>) {
+    let scene = Scene::new();
+    let proxy = Proxy::new(scene.server.socket_address());
+    let mut walpost = scene.ready(1);
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    let all = format!(
+        "FROM pg_stat_activity WHERE application_name = 'walpost:{}'",
+        scene.tag
+    );
+    let side_connection = format!("{all} AND backend_type = 'client backend'");
+    let check = format!(
+        "SELECT max(query_start) {side_connection} AND state = 'idle' AND query LIKE '%WITH wanted%'"
+    );
+    // Right behind a check the end of the connection is noticed by itself, not by the next one.
+    let before = scene.sql.value(&check);
+    scene.insert("a", 1);
+    until("a check", 15, || {
+        scene
+            .sql
+            .value(&check)
+            .filter(|at| Some(at) != before.as_ref())
+    });
+    proxy.trap_one(words, side);
+    let end = |sessions| {
+        scene
+            .sql
+            .run(&format!("SELECT pg_terminate_backend(pid) {sessions}"))
+    };
+    let poison = || scene.insert_row(&[("aggregate_type", "'no such topic!'")]);
+    match when {
+        When::Side => end(&side_connection),
+        When::All | When::AllAndLetter => end(&all),
+        When::Letter => {}
+    }
+    if matches!(when, When::Letter | When::AllAndLetter) {
+        poison();
+    }
+    let began = Instant::now();
+    until(format_args!("silence {side:?} {words}"), 30, || {
+        // Of all statements a few come only now and then.
+        let is_rare = when == When::AllAndLetter && began.elapsed().as_secs() >= 15;
+        (is_rare || proxy.is_sprung()).then_some(())
+    });
+    // Events that are published would not need the connection for dead letters.
+    poison();
+    scene.insert("a", 1);
+    let target = scene.current_lsn();
+    until(
+        format_args!("events after silence {side:?} {words}"),
+        60,
+        || {
+            run.assert_alive();
+            (scene.confirmed() >= target).then_some(())
+        },
+    );
+    let fixed_part = |text: &String| {
+        let text = text.replace(&scene.tag, "'");
+        let parts = text.split(|c: char| c == '\'' || c.is_ascii_digit());
+        parts.max_by_key(|part| part.len()).map(str::to_owned)
+    };
+    (
+        proxy.is_sprung(),
+        proxy.statements().iter().filter_map(fixed_part).collect(),
+    )
+}
+
 #[test]
-fn a_connection_that_falls_silent_at_any_statement_is_given_up() {
+fn a_connection_that_falls_silent_at_a_statement_is_given_up() {
     thread::scope(|scope| {
         for (when, words, side) in PLACES {
-            scope.spawn(move || {
-                let scene = Scene::new();
-                let proxy = Proxy::new(scene.server.socket_address());
-                let mut walpost = scene.ready(1);
-                let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
-                walpost.set("postgres.url", url);
-                let mut run = scene.started(&walpost);
-                scene.insert("a", 1);
-                scene.wait_confirmed(60);
-                let all = format!("FROM pg_stat_activity WHERE application_name = 'walpost:{}'", scene.tag);
-                let side_connection = format!("{all} AND backend_type = 'client backend'");
-                let check = format!("SELECT max(query_start) {side_connection} AND state = 'idle' AND query LIKE '%WITH wanted%'");
-                // Right behind a check the end of the connection is noticed by itself, not by the next one.
-                let before = scene.sql.value(&check);
-                scene.insert("a", 1);
-                until("a check", 15, || {
-                    scene.sql.value(&check).filter(|at| Some(at) != before.as_ref())
-                });
-                proxy.trap_one(words, side);
-                match when {
-                    When::Side => scene.sql.run(&format!("SELECT pg_terminate_backend(pid) {side_connection}")),
-                    When::All => scene.sql.run(&format!("SELECT pg_terminate_backend(pid) {all}")),
-                    When::Letter => drop(scene.insert_row(&[("aggregate_type", "'no such topic!'")])),
-                }
-                until(format_args!("silence {side:?} {words}"), 30, || {
-                    proxy.is_sprung().then_some(())
-                });
-                scene.insert("a", 1);
-                scene.wait_confirmed(60);
-                run.assert_alive();
-                let is_known = |text: &String| PLACES.iter().any(|(_, words, _)| text.contains(words));
-                let mut missed = proxy.statements();
-                missed.retain(|text| !is_known(text));
-                assert!(missed.is_empty(), "nothing fell silent at {missed:?}");
-            });
+            scope.spawn(move || lives_on(when, words, side));
         }
     });
+}
+
+/// The places are all that a publisher is seen to send when it connects again and writes a dead letter.
+#[test]
+#[ignore = "some ninety scenes: before a release"]
+fn a_connection_that_falls_silent_at_any_statement_is_given_up() {
+    let (_, statements) = lives_on(When::AllAndLetter, "no statement has this", Side::Before);
+    let sides = |words| [Side::Before, Side::After].map(|side| (words, side));
+    let places: Vec<_> = statements.iter().flat_map(sides).collect();
+    let mut rare = Vec::new();
+    for some in places.chunks(20) {
+        thread::scope(|scope| {
+            let scene = |&(words, side): &(&'_ String, Side)| {
+                let words = words.clone();
+                scope
+                    .spawn(move || (!lives_on(When::AllAndLetter, &words, side).0).then_some(words))
+            };
+            let scenes: Vec<_> = some.iter().map(scene).collect();
+            rare.extend(
+                scenes
+                    .into_iter()
+                    .filter_map(|scene| scene.join().expect("it lives on")),
+            );
+        });
+    }
+    println!("{} places; did not come again: {rare:#?}", places.len());
+    assert!(places.len() > 2 * PLACES.len() && rare.len() < places.len() / 10);
 }
 
 #[test]

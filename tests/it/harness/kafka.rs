@@ -1,8 +1,8 @@
 //! Kafka from outside: topics, rights.
 
+mod rights;
+
 use std::{
-    path::Path,
-    process::Command,
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -205,48 +205,6 @@ impl Kafka {
             let found = found.find_partition(topic, 0)?.offset();
             (found == Offset::Offset(offset)).then_some(())
         });
-    }
-
-    /// Lets a user write to the topic.
-    pub fn allow(&self, user: &str, topic: &str) {
-        self.change_rights(&["--producer", "--add"], user, topic);
-    }
-
-    /// Takes back what `allow` gave.
-    pub fn forbid(&self, user: &str, topic: &str) {
-        self.change_rights(&["--producer", "--remove", "--force"], user, topic);
-    }
-
-    /// The user may see the topic, and no more.
-    pub fn allow_to_see(&self, user: &str, topic: &str) {
-        self.change_rights(&["--operation", "Describe", "--add"], user, topic);
-    }
-
-    /// With Kafka's own tool: the client library has no call for it.
-    fn change_rights(&self, how: &[&str], user: &str, topic: &str) {
-        let libraries = Path::new(services::setting("WALPOST_TEST_KAFKA_LIBS")).join("*");
-        let output = Command::new("java")
-            .args(["-XX:TieredStopAtLevel=1", "-cp"])
-            .arg(libraries)
-            .args([
-                "org.apache.kafka.tools.AclCommand",
-                "--bootstrap-server",
-                &self.brokers,
-            ])
-            .args(how)
-            .args([
-                "--allow-principal",
-                &format!("User:{user}"),
-                "--topic",
-                topic,
-            ])
-            .output()
-            .expect("run java");
-        assert!(
-            output.status.success(),
-            "AclCommand: {}",
-            String::from_utf8_lossy(&output.stdout)
-        );
     }
 
     /// The topic's settings, all of them: what isn't given goes back to its default. The broker knows
