@@ -13,10 +13,11 @@ use crate::{
     core::position::Lsn,
     dead_letters::operator,
     env::Env,
-    error::Exit,
+    error::{Exit, Stop},
     observe::status::{InFlight, PublisherPart},
     postgres::{
         conninfo::ConnInfo,
+        health::unmoved,
         setup::{self, explain},
         slot::{Names, SlotFacts, health},
         sql,
@@ -113,7 +114,7 @@ async fn wait(
     let target = drain.begin().await?;
     loop {
         let mut seen = drain.look().await?;
-        let done = seen.is_done(target);
+        let done = is_drained(&seen.facts, names, target)?;
         if done {
             let letters = operator::open_of(&drain.client, &names.slot).await;
             seen.letters = letters.map_err(explain)?;
@@ -124,6 +125,17 @@ async fn wait(
         }
         sleep(POLL_EVERY).await;
     }
+}
+
+/// All that was committed up to `target` is in Kafka or a dead letter. Rows in flight are later ones then.
+pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool, Stop> {
+    if facts.confirmed() < Some(target) || facts.to_publish().is_some() {
+        return Ok(false);
+    }
+    // Another program may have moved the slot there. Not checked earlier: after a promotion the record can be older than
+    // the slot, until a publisher takes over.
+    unmoved(facts, names)?;
+    Ok(true)
 }
 
 struct Drain<'a> {
@@ -203,11 +215,6 @@ impl Seen {
         target.bytes().saturating_sub(confirmed.bytes())
     }
 
-    /// Rows in flight are later ones then.
-    fn is_done(&self, target: Lsn) -> bool {
-        self.left(target) == 0 && self.facts.to_publish().is_none()
-    }
-
     fn rows(&self) -> usize {
         let publisher = self.publisher.as_ref();
         let in_flight = publisher.and_then(|p| p.in_flight.as_ref());
@@ -231,20 +238,22 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{observe::snapshot::State, postgres::slot::tests::facts};
+    use crate::postgres::slot::tests::{facts, names};
 
     #[test]
     fn rows_that_were_committed_later_are_not_waited_for() {
         let facts = facts();
         let confirmed = facts.confirmed().unwrap();
-        let mut publisher = PublisherPart::of(&State::default().lock(), None, POLL_EVERY);
-        publisher.in_flight = Some(InFlight { rows: 3, bytes: 9 });
-        let seen = Seen {
-            facts,
-            publisher: Some(publisher),
-            letters: None,
-        };
-        assert!(seen.is_done(confirmed));
-        assert!(!seen.is_done(Lsn::new(confirmed.bytes() + 1)));
+        assert!(is_drained(&facts, &names(), confirmed).unwrap());
+        assert!(!is_drained(&facts, &names(), Lsn::new(confirmed.bytes() + 1)).unwrap());
+    }
+
+    #[test]
+    fn a_slot_that_another_program_moved_is_not_drained() {
+        let mut facts = facts();
+        let confirmed = facts.confirmed().unwrap();
+        facts.record.as_mut().unwrap().reserved_lsn = Some(Lsn::new(confirmed.bytes() - 1));
+        let stop = is_drained(&facts, &names(), confirmed).unwrap_err();
+        assert_eq!(stop.exit, Exit::Slot);
     }
 }
