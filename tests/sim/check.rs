@@ -20,6 +20,8 @@ impl World {
         let is_read = self.postgres.is_sound() && self.postgres.disk.request.is_none();
         is_passed
             && is_read
+            && self.commands.are_idle()
+            && self.is_ready()
             && !resends.any(|resend| resend.status.is_open())
             && !letters.values().any(|letter| letter.status.is_open())
     }

@@ -18,6 +18,7 @@ use walpost::core::{
 };
 
 use crate::{
+    commands::Commands,
     dice::Dice,
     kafka::{Kafka, TOPICS},
     postgres::{Change, Postgres, Server},
@@ -78,6 +79,22 @@ pub enum What {
     Jump,
     /// The standby catches up, or the server crashes and the standby is promoted.
     Standby,
+    AddPartition,
+    /// A topic is deleted and created again.
+    Recreate,
+    /// A topic's size limit goes down or up.
+    Limit,
+    /// The brokers refuse all logins for a while, or are down.
+    Login,
+    /// The server invalidates the slot, or another program moves it.
+    Ruin,
+    /// Checks and writes of dead letters wait for a slow disk.
+    Stall,
+    /// A transaction without changes, as PostgreSQL 14 sends it.
+    Empty,
+    Init,
+    Uninstall,
+    Drain,
 }
 
 const USUAL: [(What, u32); 4] = [
@@ -87,7 +104,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 24] = [
+const FAULTS: [(What, u32); 34] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -112,6 +129,16 @@ const FAULTS: [(What, u32); 24] = [
     (What::Forge, 4),
     (What::Jump, 2),
     (What::Standby, 8),
+    (What::AddPartition, 2),
+    (What::Recreate, 2),
+    (What::Limit, 4),
+    (What::Login, 2),
+    (What::Ruin, 1),
+    (What::Stall, 2),
+    (What::Empty, 8),
+    (What::Init, 2),
+    (What::Uninstall, 3),
+    (What::Drain, 4),
 ];
 
 /// Steps of a history: about 1,000 on average.
@@ -131,6 +158,12 @@ pub struct Setup {
     pub one_harmful_in: usize,
     pub loses_answers: bool,
     pub timeout_seconds: u64,
+    /// Publishers may read the settings of topics.
+    #[serde(default)]
+    pub tells_limits: bool,
+    /// Otherwise `recover` and `skip` are single steps, and there is no `init` or `uninstall`.
+    #[serde(default)]
+    pub commands_take_steps: bool,
 }
 
 impl Setup {
@@ -144,6 +177,8 @@ impl Setup {
             one_harmful_in: dice.pick(&[20, 100, 1_000_000]),
             loses_answers: dice.one_in(2),
             timeout_seconds: dice.pick(&[6, 20, 60]),
+            tells_limits: dice.one_in(2),
+            commands_take_steps: !dice.one_in(4),
         }
     }
 
@@ -213,6 +248,7 @@ pub struct World {
     pub postgres: Postgres,
     pub kafka: Rc<RefCell<Kafka>>,
     pub trace: Trace,
+    pub commands: Commands,
     processes: Vec<Process>,
     /// The number of arrivals at the first failover that may have ended a repeat half-way.
     pub repeat_cut_at: Option<usize>,
@@ -274,6 +310,7 @@ impl World {
             postgres: Postgres::new(history.setup.timeout()),
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
+            commands: Commands::default(),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
             repeat_cut_at: None,
             fault: None,
@@ -295,7 +332,7 @@ impl World {
         }
         self.finish();
         if !self.has_failed() {
-            self.fault = self.verdict();
+            self.fault = self.apply_excuses().or_else(|| self.verdict());
         }
     }
 
@@ -351,6 +388,18 @@ impl World {
         self.all(|process, outside| process.hint(outside, Hint::TakenOver(epoch)));
     }
 
+    /// No publisher runs for a moment.
+    pub fn kill_all(&mut self) {
+        let until = self.clock + self.dice.between(Duration::ZERO, 3 * SECOND);
+        self.trace
+            .say(self.clock, "operator", || "kills all publishers".into());
+        self.all(|process, outside| process.kill(outside, until));
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.processes.iter().any(Process::is_ready)
+    }
+
     fn all(&mut self, mut act: impl FnMut(&mut Process, &mut Outside)) {
         for number in 0..self.processes.len() {
             self.with(number, &mut act);
@@ -362,6 +411,9 @@ impl World {
         self.kafka.borrow_mut().clock = self.clock;
         self.postgres.tend(self.clock);
         self.all(Process::tend);
+        if !self.commands.are_idle() {
+            self.proceed();
+        }
     }
 
     fn apply(&mut self, what: What) {
@@ -444,6 +496,10 @@ impl World {
             }
             What::Disconnect => self.kafka.borrow_mut().disconnect(one),
             What::FailProducer => self.kafka.borrow_mut().fail_main(one),
+            What::AddPartition => self.kafka.borrow_mut().add_partition(&mut self.dice),
+            What::Recreate => self.kafka.borrow_mut().recreate(&mut self.dice),
+            What::Limit => self.kafka.borrow_mut().change_limit(&mut self.dice),
+            What::Login => self.kafka.borrow_mut().lock_out(&mut self.dice),
             What::Crash => {
                 // As long as a publisher that is cut off may believe that the slot is its own.
                 let is_cut_off = self.processes.iter().any(|p| p.cut_off.is_some());
@@ -457,20 +513,36 @@ impl World {
                 self.all(|process, outside| process.hint(outside, Hint::Lost));
             }
             // As with `Cut`.
-            What::LoseSlot if self.processes.iter().any(|p| p.cut_off.is_some()) => {}
+            What::LoseSlot | What::Ruin if self.processes.iter().any(|p| p.cut_off.is_some()) => {}
             What::LoseSlot => {
                 if self.postgres.server == Server::Up && self.postgres.lose_slot() {
                     self.trace
                         .say(clock, "postgres", || "loses the slot".into());
                 }
             }
-            What::Recover => self.recover(),
+            What::Recover if !self.setup.commands_take_steps => self.recover(),
             What::Clean => self.clean(),
             What::Jump => {
                 let seconds = self.dice.pick(&[-86_400, -30, -1, 0, 1, 30, 86_400]);
                 self.processes[one].skew = SignedDuration::from_secs(seconds);
             }
             _ if self.postgres.server != Server::Up => {}
+            What::Init | What::Uninstall if !self.setup.commands_take_steps => {}
+            What::Init | What::Uninstall | What::Recover | What::Drain => self.command(what),
+            What::Ruin => {
+                if let Some(ruin) = self.postgres.ruin_slot(self.dice.one_in(2)) {
+                    self.trace
+                        .say(clock, "postgres", || format!("the slot is {ruin:?}"));
+                }
+            }
+            What::Stall => {
+                let longest = self.dice.pick(&[SECOND, 25 * SECOND]);
+                let until = clock + self.dice.between(Duration::ZERO, longest);
+                self.trace
+                    .say(clock, "postgres", || format!("stalls until {until:?}"));
+                self.postgres.stalls_until = until;
+            }
+            What::Empty => self.postgres.commit(clock, &[], 0),
             What::Resend => self.resend(),
             What::Alter => {
                 let oid = self.dice.pick(&[None, Some(TEXT), Some(INT8)]);
@@ -537,6 +609,10 @@ impl World {
             topic.state = TopicState::Open;
             topic.leaders.fill(true);
         }
+        self.kafka.borrow_mut().reset_limits();
+        self.kafka.borrow_mut().outage.until = Duration::ZERO;
+        self.postgres.stalls_until = Duration::ZERO;
+        self.commands.are_spared = true;
         self.setup.loses_answers = false;
         for process in &mut self.processes {
             process.cut_off = process.cut_off.map(|_| self.clock);

@@ -1,7 +1,15 @@
 //! Brokers, and producers as librdkafka behaves: a queue and up to five requests for each partition,
 //! reports in the order of a partition, a fatal end after the first refusal where the order counts.
 
-use std::{cell::RefCell, collections::VecDeque, rc::Rc, time::Duration};
+mod login;
+mod topics;
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeSet, VecDeque},
+    rc::Rc,
+    time::Duration,
+};
 
 use walpost::core::{
     Fatal,
@@ -17,10 +25,15 @@ use walpost::core::{
     },
 };
 
+use self::{
+    login::Outage,
+    topics::{MOST_PARTITIONS, USUAL_LIMIT},
+};
 use crate::dice::Dice;
 
 pub const TOPICS: [&str; 3] = ["order", "invoice", "user"];
 pub const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
+/// At the beginning.
 const PARTITIONS: usize = 2;
 const MOST_REQUESTS: usize = 5;
 /// `retry.backoff.ms`, which the client library shortens by a fifth at most.
@@ -59,12 +72,20 @@ pub struct Arrival {
 
 pub struct Topic {
     pub state: TopicState,
-    pub leaders: [bool; PARTITIONS],
+    pub leaders: [bool; MOST_PARTITIONS],
+    partitions: usize,
+    /// The number of its partitions has changed.
+    pub has_moved_keys: bool,
+    /// Of a batch, in bytes.
+    limit: usize,
+    /// The number of partitions that each publisher's core was last told.
+    described: [usize; 3],
 }
 
 struct Sent {
     seq: Seq,
     event: usize,
+    size: usize,
     position: Option<Position>,
     is_altered: bool,
     is_resent: bool,
@@ -90,6 +111,8 @@ struct Lane {
     is_known: bool,
     /// A batch was refused: what comes behind it has the wrong sequence number.
     has_gap: bool,
+    /// The broker does not know the producer, and the core cannot know that: a batch may overtake one that is refused.
+    is_unguarded: bool,
 }
 
 struct Producer {
@@ -97,6 +120,10 @@ struct Producer {
     source: Source,
     room: usize,
     queued: usize,
+    /// In bytes.
+    batch_size: usize,
+    /// For each topic an earlier number of partitions, and until when the producer uses it.
+    stale: [(usize, Duration); TOPICS.len()],
     lanes: Vec<Lane>,
     fatal: Option<Fatal>,
     reports: VecDeque<Settled>,
@@ -111,7 +138,16 @@ pub struct Kafka {
     pub resent: Vec<usize>,
     /// A failover may have undone what operators and publishers did with events before this one.
     pub before_failover: usize,
+    /// Events that must arrive, but whose order is not promised.
+    pub unordered: BTreeSet<usize>,
+    /// Events that arrived, and whose repeat an operator may have ended half-way.
+    pub cut_short: BTreeSet<usize>,
+    /// Ignored events that may arrive: an operator requested their rows.
+    pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
+    pub outage: Outage,
+    /// Of the newest record, in bytes.
+    last_size: usize,
     /// The publisher that took the slot over last.
     owner: Option<usize>,
     /// Rises when another process than before takes over.
@@ -161,6 +197,8 @@ pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, source: Source, room: us
         source,
         room,
         queued: 0,
+        batch_size: USUAL_LIMIT,
+        stale: Default::default(),
         lanes: Vec::new(),
         fatal: None,
         reports: VecDeque::new(),
@@ -173,17 +211,18 @@ pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, source: Source, room: us
 
 impl Kafka {
     pub fn new() -> Self {
-        let open = || Topic {
-            state: TopicState::Open,
-            leaders: [true; PARTITIONS],
-        };
         Kafka {
             clock: Duration::ZERO,
             events: Vec::new(),
             arrivals: Vec::new(),
             resent: Vec::new(),
             before_failover: 0,
-            topics: [open(), open(), open()],
+            unordered: BTreeSet::new(),
+            cut_short: BTreeSet::new(),
+            requested_again: BTreeSet::new(),
+            topics: TOPICS.map(|_| Topic::new()),
+            outage: Outage::default(),
+            last_size: USUAL_LIMIT,
             owner: None,
             term: 0,
             excused: Vec::new(),
@@ -214,8 +253,10 @@ impl Kafka {
         let expected = self.events[event];
         let key = expected.key.map(|key| KEYS[key].as_bytes());
         let (topic, owner, term) = (expected.topic, self.owner, self.term);
-        let partition = self.partitioner.partition(key, PARTITIONS);
-        let partition = partition.unwrap_or(event % PARTITIONS);
+        let (count, clock) = (self.topics[topic].partitions, self.clock);
+        let count = self.producer(number).partitions(topic, count, clock);
+        let partition = self.partitioner.partition(key, count);
+        let partition = partition.unwrap_or(event % count);
         let producer = self.producer(number);
         if producer.fatal.is_some() {
             return Err(Code::FATAL);
@@ -228,6 +269,7 @@ impl Kafka {
         let sent = Sent {
             seq,
             event,
+            size: record.size(),
             position,
             is_altered: record.key != key || record.topic != TOPICS[topic],
             is_resent: record.headers.get("walpost_replay") == Some(b"resend"),
@@ -236,7 +278,12 @@ impl Kafka {
         };
         let process = producer.process;
         producer.queued += 1;
-        producer.lane(topic, partition).queue.push_back(sent);
+        self.last_size = sent.size;
+        if self.topics[topic].has_moved_keys {
+            self.notice_move(number, event, partition);
+        }
+        let lane = self.producer(number).lane(topic, partition);
+        lane.queue.push_back(sent);
         self.tell(|| format!("publisher {process} enqueues event {event}"));
         if owner != Some(process) {
             let text = format!("superseded: publisher {process} sends event {event}");
@@ -323,12 +370,18 @@ impl Kafka {
         };
         let lane = &mut producer.lanes[lane];
         let has_leader = topics[lane.topic].leaders[lane.partition];
+        let rests_until = lane.rests_until.max(self.outage.until);
         let is_free =
-            has_leader && lane.requests.len() < MOST_REQUESTS && self.clock >= lane.rests_until;
+            has_leader && lane.requests.len() < MOST_REQUESTS && self.clock >= rests_until;
         if producer.fatal.is_some() || !is_free || lane.queue.is_empty() {
             return false;
         }
-        let count = most.min(lane.queue.len());
+        let mut size = 0;
+        let fit = lane.queue.iter().take(most).take_while(|sent| {
+            size += sent.size;
+            size <= producer.batch_size
+        });
+        let count = fit.count().max(1);
         producer.queued -= count;
         lane.requests.push_back(Request {
             records: lane.queue.drain(..count).collect(),
@@ -355,6 +408,10 @@ impl Kafka {
             TopicState::Missing => Some(Code::UnknownPartition),
             TopicState::Denied => Some(Code::TopicAuthorizationFailed),
             TopicState::Unsupported => Some(Code::UnsupportedForMessageFormat),
+            _ if lane.partition >= topic.partitions => Some(Code::UnknownPartition),
+            _ if records.clone().map(|sent| sent.size).sum::<usize>() > topic.limit => {
+                Some(Code::MessageSizeTooLarge)
+            }
             _ if lane.has_gap && lane.is_known => Some(Code::Other(45)),
             _ => records
                 .any(|sent| events[sent.event].harm == Harm::TooLarge && !sent.is_there)
@@ -368,6 +425,13 @@ impl Kafka {
             return true;
         }
         lane.is_known = true;
+        if std::mem::take(&mut lane.is_unguarded) && lane.has_gap {
+            let events = request.records.iter().map(|sent| sent.event);
+            self.unordered.extend(events);
+            if let Some(told) = &mut self.told {
+                told.push("the next batch has no order: it overtakes a refused one".into());
+            }
+        }
         let is_owner = self.owner == Some(process);
         for sent in &mut request.records {
             if std::mem::replace(&mut sent.is_there, true) {
@@ -387,7 +451,11 @@ impl Kafka {
                 self.resent.push(sent.event);
                 continue;
             }
-            if event.is_ignored && !is_late && sent.event >= self.before_failover {
+            if event.is_ignored
+                && !is_late
+                && sent.event >= self.before_failover
+                && !self.requested_again.contains(&sent.event)
+            {
                 let text = format!("ignored event {} arrives", sent.event);
                 self.fault.get_or_insert(text);
             }
@@ -533,6 +601,7 @@ impl Kafka {
         harms
             .filter(|harm| **harm == Harm::TooLarge)
             .for_each(|harm| *harm = Harm::None);
+        self.reset_limits();
     }
 
     /// What the brokers say of a topic. One that refuses records can be seen, now and then.
@@ -545,11 +614,8 @@ impl Kafka {
             state if state.refuses_records() && !dice.one_in(3) => TopicState::Open,
             state => state,
         };
-        let partitions = if state == TopicState::Open {
-            PARTITIONS
-        } else {
-            0
-        };
+        let open = topic.filter(|_| state == TopicState::Open);
+        let partitions = open.map_or(0, |topic| self.topics[topic].partitions);
         Answer { state, partitions }
     }
 }
@@ -566,6 +632,7 @@ impl Producer {
                 rests_until: Duration::ZERO,
                 is_known: false,
                 has_gap: false,
+                is_unguarded: false,
             });
             self.lanes.len() - 1
         });

@@ -2,8 +2,10 @@
 //! `scripts/simulate --help` says how to run them, `README.md` what is behind them.
 
 mod check;
+mod commands;
 mod consume;
 mod dice;
+mod excuses;
 mod history;
 mod kafka;
 mod letters;

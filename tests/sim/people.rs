@@ -146,7 +146,11 @@ impl World {
     /// `walpost skip`, between two attempts of the publishers.
     pub fn skip(&mut self) {
         if let Some(at) = self.postgres.skippable() {
-            self.postgres.skip(at);
+            if self.setup.commands_take_steps {
+                return self.start_skip(at);
+            }
+            self.postgres.record_skip(at);
+            self.postgres.advance_past(at);
             self.trace
                 .say(self.clock, "operator", || "skips a transaction".into());
         }
@@ -172,10 +176,13 @@ impl World {
         });
     }
 
-    /// `walpost recover`, also where nothing is wrong.
+    /// `walpost recover` as a single step, also where nothing is wrong.
     pub fn recover(&mut self) {
         if self.postgres.server != Server::Up {
             return;
+        }
+        if self.setup.commands_take_steps {
+            return self.repair();
         }
         match self.postgres.is_sound() {
             false if self.postgres.has_slot && self.postgres.is_read() => return,

@@ -1,5 +1,7 @@
 //! A PostgreSQL server: its log, the slot, walsenders, and what is in schema `walpost`.
 
+mod facts;
+mod installation;
 mod recovery;
 mod standby;
 mod undecodable;
@@ -18,7 +20,15 @@ use walpost::core::{
     record::mapping::Role,
 };
 
-use self::{recovery::Request, standby::Standby};
+pub use self::{
+    facts::NAMES,
+    installation::{Row, Rows},
+};
+use self::{
+    installation::{Installed, Ruin},
+    recovery::Request,
+    standby::Standby,
+};
 use crate::{
     kafka::{Event, Harm, KEYS, TOPICS},
     letters::Letters,
@@ -61,6 +71,7 @@ pub struct Disk {
     pub events: usize,
     /// Those that clean-up removed.
     pub removed: BTreeSet<usize>,
+    pub installed: Installed,
     /// Of `walpost.slot`.
     pub epoch: i64,
     pub life: i32,
@@ -154,7 +165,10 @@ pub struct Postgres {
     /// Transactions that the slot has passed.
     passed: usize,
     pub has_slot: bool,
+    pub ruin: Option<Ruin>,
     pub was_lost: bool,
+    /// Statements of publishers wait until then, for a disk or a lock.
+    pub stalls_until: Duration,
     /// Letters of older events may be gone.
     oldest: usize,
     /// Rows were requested so often.
@@ -256,6 +270,7 @@ impl Postgres {
                 letters: Letters::default(),
                 events: 0,
                 removed: BTreeSet::new(),
+                installed: Installed::new(),
                 epoch: 0,
                 life: 1,
                 reserved: Lsn::new(start),
@@ -282,7 +297,9 @@ impl Postgres {
             last_pid: 0,
             passed: 0,
             has_slot: true,
+            ruin: None,
             was_lost: false,
+            stalls_until: Duration::ZERO,
             oldest: 0,
             requests: 0,
             timeout,
@@ -521,12 +538,14 @@ impl Postgres {
 
     /// Slot and publication are as `init` left them.
     pub fn is_sound(&self) -> bool {
-        self.has_slot && self.disk.unpublished.is_none()
+        self.has_slot && self.disk.installed.is_whole() && self.disk.unpublished.is_none()
     }
 
     /// What a check finds: a change of the publication may not be visible yet.
     pub fn looks_sound(&self, clock: Duration) -> bool {
-        self.has_slot && self.disk.unpublished.is_none_or(|visible| clock < visible)
+        self.has_slot
+            && self.disk.installed.is_whole()
+            && self.disk.unpublished.is_none_or(|visible| clock < visible)
     }
 
     fn confirm(&mut self, to: Lsn) -> Vec<usize> {

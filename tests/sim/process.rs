@@ -26,6 +26,7 @@ use walpost::{
         record::{column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
             Enqueue, LetterState, Sender,
+            lane::TopicState,
             outcomes::{Settled, Source},
             partitioner::Partitioner,
             topic_settings::{Limit, Window},
@@ -40,7 +41,7 @@ use crate::{
     dice::Dice,
     history::{Setup, Trace},
     kafka::{Handle, Kafka, make},
-    postgres::{Link, Postgres, Server, TABLE},
+    postgres::{Link, Postgres, Row, Server, TABLE},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -153,7 +154,7 @@ pub struct Process {
     reply: Option<Result<Reply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(usize, String)>>,
-    makes: Vec<(Source, Duration)>,
+    makes: Vec<(Source, Duration, Option<u32>)>,
     conversions: Vec<(Seq, Box<Conversion>)>,
     /// So far its clock on the wall is wrong.
     pub skew: SignedDuration,
@@ -213,6 +214,17 @@ impl Process {
 
     pub fn streams(&self) -> bool {
         self.phase == Phase::Streaming
+    }
+
+    /// It streams, and reports no trouble with Kafka or the slot.
+    pub fn is_ready(&self) -> bool {
+        let core = self.core.as_ref().filter(|_| self.streams());
+        core.is_some_and(|core| core.kafka_trouble().or(core.slot_trouble()).is_none())
+    }
+
+    /// Its statements get no answer.
+    fn waits(&self, outside: &Outside) -> bool {
+        self.cut_off.is_some() || outside.clock < outside.postgres.stalls_until
     }
 
     fn is_awake(&self) -> bool {
@@ -411,6 +423,11 @@ impl Process {
                 self.ends(outside, stop!(Exit::Slot, "there is no slot").into());
                 return true;
             }
+            // Each statement from here on asks for our row and its epoch.
+            Stage::Load if postgres.disk.installed.row != Row::Ready => {
+                self.pause(outside);
+                return true;
+            }
             Stage::Connect => {
                 self.link = Link {
                     pid: postgres.connect(clock),
@@ -586,7 +603,7 @@ impl Process {
         let clock = outside.clock;
         self.question = match std::mem::replace(&mut self.question, Question::None) {
             Question::None => return false,
-            Question::Asked(note, since) if self.cut_off.is_some() => {
+            Question::Asked(note, since) if self.waits(outside) => {
                 if clock - since < MONITOR_TIMEOUT {
                     self.question = Question::Asked(note, since);
                     return false;
@@ -639,8 +656,8 @@ impl Process {
         let Some((owner, mut request, since)) = self.request.take() else {
             return false;
         };
-        if !self.can_reach(outside) {
-            if self.cut_off.is_some() && outside.clock - since < WRITER_TIMEOUT {
+        if !self.can_reach(outside) || self.waits(outside) {
+            if self.waits(outside) && outside.clock - since < WRITER_TIMEOUT {
                 self.request = Some((owner, request, since));
                 return false;
             }
@@ -666,22 +683,40 @@ impl Process {
         }
         let mut events = Vec::new();
         if let Some(topics) = self.topics.take() {
+            let mut kafka = outside.kafka.borrow_mut();
             let is_lost = outside.setup.loses_answers && outside.dice.one_in(4);
-            let kafka = outside.kafka.borrow();
+            let is_lost = is_lost || !kafka.is_reachable();
             let answer = |question: TopicQuestion| {
                 let answer = kafka.describe(&question.name, outside.dice);
+                if answer.state == TopicState::Open && !is_lost {
+                    kafka.described(self.number, &question.name, question.again);
+                }
                 (question.number, Some(answer).filter(|_| !is_lost))
             };
-            events.push(Event::Topics(topics.into_iter().map(answer).collect()));
+            events.push(match topics.is_empty() {
+                true => Event::Reached(!is_lost),
+                false => Event::Topics(topics.into_iter().map(answer).collect()),
+            });
         }
         if let Some(limits) = self.limits.take() {
-            let answer = |(number, _)| (number, Limit::Unknown, Window::default());
+            let kafka = outside.kafka.borrow();
+            let answer = |(number, name): (usize, String)| {
+                let limit = match outside.setup.tells_limits && kafka.is_reachable() {
+                    true => kafka.limit(&name),
+                    false => Limit::Unknown,
+                };
+                (number, limit, Window::default())
+            };
             events.push(Event::Limits(limits.into_iter().map(answer).collect()));
         }
-        let is_due = |(_, at): &mut (Source, Duration)| outside.clock >= *at;
-        for (source, _) in self.makes.extract_if(.., is_due) {
+        if outside.kafka.borrow_mut().has_new_files(self.number) {
+            outside.say(self.number, || "finds a new password".into());
+            events.push(Event::Credentials);
+        }
+        let is_due = |(_, at, _): &mut (Source, Duration, _)| outside.clock >= *at;
+        for (source, _, batch_size) in self.makes.extract_if(.., is_due) {
             let room = outside.setup.in_flight_rows;
-            let made = make(outside.kafka, self.number, source, room);
+            let made = make(outside.kafka, self.number, source, room).with_batches(batch_size);
             events.push(Event::Producer(source, Box::new(Ok(made))));
         }
         if let Some((seq, conversion)) = self.conversions.pop() {
@@ -707,13 +742,18 @@ impl Process {
             .kafka
             .borrow_mut()
             .reports(self.number, &mut reports);
-        let moved = !reports.is_empty() || !failed.is_empty();
+        let complaints = outside.kafka.borrow_mut().complaints(self.number);
+        let moved = !reports.is_empty() || !failed.is_empty() || !complaints.is_empty();
         for settled in reports.drain(..) {
             self.core().settled(settled);
         }
         self.reports = reports;
-        for source in failed {
-            self.handle(outside, Event::Client(ClientReport::Error(source)));
+        for report in failed
+            .into_iter()
+            .map(ClientReport::Error)
+            .chain(complaints)
+        {
+            self.handle(outside, Event::Client(report));
         }
         if moved {
             self.turn(outside);
@@ -792,7 +832,11 @@ impl Process {
                 }
                 self.request = Some((owner, request, clock));
             }
-            Command::MakeProducer { source, after, .. } => self.makes.push((source, clock + after)),
+            Command::MakeProducer {
+                source,
+                after,
+                batch_size,
+            } => self.makes.push((source, clock + after, batch_size)),
             Command::EndProducer(_, producer) => outside.kafka.borrow_mut().end(&producer),
             Command::AskTopics(topics) => self.topics = Some(topics),
             Command::Convert(seq, conversion) => self.conversions.push((seq, conversion)),

@@ -2,14 +2,14 @@
 
 use walpost::core::{position::Lsn, table::Reached};
 
-use super::Postgres;
+use super::{Postgres, Row};
 
 /// Rows of the table are to be published, from the event with this number on.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     /// Another request has another number.
     pub number: u32,
-    since: usize,
+    pub since: usize,
     /// The first one that is not done.
     pub next: usize,
 }
@@ -51,11 +51,11 @@ impl Postgres {
         (disk.consistent, disk.reserved, disk.noted) = (end, end, None);
         (self.confirmed, self.saved) = (end, end);
         self.passed = disk.log.len();
-        self.has_slot = true;
+        (self.has_slot, self.ruin) = (true, None);
     }
 
     /// The first event that may not be below this position.
-    fn since(&self, position: Option<Lsn>) -> usize {
+    pub fn since(&self, position: Option<Lsn>) -> usize {
         let mut marks = self.disk.marks.iter().rev();
         let mark = marks.find(|(mark, _)| Some(*mark) <= position);
         mark.map_or(0, |(_, events)| *events)
@@ -69,11 +69,14 @@ impl Postgres {
         if !is_whole || disk.noted.is_none() || self.confirmed > disk.reserved {
             return Vec::new();
         }
+        let (Row::Ready, Some(covered)) = (disk.installed.row, disk.installed.covered) else {
+            return Vec::new();
+        };
         let before = self.since(self.disk.noted);
         let disk = &mut self.disk;
         let kept = disk.letters.rows.values().filter(|l| l.status.is_open());
         let kept: Vec<_> = kept.map(|letter| letter.event).collect();
-        let rows = (0..before).filter(|row| !kept.contains(row));
+        let rows = (covered..before).filter(|row| !kept.contains(row));
         let gone: Vec<_> = rows.filter(|row| !disk.removed.contains(row)).collect();
         disk.removed.extend(&gone);
         gone
@@ -90,7 +93,8 @@ impl Postgres {
         self.disk.letters.retire(since)
     }
 
-    fn request(&mut self, since: usize) {
+    pub(super) fn request(&mut self, since: usize) {
+        self.disk.installed.left_out.retain(|event| *event < since);
         self.requests += 1;
         self.disk.request = Some(Request {
             number: self.requests,

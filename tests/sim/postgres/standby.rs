@@ -65,7 +65,7 @@ impl Postgres {
             .disk
             .log
             .partition_point(|t| t.at < self.synced.bytes());
-        self.has_slot = has_slot && keeps_slot;
+        (self.has_slot, self.ruin) = (has_slot && keeps_slot, None);
         self.was_lost |= !self.has_slot;
         gone
     }

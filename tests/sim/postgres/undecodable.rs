@@ -26,11 +26,13 @@ impl Postgres {
         self.disk.undecodable.get(&next.at).copied()
     }
 
-    pub fn skip(&mut self, at: u64) {
-        let to = Lsn::new(at + 1);
+    pub fn record_skip(&mut self, at: u64) {
         self.disk.epoch += 1;
-        self.disk.reserved = self.disk.reserved.max(to);
-        self.confirm(to);
+        self.disk.reserved = self.disk.reserved.max(Lsn::new(at + 1));
+    }
+
+    pub fn advance_past(&mut self, at: u64) {
+        self.confirm(Lsn::new(at + 1));
     }
 
     /// It has no event, so that none has to be excused.

@@ -1,0 +1,163 @@
+//! Topics change under their producers: partitions are added, a topic is deleted and created again, its limit moves.
+
+use walpost::core::send::topic_settings::Limit;
+
+use super::*;
+
+pub const MOST_PARTITIONS: usize = 4;
+
+/// In bytes: no batch of a history is as large.
+pub const USUAL_LIMIT: usize = 1 << 20;
+
+/// A producer refreshes its metadata after an error, and at the latest after `topic.metadata.refresh.interval.ms`.
+const REFRESHES: [Duration; 3] = [
+    Duration::from_millis(50),
+    Duration::from_secs(2),
+    Duration::from_secs(300),
+];
+
+impl Topic {
+    pub(super) fn new() -> Self {
+        Topic {
+            state: TopicState::Open,
+            leaders: [true; MOST_PARTITIONS],
+            partitions: PARTITIONS,
+            has_moved_keys: false,
+            limit: USUAL_LIMIT,
+            described: [PARTITIONS; 3],
+        }
+    }
+}
+
+impl Producer {
+    /// How many partitions the topic has by this producer's metadata.
+    pub(super) fn partitions(&self, topic: usize, now: usize, clock: Duration) -> usize {
+        let (before, until) = self.stale[topic];
+        if clock < until { before } else { now }
+    }
+}
+
+impl Handle {
+    /// `batch.size`, in bytes.
+    pub fn with_batches(self, size: Option<u32>) -> Self {
+        if let Some(size) = size {
+            self.kafka.borrow_mut().producer(self.number).batch_size = size as usize;
+        }
+        self
+    }
+}
+
+impl Kafka {
+    pub fn add_partition(&mut self, dice: &mut Dice) {
+        let topic = dice.below(TOPICS.len());
+        let count = self.topics[topic].partitions + 1;
+        if count <= MOST_PARTITIONS {
+            self.resize(topic, count, dice);
+            self.tell(|| format!("adds partition {} to {}", count - 1, TOPICS[topic]));
+        }
+    }
+
+    /// A topic is deleted and created again, at once or by a later step. Its new partitions know no producer.
+    pub fn recreate(&mut self, dice: &mut Dice) {
+        let topic = dice.below(TOPICS.len());
+        let was_missing = self.topics[topic].state == TopicState::Missing;
+        let count = match dice.one_in(2) {
+            true => 1 + dice.below(MOST_PARTITIONS),
+            false => self.topics[topic].partitions,
+        };
+        self.resize(topic, count, dice);
+        let producers = self.producers.iter_mut().flatten();
+        let lanes = producers.flat_map(|producer| &mut producer.lanes);
+        for lane in lanes.filter(|lane| lane.topic == topic) {
+            lane.is_unguarded |= std::mem::take(&mut lane.is_known);
+            let sent = lane.requests.iter_mut().flat_map(|r| &mut r.records);
+            sent.chain(&mut lane.queue)
+                .for_each(|sent| sent.is_there = false);
+        }
+        let state = match was_missing || dice.one_in(2) {
+            true => TopicState::Open,
+            false => TopicState::Missing,
+        };
+        self.tell(|| format!("deletes {}: {state:?}, {count} partitions", TOPICS[topic]));
+        self.topics[topic].state = state;
+    }
+
+    /// Each producer learns of it at a time of its own.
+    fn resize(&mut self, topic: usize, count: usize, dice: &mut Dice) {
+        let before = std::mem::replace(&mut self.topics[topic].partitions, count);
+        self.topics[topic].has_moved_keys |= before != count;
+        for producer in self.producers.iter_mut().flatten() {
+            let known = producer.partitions(topic, before, self.clock);
+            let longest = dice.pick(&REFRESHES);
+            producer.stale[topic] = (known, self.clock + dice.between(Duration::ZERO, longest));
+        }
+    }
+
+    /// The new limit is too low for the longer records, or for batches of more than a few, or as usual.
+    pub fn change_limit(&mut self, dice: &mut Dice) {
+        let (topic, size) = (dice.below(TOPICS.len()), self.last_size);
+        let limit = dice.pick(&[size - 1, size, 3 * size, USUAL_LIMIT, USUAL_LIMIT]);
+        self.topics[topic].limit = limit;
+        self.tell(|| format!("limits {} to {limit} bytes", TOPICS[topic]));
+    }
+
+    pub fn reset_limits(&mut self) {
+        for topic in &mut self.topics {
+            topic.limit = USUAL_LIMIT;
+        }
+    }
+
+    pub fn limit(&self, name: &str) -> Limit {
+        let topic = TOPICS.iter().position(|known| *known == name);
+        match topic.map(|topic| &self.topics[topic]) {
+            Some(topic) if topic.state != TopicState::Missing => Limit::Known {
+                bytes: topic.limit as u32,
+                text: String::new(),
+            },
+            _ => Limit::Unknown,
+        }
+    }
+
+    /// A publisher was told that a topic is open. As in `src/kafka/metadata.rs` its main producer asked, and the other
+    /// one too unless this is the first question.
+    pub fn described(&mut self, process: usize, name: &str, again: bool) {
+        let Some(topic) = TOPICS.iter().position(|known| *known == name) else {
+            return;
+        };
+        self.topics[topic].described[process] = self.topics[topic].partitions;
+        if !self.topics[topic].has_moved_keys {
+            return;
+        }
+        for producer in self.producers.iter_mut().flatten() {
+            if producer.process == process && (again || producer.source == Source::Main) {
+                producer.stale[topic].1 = Duration::ZERO;
+            }
+        }
+    }
+
+    /// A record of a topic whose keys have moved is about to be enqueued. The README promises no order in two cases.
+    pub(super) fn notice_move(&mut self, number: usize, event: usize, partition: usize) {
+        let Event { topic, key, .. } = self.events[event];
+        let Some(name) = key.map(|key| KEYS[key].as_bytes()) else {
+            return;
+        };
+        // Records of its key are on their way to another partition.
+        let lanes = self.producers.iter().flatten().flat_map(|p| &p.lanes);
+        let others = lanes.filter(|lane| lane.topic == topic && lane.partition != partition);
+        let mut sent = others.flat_map(|lane| {
+            let sent = lane.requests.iter().flat_map(|request| &request.records);
+            sent.chain(&lane.queue)
+        });
+        if sent.any(|sent| self.events[sent.event].key == key) {
+            self.unordered.insert(event);
+            self.tell(|| format!("event {event} has no order: its key is in two partitions"));
+        }
+        // The core expects it elsewhere, so it may not go alone to a partition that does not know the producer.
+        let process = self.producer(number).process;
+        let described = self.topics[topic].described[process];
+        if self.partitioner.partition(Some(name), described) != Some(partition) {
+            let lane = self.producer(number).lane(topic, partition);
+            lane.is_unguarded |= !lane.is_known;
+        }
+    }
+}

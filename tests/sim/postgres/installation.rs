@@ -1,0 +1,194 @@
+//! What `init`, `recover` and `uninstall` change, one statement each: `src/postgres/record.rs`, slot and publication.
+
+use std::ops::Range;
+
+use super::*;
+
+/// Our row in `walpost.slot`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Row {
+    None,
+    Creating,
+    #[default]
+    Ready,
+}
+
+/// A slot that is there, and that no publisher reads.
+#[derive(Clone, Copy, Debug)]
+pub enum Ruin {
+    /// The server has removed its WAL.
+    Invalid,
+    /// Another program has advanced it, or created it again.
+    Moved(Lsn),
+}
+
+/// What is to be published before a new slot is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rows {
+    /// What was requested before.
+    Unchanged,
+    Since(usize),
+    /// `recover --accept-gap`.
+    None,
+}
+
+#[derive(Clone, Default)]
+pub struct Installed {
+    pub row: Row,
+    pub has_publication: bool,
+    /// Rises with each change of the publication.
+    pub publication: u32,
+    /// As the row has it.
+    pub recorded: u32,
+    /// `walpost.covered`: clean-up removes no row before this one; `None`: none at all.
+    pub covered: Option<usize>,
+    /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
+    gap_from: Option<usize>,
+    /// For the verdict: those of earlier gaps, unless they were requested since.
+    pub left_out: BTreeSet<usize>,
+}
+
+impl Installed {
+    pub fn new() -> Self {
+        Installed {
+            has_publication: true,
+            covered: Some(0),
+            ..Installed::default()
+        }
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.row == Row::Ready && self.has_publication && self.publication == self.recorded
+    }
+}
+
+impl Postgres {
+    /// A slot of our name exists.
+    pub fn is_there(&self) -> bool {
+        self.has_slot || self.ruin.is_some()
+    }
+
+    /// The server invalidates the slot, or a DBA who needs disk space moves it. `docs/incidents.md` says that a move within the
+    /// reserve goes unnoticed, so the log is first written beyond that.
+    pub fn ruin_slot(&mut self, moves: bool) -> Option<Ruin> {
+        if self.disk.installed.row != Row::Ready || !self.lose_slot() {
+            return None;
+        }
+        self.ruin = Some(Ruin::Invalid);
+        if moves {
+            self.disk.end = self.disk.end.max(self.disk.reserved.bytes()) + 8;
+            self.ruin = Some(Ruin::Moved(Lsn::new(self.disk.end)));
+        }
+        self.ruin
+    }
+
+    /// Unless it is read.
+    pub fn drop_slot(&mut self) {
+        if !self.is_read() {
+            self.lose_slot();
+            self.ruin = None;
+        }
+    }
+
+    pub fn create_slot(&mut self) -> Lsn {
+        assert!(!self.is_there(), "the slot is created twice");
+        let end = Lsn::new(self.disk.end);
+        (self.confirmed, self.saved) = (end, end);
+        self.passed = self.disk.log.len();
+        self.has_slot = true;
+        end
+    }
+
+    /// The publication is created, or gets its table back.
+    pub fn publish(&mut self) {
+        self.disk.unpublished = None;
+        self.disk.installed.has_publication = true;
+        self.disk.installed.publication += 1;
+    }
+
+    pub fn drop_publication(&mut self, clock: Duration) {
+        self.disk.unpublished = Some(clock);
+        self.disk.installed.has_publication = false;
+        self.was_lost = true;
+    }
+
+    /// `record::creating`.
+    pub fn creating(&mut self, rows: Rows, clock: Duration) {
+        match rows {
+            Rows::Unchanged => {}
+            Rows::Since(since) => self.request(since),
+            Rows::None => self.give_up(),
+        }
+        if self.disk.installed.row == Row::None {
+            self.insert_row(clock);
+        } else {
+            self.disk.life = self.disk.new_life();
+            self.disk.epoch += 1;
+        }
+        (self.disk.installed.row, self.disk.noted) = (Row::Creating, None);
+        self.was_lost = true;
+    }
+
+    /// `record::made`. Returns the events of the gap that ends here.
+    pub fn made(&mut self, at: Lsn, publication: u32, clock: Duration) -> Range<usize> {
+        if self.disk.installed.row == Row::None {
+            self.insert_row(clock);
+        }
+        let first = self.first_event(at);
+        let disk = &mut self.disk;
+        (disk.consistent, disk.reserved, disk.noted) = (at, at, None);
+        let installed = &mut disk.installed;
+        (installed.row, installed.recorded) = (Row::Ready, publication);
+        installed.covered = match disk.request {
+            Some(request) if request.since == 0 => Some(0),
+            Some(_) => installed.covered.or(Some(disk.events)),
+            None => Some(disk.events),
+        };
+        let end = disk.request.map_or(first, |r| r.next.min(first));
+        installed.gap_from.take().unwrap_or(end)..end
+    }
+
+    /// `record::remove`.
+    pub fn remove(&mut self) {
+        self.give_up();
+        (self.disk.installed.row, self.disk.installed.covered) = (Row::None, None);
+        // Without a row no publisher's epoch is found.
+        self.disk.epoch += 1;
+        self.was_lost = true;
+    }
+
+    /// `backfill::request`.
+    pub fn request_rows(&mut self, since: usize) {
+        self.request(since);
+        if let (0, Some(covered)) = (since, &mut self.disk.installed.covered) {
+            *covered = 0;
+        }
+    }
+
+    fn insert_row(&mut self, clock: Duration) {
+        let disk = &mut self.disk;
+        disk.life = disk.letters.last_life() + 1;
+        disk.epoch = disk.epoch.max(clock.as_millis() as i64) + 1;
+    }
+
+    /// What the slot has not passed, and what is left of a request.
+    fn give_up(&mut self) {
+        let first = self.first_event(self.confirmed);
+        let disk = &mut self.disk;
+        let requested = disk.request.take().map(|request| request.next);
+        let gap_from = &mut disk.installed.gap_from;
+        *gap_from = [*gap_from, requested, Some(first)]
+            .into_iter()
+            .flatten()
+            .min();
+        disk.repeats_to = None;
+    }
+
+    /// The first event that a slot at this position brings.
+    fn first_event(&self, position: Lsn) -> usize {
+        let log = &self.disk.log;
+        let later = &log[log.partition_point(|t| t.at < position.bytes())..];
+        let first = later.iter().find_map(|t| t.events.first());
+        first.copied().unwrap_or(self.disk.events)
+    }
+}
