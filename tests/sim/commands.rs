@@ -134,6 +134,7 @@ impl World {
     fn restore_table(&mut self) {
         let disk = &self.postgres.disk;
         if disk.unpublished.is_some() && disk.installed.has_publication {
+            self.excuse_unpublished();
             self.postgres.publish();
         }
     }

@@ -30,6 +30,15 @@ impl World {
         }
     }
 
+    /// The table is put back into the publication. A publisher that still streams sends later rows until its next check.
+    pub fn excuse_unpublished(&mut self) {
+        let disk = &self.postgres.disk;
+        if self.postgres.is_read() {
+            let missed = disk.installed.unpublished_from..disk.events;
+            self.kafka.borrow_mut().unordered.extend(missed);
+        }
+    }
+
     /// An operator asks for the rows from this one on. An ignored event whose dead letter was removed comes like any other.
     pub fn excuse_ignored(&mut self, since: usize) {
         let disk = &self.postgres.disk;

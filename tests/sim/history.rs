@@ -555,7 +555,11 @@ impl World {
                 self.trace
                     .say(clock, "postgres", || "no longer publishes the table".into());
                 let visible = clock + self.dice.between(Duration::ZERO, 5 * SECOND);
-                self.postgres.disk.unpublished.get_or_insert(visible);
+                let disk = &mut self.postgres.disk;
+                if disk.unpublished.is_none() {
+                    disk.unpublished = Some(visible);
+                    disk.installed.unpublished_from = disk.events;
+                }
                 self.postgres.was_lost = true;
             }
             What::Undecodable => {

@@ -467,8 +467,9 @@ impl Process {
                 if !postgres.start(self.link.pid, clock) {
                     return false;
                 }
-                // The slot was made again meanwhile.
-                if outside.postgres.disk.epoch != self.taken.0 {
+                // The slot was made again meanwhile, or the publication was changed.
+                let disk = &outside.postgres.disk;
+                if disk.epoch != self.taken.0 || !disk.installed.is_whole() {
                     self.pause(outside);
                     return true;
                 }
