@@ -73,6 +73,13 @@ pub struct Column {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuple<'a>(&'a [u8]);
 
+/// Where a text is in its tuple. The default is that of NULL.
+#[derive(Clone, Copy, Default)]
+pub struct Place {
+    start: u32,
+    length: u32,
+}
+
 /// One value of a tuple.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
@@ -117,6 +124,35 @@ impl<'a> Tuple<'a> {
         let count = r.u16().unwrap_or(0);
         // Checked when the message was parsed: an error here cannot happen and ends the row.
         (0..count).map_while(move |_| Value::read(&mut r).ok())
+    }
+
+    /// Finds the first values in [`Tuple::bytes`], as long as they are texts or NULL, whose place is left as it is.
+    /// Returns how many they are. Every row passes here, and [`Tuple::values`] takes longer.
+    pub fn find_texts(self, places: &mut [Place]) -> usize {
+        let count = self.count().min(places.len());
+        let mut rest = self.0.get(2..).unwrap_or_default();
+        for (found, place) in places[..count].iter_mut().enumerate() {
+            rest = match rest {
+                [b'n', rest @ ..] => rest,
+                [b't', a, b, c, d, rest @ ..] => {
+                    let length = u32::from_be_bytes([*a, *b, *c, *d]);
+                    let start = u32::try_from(self.0.len() - rest.len());
+                    let (Ok(start), Some(rest)) = (start, rest.get(length as usize..)) else {
+                        return found;
+                    };
+                    *place = Place { start, length };
+                    rest
+                }
+                _ => return found,
+            };
+        }
+        count
+    }
+
+    /// What [`Tuple::find_texts`] found there; `None` is NULL.
+    pub fn text_at(self, place: Place) -> Option<&'a [u8]> {
+        let (start, length) = (place.start as usize, place.length as usize);
+        (start > 0).then(|| &self.0[start..start + length])
     }
 }
 
@@ -375,6 +411,12 @@ mod tests {
                 if let Ok(Change::Insert { tuple, .. }) = Change::parse(input) {
                     let count = u16::from_be_bytes([tuple.bytes()[0], tuple.bytes()[1]]);
                     proptest::prop_assert_eq!(tuple.values().count(), usize::from(count));
+                    let mut places = [Place::default(); 3];
+                    let found = tuple.find_texts(&mut places);
+                    for (place, value) in places[..found].iter().zip(tuple.values()) {
+                        let text = tuple.text_at(*place);
+                        proptest::prop_assert_eq!(text.map_or(Value::Null, Value::Text), value);
+                    }
                 }
                 let _ = crate::core::pgoutput::message::ServerMessage::parse(input);
                 let _ = crate::postgres::server_error::ServerError::parse(input);

@@ -67,6 +67,7 @@ impl Headers {
     }
 
     /// `None` is a null header.
+    #[inline]
     pub fn push_entry(&mut self, name: &str, value: Option<&[u8]>) {
         let name = self.append(name.as_bytes());
         let value = value.map(|value| self.append(value));

@@ -5,7 +5,7 @@ use super::{
     GIANT,
     relation::{Field, Role, Shape},
 };
-use crate::core::pgoutput::{Tuple, Value};
+use crate::core::pgoutput::{Place, Tuple, Value};
 
 /// A row that no record can be made from, or that no topic will take.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,30 +71,41 @@ const NEAR: usize = 24;
 pub struct OutboxRow<'a> {
     pub shape: &'a Shape,
     tuple: Tuple<'a>,
-    near: [Value<'a>; NEAR],
+    /// Not the values themselves: those are three times as much to fill and to move.
+    near: [Place; NEAR],
+    /// So many of them were found.
+    found: usize,
 }
 
 impl<'a> OutboxRow<'a> {
     pub fn new(shape: &'a Shape, tuple: Tuple<'a>) -> Result<Self, Unmappable> {
-        let mut near = [Value::Null; NEAR];
-        for (value, place) in tuple.values().zip(&mut near) {
-            *place = value;
-        }
         let (count, expected) = (tuple.count(), shape.columns.len());
         if count < expected {
             let text = format!("the row has {count} of its table's {expected} columns");
             return Err(Unmappable::new("row_shape", text));
         }
-        Ok(OutboxRow { shape, tuple, near })
+        let mut near = [Place::default(); NEAR];
+        let found = tuple.find_texts(&mut near);
+        Ok(OutboxRow {
+            shape,
+            tuple,
+            near,
+            found,
+        })
     }
 
     /// The column with this role; `None` too where no column has it.
+    #[inline]
     pub fn role(&self, role: Role) -> Result<Option<&'a [u8]>, Unmappable> {
         self.field(self.shape.role(role))
     }
 
+    #[inline]
     pub fn field(&self, field: Option<Field>) -> Result<Option<&'a [u8]>, Unmappable> {
-        field.map_or(Ok(None), |field| self.column(field.index))
+        match field {
+            Some(field) => self.column(field.index),
+            None => Ok(None),
+        }
     }
 
     /// The only value that may be giant.
@@ -104,6 +115,7 @@ impl<'a> OutboxRow<'a> {
     }
 
     /// Any column, by its place in the tuple. A giant value is refused: keys, headers and names are copied freely.
+    #[inline]
     pub fn column(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
         match self.of_any_length(index)? {
             Some(text) if text.len() > GIANT => Err(self.too_long(index, text.len())),
@@ -121,14 +133,20 @@ impl<'a> OutboxRow<'a> {
         Unmappable::new("column_too_long", text)
     }
 
+    #[inline]
     fn of_any_length(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
+        match index < self.found.min(self.shape.columns.len()) {
+            true => Ok(self.tuple.text_at(self.near[index])),
+            false => self.far(index),
+        }
+    }
+
+    #[cold]
+    fn far(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
         if let Some(value) = self.shape.added_value(index) {
             return Ok(value);
         }
-        match self.near.get(index) {
-            Some(value) => text(*value),
-            None => self.tuple.values().nth(index).map_or(Ok(None), text),
-        }
+        self.tuple.values().nth(index).map_or(Ok(None), text)
     }
 
     /// The value of the column that orders the rows of the table.
