@@ -29,6 +29,12 @@ impl TableName {
             )),
         }
     }
+
+    /// It is printed as this text.
+    pub fn is(&self, text: &str) -> bool {
+        let rest = text.strip_prefix(&*self.schema);
+        rest.and_then(|rest| rest.strip_prefix('.')) == Some(&*self.name)
+    }
 }
 
 /// The parts between dots, with SQL's double quotes undone. `None` for an empty part, one longer

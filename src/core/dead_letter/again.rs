@@ -78,7 +78,7 @@ impl Known {
         // The record of the dead letter's row has this time. Rows without one of their own have none to compare.
         let own = own_time(row, self.committed_at);
         let is_other_time = own.is_some_and(|own| self.record_ms.is_some_and(|ms| ms != own));
-        *self.outbox == *row.shape.mapping.table.to_string()
+        row.shape.mapping.table.is(&self.outbox)
             && !self.order_by.as_deref().is_some_and(differs)
             && !is_other_time
             && !is_later(row, self.committed_at)

@@ -1,7 +1,7 @@
 //! The keys that a publisher holds by the [`rule`](super::rule), and how far each is with its release. Only what is known in
 //! memory; no SQL, no clock.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use super::again::Cause;
 use crate::core::dead_letter::stored::LogPosition;
@@ -65,7 +65,7 @@ type Line = HashMap<Box<[u8]>, Hold>;
 #[derive(Debug, Default)]
 pub struct Held {
     /// By group and topic.
-    lines: HashMap<(usize, usize), Line>,
+    lines: BTreeMap<(usize, usize), Line>,
     keys: usize,
     ready: VecDeque<HoldKey>,
     generation: u64,

@@ -2,7 +2,7 @@
 //! when the row was written.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashSet},
     sync::Arc,
 };
 
@@ -206,7 +206,7 @@ pub struct Relations {
     types: Types,
     /// Types that the catalogue didn't have when it was read, and was read again for.
     looked_for: HashSet<u32>,
-    known: HashMap<u32, Table>,
+    known: BTreeMap<u32, Table>,
     /// The table that was described last, by its OID, and whether it is ours.
     described: Option<(u32, bool)>,
 }
@@ -226,7 +226,7 @@ impl Relations {
                 .collect(),
             types: Types::default(),
             looked_for: HashSet::new(),
-            known: HashMap::new(),
+            known: BTreeMap::new(),
             described: None,
         }
     }
@@ -303,7 +303,7 @@ impl Relations {
     /// and types; `None`: no such table is configured.
     pub fn shape_of_stored(&self, outbox: &str, columns: &[(String, u32)]) -> Option<Arc<Shape>> {
         let mut ours = self.ours.iter();
-        let Ours { mapping, today } = ours.find(|ours| ours.mapping.table.to_string() == outbox)?;
+        let Ours { mapping, today } = ours.find(|ours| ours.mapping.table.is(outbox))?;
         if let Some(shape) = emitted::stored(mapping, columns) {
             return Some(Arc::new(shape));
         }
@@ -340,7 +340,7 @@ impl Relations {
         let mappings = self.ours.iter().map(|ours| &ours.mapping);
         mappings
             .into_iter()
-            .find(|mapping| mapping.table.to_string() == outbox)
+            .find(|mapping| mapping.table.is(outbox))
     }
 
     /// What makes rows of messages of prefix `walpost`; `None`: nothing does.

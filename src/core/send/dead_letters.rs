@@ -309,14 +309,9 @@ impl LetterState {
 
     /// See [`HoldKey`].
     fn group_of(&self, shape: &Shape) -> usize {
-        let table = &shape.mapping.table;
-        let is_it = |name: &str| {
-            let rest = name.strip_prefix(&*table.schema);
-            rest.and_then(|rest| rest.strip_prefix('.')) == Some(&*table.name)
-        };
         match shape.mapping.on_poison {
             OnPoison::HoldKey => 0,
-            _ => self.group(is_it),
+            _ => self.group(|name| shape.mapping.table.is(name)),
         }
     }
 

@@ -2,7 +2,7 @@
 //! run of bad events costs round trips, not a new producer each.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
@@ -50,7 +50,7 @@ impl Trait {
 
 /// What is suspicious, by topic.
 #[derive(Debug, Default)]
-pub struct Suspicions(HashMap<usize, (Trait, Instant)>);
+pub struct Suspicions(BTreeMap<usize, (Trait, Instant)>);
 
 impl Suspicions {
     /// A record of the topic was refused, alone.
@@ -65,9 +65,6 @@ impl Suspicions {
 
     /// Whether the record is like one that was refused.
     pub fn of(&mut self, record: &Record<'_>, topic: usize, now: Instant) -> bool {
-        if self.0.is_empty() {
-            return false;
-        }
         let Some((suspicious, until)) = self.0.get(&topic) else {
             return false;
         };
