@@ -64,6 +64,9 @@ const COUNT_HOLDS: Duration = Duration::from_secs(5);
 /// How long the brokers are asked about a missing topic for which no event waits.
 const MISSED_FOR: Duration = Duration::from_secs(600);
 
+/// So many names are compared sooner than one is hashed.
+const FEW: usize = 4;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Question {
     None,
@@ -208,8 +211,12 @@ impl Topics {
 
     /// The topic's number; nothing is allocated for a known one.
     pub fn number(&mut self, name: &str) -> usize {
-        if let Some(number) = self.numbers.get(name) {
-            return *number;
+        let known = match self.topics.len() <= FEW {
+            true => self.topics.iter().position(|topic| *topic.name == *name),
+            false => self.numbers.get(name).copied(),
+        };
+        if let Some(number) = known {
+            return number;
         }
         let number = self.topics.len();
         let state = TopicState::Unasked;
