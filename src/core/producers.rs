@@ -107,11 +107,10 @@ impl Producers {
 impl<P: Enqueue> Core<P> {
     /// Ends the main producer where smaller batches are needed, and replaces those that have ended.
     pub(super) fn renew_producers(&mut self, now: Now) {
-        let limit = self.sender.topics.smallest_limit();
-        if self.sender.has_many_oversized() && self.producers.halve_batches(limit) {
+        if self.sender.has_many_oversized() && self.halve_batches() {
             self.sender.clear_suspects(&mut self.ledger);
         }
-        if self.sender.batches_are_too_large() && self.producers.halve_batches(limit) {
+        if self.sender.batches_are_too_large() && self.halve_batches() {
             self.sender.abandon_main();
         }
         if let Some(old) = self.sender.take_replaced_probe() {
@@ -126,6 +125,11 @@ impl<P: Enqueue> Core<P> {
         }
         self.commands.push(Command::EndProducer(Source::Main, old));
         self.make_producer(Source::Main);
+    }
+
+    fn halve_batches(&mut self) -> bool {
+        let limit = self.sender.topics.smallest_limit();
+        self.producers.halve_batches(limit)
     }
 
     fn make_producer(&mut self, source: Source) {

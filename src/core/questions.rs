@@ -1,9 +1,6 @@
 //! Which topics the brokers are asked about, and when their rows have waited long enough.
 
-use std::{
-    iter,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tracing::debug;
 
@@ -69,6 +66,14 @@ impl<P: Enqueue> Core<P> {
         if questions.asks_topics || is_early || self.sender.main().is_none() {
             return;
         }
+        if topics.to_ask().next().is_none() {
+            // With nothing to send, nothing else would tell that it is over.
+            if self.kafka.trouble().is_some() && now.instant >= questions.next_at {
+                questions.asks_topics = true;
+                self.commands.push(Command::AskTopics(Vec::new()));
+            }
+            return;
+        }
         let asked = questions.asked;
         let question = |(number, topic): (usize, &Topic)| TopicQuestion {
             number,
@@ -82,19 +87,13 @@ impl<P: Enqueue> Core<P> {
         let closed = closed[turn..].iter().chain(&closed[..turn]);
         let next: Vec<_> = unasked.iter().chain(closed).copied().collect();
         let count = next.len().min(ASKED_AT_ONCE);
-        if count > 0 {
-            let is_new = |(number, _): &&(usize, &Topic)| *number >= asked;
-            let left_out = next[count..].iter().find(is_new);
-            questions.asked = left_out.map_or(known, |(number, _)| *number);
-            questions.turn = next[count - 1].0 + 1;
-            questions.asks_topics = true;
-            let asks = next[..count].iter().copied().map(question).collect();
-            self.commands.push(Command::AskTopics(asks));
-        } else if self.kafka.trouble().is_some() && now.instant >= questions.next_at {
-            // With nothing to send, nothing else would tell that it is over.
-            questions.asks_topics = true;
-            self.commands.push(Command::AskTopics(Vec::new()));
-        }
+        let is_new = |(number, _): &&(usize, &Topic)| *number >= asked;
+        let left_out = next[count..].iter().find(is_new);
+        questions.asked = left_out.map_or(known, |(number, _)| *number);
+        questions.turn = next[count - 1].0 + 1;
+        questions.asks_topics = true;
+        let asks = next[..count].iter().copied().map(question).collect();
+        self.commands.push(Command::AskTopics(asks));
     }
 
     pub(super) fn on_reached(&mut self, now: Now, reached: bool) {
@@ -127,11 +126,12 @@ impl<P: Enqueue> Core<P> {
             return;
         }
         let topics = &mut self.sender.topics;
-        let wanted = iter::from_fn(|| {
-            let number = topics.take_wanted_limit()?;
-            Some((number, topics.get(number).name.to_string()))
-        });
-        let wanted: Vec<_> = wanted.take(MOST_TOPICS).collect();
+        let mut wanted = Vec::new();
+        while wanted.len() < MOST_TOPICS
+            && let Some(number) = topics.take_wanted_limit()
+        {
+            wanted.push((number, topics.get(number).name.to_string()));
+        }
         if !wanted.is_empty() {
             self.questions.asks_limits = true;
             self.commands.push(Command::AskLimits(wanted));
