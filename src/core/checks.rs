@@ -406,6 +406,10 @@ impl<P: Enqueue> Core<P> {
         let last = std::mem::replace(&mut self.session.last_turn_at, now.instant);
         // While a machine sleeps, only the clock on the wall goes on.
         let before = self.last_time.replace(now.time);
+        // Events that came together share one moment.
+        if last == now.instant && before == Some(now.time) {
+            return;
+        }
         let slept = before.and_then(|before| now.time.duration_since(before).try_into().ok());
         let gap = now.since(last).max(slept.unwrap_or_default());
         if gap > self.session.longest_turn {

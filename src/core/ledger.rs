@@ -619,7 +619,19 @@ impl Ledger {
     }
 
     /// The first open row at or after `from`, in commit order.
+    #[inline]
     pub fn first_from(&self, from: Seq) -> Option<Seq> {
+        // A walk mostly stands at the newest row, or behind it.
+        if from >= self.next_seq() {
+            return None;
+        }
+        if from.0 >= self.base && self.row(from).is_some() {
+            return Some(from);
+        }
+        self.search_from(from)
+    }
+
+    fn search_from(&self, from: Seq) -> Option<Seq> {
         if from.0 < self.base
             && let Some((seq, _)) = self.stragglers.range(from.0..).next()
         {
