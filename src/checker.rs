@@ -99,12 +99,18 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
     };
     let ids = committed.iter().map(|event| event.id.as_str());
     let numbers: HashMap<&str, usize> = ids.zip(0..).collect();
-    let mut records: Vec<&Arrived> = arrived.iter().collect();
-    records.sort_by_key(|r| (&r.topic, r.partition, r.offset));
+    let mut partitions: BTreeMap<(&str, i32), Vec<&Arrived>> = BTreeMap::new();
+    for record in arrived {
+        let partition = partitions.entry((&record.topic, record.partition));
+        partition.or_default().push(record);
+    }
+    for records in partitions.values_mut() {
+        records.sort_by_key(|r| r.offset);
+    }
 
     let mut first: Vec<Option<&Arrived>> = vec![None; committed.len()];
-    let mut streams: BTreeMap<Stream, Vec<Sight>> = BTreeMap::new();
-    for record in records {
+    let mut topics: BTreeMap<&str, BTreeMap<&[u8], Vec<Sight>>> = BTreeMap::new();
+    for record in partitions.into_values().flatten() {
         let Some(&number) = record.id.as_deref().and_then(|id| numbers.get(id)) else {
             verdict.add(Fault::Invented, || format!("{record} was never committed"));
             continue;
@@ -135,7 +141,8 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
             }
         }
         if let Some(key) = &event.key {
-            streams.entry((&record.topic, key)).or_default().push(sight);
+            let keys = topics.entry(&record.topic).or_default();
+            keys.entry(key).or_default().push(sight);
         }
     }
 
@@ -146,8 +153,10 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
             verdict.add(Fault::Lost, || lost(event, committed, first_of));
         }
     }
-    for (stream, sights) in &streams {
-        verdict.judge_key(stream, sights);
+    for (topic, keys) in &topics {
+        for (key, sights) in keys {
+            verdict.judge_key(&(topic, key), sights);
+        }
     }
     let mut once: Vec<&Arrived> = first.into_iter().flatten().collect();
     once.retain(|r| r.position.is_some());

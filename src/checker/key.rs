@@ -10,17 +10,19 @@ const RUNS: usize = 12;
 impl Verdict {
     /// One key in one topic. What is lost was said already: order is judged among what arrived.
     pub(super) fn judge_key(&mut self, (topic, key): &Stream, sights: &[Sight]) {
-        let of = format!("key {} of topic {topic}: ", excerpt(&Some(key.to_vec())));
+        let of = || format!("key {} of topic {topic}: ", excerpt(&Some(key.to_vec())));
         let home = sights[0].record.partition;
         if let Some(away) = sights.iter().find(|s| s.record.partition != home) {
             // No order exists between partitions, so nothing more can be said of this key.
-            return self.add(Fault::Split, || format!("{of}{}, then {away}", sights[0]));
+            return self.add(Fault::Split, || {
+                format!("{}{}, then {away}", of(), sights[0])
+            });
         }
-        self.judge_stream(&of, sights);
+        self.judge_stream(of, sights);
     }
 
     /// Each event by its rank among what arrived of the key.
-    fn judge_stream(&mut self, of: &str, sights: &[Sight]) {
+    fn judge_stream(&mut self, of: impl Fn() -> String, sights: &[Sight]) {
         let mut order: Vec<&Sight> = sights.iter().collect();
         let place = |sight: &Sight| (sight.event.seq, sight.number);
         order.sort_by_key(|s| place(s));
@@ -36,14 +38,16 @@ impl Verdict {
                 let ahead = sights.iter().find(is_ahead).unwrap_or(sight);
                 self.add(Fault::OutOfOrder, || {
                     format!(
-                        "{of}{ahead}, and only then {sight}{}",
+                        "{}{ahead}, and only then {sight}{}",
+                        of(),
                         course(&sights[..=i])
                     )
                 });
             } else if n > last + 1 && n <= highest + 1 {
                 self.add(Fault::NoSuffix, || {
                     format!(
-                        "{of}after going back {before}, then {sight}{}",
+                        "{}after going back {before}, then {sight}{}",
+                        of(),
                         course(&sights[..=i])
                     )
                 });
@@ -55,7 +59,8 @@ impl Verdict {
         {
             self.add(Fault::Stale, || {
                 format!(
-                    "{of}newest is {newest}, but it ends with {before}{}",
+                    "{}newest is {newest}, but it ends with {before}{}",
+                    of(),
                     course(sights)
                 )
             });
@@ -66,7 +71,7 @@ impl Verdict {
             .filter(|pair| pair[0].record.position >= pair[1].record.position)
         {
             self.add(Fault::Misplaced, || {
-                format!("{of}{} is not before {}", pair[0], pair[1])
+                format!("{}{} is not before {}", of(), pair[0], pair[1])
             });
         }
     }
