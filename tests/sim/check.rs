@@ -34,36 +34,36 @@ impl World {
             }
         }
         let key = |key: Option<usize>| key.map(|key| KEYS[key].as_bytes().to_vec());
+        let id = |number: usize| itoa::Buffer::new().format(number).to_owned();
         let events = kafka.events.iter().enumerate();
         let events = events.filter(|(_, event)| !event.is_ignored);
-        let committed: Vec<_> = events
-            .map(|(number, event)| Committed {
-                id: number.to_string(),
-                key: key(event.key),
-                seq: number as u64,
-                value: None,
-            })
-            .collect();
+        let mut committed = Vec::with_capacity(kafka.events.len());
+        committed.extend(events.map(|(number, event)| Committed {
+            id: id(number),
+            key: key(event.key),
+            seq: number as u64,
+            value: None,
+        }));
         let arrivals = kafka.arrivals.iter().enumerate();
         let arrivals = arrivals.filter(|(_, a)| !kafka.events[a.event].is_ignored);
-        let all: Vec<_> = arrivals
-            .map(|(offset, arrival)| {
-                let event = &kafka.events[arrival.event];
-                Arrived {
-                    id: Some(arrival.event.to_string()),
-                    key: key(event.key).filter(|_| !arrival.is_altered),
-                    value: None,
-                    topic: TOPICS[event.topic].into(),
-                    partition: arrival.partition as i32,
-                    offset: offset as i64,
-                    position: arrival.position,
-                }
-            })
-            .collect();
+        let mut all = Vec::with_capacity(kafka.arrivals.len());
+        all.extend(arrivals.map(|(offset, arrival)| {
+            let event = &kafka.events[arrival.event];
+            Arrived {
+                id: Some(id(arrival.event)),
+                key: key(event.key).filter(|_| !arrival.is_altered),
+                value: None,
+                topic: TOPICS[event.topic].into(),
+                partition: arrival.partition as i32,
+                offset: offset as i64,
+                position: arrival.position,
+            }
+        }));
         let is_timely = |record: &Arrived| !kafka.arrivals[record.offset as usize].is_late;
         let mut verdict = judge(&committed, &all);
         let count = all.len();
-        let timely: Vec<_> = all.into_iter().filter(is_timely).collect();
+        let mut timely = all;
+        timely.retain(is_timely);
         if timely.len() < count {
             let order = std::mem::replace(&mut verdict, judge(&committed, &timely));
             verdict.replace(&[Fault::OutOfOrder], order);

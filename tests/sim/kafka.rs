@@ -119,6 +119,8 @@ pub struct Kafka {
     /// Superseded publishers whose queues may not be empty yet.
     excused: Vec<usize>,
     producers: Vec<Option<Producer>>,
+    /// Of each publisher the numbers of those that have not ended.
+    living: [Rc<[usize]>; 3],
     partitioner: Partitioner,
     pub fault: Option<String>,
     /// What producers and brokers did since the last look, if anybody looks.
@@ -166,6 +168,7 @@ pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, source: Source, room: us
         reports: VecDeque::new(),
         has_news: false,
     }));
+    inner.list(process);
     drop(inner);
     let kafka = kafka.clone();
     Handle { kafka, number }
@@ -188,6 +191,7 @@ impl Kafka {
             term: 0,
             excused: Vec::new(),
             producers: Vec::new(),
+            living: Default::default(),
             partitioner: Partitioner::named("murmur2_random"),
             fault: None,
             told: None,
@@ -223,14 +227,22 @@ impl Kafka {
         if producer.queued >= producer.room {
             return Err(Code::QueueFull);
         }
-        let position = record.headers.get("wal_position");
-        let position = position.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
+        let (mut position, mut is_resent) = (None, false);
+        for header in record.headers.iter() {
+            match header {
+                (b"wal_position", Some(text)) => {
+                    position = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+                }
+                (b"walpost_replay", Some(b"resend")) => is_resent = true,
+                _ => {}
+            }
+        }
         let sent = Sent {
             seq,
             event,
             position,
             is_altered: record.key != key || record.topic != TOPICS[topic],
-            is_resent: record.headers.get("walpost_replay") == Some(b"resend"),
+            is_resent,
             term,
             is_there: false,
         };
@@ -263,6 +275,9 @@ impl Kafka {
 
     pub fn end(&mut self, ended: &Handle) {
         let producer = self.producers[ended.number].take();
+        if let Some(producer) = &producer {
+            self.list(producer.process);
+        }
         let lanes = producer.iter().flat_map(|producer| &producer.lanes);
         if lanes.into_iter().any(|lane| !lane.is_idle()) {
             self.fault
@@ -270,16 +285,26 @@ impl Kafka {
         }
     }
 
-    fn of(&self, process: usize) -> Vec<usize> {
+    /// A producer of this publisher was made, or has ended.
+    fn list(&mut self, process: usize) {
         let is_its = |(_, producer): &(usize, &Option<Producer>)| {
             producer.as_ref().is_some_and(|p| p.process == process)
         };
         let numbers = self.producers.iter().enumerate().filter(is_its);
-        numbers.map(|(number, _)| number).collect()
+        self.living[process] = numbers.map(|(number, _)| number).collect();
+    }
+
+    fn of(&self, process: usize) -> impl Iterator<Item = usize> + use<> {
+        let numbers = self.living[process].clone();
+        (0..numbers.len()).map(move |place| numbers[place])
     }
 
     /// What a producer of this publisher may do next, in any order between partitions. `false`: nothing.
     pub fn moves(&mut self, process: usize, dice: &mut Dice) -> bool {
+        // Each step has dice of its own, so those that are not thrown change nothing.
+        if !self.holds_records(process) {
+            return false;
+        }
         let mut moved = false;
         for number in self.of(process) {
             let producer = self.producer(number);
@@ -303,9 +328,10 @@ impl Kafka {
         for number in 0..self.producers.len() {
             let lanes = self.producers[number].as_ref().map_or(0, |p| p.lanes.len());
             for lane in 0..lanes {
-                while self.request(number, lane, 10)
-                    | self.serve(number, lane)
-                    | self.respond(number, lane)
+                while !self.producer(number).lanes[lane].is_idle()
+                    && (self.request(number, lane, 10)
+                        | self.serve(number, lane)
+                        | self.respond(number, lane))
                 {
                     moved = true;
                 }
@@ -481,23 +507,22 @@ impl Kafka {
     /// What was reported since the last call, and which producers have failed.
     pub fn reports(&mut self, process: usize, to: &mut Vec<Settled>) -> Vec<Source> {
         let mut failed = Vec::new();
-        for producer in self.producers.iter_mut().flatten() {
-            if producer.process == process {
-                to.extend(producer.reports.drain(..));
-                if std::mem::take(&mut producer.has_news) {
-                    failed.push(producer.source);
-                }
+        for number in self.of(process) {
+            let producer = self.producer(number);
+            while let Some(report) = producer.reports.pop_front() {
+                to.push(report);
+            }
+            if std::mem::take(&mut producer.has_news) {
+                failed.push(producer.source);
             }
         }
         failed
     }
 
     pub fn holds_records(&self, process: usize) -> bool {
-        let of_it = self.producers.iter().flatten();
-        let mut lanes = of_it
-            .filter(|p| p.process == process)
-            .flat_map(|p| &p.lanes);
-        lanes.any(|lane| !lane.is_idle())
+        let numbers = self.living[process].iter();
+        let mut producers = numbers.filter_map(|number| self.producers[*number].as_ref());
+        producers.any(|producer| producer.lanes.iter().any(|lane| !lane.is_idle()))
     }
 
     /// What is on the wire arrives before the next publisher's first record. `excused`: what these have in
@@ -525,6 +550,7 @@ impl Kafka {
             }
             self.producers[number] = None;
         }
+        self.list(process);
     }
 
     /// An operator repairs what stopped the publisher.

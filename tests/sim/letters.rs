@@ -2,7 +2,11 @@
 
 mod resend;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
 
 use walpost::core::{
     dead_letter::{
@@ -33,8 +37,9 @@ pub struct Stored {
     class: Option<&'static str>,
     attempts: i32,
     retry_at: Option<Duration>,
-    stored: Option<StoredRecord>,
-    raw: Option<Raw>,
+    /// Shared with the standby's copy.
+    stored: Option<Rc<StoredRecord>>,
+    raw: Option<Rc<Raw>>,
     committed_at: PgTime,
 }
 
@@ -92,9 +97,10 @@ impl Letters {
             letter.status.is_open() && letter.topic == topic && letter.key.as_deref() == Some(key)
         };
         let found = self.rows.iter().filter(|(_, letter)| is_its(letter));
-        let mut found: Vec<i64> = found.map(|(id, _)| *id).collect();
-        found.sort_by_key(|id| self.rows[id].place);
-        found
+        let mut places = Vec::with_capacity(self.rows.len());
+        places.extend(found.map(|(id, letter)| (letter.place, *id)));
+        places.sort_unstable();
+        places.iter().map(|(_, id)| *id).collect()
     }
 
     /// A table is read in this life: open letters take their places in it. Their numbers, in order.
@@ -217,8 +223,8 @@ impl Letters {
                         class: new_letter.fault.as_ref().map(|fault| fault.class),
                         attempts: 0,
                         retry_at: new_letter.retry_after.map(|after| clock + after),
-                        stored: new_letter.stored.clone(),
-                        raw: new_letter.raw.clone(),
+                        stored: new_letter.stored.clone().map(Rc::new),
+                        raw: new_letter.raw.clone().map(Rc::new),
                         committed_at: new_letter.committed_at,
                     },
                 );
@@ -310,9 +316,9 @@ impl Letters {
     fn letter(&self, id: i64) -> DeadLetter {
         let letter = &self.rows[&id];
         let body = match (&letter.stored, &letter.raw) {
-            (Some(stored), _) => Body::StoredRecord(stored.clone()),
+            (Some(stored), _) => Body::StoredRecord(StoredRecord::clone(stored)),
             (None, Some(raw)) => {
-                let (names, tuple) = raw.clone().into_tuple().expect("a row as it was kept");
+                let (names, tuple) = Raw::clone(raw).into_tuple().expect("a row as it was kept");
                 Body::Row {
                     columns: names.into_iter().map(|name| (name, TEXT)).collect(),
                     tuple,
@@ -370,7 +376,7 @@ impl Letters {
                 None => {}
             }
         }
-        let mut keys = Vec::new();
+        let mut keys = BTreeSet::new();
         for (id, letter) in &self.rows {
             if letter.status == Status::Replaying && *id > look.after && !look.except.contains(id) {
                 looked.replaying.push(self.wanted(*id));
@@ -382,7 +388,7 @@ impl Letters {
                 looked.ignored.push(self.wanted(*id));
             }
             if letter.status == Status::Held {
-                keys.push((&letter.topic, letter.key.as_deref().unwrap_or_default()));
+                keys.insert((&letter.topic, letter.key.as_deref().unwrap_or_default()));
             }
         }
         let resends = self
@@ -392,8 +398,6 @@ impl Letters {
         looked
             .replaying
             .extend(resends.filter_map(|(id, resend)| resend.wanted(*id)));
-        keys.sort();
-        keys.dedup();
         for (topic, key) in keys {
             let first = self.of_key(topic, key)[0];
             if self.rows[&first].status.allows(Change::Release) {

@@ -24,7 +24,7 @@ impl World {
             1..5 => 1 + dice.below(8),
             _ => 1,
         };
-        let mut changes = Vec::new();
+        let mut changes = Vec::with_capacity(count);
         let mut kafka = self.kafka.borrow_mut();
         let first = kafka.events.len();
         for _ in 0..count {
