@@ -131,10 +131,13 @@ pub struct Setup {
     pub one_harmful_in: usize,
     pub loses_answers: bool,
     pub timeout_seconds: u64,
+    /// So many transactions come between two after which walsenders describe their tables again.
+    #[serde(default)]
+    pub between_invalidations: usize,
 }
 
 impl Setup {
-    fn of(dice: &mut Dice) -> Self {
+    fn of(dice: &mut Dice, seed: u64) -> Self {
         Setup {
             publishers: 1 + dice.below(3),
             in_flight_rows: dice.pick(&[4, 10, 50]),
@@ -144,6 +147,8 @@ impl Setup {
             one_harmful_in: dice.pick(&[20, 100, 1_000_000]),
             loses_answers: dice.one_in(2),
             timeout_seconds: dice.pick(&[6, 20, 60]),
+            // Not by the dice, so that a seed keeps its steps.
+            between_invalidations: [5, 30, 1000][(seed % 3) as usize],
         }
     }
 
@@ -164,23 +169,18 @@ pub struct History {
 impl History {
     pub fn of(seed: u64) -> Self {
         let mut dice = Dice::new(seed);
-        let setup = Setup::of(&mut dice);
+        let setup = Setup::of(&mut dice, seed);
         let faults = FAULTS.iter().filter(|_| dice.one_in(2)).copied();
         let mut kinds: Vec<(What, u32)> = faults.collect();
         kinds.extend(USUAL);
-        let sum: u32 = kinds.iter().map(|(_, weight)| weight).sum();
+        let mut lots = Vec::new();
+        for (what, weight) in kinds {
+            lots.resize(lots.len() + weight as usize, what);
+        }
         let count = dice.pick(&LENGTHS);
         let count = crate::number("SIMULATE_STEPS").map_or(count, |steps| steps as usize);
-        let step = |_| {
-            let mut at = dice.below(sum as usize) as u32;
-            let kind = kinds.iter().find(|(_, weight)| {
-                let is_it = at < *weight;
-                at = at.wrapping_sub(*weight);
-                is_it
-            });
-            // Few digits are easier to read.
-            Step(kind.expect("within the sum").0, dice.number() % 1_000_000)
-        };
+        // Few digits are easier to read.
+        let step = |_| Step(dice.pick(&lots), dice.number() % 1_000_000);
         let steps = (0..count).map(step).collect();
         History { setup, steps }
     }
@@ -271,7 +271,7 @@ impl World {
             setup: history.setup.clone(),
             clock: Duration::ZERO,
             dice: Dice::new(0),
-            postgres: Postgres::new(history.setup.timeout()),
+            postgres: Postgres::new(history.setup.timeout(), history.setup.between_invalidations),
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
@@ -300,13 +300,14 @@ impl World {
     }
 
     fn has_failed(&mut self) -> bool {
-        if let Some(told) = &mut self.kafka.borrow_mut().told {
+        let mut kafka = self.kafka.borrow_mut();
+        if let Some(told) = &mut kafka.told {
             for text in told.drain(..) {
                 self.trace.say(self.clock, "kafka", || text);
             }
         }
-        if self.fault.is_none() {
-            self.fault = self.kafka.borrow_mut().fault.take();
+        if kafka.fault.is_some() && self.fault.is_none() {
+            self.fault = kafka.fault.take();
         }
         self.fault.is_some()
     }
@@ -325,7 +326,9 @@ impl World {
         if let Some(epoch) = self.postgres.announced.take() {
             self.announce(number, epoch);
         }
-        self.skip();
+        if self.postgres.has_undecodable() {
+            self.skip();
+        }
         result
     }
 
@@ -474,11 +477,11 @@ impl World {
             What::Resend => self.resend(),
             What::Alter => {
                 let oid = self.dice.pick(&[None, Some(TEXT), Some(INT8)]);
-                self.postgres.disk.added = oid.map(|oid| (oid, Vec::new()));
+                self.postgres.disk.added = oid.map(|oid| (oid, 0));
             }
             // Copies of a megabyte take as long as a whole history.
             What::Giant if !self.dice.one_in(8) => {}
-            What::Giant => self.postgres.disk.added = Some((TEXT, vec![b'x'; GIANT + 1])),
+            What::Giant => self.postgres.disk.added = Some((TEXT, GIANT + 1)),
             What::Unpublish => {
                 self.trace
                     .say(clock, "postgres", || "no longer publishes the table".into());

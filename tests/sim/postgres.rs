@@ -6,11 +6,13 @@ mod undecodable;
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    ops::Range,
     rc::Rc,
     time::Duration,
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jiff::SignedDuration;
 use walpost::core::{
     Checked, Note,
     pgoutput::message::StatusUpdate,
@@ -46,8 +48,27 @@ pub enum Change {
 pub struct Transaction {
     at: u64,
     pub end: u64,
-    frames: Vec<Bytes>,
+    /// Its messages, one behind the other.
+    bytes: Bytes,
+    frames: Vec<Frame>,
     pub events: Vec<usize>,
+}
+
+enum Frame {
+    /// A part of the transaction's bytes.
+    Ready(Range<usize>),
+    /// It is left out for a client that has it.
+    Relation(Description),
+}
+
+/// A table as of one transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Description {
+    id: u32,
+    /// The type of its added column.
+    added: Option<u32>,
+    /// How often walsenders had to forget what they knew, as after an `ANALYZE`.
+    invalidations: usize,
 }
 
 /// What a backup or a standby has, too.
@@ -76,8 +97,8 @@ pub struct Disk {
     pub repeats_to: Option<Lsn>,
     /// The table has left the publication; other sessions see that from this time on.
     pub unpublished: Option<Duration>,
-    /// The type of a column that was added to the table, and its value in the next row.
-    pub added: Option<(u32, Vec<u8>)>,
+    /// The type of a column that was added to the table, and the length of its value in the next row.
+    pub added: Option<(u32, usize)>,
     /// Where transactions commit that the server cannot decode.
     undecodable: BTreeSet<u64>,
 }
@@ -109,6 +130,8 @@ struct Session {
     /// When it was last told something.
     said: Duration,
     wants_reply: bool,
+    /// What its stream last said of each table.
+    described: Vec<Description>,
 }
 
 /// A replication connection, as the client has it.
@@ -160,20 +183,20 @@ pub struct Postgres {
     /// Rows were requested so often.
     requests: u32,
     timeout: Duration,
+    between_invalidations: usize,
 }
 
 fn time(clock: Duration) -> i64 {
-    PgTime::from(crate::process::wall(clock)).micros()
+    PgTime::from(crate::process::wall(clock, SignedDuration::ZERO)).micros()
 }
 
-fn frame(at: u64, clock: Duration, data: &[&[u8]]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(25 + data.iter().map(|part| part.len()).sum::<usize>());
-    frame.put_u8(b'w');
-    frame.put_u64(at);
-    frame.put_u64(at);
-    frame.put_i64(time(clock));
-    data.iter().for_each(|part| frame.put_slice(part));
-    frame.freeze()
+/// Appends a message of the stream, and returns where it is.
+fn frame(bytes: &mut Vec<u8>, at: u64, time: i64, data: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
+    let start = bytes.len();
+    bytes.push(b'w');
+    bytes.extend([at, at, time as u64].map(u64::to_be_bytes).as_flattened());
+    data(bytes);
+    start..bytes.len()
 }
 
 fn keepalive(end: u64, wants_reply: bool) -> Bytes {
@@ -185,12 +208,11 @@ fn keepalive(end: u64, wants_reply: bool) -> Bytes {
     frame.freeze()
 }
 
-fn relation(id: u32, name: &str, added: Option<u32>) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(300);
+fn relation(bytes: &mut Vec<u8>, Description { id, added, .. }: Description) {
     bytes.put_u8(b'R');
     bytes.put_u32(id);
     bytes.put_slice(b"s\0");
-    bytes.put_slice(name.as_bytes());
+    bytes.put_slice(if id == TABLE { b"t" } else { b"other" });
     bytes.put_slice(b"\0d");
     bytes.put_u16(Role::ALL.len() as u16 + u16::from(added.is_some()));
     for role in Role::ALL {
@@ -203,51 +225,59 @@ fn relation(id: u32, name: &str, added: Option<u32>) -> Vec<u8> {
         bytes.put_u32(oid);
         bytes.put_i32(-1);
     }
-    bytes
 }
 
-fn row(id: u32, number: usize, event: &Event, added: Option<Vec<u8>>) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(100);
+/// `added`: the length of the added column's value.
+fn row(bytes: &mut Vec<u8>, id: u32, number: usize, event: &Event, added: Option<usize>) {
     bytes.put_u8(b'I');
     bytes.put_u32(id);
     bytes.put_u8(b'N');
-    bytes.put_slice(&tuple(number, event));
-    if let Some(value) = added {
-        bytes[7] += 1; // The number of columns.
+    bytes.put_u16(Role::ALL.len() as u16 + u16::from(added.is_some()));
+    put_values(bytes, &values(itoa::Buffer::new().format(number), event));
+    if let Some(length) = added {
         bytes.put_u8(b't');
-        bytes.put_u32(value.len() as u32);
-        bytes.put_slice(&value);
+        bytes.put_u32(length as u32);
+        bytes.put_bytes(b'x', length);
     }
-    bytes
 }
 
 /// The columns of an event's row.
 pub fn tuple(number: usize, event: &Event) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(100);
-    bytes.put_u16(Role::ALL.len() as u16);
-    let number = number.to_string();
-    for role in Role::ALL {
-        let text = match role {
-            Role::EventId | Role::Payload => Some(number.as_str()),
-            Role::AggregateType => Some(TOPICS[event.topic]),
-            Role::AggregateId => event.key.map(|key| KEYS[key]),
-            Role::Headers if event.harm == Harm::Unmappable => Some("{"),
-            _ => None,
-        };
+    let mut digits = itoa::Buffer::new();
+    let values = values(digits.format(number), event);
+    // Of the exact size: to shrink it to a box takes longer than to fill it.
+    let texts: usize = values.iter().flatten().map(|text| 4 + text.len()).sum();
+    let mut bytes = Vec::with_capacity(2 + values.len() + texts);
+    bytes.put_u16(values.len() as u16);
+    put_values(&mut bytes, &values);
+    bytes
+}
+
+fn values<'a>(number: &'a str, event: &Event) -> [Option<&'a str>; Role::ALL.len()] {
+    Role::ALL.map(|role| match role {
+        Role::EventId | Role::Payload => Some(number),
+        Role::AggregateType => Some(TOPICS[event.topic]),
+        Role::AggregateId => event.key.map(|key| KEYS[key]),
+        Role::Headers if event.harm == Harm::Unmappable => Some("{"),
+        _ => None,
+    })
+}
+
+fn put_values(bytes: &mut Vec<u8>, values: &[Option<&str>]) {
+    for text in values {
         match text {
-            None => bytes.put_u8(b'n'),
+            None => bytes.push(b'n'),
             Some(text) => {
-                bytes.put_u8(b't');
+                bytes.push(b't');
                 bytes.put_u32(text.len() as u32);
                 bytes.put_slice(text.as_bytes());
             }
         }
     }
-    bytes
 }
 
 impl Postgres {
-    pub fn new(timeout: Duration) -> Self {
+    pub fn new(timeout: Duration, between_invalidations: usize) -> Self {
         let start = 1 << 20;
         Postgres {
             disk: Disk {
@@ -286,6 +316,7 @@ impl Postgres {
             oldest: 0,
             requests: 0,
             timeout,
+            between_invalidations,
         }
     }
 
@@ -293,38 +324,45 @@ impl Postgres {
         let begins = self.disk.end + other_wal;
         let at = begins + 100 * (1 + changes.len() as u64);
         let end = at + 8;
-        let (commit, ended, when) = (
-            at.to_be_bytes(),
-            end.to_be_bytes(),
-            time(clock).to_be_bytes(),
-        );
+        let time = time(clock);
+        let giant = self.disk.added.map_or(0, |(_, length)| length);
+        let mut bytes = Vec::with_capacity(100 + 100 * changes.len() + giant);
         let mut frames = Vec::with_capacity(changes.len() + 4);
-        frames.push(frame(begins, clock, &[b"B", &commit, &when, &[0; 4]]));
-        let mut events = Vec::new();
-        let added = self.disk.added.as_ref().map(|(oid, _)| *oid);
-        for (id, name, added) in [(TABLE, "t", added), (OTHER, "other", None)] {
+        frames.push(Frame::Ready(frame(&mut bytes, begins, time, |bytes| {
+            bytes.put_u8(b'B');
+            bytes.put_u64(at);
+            bytes.put_i64(time);
+            bytes.put_u32(0);
+        })));
+        let mut events = Vec::with_capacity(changes.len());
+        let added = self.disk.added.map(|(oid, _)| oid);
+        let invalidations = self.disk.log.len() / (self.between_invalidations + 1);
+        for (id, added) in [(TABLE, added), (OTHER, None)] {
             let is_its = |change: &Change| match change {
                 Change::Row(..) => id == TABLE,
                 Change::Other => id == OTHER,
                 Change::Action(_) => false,
             };
             if changes.iter().any(is_its) {
-                frames.push(frame(0, clock, &[&relation(id, name, added)]));
+                frames.push(Frame::Relation(Description {
+                    id,
+                    added,
+                    invalidations,
+                }));
             }
         }
         for (n, change) in changes.iter().enumerate() {
-            let data = match change {
+            if let Change::Row(number, _) = change {
+                events.push(*number);
+                if self.disk.unpublished.is_some() {
+                    continue;
+                }
+            }
+            let data = |bytes: &mut Vec<u8>| match change {
                 Change::Row(number, event) => {
-                    events.push(*number);
-                    if self.disk.unpublished.is_some() {
-                        continue;
-                    }
-                    let added = self
-                        .disk
-                        .added
-                        .as_mut()
-                        .map(|(_, value)| std::mem::take(value));
-                    row(TABLE, *number, event, added)
+                    let added = self.disk.added.as_mut();
+                    let added = added.map(|(_, length)| std::mem::take(length));
+                    row(bytes, TABLE, *number, event, added);
                 }
                 Change::Other => {
                     let event = Event {
@@ -334,26 +372,32 @@ impl Postgres {
                         has_arrived: false,
                         is_ignored: false,
                     };
-                    row(OTHER, 0, &event, None)
+                    row(bytes, OTHER, 0, &event, None);
                 }
                 Change::Action(id) => {
-                    let mut message = b"M\x01".to_vec();
-                    message.put_u64(begins);
-                    message.put_slice(b"walpost.command\0");
+                    bytes.put_slice(b"M\x01");
+                    bytes.put_u64(begins);
+                    bytes.put_slice(b"walpost.command\0");
                     let content = format!("{{\"id\":{id}}}");
-                    message.put_u32(content.len() as u32);
-                    message.put_slice(content.as_bytes());
-                    message
+                    bytes.put_u32(content.len() as u32);
+                    bytes.put_slice(content.as_bytes());
                 }
             };
-            frames.push(frame(begins + 100 * n as u64, clock, &[&data]));
+            let start = begins + 100 * n as u64;
+            frames.push(Frame::Ready(frame(&mut bytes, start, time, data)));
         }
-        frames.push(frame(end, clock, &[b"C\0", &commit, &ended, &when]));
+        frames.push(Frame::Ready(frame(&mut bytes, end, time, |bytes| {
+            bytes.put_slice(b"C\0");
+            bytes.put_u64(at);
+            bytes.put_u64(end);
+            bytes.put_i64(time);
+        })));
         self.disk.end = end;
         self.disk.events += events.len();
         self.disk.log.push(Rc::new(Transaction {
             at,
             end,
+            bytes: bytes.into(),
             frames,
             events,
         }));
@@ -372,6 +416,7 @@ impl Postgres {
             heard: clock,
             said: clock,
             wants_reply: false,
+            described: Vec::new(),
         });
         self.last_pid
     }
@@ -405,6 +450,7 @@ impl Postgres {
         let session = self.sessions.iter_mut().find(|session| session.pid == pid);
         let session = session.expect("a connection that is open");
         (session.next, session.heard, session.said) = (Some((next, 0)), clock, clock);
+        session.described.clear();
         true
     }
 
@@ -483,7 +529,17 @@ impl Postgres {
                 (session.next, self.active) = (None, None);
                 return;
             }
-            link.buffer.push_back(transaction.frames[message].clone());
+            match &transaction.frames[message] {
+                Frame::Ready(at) => link.buffer.push_back(transaction.bytes.slice(at.clone())),
+                Frame::Relation(table) if session.described.contains(table) => {}
+                Frame::Relation(table) => {
+                    session.described.retain(|known| known.id != table.id);
+                    session.described.push(*table);
+                    let mut bytes = Vec::with_capacity(300);
+                    frame(&mut bytes, 0, time(clock), |bytes| relation(bytes, *table));
+                    link.buffer.push_back(bytes.into());
+                }
+            }
             message += 1;
             if message == transaction.frames.len() {
                 (next, message) = (next + 1, 0);

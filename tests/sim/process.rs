@@ -66,9 +66,10 @@ static MAPPINGS: LazyLock<[Arc<Mapping>; 2]> = LazyLock::new(|| {
     })
 });
 
-pub fn wall(clock: Duration) -> Timestamp {
-    let micros = BEGINNING * 1_000_000 + clock.as_micros() as i64;
-    Timestamp::from_microsecond(micros).expect("a time of this century")
+/// In whole microseconds, on a clock that is wrong by whole seconds.
+pub fn wall(clock: Duration, skew: SignedDuration) -> Timestamp {
+    let seconds = BEGINNING + clock.as_secs() as i64 + skew.as_secs();
+    Timestamp::new(seconds, clock.subsec_micros() as i32 * 1000).expect("a time of this century")
 }
 
 /// All that is not the publisher's own.
@@ -207,7 +208,7 @@ impl Process {
         self.moment = clock.max(self.moment + Duration::from_nanos(1));
         Now {
             instant: *ORIGIN + self.moment,
-            time: wall(clock) + self.skew,
+            time: wall(clock, self.skew),
         }
     }
 

@@ -16,6 +16,10 @@ impl Postgres {
         }
     }
 
+    pub fn has_undecodable(&self) -> bool {
+        !self.disk.undecodable.is_empty()
+    }
+
     /// Where the next transaction commits, if `walpost skip` would pass it.
     pub fn skippable(&self) -> Option<u64> {
         if self.lock.is_some() || self.server != Server::Up || !self.is_sound() {
