@@ -164,6 +164,9 @@ pub struct Setup {
     /// Otherwise `recover` and `skip` are single steps, and there is no `init` or `uninstall`.
     #[serde(default)]
     pub commands_take_steps: bool,
+    /// So many transactions come between two after which walsenders describe their tables again.
+    #[serde(default)]
+    pub between_invalidations: usize,
 }
 
 impl Setup {
@@ -179,6 +182,7 @@ impl Setup {
             timeout_seconds: dice.pick(&[6, 20, 60]),
             tells_limits: dice.one_in(2),
             commands_take_steps: !dice.one_in(4),
+            between_invalidations: dice.pick(&[5, 30, 1000]),
         }
     }
 
@@ -203,19 +207,14 @@ impl History {
         let faults = FAULTS.iter().filter(|_| dice.one_in(2)).copied();
         let mut kinds: Vec<(What, u32)> = faults.collect();
         kinds.extend(USUAL);
-        let sum: u32 = kinds.iter().map(|(_, weight)| weight).sum();
+        let mut lots = Vec::new();
+        for (what, weight) in kinds {
+            lots.resize(lots.len() + weight as usize, what);
+        }
         let count = dice.pick(&LENGTHS);
         let count = crate::number("SIMULATE_STEPS").map_or(count, |steps| steps as usize);
-        let step = |_| {
-            let mut at = dice.below(sum as usize) as u32;
-            let kind = kinds.iter().find(|(_, weight)| {
-                let is_it = at < *weight;
-                at = at.wrapping_sub(*weight);
-                is_it
-            });
-            // Few digits are easier to read.
-            Step(kind.expect("within the sum").0, dice.number() % 1_000_000)
-        };
+        // Few digits are easier to read.
+        let step = |_| Step(dice.pick(&lots), dice.number() % 1_000_000);
         let steps = (0..count).map(step).collect();
         History { setup, steps }
     }
@@ -307,7 +306,7 @@ impl World {
             setup: history.setup.clone(),
             clock: Duration::ZERO,
             dice: Dice::new(0),
-            postgres: Postgres::new(history.setup.timeout()),
+            postgres: Postgres::new(history.setup.timeout(), history.setup.between_invalidations),
             kafka: Rc::new(RefCell::new(kafka)),
             trace: Trace(traced.then(Vec::new)),
             commands: Commands::default(),
@@ -337,13 +336,14 @@ impl World {
     }
 
     fn has_failed(&mut self) -> bool {
-        if let Some(told) = &mut self.kafka.borrow_mut().told {
+        let mut kafka = self.kafka.borrow_mut();
+        if let Some(told) = &mut kafka.told {
             for text in told.drain(..) {
                 self.trace.say(self.clock, "kafka", || text);
             }
         }
-        if self.fault.is_none() {
-            self.fault = self.kafka.borrow_mut().fault.take();
+        if kafka.fault.is_some() && self.fault.is_none() {
+            self.fault = kafka.fault.take();
         }
         self.fault.is_some()
     }
@@ -362,7 +362,9 @@ impl World {
         if let Some(epoch) = self.postgres.announced.take() {
             self.announce(number, epoch);
         }
-        self.skip();
+        if self.postgres.has_undecodable() {
+            self.skip();
+        }
         result
     }
 
@@ -546,11 +548,11 @@ impl World {
             What::Resend => self.resend(),
             What::Alter => {
                 let oid = self.dice.pick(&[None, Some(TEXT), Some(INT8)]);
-                self.postgres.disk.added = oid.map(|oid| (oid, Vec::new()));
+                self.postgres.disk.added = oid.map(|oid| (oid, 0));
             }
             // Copies of a megabyte take as long as a whole history.
             What::Giant if !self.dice.one_in(8) => {}
-            What::Giant => self.postgres.disk.added = Some((TEXT, vec![b'x'; GIANT + 1])),
+            What::Giant => self.postgres.disk.added = Some((TEXT, GIANT + 1)),
             What::Unpublish => {
                 self.trace
                     .say(clock, "postgres", || "no longer publishes the table".into());
