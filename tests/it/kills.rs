@@ -42,6 +42,12 @@ const RECOVER: &[&str] = &[
     "INTO walpost.slot AS s (slot, state, system_identifier",
 ];
 
+const UNINSTALL: &[&str] = &[
+    "pg_drop_replication_slot(slot_name)",
+    "DROP PUBLICATION",
+    "DELETE FROM walpost.slot",
+];
+
 const TAKE_OVER: &[&str] = &[
     "hashtext('walpost.slot')",
     "hashtext('walpost'), ",
@@ -231,6 +237,95 @@ fn recover_killed_at_any_place_misses_nothing_on_every_version() {
         scene.insert("a", 1);
         println!("{side:?} {words:?}: {}", scene.judge(7));
     }
+}
+
+#[test]
+fn uninstall_killed_at_any_of_its_changes_is_finished_by_the_next() {
+    let kafka = Breakable::take();
+    let place = Place::new(&kafka);
+    // Not by the proxy, which is to see the statements of `uninstall` alone.
+    let (scene, walpost) = (&place.scene, &place.scene.walpost());
+    let uninstall = ["uninstall", "--yes"];
+    let mut wanted = Vec::new();
+    let mut publishes = |ids: Vec<String>| {
+        wanted.extend(ids);
+        let mut run = scene.started(walpost);
+        scene.wait_confirmed(60);
+        run.stop(0);
+        scene.wait_no_walsender();
+    };
+    walpost.init();
+    for (words, side) in each(UNINSTALL) {
+        println!("{side:?} {words:?}");
+        let unpublished = scene.insert("a", 1);
+        place.kill_at(&uninstall, words, side);
+        if words == UNINSTALL[0] {
+            publishes(unpublished);
+        } else if side == Side::After {
+            walpost.run_to_end().expect(4, &["walpost init"]);
+        } else {
+            walpost.run_to_end().expect(4, &["walpost recover"]);
+            let recover = walpost.command(&["recover", "--dry-run"]);
+            match words {
+                "DROP PUBLICATION" => recover.expect(0, &["would publish"]),
+                _ => recover.expect(4, &["CREATE PUBLICATION"]),
+            };
+        }
+        walpost.command(&uninstall).expect(0, &[]);
+        assert_eq!((scene.slot(), place.state()), (None, None));
+        assert!(scene.sql.rows("SELECT 1 FROM pg_publication").is_empty());
+        walpost.init();
+        place.is_ready();
+        publishes(scene.insert("a", 1));
+    }
+    place.is_whole(&[UNINSTALL]);
+    let arrived = scene.records();
+    let arrived: Vec<_> = arrived.iter().map(|record| record.event_id()).collect();
+    assert_eq!(arrived, wanted);
+}
+
+#[test]
+fn skip_killed_before_or_after_it_moves_the_slot_passes_its_transaction_and_no_other() {
+    const ADVANCE: &str = "pg_replication_slot_advance";
+    let kafka = Breakable::take();
+    let place = Place::new(&kafka);
+    let (scene, walpost) = (&place.scene, &place.walpost);
+    walpost.init();
+    scene.undecodable_type();
+    scene.insert_row(&[("bad", "'7'")]);
+    let wanted = scene.insert("a", 2);
+    let named = || {
+        let mut run = walpost.start();
+        run.wait_says("walpost skip --transaction ", 60);
+        run.kill();
+        scene.wait_no_walsender();
+        run.named_transaction()
+    };
+    let at = named();
+    let skip = ["skip", "--transaction", &at, "--reason", "broken"];
+    let is_passed_when_killed = |side| {
+        place.kill_at(&skip, ADVANCE, side);
+        scene.wait_no_walsender();
+        scene.confirmed() > at.parse().expect("an LSN")
+    };
+    let letters = "SELECT error_class || ' ' || position_lsn FROM walpost.dead_letter";
+    let letter = [format!("skipped {at}")];
+
+    assert!(!is_passed_when_killed(Side::Before));
+    assert_eq!(scene.sql.column(letters), letter);
+    assert_eq!(named(), at, "the letter alone passes nothing");
+
+    // The first advance fails if the server has not let go of the slot yet.
+    until("the next skip moves the slot", 60, || {
+        is_passed_when_killed(Side::After).then_some(())
+    });
+    walpost.command(&skip).expect(1, &["is already after it"]);
+    let _run = scene.started(walpost);
+    scene.wait_confirmed(60);
+    let arrived = scene.records();
+    let arrived: Vec<_> = arrived.iter().map(|record| record.event_id()).collect();
+    assert_eq!(arrived, wanted);
+    assert_eq!(scene.sql.column(letters), letter);
 }
 
 #[test]

@@ -1,7 +1,15 @@
 //! The slot from its beginning to its end: failover, draining, skipping, uninstall.
 
+use std::process::Command;
+
 use crate::harness::{
-    Scene, kafka::Kafka, kafka_server::Breakable, pass, postgres::Cluster, until,
+    Scene,
+    kafka::Kafka,
+    kafka_server::Breakable,
+    pass,
+    postgres::{Cluster, bin},
+    process::Process,
+    until,
 };
 
 fn major(scene: &Scene) -> i64 {
@@ -51,6 +59,30 @@ fn drain_ends_when_all_that_was_committed_is_confirmed_on_every_version() {
 
     scene.drop_slot();
     walpost.command(&["drain"]).expect(4, &["missing"]);
+}
+
+#[test]
+fn drain_refuses_a_slot_that_another_program_moves_past_unpublished_rows() {
+    let scene = Scene::new();
+    let walpost = scene.walpost();
+    walpost.init();
+    scene.insert("a", 1);
+    let tag = &scene.tag;
+    // It confirms what it reads, once a second.
+    let mut other = Command::new(bin("pg_recvlogical"));
+    other
+        .args(["--dbname", &scene.server.url(tag), "--slot", tag])
+        .args(["--start", "--file=-", "--option=proto_version=1"])
+        .arg(format!("--option=publication_names={tag}"))
+        .args(["--fsync-interval=1", "--status-interval=1"]);
+    let log = walpost.folder.join("other.log");
+    let _other = Process::start(&mut other, &log, &log, "KILL").expect("start pg_recvlogical");
+    until("the other one reads the slot", 60, || {
+        scene.slot()?.active_pid
+    });
+    walpost
+        .command(&["drain"])
+        .expect(4, &["was moved, or dropped", "walpost recover"]);
 }
 
 #[test]
@@ -407,6 +439,9 @@ fn one_transaction_that_cannot_be_decoded_is_named_and_passed_on_every_version()
     );
     run.stop(0);
     scene.observe();
+    // Only 14 sends a transaction without changes; `skip` has to read past it.
+    scene.sql.run("CREATE TABLE unpublished AS SELECT 1");
+    assert_eq!(scene.observed().is_empty(), major(&scene) > 14);
     let id = scene.insert("c", 1).remove(0);
     let at = scene.positions()[&id].commit.to_string();
     skip(&at).expect(1, &["can be decoded"]);

@@ -1,10 +1,17 @@
 //! Topics that are missing or forbidden: their rows wait and are named, other topics flow.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use anyhow::ensure;
+use rdkafka::{
+    ClientConfig,
+    producer::{FutureProducer, FutureRecord, Producer as _},
+};
 use serde_json::Value;
 
-use crate::harness::{Scene, Walpost, always, services, until};
+use crate::harness::{
+    Scene, Walpost, always, block_on, kafka_server::Breakable, services, until, uuid,
+};
 
 #[test]
 fn rows_of_an_unknown_topic_wait_named_while_others_flow() {
@@ -121,6 +128,63 @@ fn rows_of_a_topic_deleted_under_it_wait_until_it_is_there_again() {
     scene.kafka.create(&topic, 2, &[]);
     scene.judge(73);
     run.assert_alive();
+}
+
+/// The simulator's model says that this may happen. The client can refresh its metadata by itself at any moment, so an
+/// attempt may miss it.
+#[test]
+fn a_producer_goes_on_as_before_when_its_topic_grows_or_is_created_again() {
+    let way = Breakable::take();
+    until("a producer goes on as before", 60, || {
+        let topic = format!("it{}.order", &uuid()[..8]);
+        let seen = grow_and_create_again(&way, &topic);
+        way.kafka().delete(&[topic]);
+        seen.inspect_err(|instead| println!("{instead}")).ok()
+    });
+}
+
+/// The error tells what the producer did instead of going on as before.
+fn grow_and_create_again(way: &Breakable, topic: &str) -> anyhow::Result<()> {
+    let (kafka, limit) = (way.kafka(), Duration::from_secs(60));
+    let create = |partitions| {
+        kafka.create(topic, partitions, &[]);
+        // An error of a partition that is not there yet would make the producer refresh.
+        until("the topic is empty", 60, || {
+            (kafka.count(topic)? == 0).then_some(())
+        });
+    };
+    create(1);
+    let producer: FutureProducer = ClientConfig::new()
+        .set("bootstrap.servers", &kafka.brokers)
+        .set("enable.idempotence", "true")
+        .set("partitioner", "murmur2")
+        .set("message.timeout.ms", "60000")
+        .create()?;
+    // Of two partitions, "a" belongs to the first and "d" to the second.
+    let arrives = |key: &str, wanted: i32| {
+        let record = FutureRecord::to(topic).key(key).payload("{}");
+        let sent = block_on(producer.send(record, limit));
+        let partition = sent.map_err(|(error, _)| error)?.partition;
+        ensure!(partition == wanted, "{key} is in partition {partition}");
+        Ok(())
+    };
+    arrives("d", 0)?;
+    kafka.grow(topic, 2);
+    arrives("d", 0)?;
+    producer.client().fetch_metadata(Some(topic), limit)?;
+    arrives("d", 1)?;
+
+    let (known, _) = way.batches(topic).first(0).expect("a batch");
+    kafka.delete(&[topic.to_owned()]);
+    until("the topic is gone", 60, || {
+        (!kafka.exists(topic)).then_some(())
+    });
+    create(2);
+    arrives("a", 0)?;
+    // The old partition had its numbers 0 and 1.
+    let first = way.batches(topic).first(0);
+    ensure!(first == Some((known, 2)), "{first:?} follows {known}");
+    Ok(())
 }
 
 #[test]

@@ -13,6 +13,8 @@ struct Batch {
     first: i64,
     last: i64,
     producer: i64,
+    /// Its producer's number for its first record.
+    sequence: i32,
     /// Where it is in its file.
     starts: u64,
 }
@@ -55,6 +57,12 @@ impl Batches {
         let batch = batches[next.checked_sub(1)?];
         (offset <= batch.last).then_some(batch.producer)
     }
+
+    /// Producer and sequence number of a partition's first record.
+    pub fn first(&self, partition: i32) -> Option<(i64, i32)> {
+        let batch = self.0.get(&partition)?.first()?;
+        Some((batch.producer, batch.sequence))
+    }
 }
 
 /// Takes the last batch from a partition's only segment.
@@ -93,6 +101,7 @@ fn segment(file: &Path, batches: &mut Vec<Batch>) {
             first,
             last: first + i64::from(int(23)),
             producer: long(43),
+            sequence: int(53),
             starts,
         });
         let rest = BEFORE_LENGTH + length - HEADER as i64;

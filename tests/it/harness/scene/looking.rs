@@ -94,15 +94,20 @@ impl Scene {
         ));
     }
 
-    /// Event id → position, by the server's own decoding.
-    pub fn positions(&self) -> HashMap<String, Position> {
+    /// The messages of pgoutput since `observe`.
+    pub fn observed(&self) -> Vec<Vec<u8>> {
         let query = format!(
             "SELECT data FROM pg_logical_slot_peek_binary_changes('{0}_seen', NULL, NULL, 'proto_version', '1', 'publication_names', '{0}', 'messages', 'true')",
             self.tag
         );
-        let mut found = HashMap::new();
         let rows = self.sql.typed(&query);
-        learn_positions(rows.iter().map(|row| row.get(0)), &mut found);
+        rows.iter().map(|row| row.get(0)).collect()
+    }
+
+    /// Event id → position, by the server's own decoding.
+    pub fn positions(&self) -> HashMap<String, Position> {
+        let mut found = HashMap::new();
+        learn_positions(self.observed().iter().map(Vec::as_slice), &mut found);
         found
     }
 
