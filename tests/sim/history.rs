@@ -95,6 +95,8 @@ pub enum What {
     Init,
     Uninstall,
     Drain,
+    /// Time stands still, and each question of a publisher is answered at once.
+    Rest,
 }
 
 const USUAL: [(What, u32); 4] = [
@@ -104,7 +106,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 34] = [
+const FAULTS: [(What, u32); 35] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -139,6 +141,7 @@ const FAULTS: [(What, u32); 34] = [
     (What::Init, 2),
     (What::Uninstall, 3),
     (What::Drain, 4),
+    (What::Rest, 8),
 ];
 
 /// Steps of a history: about 1,000 on average.
@@ -167,6 +170,9 @@ pub struct Setup {
     /// So many transactions come between two after which walsenders describe their tables again.
     #[serde(default)]
     pub between_invalidations: usize,
+    /// The limit on bytes in flight is that of a few rows.
+    #[serde(default)]
+    pub has_few_bytes: bool,
 }
 
 impl Setup {
@@ -183,7 +189,12 @@ impl Setup {
             tells_limits: dice.one_in(2),
             commands_take_steps: !dice.one_in(4),
             between_invalidations: dice.pick(&[5, 30, 1000]),
+            has_few_bytes: dice.one_in(5),
         }
+    }
+
+    pub fn in_flight_bytes(&self) -> u64 {
+        if self.has_few_bytes { 3000 } else { 1 << 20 }
     }
 
     pub fn timeout(&self) -> Duration {
@@ -436,6 +447,7 @@ impl World {
                     self.pass(SECOND / 2);
                 }
             }
+            What::Rest => self.with(one, Process::rest),
             What::Operate => self.operate(),
             What::Kill => self.with(one, |process, outside| {
                 outside.say(one, || "is killed".into());

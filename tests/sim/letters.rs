@@ -285,7 +285,7 @@ impl Letters {
                 place: letter.place,
                 status: letter.status,
                 failed: letter.class.is_some(),
-                bytes: 10,
+                bytes: 200,
             }
         };
         let candidates: Vec<_> = open.iter().map(candidate).collect();

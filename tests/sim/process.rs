@@ -23,7 +23,7 @@ use walpost::{
         },
         ledger::Seq,
         position::Lsn,
-        record::{column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
+        record::{GIANT, column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
             DeadLetterState, Enqueue, Sender,
             lane::TopicState,
@@ -247,7 +247,7 @@ impl Process {
             server_shutdown_grace: 10 * SECOND,
             shutdown_grace: 10 * SECOND,
             in_flight_rows: setup.in_flight_rows,
-            in_flight_bytes: 1 << 20,
+            in_flight_bytes: setup.in_flight_bytes(),
             setup_retry_for: 20 * SECOND,
             keep_resolved: 300 * SECOND,
             copies: false,
@@ -258,7 +258,7 @@ impl Process {
             setup.max_held_rows,
             Guard::new(1000, 60 * SECOND),
             setup.in_flight_rows,
-            1 << 20,
+            setup.in_flight_bytes(),
         );
         let now = self.now(outside.clock);
         let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
@@ -399,6 +399,18 @@ impl Process {
             | self.write(outside)
             | self.ask(outside)
             | self.report(outside)
+    }
+
+    /// Without time, rows or reports the questions have to end: otherwise the real loop would spin. Each dead letter may
+    /// take a few.
+    pub fn rest(&mut self, outside: &mut Outside) {
+        let letters = &outside.postgres.disk.letters;
+        let most =
+            20 + 2 * (letters.rows.len() + letters.resends.len() + outside.setup.in_flight_rows);
+        let mut answer = || self.check(outside) | self.write(outside) | self.ask(outside);
+        if (0..most).all(|_| answer()) {
+            outside.blame(format!("hot: publisher {} asks without end", self.number));
+        }
     }
 
     fn start(&mut self, outside: &mut Outside) -> bool {
@@ -795,6 +807,15 @@ impl Process {
         let (rows, room) = (self.core().ledger.rows(), 3 * outside.setup.in_flight_rows);
         if rows > room {
             outside.blame(format!("{rows} rows are in flight, with room for {room}"));
+        }
+        // Of the stream's rows. A giant one is taken whatever the limit is.
+        let ledger = &self.core().ledger;
+        let bytes = ledger.bytes() - ledger.letter_bytes();
+        let room = outside.setup.in_flight_bytes();
+        if bytes > room && bytes < GIANT as u64 {
+            outside.blame(format!(
+                "bytes: {bytes} are in flight, with room for {room}"
+            ));
         }
         for command in commands.drain(..) {
             self.carry_out(outside, command);
