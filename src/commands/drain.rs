@@ -114,6 +114,10 @@ async fn wait(
     let target = drain.begin().await?;
     loop {
         let mut seen = drain.query().await?;
+        if is_drained(&seen.facts, names, target).is_err() {
+            // The slot is read a moment later than the reserve, and a publisher may have raised both in between.
+            seen = drain.query().await?;
+        }
         let done = is_drained(&seen.facts, names, target)?;
         if done {
             let letters = operator::open_of(&drain.client, &names.slot).await;
@@ -135,7 +139,10 @@ pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool,
     // Another program may have moved the slot there. Not checked earlier: after a promotion the record can be older than
     // the slot, until a publisher takes over.
     unmoved(facts, names)?;
-    Ok(true)
+    // Within the reserve only a publisher can tell: it reads on from there, or has written the position down.
+    let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
+    let noted = facts.record.as_ref().and_then(|r| r.confirmed_lsn);
+    Ok(reader.is_some_and(|name| name.starts_with("walpost:")) || noted >= Some(target))
 }
 
 struct Drain<'a> {
@@ -255,5 +262,18 @@ mod tests {
         facts.record.as_mut().unwrap().reserved_lsn = Some(Lsn::new(confirmed.bytes() - 1));
         let stop = is_drained(&facts, &names(), confirmed).unwrap_err();
         assert_eq!(stop.exit, Exit::Slot);
+    }
+
+    #[test]
+    fn a_position_that_no_publisher_stands_for_is_not_drained() {
+        let mut facts = facts();
+        let confirmed = facts.confirmed().unwrap();
+        facts.holder.as_mut().unwrap().application = Some("pg_recvlogical".into());
+        assert!(!is_drained(&facts, &names(), confirmed).unwrap());
+        facts.holder = None;
+        assert!(!is_drained(&facts, &names(), confirmed).unwrap());
+        // As after a clean stop.
+        facts.record.as_mut().unwrap().confirmed_lsn = Some(confirmed);
+        assert!(is_drained(&facts, &names(), confirmed).unwrap());
     }
 }

@@ -76,8 +76,8 @@ pub fn unfinished(record: &Record, slot: &str) -> Result<(), Stop> {
     }
     Err(stop!(
         Exit::Slot,
-        "slot {slot} is not ready (its creation was interrupted; state {state} in walpost.slot): run `walpost init` again, or `walpost recover` \
-         if that was interrupted"
+        "slot {slot} is not ready (its creation was interrupted, state {state} in walpost.slot): run `walpost init` if that or \
+         `walpost recover --accept-gap` was interrupted, otherwise `walpost recover` again"
     ))
 }
 

@@ -35,7 +35,7 @@ impl World {
         let disk = &self.postgres.disk;
         if self.postgres.is_read() {
             let missed = disk.installed.unpublished_from..disk.events;
-            self.kafka.borrow_mut().unordered.extend(missed);
+            self.kafka.borrow_mut().overtaken.extend(missed);
         }
     }
 
@@ -64,10 +64,14 @@ impl World {
     /// Before the verdict, for which an event without a key must arrive, in any order. Returns a fault that it would miss then.
     pub fn apply_excuses(&mut self) -> Option<String> {
         let kafka = &mut *self.kafka.borrow_mut();
-        for event in &kafka.unordered {
+        let repeats_end = self.repeat_cut_at.is_none()
+            && kafka.cut_short.is_empty()
+            && kafka.unordered.is_empty();
+        let stale = repeats_end.then(|| last_arrivals(kafka)).flatten();
+        for event in kafka.unordered.iter().chain(&kafka.overtaken) {
             kafka.events[*event].key = None;
         }
-        let fault = first_arrivals(kafka);
+        let fault = stale.or_else(|| first_arrivals(kafka));
         for event in &kafka.cut_short {
             kafka.events[*event].key = None;
         }
@@ -97,4 +101,24 @@ fn first_arrivals(kafka: &Kafka) -> Option<String> {
         (is_first && number < *newest)
             .then(|| format!("order: event {number} first arrives after {newest}"))
     })
+}
+
+/// Rows that a publication left out come late, but all later ones follow them once more.
+fn last_arrivals(kafka: &Kafka) -> Option<String> {
+    kafka.overtaken.first()?;
+    let mut keys = [[(0, 0); KEYS.len()]; TOPICS.len()];
+    for arrival in kafka.arrivals.iter().filter(|arrival| !arrival.is_late) {
+        let event = kafka.events[arrival.event];
+        if let Some(key) = event.key.filter(|_| !event.is_ignored) {
+            let (last, newest) = &mut keys[event.topic][key];
+            (*last, *newest) = (arrival.event, arrival.event.max(*newest));
+        }
+    }
+    let (last, newest) = keys
+        .iter()
+        .flatten()
+        .find(|(last, newest)| last != newest)?;
+    Some(format!(
+        "stale: event {last} is the last of its key, not {newest}"
+    ))
 }

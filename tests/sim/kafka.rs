@@ -140,6 +140,8 @@ pub struct Kafka {
     pub before_failover: usize,
     /// Events that must arrive, but whose order is not promised.
     pub unordered: BTreeSet<usize>,
+    /// The same for those that the publication left out. Later events follow them once more.
+    pub overtaken: BTreeSet<usize>,
     /// Events that arrived, and whose repeat an operator may have ended half-way.
     pub cut_short: BTreeSet<usize>,
     /// Ignored events that may arrive: an operator requested their rows.
@@ -221,6 +223,7 @@ impl Kafka {
             resent: Vec::new(),
             before_failover: 0,
             unordered: BTreeSet::new(),
+            overtaken: BTreeSet::new(),
             cut_short: BTreeSet::new(),
             requested_again: BTreeSet::new(),
             topics: TOPICS.map(|_| Topic::new()),

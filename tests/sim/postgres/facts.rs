@@ -30,6 +30,7 @@ static WHOLE: LazyLock<SlotFacts> = LazyLock::new(|| {
         "server": {"version": "17", "version_num": 170_000, "system_identifier": "1", "timeline": 1, "in_recovery": false,
             "synchronous_standby_names": ""},
         "slot": {"plugin": "pgoutput", "database": "app", "active": false, "wal_status": "reserved"},
+        "holder": {"pid": 1, "application": "walpost:walpost"},
         "tables": [{"table": {"oid": TABLE, "kind": "r", "partition": false, "columns": []},
             "published": {"names_table": true, "names_root": false, "fingerprint": 0}}],
         "publication": {"insert": true, "update": false, "delete": false, "truncate": false, "all_tables": false, "via_root": true,
@@ -54,6 +55,7 @@ impl Postgres {
                 None => {}
             }
         }
+        facts.holder.take_if(|_| !self.is_read());
         facts.publication.take_if(|_| !installed.has_publication);
         let published = &mut facts.tables[0].published;
         published.take_if(|_| !installed.has_publication);
