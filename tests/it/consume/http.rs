@@ -15,7 +15,8 @@ use openssl::ssl::{SslAcceptor, SslMethod};
 
 use super::Shop;
 use crate::harness::{
-    Run, block_on, certificates::issue, free_port, not_run, pass, services, until,
+    Run, block_on, certificates::issue, free_port, not_run, pass, postgres::url, services,
+    sql::quote, until,
 };
 use futures_util::future::join_all;
 
@@ -379,21 +380,25 @@ fn applies_once(language: &str, file: &str, start: impl FnOnce(&Path) -> Command
         tables.expect("tables")
     ));
     let (host, at) = server.address();
-    let password = server.publisher_password();
+    // A role of its own: Go's driver refuses the few rounds with which the publisher's password is stored.
+    let (user, password) = (database, server.publisher_password());
+    shop.scene.sql.run(&format!(
+        "CREATE ROLE {user} LOGIN PASSWORD {} IN ROLE {role}",
+        quote(Some(&password))
+    ));
+    let url = url(user, &password, &host, at, database);
     let mut command = start(folder.path());
     command
         .current_dir(folder.path())
-        .env(
-            "DATABASE_URL",
-            format!("{}?sslmode=disable", server.url(database)),
-        )
+        .env("DATABASE_URL", format!("{url}?sslmode=disable"))
         .env(
             "JDBC_URL",
-            format!("jdbc:postgresql://{host}:{at}/{database}?user={role}&password={password}"),
+            format!("jdbc:postgresql://{host}:{at}/{database}?user={user}&password={password}"),
         );
     let receiver = Receives(command.spawn().expect("start the receiver"));
     send_twice(&shop, &mut shop.consume());
     drop(receiver);
+    shop.scene.sql.run(&format!("DROP ROLE {user}"));
     let sold = shop
         .scene
         .sql
