@@ -45,7 +45,7 @@ TOML
 start_part() {
   case $1 in
     publisher) "$binary" --config "$config" run >> "$work/walpost.log" 2>&1 {lock}>&- & ;;
-    receiver) (cd "$work" && exec python3 "$work/receiver.py" >> "$work/receiver.log" 2>&1 {lock}>&-) & ;;
+    receiver) (cd "$work" && exec python3 -u "$work/receiver.py" >> "$work/receiver.log" 2>&1 {lock}>&-) & ;;
     *) "$binary" --config "$work/$1.toml" consume >> "$work/$1.log" 2>&1 {lock}>&- & ;;
   esac
   part[$1]=$!
@@ -116,7 +116,7 @@ for row in sqlite3.connect(sys.argv[1]).execute("SELECT article, count FROM sold
 stop_orders() {
   local consumer
   for consumer in inventory projection; do stop_process --config "$work/$consumer.toml" TERM KILL; done
-  stop_process python3 "$work/receiver.py" TERM KILL
+  stop_process -u "$work/receiver.py" TERM KILL
 }
 
 forget_orders() {
