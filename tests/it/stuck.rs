@@ -121,7 +121,7 @@ fn a_connection_that_falls_silent_at_a_statement_is_given_up() {
 
 /// The places are all that a publisher is seen to send when it connects again and writes a dead letter.
 #[test]
-#[ignore = "some ninety scenes: before a release"]
+#[ignore = "takes minutes: run it before a release"]
 fn a_connection_that_falls_silent_at_any_statement_is_given_up() {
     let (_, statements) = lives_on(When::AllAndLetter, "no statement has this", Side::Before);
     let sides = |words| [Side::Before, Side::After].map(|side| (words, side));

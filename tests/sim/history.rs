@@ -167,7 +167,7 @@ pub struct Setup {
     /// Otherwise `recover` and `skip` are single steps, and there is no `init` or `uninstall`.
     #[serde(default)]
     pub commands_take_steps: bool,
-    /// So many transactions come between two after which walsenders describe their tables again.
+    /// The number of transactions after which walsenders describe their tables again.
     #[serde(default)]
     pub between_invalidations: usize,
     /// The limit on bytes in flight is that of a few rows.

@@ -281,7 +281,7 @@ impl Held {
         }
     }
 
-    /// The stream has not been read so far: the next poll wakes it.
+    /// The stream has not reached its position yet. The next poll wakes it.
     pub fn waits_for_stream(&mut self, of: &HoldKey) {
         if let Some(hold) = self.get_mut(of) {
             hold.step = Step::Waits;

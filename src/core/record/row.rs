@@ -73,7 +73,7 @@ pub struct OutboxRow<'a> {
     tuple: Tuple<'a>,
     /// Not the values themselves: those are three times as much to fill and to move.
     near: [Place; NEAR],
-    /// So many of them were found.
+    /// The number of entries of `near` that are valid.
     found: usize,
 }
 

@@ -64,7 +64,7 @@ const COUNT_HOLDS: Duration = Duration::from_secs(5);
 /// How long the brokers are asked about a missing topic for which no event waits.
 const MISSED_FOR: Duration = Duration::from_secs(600);
 
-/// So many names are compared sooner than one is hashed.
+/// Up to this number of topics, comparing their names is faster than hashing one.
 const FEW: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use crate::postgres::{Change, NAMES};
 pub enum Drain {
     #[default]
     Begin,
-    /// `events`: so many were committed when it began.
+    /// `events`: the number of events committed when it began.
     Look { target: Lsn, events: usize },
 }
 

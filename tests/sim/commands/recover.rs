@@ -19,7 +19,7 @@ use crate::postgres::{NAMES, Rows};
 pub enum Flag {
     None,
     All,
-    /// `--since` a position so many bytes before the one that is known. A later one would give events up.
+    /// `--since`, as a distance in bytes before the known position. A later position would give events up.
     Since(u64),
     AcceptGap,
 }
