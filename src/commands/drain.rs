@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::{Client, types::Type};
 
-use super::{output::Out, status::publisher};
+use super::{output::Out, progress::is_running, status::publisher};
 use crate::{
     cli,
     config::Config,
@@ -75,12 +75,20 @@ pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::
         open_dead_letters: seen.letters,
     })?;
     if !drained {
+        let missing = match seen.left(target) {
+            _ if seen.facts.to_publish().is_some() => {
+                "rows of the table are still to be published".into()
+            }
+            0 => format!(
+                "it has passed {target}, but only a running `walpost run` can tell who confirmed that"
+            ),
+            bytes => format!("{bytes} bytes of WAL up to {target} are not confirmed"),
+        };
         return Err(stop!(
             Exit::Grace,
-            "slot {} is not drained after {:?}: {} bytes of WAL up to {target} are not confirmed{}. `walpost status` shows the progress",
+            "slot {} is not drained after {:?}: {missing}{}. `walpost status` shows the progress",
             names.slot,
             options.timeout,
-            seen.left(target),
             seen.trouble()
         )
         .into());
@@ -133,16 +141,19 @@ async fn wait(
 
 /// All that was committed up to `target` is in Kafka or a dead letter. Rows in flight are later ones then.
 pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool, Stop> {
-    if facts.confirmed() < Some(target) || facts.to_publish().is_some() {
-        return Ok(false);
+    let is_reached = facts.confirmed() >= Some(target) && facts.to_publish().is_none();
+    // Another program may have moved the slot. After a promotion the record can be older than the slot, until a publisher
+    // takes over.
+    if is_reached || facts.former_timeline().is_none() {
+        unmoved(facts, names)?;
     }
-    // Another program may have moved the slot there. Not checked earlier: after a promotion the record can be older than
-    // the slot, until a publisher takes over.
-    unmoved(facts, names)?;
     // Within the reserve only a publisher can tell: it reads on from there, or has written the position down.
     let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
+    let slot = reader.and_then(|name| name.strip_prefix("walpost:"));
+    // The server cuts an application's name to 63 bytes.
+    let is_publisher = slot.is_some_and(|slot| slot == names.slot.get(..55).unwrap_or(&names.slot));
     let noted = facts.record.as_ref().and_then(|r| r.confirmed_lsn);
-    Ok(reader.is_some_and(|name| name.starts_with("walpost:")) || noted >= Some(target))
+    Ok(is_reached && (is_publisher || noted >= Some(target)))
 }
 
 struct Drain<'a> {
@@ -156,6 +167,8 @@ struct Drain<'a> {
 struct Seen {
     facts: SlotFacts,
     publisher: Option<PublisherPart>,
+    /// A publisher is connected. It does not read the slot while it publishes rows of the table.
+    has_session: bool,
     /// Events in open dead letters, counted once nothing else is left.
     letters: Option<i64>,
 }
@@ -200,6 +213,7 @@ impl Drain<'_> {
         Ok(Seen {
             facts,
             publisher,
+            has_session: is_running(&self.client, &self.names.slot).await?,
             letters: None,
         })
     }
@@ -209,7 +223,7 @@ impl Seen {
     /// No publisher reads the slot, and none is about to read it again.
     fn is_idle(&self) -> bool {
         let active = self.facts.slot.as_ref().is_some_and(|slot| slot.active);
-        !active && self.publisher.is_none()
+        !active && !self.has_session && self.publisher.is_none()
     }
 
     fn confirmed(&self) -> Option<Lsn> {
@@ -262,14 +276,29 @@ mod tests {
         facts.record.as_mut().unwrap().reserved_lsn = Some(Lsn::new(confirmed.bytes() - 1));
         let stop = is_drained(&facts, &names(), confirmed).unwrap_err();
         assert_eq!(stop.exit, Exit::Slot);
+        // Also if that was before the command began.
+        let later = Lsn::new(confirmed.bytes() + 1);
+        let stop = is_drained(&facts, &names(), later).unwrap_err();
+        assert_eq!(stop.exit, Exit::Slot);
+    }
+
+    #[test]
+    fn a_publisher_is_known_by_a_name_that_the_server_has_cut() {
+        let (mut facts, mut names) = (facts(), names());
+        names.slot = "s".repeat(63);
+        let application = format!("walpost:{}", names.slot);
+        facts.holder.as_mut().unwrap().application = Some(application[..63].into());
+        assert!(is_drained(&facts, &names, facts.confirmed().unwrap()).unwrap());
     }
 
     #[test]
     fn a_position_that_no_publisher_stands_for_is_not_drained() {
         let mut facts = facts();
         let confirmed = facts.confirmed().unwrap();
-        facts.holder.as_mut().unwrap().application = Some("pg_recvlogical".into());
-        assert!(!is_drained(&facts, &names(), confirmed).unwrap());
+        for other in ["pg_recvlogical", "walpost:skip"] {
+            facts.holder.as_mut().unwrap().application = Some(other.into());
+            assert!(!is_drained(&facts, &names(), confirmed).unwrap());
+        }
         facts.holder = None;
         assert!(!is_drained(&facts, &names(), confirmed).unwrap());
         // As after a clean stop.

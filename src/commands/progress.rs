@@ -86,8 +86,9 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
     Ok(())
 }
 
-async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
-    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE application_name = 'walpost:' || $1)";
+/// A publisher of this slot has a session.
+pub async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
+    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE application_name = pg_catalog.left('walpost:' || $1, 63))";
     let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
     Ok(rows.map_err(setup::explain)?[0].try_get(0)?)
 }
