@@ -7,7 +7,7 @@ mod slot;
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use self::report::{Initialised, Report};
@@ -41,8 +41,6 @@ use crate::{
     },
     stop,
 };
-
-const POLL_EVERY: Duration = Duration::from_millis(200);
 
 pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Result<Exit> {
     if config.outbox.is_empty() {
@@ -107,34 +105,14 @@ impl Init {
         })
     }
 
-    /// One init at a time in a database. Held until the connection ends; waiting for it by trying
-    /// keeps no snapshot open.
+    /// Waits for other commands. From here on `--timeout` also limits the wait for each of the server's locks.
     pub async fn lock(&self) -> anyhow::Result<()> {
         let lock_timeout = format!("SET lock_timeout = {}", self.within.timeout.as_millis());
         self.client
             .batch_execute(&lock_timeout)
             .await
             .map_err(explain)?;
-        let keys = "pg_catalog.hashtext('walpost.init'), 0";
-        let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
-        loop {
-            let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-            if rows[0].try_get(0)? {
-                return Ok(());
-            }
-            if Instant::now() >= self.within.deadline {
-                let rows = self.client.query_typed(&lock::holder(keys), &[]).await;
-                let rows = rows.map_err(explain)?;
-                let holder = rows.first().map(|row| row.try_get(0)).transpose()?;
-                return Err(stop!(
-                    Exit::Grace,
-                    "another `walpost init` or `walpost recover` is running in this database and did not end within --timeout: {}",
-                    holder.unwrap_or("it ended just now".to_owned())
-                )
-                .into());
-            }
-            sleep(POLL_EVERY).await;
-        }
+        lock::take_for_setup(&self.client, self.within.deadline, "--timeout").await
     }
 
     async fn go(&self, config: &Config, options: &cli::Init) -> anyhow::Result<Report> {

@@ -2,8 +2,11 @@
 
 mod left;
 
+use std::time::Duration;
+
 use bytesize::ByteSize;
 use serde::Serialize;
+use tokio::time::Instant;
 use tokio_postgres::{Client, types::Type};
 
 use self::left::Left;
@@ -18,7 +21,7 @@ use crate::{
     postgres::{
         conninfo::ConnInfo,
         health::ours,
-        lost_position,
+        lock, lost_position,
         quote::{ident, table},
         reading::{self, or_more},
         record, schema,
@@ -29,6 +32,9 @@ use crate::{
     stop,
 };
 
+/// For another command to end, or the session of one that was killed.
+const LOCK_WITHIN: Duration = Duration::from_secs(5);
+
 pub async fn uninstall(
     config: &Config,
     env: &Env,
@@ -37,6 +43,9 @@ pub async fn uninstall(
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:uninstall").await?;
+    // Or it could drop the publication or the row of a slot that `init` creates meanwhile.
+    let limit = format!("{LOCK_WITHIN:?}");
+    lock::take_for_setup(&client, Instant::now() + LOCK_WITHIN, &limit).await?;
     let uninstall = Uninstall {
         names,
         role: info.user,

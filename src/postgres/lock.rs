@@ -1,9 +1,49 @@
-//! Who has an advisory lock of walpost. Such locks have no rights: any role of the database may take them.
+//! The advisory locks of walpost, and who has one. Such locks have no rights: any role of the database may take them.
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::Duration;
 
-use super::{quote::literal, wire::Replication};
-use crate::error::Failure;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, sleep},
+};
+use tokio_postgres::Client;
+
+use super::{quote::literal, setup::explain, wire::Replication};
+use crate::{
+    error::{Exit, Failure},
+    stop,
+};
+
+/// The two keys of the lock that `init`, `recover` and `uninstall` hold, as SQL.
+const OF_SETUP: &str = "pg_catalog.hashtext('walpost.init'), 0";
+
+const TRY_EVERY: Duration = Duration::from_millis(200);
+
+/// One command at a time creates or drops things in a database. The lock is held until the connection ends; waiting for
+/// it by trying keeps no snapshot open. `limit` names the deadline for people.
+pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
+    let text = format!("SELECT pg_catalog.pg_try_advisory_lock({OF_SETUP})");
+    loop {
+        let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
+        if row.try_get(0)? {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+        sleep(TRY_EVERY).await;
+    }
+    let rows = client.query_typed(&holder(OF_SETUP), &[]).await;
+    let rows = rows.map_err(explain)?;
+    let holder = rows.first().map(|row| row.try_get(0)).transpose()?;
+    Err(stop!(
+        Exit::Grace,
+        "another `walpost init`, `walpost recover` or `walpost uninstall` is running in this database and did not end within {limit}: {}. \
+         Nothing was changed; run the command again when it has ended",
+        holder.unwrap_or("it ended just now".to_owned())
+    )
+    .into())
+}
 
 /// The two keys of the lock that a slot's reader holds, as SQL.
 pub fn of_slot(slot: &str) -> String {

@@ -218,6 +218,9 @@ fn a_stranger_who_takes_our_locks_is_named_with_the_way_to_end_him() {
     let init = walpost.command(&["init", "--timeout", "1s"]);
     init.expect(6, &[&words]);
     let mut run = walpost.start();
+    // It would otherwise drop what an `init` with that lock has just created.
+    let uninstall = walpost.command(&["uninstall", "--yes"]);
+    uninstall.expect(6, &[&words]);
     run.wait_says(&words, 20);
     drop(stranger);
     scene.insert("a", 1);

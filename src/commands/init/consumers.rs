@@ -1,6 +1,7 @@
 //! `walpost init` of a database that only has consumers: the schema, and nothing that replication needs.
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::{
     cli,
@@ -10,6 +11,7 @@ use crate::{
     error::Exit,
     postgres::{
         conninfo::ConnInfo,
+        lock,
         quote::{ident, table},
         schema,
         setup::{Place, explain, make_schema, schema_sql},
@@ -40,12 +42,9 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
         return Ok(Exit::Done);
     }
     let client = sql::connect(&info, "walpost:init").await?;
-    // One init at a time in a database, as for publishers.
-    let lock = format!(
-        "SET lock_timeout = {}; SELECT pg_catalog.pg_advisory_lock(pg_catalog.hashtext('walpost.init'), 0)",
-        options.timeout.as_millis()
-    );
-    client.batch_execute(&lock).await.map_err(explain)?;
+    let lock_timeout = format!("SET lock_timeout = {}", options.timeout.as_millis());
+    client.batch_execute(&lock_timeout).await.map_err(explain)?;
+    lock::take_for_setup(&client, Instant::now() + options.timeout, "--timeout").await?;
     let there = "SELECT pg_catalog.to_regclass('walpost.meta') IS NOT NULL";
     let row = client.query_typed_one(there, &[]).await.map_err(explain)?;
     let version = match row.try_get(0)? {

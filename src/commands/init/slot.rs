@@ -1,8 +1,10 @@
 //! The slot: made, taken over, or made again after an init that was interrupted.
 
+use std::time::Duration;
+
 use tokio::time::{Instant, sleep};
 
-use super::{Init, POLL_EVERY};
+use super::Init;
 use crate::{
     core::position::Lsn,
     error::{Exit, Stop},
@@ -18,6 +20,8 @@ use crate::{
     },
     stop,
 };
+
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
 impl Init {
     /// A slot that is there without our row: made by hand, with the same rights and SQL.

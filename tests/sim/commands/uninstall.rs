@@ -1,4 +1,4 @@
-//! `walpost uninstall`, as `src/commands/uninstall.rs`. It takes no lock, and drops what its first look found.
+//! `walpost uninstall`, as `src/commands/uninstall.rs`. It drops what its first look found.
 
 use walpost::{error::Exit, stop};
 
@@ -22,6 +22,10 @@ pub enum Uninstall {
 }
 
 impl Command for Uninstall {
+    fn takes_lock(&self) -> bool {
+        true
+    }
+
     fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
         let postgres = &mut world.postgres;
         let installed = &postgres.disk.installed;
