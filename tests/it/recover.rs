@@ -260,6 +260,9 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
             .is_some_and(|r| r.contains("0 of about 6"))
     );
     assert_eq!(walpost.ready(), Some(503));
+    // From another host, where the publisher's HTTP server is out of reach.
+    let drain = walpost.twin().command(&["drain", "--timeout", "2s"]);
+    drain.expect(6, &["rows of the table are still to be published"]);
     run.kill();
     // Lost once more: the gap begins where it began.
     scene.drop_slot();
@@ -270,6 +273,74 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(13);
+}
+
+#[test]
+fn a_table_that_the_slot_never_published_is_recovered_from_its_first_row() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    let tag = &scene.tag;
+    scene.sql.run(
+        "CREATE TABLE public.second (LIKE public.outbox INCLUDING ALL); GRANT SELECT ON public.second TO PUBLIC;
+         INSERT INTO public.second (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', 'z', 'T', '{\"seq\": 7}')",
+    );
+    // A horizon that is younger than the row.
+    let settled = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint > xmin::text::bigint FROM public.second";
+    until("older transactions are over", 120, || {
+        (scene.sql.value(settled)? == "t").then_some(())
+    });
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    let joins = format!("ALTER PUBLICATION {tag} ADD TABLE public.second");
+    scene.sql.run(&joins);
+    walpost.tables(&["public.outbox", "public.second"]);
+    walpost.run_to_end().expect(4, &["walpost recover"]);
+    walpost.command(&["recover"]).expect(0, &["public.second"]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(seqs(&scene, "z"), [7]);
+}
+
+/// The slot does not bring it, and no reader of the table sees it yet.
+#[test]
+fn a_commit_from_before_the_new_slot_that_waits_for_a_standby_is_waited_for() {
+    let cluster = Cluster::start("synchronous_commit = local");
+    let (scene, walpost, _) = with_gap_in(Scene::on(cluster.server.clone(), Kafka::shared()));
+    cluster.set("synchronous_standby_names", "'elsewhere'");
+    let session = || Sql::new(scene.server.superuser(&scene.tag));
+    let begin = |sql: &Sql| {
+        sql.run("BEGIN");
+        sql.value("SELECT pg_current_xact_id()").expect("a number")
+    };
+    let waits_for = |xid: &str| {
+        let text = format!("SELECT 1 FROM pg_locks WHERE NOT granted AND transactionid = '{xid}'");
+        until("the new slot waits", 60, || scene.sql.column(&text).pop());
+    };
+    // The server waits for open transactions twice. What begins during the second wait may commit before the slot.
+    let (first, second, late) = (session(), session(), session());
+    let xid = begin(&first);
+    let mut recover = walpost.spawn(&["recover"]);
+    waits_for(&xid);
+    let xid = begin(&second);
+    first.run("COMMIT");
+    waits_for(&xid);
+    let late = thread::spawn(move || {
+        late.run(
+            "SET synchronous_commit = on;
+             INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', 'z', 'T', '{\"seq\": 7}')",
+        )
+    });
+    let text = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    until("its commit waits", 60, || scene.sql.column(text).pop());
+    second.run("COMMIT");
+    recover.expect_end(0, &[], 60);
+    let mut run = walpost.start();
+    run.wait_says("waiting for transactions that were open", 60);
+    cluster.set("synchronous_standby_names", "''");
+    late.join().expect("the commit ends");
+    scene.wait_confirmed(60);
+    assert_eq!(seqs(&scene, "z"), [7]);
 }
 
 #[test]
@@ -366,6 +437,14 @@ fn a_column_is_added_while_rows_wait_and_the_application_goes_on_writing() {
         scene.publisher_setting(limit, "'1s'");
     }
     let mut run = stands(&scene, &walpost);
+    let idle = format!(
+        "SELECT 1 FROM pg_stat_activity WHERE application_name = 'walpost:{}' AND backend_type = 'client backend'
+           AND state = 'idle' AND state_change < now() - interval '1.5s'",
+        scene.tag
+    );
+    until("a session is idle beyond the limit", 60, || {
+        scene.sql.column(&idle).pop()
+    });
     scene
         .sql
         .run("SET lock_timeout = '5s'; ALTER TABLE public.outbox ADD COLUMN note text");

@@ -9,6 +9,9 @@
 //!
 //! The two producers never have records of one topic at the same time, of whatever stream: otherwise an
 //! old record could land behind newer ones.
+//!
+//! One wait is common to all lanes. A refusal ends the main producer, and the next one begins when the old one has reported
+//! each record: what it had not sent at once, a request on the wire when it is answered or its connection ends.
 
 use std::{
     collections::{HashMap, VecDeque},

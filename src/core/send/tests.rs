@@ -595,6 +595,33 @@ fn a_topic_that_acknowledges_nothing_holds_up_no_suspects_and_no_letters_of_othe
     assert_eq!(arrived, [1, 102]);
 }
 
+/// Otherwise the old record could land behind newer ones of its key, and stay the last.
+#[test]
+fn nothing_goes_alone_while_a_record_of_an_older_stream_is_on_its_way_to_the_topic() {
+    let mut run = Run::new();
+    let turns = |run: &mut Run| {
+        for _ in 0..4 {
+            run.pump();
+            run.answer_topics();
+        }
+    };
+    run.open(0, 0, false);
+    turns(&mut run);
+    let [old] = run.take_batch(None, 9)[..] else {
+        panic!("one record is on its way")
+    };
+    // It is in a request that hangs, and its row goes with the stream.
+    run.ledger.restart(Lsn::ZERO, Lsn::ZERO);
+    run.sender.restart();
+    let (letters, relations) = (vec![letter(1, "t0")], shape_of("stop").1);
+    run.sender.fetched(&mut run.ledger, &relations, letters);
+    turns(&mut run);
+    assert!(run.probe.borrow().is_empty());
+    run.settle(Source::Main, old, Outcome::Delivered);
+    turns(&mut run);
+    assert_eq!(run.probe.borrow().len(), 1);
+}
+
 /// One good event, then four that `open` makes fail, given their numbers. The guard allows two.
 #[track_caller]
 fn the_guard_stops_it(words: &str, open: impl Fn(&mut Run, usize)) {
