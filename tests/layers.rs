@@ -59,10 +59,11 @@ const GROUND: [&str; 9] = [
 const CONSUMERS_CORE: &str = "consume/core";
 
 /// The cores decide and do nothing else: they are given the time, and have no socket and no task.
-const NOT_IN_CORE: [&str; 8] = [
+const NOT_IN_CORE: [&str; 9] = [
     ".elapsed()",
     ".pause()",
     "::now()",
+    "clap::",
     "memory::",
     "rand::",
     "rdkafka::",

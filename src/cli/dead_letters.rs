@@ -1,6 +1,9 @@
 //! `walpost dead-letters`: its verbs and how letters are selected.
 
-use clap::{ArgGroup, Args, Subcommand, builder::NonEmptyStringValueParser};
+use clap::{
+    ArgGroup, Args, Subcommand, ValueEnum, builder::NonEmptyStringValueParser,
+    builder::PossibleValue,
+};
 use jiff::Timestamp;
 
 use crate::{core::dead_letter::state::Status, dead_letters::operator::parse_time};
@@ -172,6 +175,23 @@ fn reason(text: &str) -> Result<String, String> {
     match text.trim() {
         "" => Err("must not be empty".into()),
         text => Ok(text.into()),
+    }
+}
+
+impl ValueEnum for Status {
+    fn value_variants<'a>() -> &'a [Self] {
+        &Status::ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(self.name()).help(match self {
+            Status::Pending => "Failed; sent again by itself at its next retry, if it has one",
+            Status::Replaying => "About to be sent",
+            Status::Held => "Waits behind an older letter of its key",
+            Status::Dead => "Failed at the last retry",
+            Status::Resolved => "In Kafka",
+            Status::Ignored => "Given up by an operator",
+        }))
     }
 }
 

@@ -21,10 +21,9 @@
 //! Statements take their conditions and targets from here through `postgres::letter_status`. Functions and indexes in `sql/` are
 //! static text: `tests/it/dead_letters/states.rs` compares them with this table.
 
-use clap::ValueEnum;
 use serde::Deserialize;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
     /// Failed; sent again by itself at its next retry, if it has one
@@ -150,7 +149,6 @@ mod tests {
 
     #[test]
     fn every_pair_is_as_the_tables_in_comment_and_manual_say() {
-        assert_eq!(Status::ALL, Status::value_variants());
         for page in [
             include_str!("state.rs"),
             crate::docs::Page::Architecture.text(),
