@@ -25,6 +25,8 @@ pub const COUNT_FROM_ONE: &str = "count-from-one";
 pub const KEEP_ALL_SETTLED: &str = "keep-all-settled";
 /// Any number of rows is in flight.
 pub const NO_BOUND: &str = "no-bound";
+/// Rows in flight have any number of bytes.
+pub const NO_BYTE_BOUND: &str = "no-byte-bound";
 
 /// Several records go to a partition whose broker knows nothing of the producer.
 pub const TRUST_BROKERS: &str = "trust-brokers";
@@ -36,6 +38,8 @@ pub const FORGET_FAILED: &str = "forget-failed";
 pub const REPLACE_EARLY: &str = "replace-early";
 /// Suspects go while others are on their way.
 pub const ALONE_IN_COMPANY: &str = "alone-in-company";
+/// A closed topic is asked for again without a pause.
+pub const ASK_AT_ONCE: &str = "ask-at-once";
 
 /// Rows that are dead letters are sent when they are read again.
 pub const FORGET_LETTERS: &str = "forget-letters";
@@ -47,6 +51,8 @@ pub const PASS_HELD: &str = "pass-held";
 pub const RELEASE_EARLY: &str = "release-early";
 /// Letters are sent before rows of their key that wait.
 pub const TAKE_TOO_FAR: &str = "take-too-far";
+/// Letters that are sent again have any number of bytes.
+pub const TAKE_TOO_MUCH: &str = "take-too-much";
 /// What the database did not write is not written again.
 pub const FORGET_WRITES: &str = "forget-writes";
 

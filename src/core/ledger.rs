@@ -494,21 +494,28 @@ impl Ledger {
 
     /// The row is in Kafka. `None` when it isn't open: settled before, or of an older stream.
     pub fn settle(&mut self, seq: Seq) -> Option<Row> {
+        // Counted where it lies: a row is large, and is moved only once.
+        let row = self.row(seq)?;
+        let giant = row.giant.as_ref().map_or(0, |giant| giant.weight);
+        let cost = Row::cost(row.content.weight() + giant);
+        let (is_letter, state) = (row.letter.is_some(), row.state);
+        self.rows -= 1;
+        self.bytes -= cost;
+        self.letter_bytes -= if is_letter { cost } else { 0 };
+        self.enqueued -= usize::from(state == RowState::Enqueued);
         let row = match seq.0.checked_sub(self.base) {
-            Some(index) => self.window.get_mut(usize::try_from(index).ok()?)?.take()?,
-            None => self.stragglers.remove(&seq.0)?,
+            Some(0) => {
+                self.base += 1;
+                self.window.pop_front().flatten()
+            }
+            Some(index) => self.window[index as usize].take(),
+            None => self.stragglers.remove(&seq.0),
         };
         while let Some(None) = self.window.front() {
             self.window.pop_front();
             self.base += 1;
         }
-        self.rows -= 1;
-        let giant = row.giant.as_ref().map_or(0, |giant| giant.weight);
-        let cost = Row::cost(row.content.weight() + giant);
-        self.bytes -= cost;
-        self.letter_bytes -= if row.letter.is_some() { cost } else { 0 };
-        self.enqueued -= usize::from(row.state == RowState::Enqueued);
-        Some(row)
+        row
     }
 
     /// The row is in the table of dead letters, or what became of its letter is; that was durable
@@ -661,9 +668,11 @@ impl Ledger {
 
     /// Whether a row of this many bytes may be opened now.
     pub fn has_room(&self, tuple: usize) -> bool {
+        let fits = self.bytes + Row::cost(tuple) <= self.max_bytes
+            || crate::faults::is_on(crate::faults::NO_BYTE_BOUND);
         self.rows == 0
+            || (self.rows < self.max_rows && fits)
             || crate::faults::is_on(crate::faults::NO_BOUND)
-            || (self.rows < self.max_rows && self.bytes + Row::cost(tuple) <= self.max_bytes)
     }
 
     pub fn rows(&self) -> usize {
@@ -751,6 +760,9 @@ impl Ledger {
 
     /// As far as letters let it: see `stored`.
     fn before_letters(&self, mut position: Option<Lsn>) -> Option<Lsn> {
+        if self.stored.is_empty() {
+            return position;
+        }
         loop {
             let is_durable = |(_, durable): &(_, Lsn)| position >= Some(*durable);
             let next = self.stored.partition_point(is_durable);

@@ -107,6 +107,7 @@ impl<P: Enqueue> Core<P> {
     pub(super) fn on_topics(&mut self, now: Now, answers: Vec<(usize, Option<Answer>)>) {
         let pause = match answers.iter().any(|(_, answer)| answer.is_none()) {
             true => UNANSWERED,
+            false if crate::faults::is_on(crate::faults::ASK_AT_ONCE) => Duration::ZERO,
             false => AGAIN.0 + self.random.up_to(AGAIN.1 - AGAIN.0),
         };
         self.questions.asks_topics = false;

@@ -285,7 +285,7 @@ impl Letters {
                 place: letter.place,
                 status: letter.status,
                 failed: letter.class.is_some(),
-                bytes: 200,
+                bytes: self.size(*id),
             }
         };
         let candidates: Vec<_> = open.iter().map(candidate).collect();
@@ -345,7 +345,14 @@ impl Letters {
         }
     }
 
-    pub fn fetch(&self, ids: &[i64]) -> Vec<DeadLetter> {
+    /// In bytes, with what a row costs beside them.
+    fn size(&self, id: i64) -> u64 {
+        let stored = self.rows.get(&id).and_then(|letter| letter.stored.as_ref());
+        200 + stored.map_or(0, |stored| stored.weight() as u64)
+    }
+
+    /// The first one whatever its size is.
+    pub fn fetch(&self, ids: &[i64], max_bytes: u64) -> Vec<DeadLetter> {
         let is_wanted = |id: &&i64| {
             let letter = self.rows.get(*id);
             letter.is_some_and(|letter| letter.status == Status::Replaying)
@@ -355,11 +362,14 @@ impl Letters {
         let resends = ids
             .iter()
             .filter_map(|id| self.resends.get(id)?.letter(*id));
-        found
-            .into_iter()
-            .map(|id| self.letter(id))
-            .chain(resends)
-            .collect()
+        let mut bytes = 0;
+        let fits = |letter: &DeadLetter| {
+            let is_first = bytes == 0;
+            bytes += self.size(letter.id);
+            is_first || bytes <= max_bytes
+        };
+        let letters = found.into_iter().map(|id| self.letter(id));
+        letters.chain(resends).take_while(fits).collect()
     }
 
     pub fn look(&mut self, look: &Poll, clock: Duration) -> Polled {

@@ -808,9 +808,9 @@ impl Process {
         if rows > room {
             outside.blame(format!("{rows} rows are in flight, with room for {room}"));
         }
-        // Of the stream's rows. A giant one is taken whatever the limit is.
+        // The stream's rows have this room, and so have dead letters. A giant one is taken whatever the limit is.
         let ledger = &self.core().ledger;
-        let bytes = ledger.bytes() - ledger.letter_bytes();
+        let bytes = (ledger.bytes() - ledger.letter_bytes()).max(ledger.letter_bytes());
         let room = outside.setup.in_flight_bytes();
         if bytes > room && bytes < GIANT as u64 {
             outside.blame(format!(
@@ -998,7 +998,7 @@ fn carry_out(
             Reply::Taken(taken)
         }
         Request::Poll(look) => Reply::Polled(letters.look(look, clock)),
-        Request::Fetch { ids, .. } => Reply::Fetched(letters.fetch(ids)),
+        Request::Fetch { ids, max_bytes } => Reply::Fetched(letters.fetch(ids, *max_bytes)),
         Request::Opened(topic, _) => {
             letters.opened(topic, clock, outside.dice);
             Reply::Opened(None)

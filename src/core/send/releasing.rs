@@ -23,6 +23,9 @@ impl<P: Enqueue> Sender<P> {
     /// How many bytes of letters may be read from the table now; a larger one alone. `None`: those in
     /// memory come first.
     pub fn letter_room(&self, ledger: &Ledger) -> Option<u64> {
+        if crate::faults::is_on(crate::faults::TAKE_TOO_MUCH) {
+            return Some(1 << 30);
+        }
         let room = self
             .dead_letters
             .max_bytes
