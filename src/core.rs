@@ -22,7 +22,6 @@ mod questions;
 mod random;
 mod read;
 pub mod record;
-mod schedule;
 pub mod send;
 mod session;
 mod stopping;
@@ -47,10 +46,10 @@ pub use self::{
     stopping::Undecodable,
 };
 use self::{
+    dead_letter::schedule::Schedule,
     ownership::Ownership,
     producers::Producers,
     questions::Questions,
-    schedule::Schedule,
     session::Session,
     table::{Reached, Reading, TableRow},
     trouble::Kafka,

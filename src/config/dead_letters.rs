@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 use super::{Delivery, Problem, units};
 use crate::core::{
-    dead_letter::circuit_breaker, record::topic_template::is_valid_topic, send::DeadLetterState,
+    dead_letter::{circuit_breaker, policy::DeadLetterState},
+    record::topic_template::is_valid_topic,
 };
 
 #[derive(Clone, Debug, Deserialize)]

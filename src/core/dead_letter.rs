@@ -1,4 +1,5 @@
-//! Dead letters as the core knows them: what one holds, which keys it holds back, and when there are too many.
+//! All that is decided about dead letters: when a row becomes one, what it holds, which keys it holds back, how it is sent
+//! again, and when there are too many.
 //! Their table is the business of `dead_letters`.
 //! [`state`] and [`rule`] also govern the letters of consumers.
 
@@ -7,7 +8,12 @@ pub mod circuit_breaker;
 pub mod copy;
 pub mod hold_key;
 pub mod model;
+mod outcome;
+pub mod policy;
+pub mod release;
 pub mod requests;
 pub mod rule;
+pub(super) mod schedule;
 pub mod state;
 pub mod stored;
+pub(super) mod stored_row;

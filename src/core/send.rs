@@ -5,20 +5,16 @@
 //! waits in the lane of its topic ([`crate::core::send::lane`]). After a failure the walk begins again at the
 //! oldest open row, and rows that failed by their own or a batch-mate's fault (suspects) go alone.
 
-mod dead_letters;
 pub mod fault;
-mod landing;
 pub mod lane;
-mod lives;
+pub(super) mod lives;
 pub mod outcomes;
 pub mod partitioner;
 mod partitions;
-mod poison;
-mod releasing;
-mod stored_row;
+pub(super) mod poison;
 mod suspicion;
 pub mod topic_settings;
-mod unavailable;
+pub(super) mod unavailable;
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,6 +22,7 @@ use bytes::Bytes;
 
 use crate::core::{
     Fatal, Now,
+    dead_letter::policy::{DeadLetterState, Storing},
     ledger::{Content, Ledger, Row, RowState, Seq},
     pgoutput::Tuple,
     position::PgTime,
@@ -42,18 +39,12 @@ use crate::core::{
     },
 };
 
+pub use self::poison::{MAX_HELD_ROWS, Poison};
 use self::{
-    dead_letters::Storing,
     lives::{Main, Second},
     poison::{Refusal, partition_exists, refusal, setup_fault, unmappable},
     suspicion::Suspicions,
     unavailable::unavailable,
-};
-pub use self::{
-    dead_letters::{DeadLetterState, Task},
-    poison::{MAX_HELD_ROWS, Poison},
-    releasing::Named,
-    stored_row::StoredRow,
 };
 
 /// What the walk needs of a producer.
@@ -105,18 +96,18 @@ pub enum Report {
 }
 
 pub struct Sender<P> {
-    mapper: Mapper,
+    pub(super) mapper: Mapper,
     pub topics: Topics,
-    main: Main<P>,
+    pub(super) main: Main<P>,
     second: Second<P>,
     /// Records that the main producer has not reported, those of older streams included.
     in_main: usize,
-    cursor: Seq,
+    pub(super) cursor: Seq,
     /// Of the row at the cursor, until the next turn gives it out.
     pub conversion: Option<(Seq, Box<Conversion>)>,
     /// The oldest row known to be undeliverable: from now on nothing from it on is sent. Rows behind
     /// it that were on their way already, of other keys, may have arrived; they come again.
-    poison: Option<Poison>,
+    pub(super) poison: Option<Poison>,
     /// How many rows were refused for their batch's size since the last producer was made.
     oversized_rows: usize,
     /// All records of a batch that was too large were taken alone.
@@ -126,7 +117,7 @@ pub struct Sender<P> {
     /// How many records got the time of their sending, and the topic of the last one.
     stamped: (u64, usize),
     /// Of the last walk.
-    now: Now,
+    pub(super) now: Now,
 }
 
 /// A record alone takes a round trip; more suspects than this are better cleared by smaller batches.
@@ -517,7 +508,7 @@ fn sent(storing: Storing) -> Sent {
     }
 }
 
-fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappable> {
+pub(super) fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappable> {
     match &row.content {
         Content::StoredRecord(stored) => {
             let resend = row.letter.as_ref().is_some_and(|letter| letter.resend);

@@ -19,13 +19,14 @@ use walpost::{
         dead_letter::{
             circuit_breaker::Guard,
             model::{Owner, Write},
+            policy::DeadLetterState,
             requests::{Reply, Request, RequestError, Written},
         },
         ledger::Seq,
         position::Lsn,
         record::{GIANT, column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
-            DeadLetterState, Enqueue, Sender,
+            Enqueue, Sender,
             lane::TopicState,
             outcomes::{Settled, Source},
             partitioner::Partitioner,

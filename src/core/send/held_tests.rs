@@ -23,6 +23,8 @@ use crate::{
             model::{
                 self, Body, DeadLetterCounts, HeldKey, Loaded, Polled, Take, Taken, Wanted, Write,
             },
+            policy::Task,
+            release::Named,
             rule::{self, Candidate, Choice},
             state::{Change, Status},
             stored::{LogPosition, StoredRecord},

@@ -11,7 +11,7 @@ use crate::core::ledger::{Ledger, RowState, Seq};
 /// | Draining | Draining | Absent | |
 /// | Absent | Absent | Absent | Ready |
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Main<P> {
+pub(in crate::core) enum Main<P> {
     Ready(P),
     /// It failed: its queue is purged, its last reports are awaited.
     Draining(P),

@@ -196,7 +196,7 @@ impl<P: Enqueue> Sender<P> {
         }
     }
 
-    pub(super) fn found(&mut self, poison: Poison) {
+    pub(in crate::core) fn found(&mut self, poison: Poison) {
         if self
             .poison
             .as_ref()

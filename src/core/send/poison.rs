@@ -4,7 +4,7 @@
 use std::{fmt, time::Instant};
 
 use crate::core::{
-    dead_letter::model::Fault,
+    dead_letter::{model::Fault, stored_row::event_id_of},
     ledger::{Row, Seq},
     position::Position,
     record::{
@@ -67,7 +67,7 @@ pub(super) fn unmappable(fault: &Unmappable) -> Refusal {
     Refusal::Fault(Box::new(event_fault(fault.code, fault.text.clone())))
 }
 
-pub(super) fn event_fault(code: impl Into<String>, text: String) -> Fault {
+pub(in crate::core) fn event_fault(code: impl Into<String>, text: String) -> Fault {
     let code = code.into();
     Fault {
         class: Class::Event.name(),
@@ -174,7 +174,7 @@ pub(super) fn broker_text(code: Code) -> String {
     }
 }
 
-pub(super) fn poison(
+pub(in crate::core) fn poison(
     seq: Seq,
     row: &Row,
     topic: Option<String>,
@@ -193,6 +193,6 @@ pub(super) fn poison(
 }
 
 /// The event's id, as it is told.
-pub(super) fn event_id(row: &Row) -> String {
-    super::stored_row::event_id_of(row).unwrap_or_else(|| "without an id".into())
+pub(in crate::core) fn event_id(row: &Row) -> String {
+    event_id_of(row).unwrap_or_else(|| "without an id".into())
 }

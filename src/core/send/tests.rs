@@ -17,6 +17,7 @@ use crate::{
         dead_letter::{
             circuit_breaker::Guard,
             model::{self, Write},
+            policy::Task,
             stored::StoredRecord,
         },
         pgoutput::{Column, Relation},

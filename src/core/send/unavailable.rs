@@ -90,7 +90,7 @@ impl<P: Enqueue> Sender<P> {
 }
 
 /// When a letter that no broker has refused tries again.
-pub(super) fn next_try(random: &mut Random) -> Duration {
+pub(in crate::core) fn next_try(random: &mut Random) -> Duration {
     HOLDS + random.up_to(SPREAD)
 }
 

@@ -1,15 +1,12 @@
 //! What becomes of events that cannot be published now: dead letters, the rows behind them, and
-//! letters on their way out again. The core's schedule says when the table is read and written.
+//! letters on their way out again. [`super::schedule`] says when the table is read and written.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
     time::Duration,
 };
 
-use super::{
-    Enqueue, Sender,
-    stored_row::{event_id_of, outbox_name},
-};
+use super::stored_row::{event_id_of, outbox_name};
 use crate::core::{
     Random,
     dead_letter::{
@@ -28,7 +25,7 @@ use crate::core::{
         relation::Shape,
         row::{Origin, OutboxRow},
     },
-    send::lane::Topic,
+    send::{Enqueue, MAX_HELD_ROWS, Sender, lane::Topic, poison},
 };
 
 /// Keys named when too many rows are held.
@@ -44,7 +41,7 @@ pub struct Task {
 
 /// How a row that isn't sent goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Storing {
+pub(in crate::core) enum Storing {
     Yes,
     /// The publisher stops there.
     Stop,
@@ -78,7 +75,7 @@ pub struct DeadLetterState {
     pub(super) max_bytes: u64,
     /// Letters that are taken at once; twice as many may be in flight.
     pub(super) batch: usize,
-    pub(super) guard: Guard,
+    pub(in crate::core) guard: Guard,
     pub(super) generation: i32,
     pub(super) held: Held,
     pub(super) held_rows: u64,
@@ -187,7 +184,12 @@ impl DeadLetterState {
     }
 
     /// A letter of a held key, and a row before it came back from a producer since the letter was taken.
-    pub(super) fn comes_too_early(&self, ledger: &Ledger, topic: &Topic, row: &Row) -> bool {
+    pub(in crate::core) fn comes_too_early(
+        &self,
+        ledger: &Ledger,
+        topic: &Topic,
+        row: &Row,
+    ) -> bool {
         let letter = row.letter.as_ref().filter(|letter| letter.taken.is_some());
         let place = letter.and_then(|letter| letter.place);
         place.is_some_and(|place| {
@@ -254,7 +256,7 @@ impl DeadLetterState {
     }
 
     /// A letter that belongs behind one that failed since it was taken.
-    pub(super) fn goes_behind(&self, row: &Row) -> bool {
+    pub(in crate::core) fn goes_behind(&self, row: &Row) -> bool {
         let Some(letter) = &row.letter else {
             return false;
         };
@@ -266,7 +268,7 @@ impl DeadLetterState {
 
     /// How many more rows of this closed topic may become letters. Of held rows there may only be half as
     /// many as otherwise: those that come while the topic's letters are sent need room, too.
-    pub(super) fn room_for_letters(&self, topic: &Topic) -> u64 {
+    pub(in crate::core) fn room_for_letters(&self, topic: &Topic) -> u64 {
         // Where no slot keeps these rows, each of them has an outcome now.
         if self.keeps_only || self.is_repeating() {
             return u64::MAX;
@@ -279,7 +281,7 @@ impl DeadLetterState {
     }
 
     /// The row's key is held by a letter before it.
-    pub(super) fn holds(&self, row: &Row, topic: usize, key: Option<&[u8]>) -> bool {
+    pub(in crate::core) fn holds(&self, row: &Row, topic: usize, key: Option<&[u8]>) -> bool {
         if crate::faults::is_on(crate::faults::PASS_HELD) {
             return false;
         }
@@ -413,7 +415,7 @@ impl DeadLetterState {
 
     /// From now on nothing is repeated, if all of that is done and checked. If the publication had left out a row, its letter
     /// would not have moved, and would overtake those that have.
-    pub(super) fn end_repeating(&mut self, ledger: &Ledger) {
+    pub(in crate::core) fn end_repeating(&mut self, ledger: &Ledger) {
         if ledger.rows() == 0 && self.course.has_repeated(ledger.verified_lsn()) {
             (self.course, self.with_letter) = (Course::Stream, WithDeadLetter::default());
         }
@@ -495,7 +497,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// Nothing of the old stream is written or heard of any more.
-    pub(super) fn forget_letters(&mut self) {
+    pub(in crate::core) fn forget_letters(&mut self) {
         let dead_letters = &mut self.dead_letters;
         dead_letters.held.clear();
         dead_letters.known.clear();
@@ -507,7 +509,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// The row, or the letter, can't be sent as it is.
-    pub(super) fn fails(
+    pub(in crate::core) fn fails(
         &mut self,
         ledger: &mut Ledger,
         seq: Seq,
@@ -526,7 +528,7 @@ impl<P: Enqueue> Sender<P> {
         let is_first = |number: usize| self.topics.get(number).letters == 0;
         let counts = fault.class == "event" || row.topic.is_some_and(is_first);
         if counts && on_poison(row) != OnPoison::Stop {
-            let what = || format!("event {}: {}", super::poison::event_id(row), fault.text);
+            let what = || format!("event {}: {}", poison::event_id(row), fault.text);
             if self.dead_letters.guard.fails(self.now.instant, what) {
                 let text = format!("{}; {}", fault.text, self.dead_letters.guard.text());
                 return self.stops_at(ledger, seq, fault.code, text);
@@ -547,7 +549,7 @@ impl<P: Enqueue> Sender<P> {
             let topic = row
                 .topic
                 .map(|number| self.topics.get(number).name.to_string());
-            let poison = super::poison::poison(seq, row, topic, code, text);
+            let poison = poison::poison(seq, row, topic, code, text);
             self.found(poison);
         }
         Storing::Stop
@@ -570,7 +572,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// Keeps a row that failed, or one whose key is held.
-    pub(super) fn dead_letter(
+    pub(in crate::core) fn dead_letter(
         &mut self,
         ledger: &mut Ledger,
         seq: Seq,
@@ -680,7 +682,7 @@ impl<P: Enqueue> Sender<P> {
 
     /// Rows that no room was found for are held as soon as there is some. Without hope for any the
     /// publisher stops at the first of them.
-    pub(super) fn hold_overflow(&mut self, ledger: &Ledger) {
+    pub(in crate::core) fn hold_overflow(&mut self, ledger: &Ledger) {
         self.dead_letters.admit();
         if let Some(first) = self.dead_letters.overflow.front().map(|task| task.seq)
             && self.poison.is_none()
@@ -692,7 +694,7 @@ impl<P: Enqueue> Sender<P> {
 
     fn stops_for_room(&mut self, ledger: &Ledger, seq: Seq) -> Storing {
         let text = self.too_many_held();
-        self.stops_at(ledger, seq, super::MAX_HELD_ROWS.into(), text)
+        self.stops_at(ledger, seq, MAX_HELD_ROWS.into(), text)
     }
 
     pub(super) fn too_many_held(&self) -> String {

@@ -1,6 +1,5 @@
 //! A row as its dead letter stores it: the record that it became, or its columns.
 
-use super::{Enqueue, Sender, map};
 use crate::core::{
     dead_letter::stored::{Raw, StoredRecord},
     ledger::{Content, Ledger, Row, Seq},
@@ -10,6 +9,7 @@ use crate::core::{
         mapper,
         row::{OutboxRow, Unmappable},
     },
+    send::{Enqueue, Sender, map},
 };
 
 /// What is stored of a row: a record, or the raw row where none could be made of it.
@@ -130,7 +130,7 @@ pub(super) fn outbox_name(row: &Row) -> String {
 }
 
 /// The event's id, also of a row that has no record.
-pub(super) fn event_id_of(row: &Row) -> Option<String> {
+pub(in crate::core) fn event_id_of(row: &Row) -> Option<String> {
     if let Some(letter) = &row.letter {
         return letter.event_id.clone();
     }

@@ -3,11 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{
-    DeadLetterState, Enqueue, Main, Sender, Task,
-    dead_letters::{Asked, Flight, nothing},
-    poison::event_fault,
-};
+use super::policy::{Asked, DeadLetterState, Flight, Task, nothing};
 use crate::core::{
     dead_letter::{
         hold_key::{HoldKey, Turn},
@@ -16,7 +12,12 @@ use crate::core::{
     },
     ledger::{self, Content, DeadLetter, Ledger, RowState},
     record::{relation::Relations, row::Origin},
-    send::lane::{TopicState, Topics},
+    send::{
+        Enqueue, Sender,
+        lane::{TopicState, Topics},
+        lives::Main,
+        poison::event_fault,
+    },
 };
 
 impl<P: Enqueue> Sender<P> {

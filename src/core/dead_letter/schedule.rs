@@ -8,20 +8,21 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::{Command, Core, Now, OwnDeadLetters};
 use crate::{
     backoff::Backoff,
     core::{
+        Command, Core, Now, OwnDeadLetters,
         dead_letter::{
             copy::{Copy, Details},
             hold_key::HoldKey,
             model::{
                 self, DeadLetterCounts, Fate, Fault, NewDeadLetter, Noted, Owner, Polled, Write,
             },
+            release::Named,
             requests::{Reply, Request, RequestError, Written},
         },
         ledger::{Row, Seq},
-        send::{Enqueue, Named},
+        send::Enqueue,
     },
 };
 
@@ -210,7 +211,7 @@ impl<P: Enqueue> Core<P> {
     /// Requests what is next. Writing comes first. But rows of a held key may come as fast as they are written, and
     /// it would never be free: where only rows are left, something else has its turn after each write.
     /// `only_writes`: only what lets the slot pass.
-    pub(super) fn request_dead_letters(&mut self, now: Now, only_writes: bool) {
+    pub(in crate::core) fn request_dead_letters(&mut self, now: Now, only_writes: bool) {
         self.limit_final_release(now);
         let schedule = &mut self.schedule;
         let is_free = schedule.doing == Doing::Nothing && schedule.owner.is_some();
@@ -293,7 +294,7 @@ impl<P: Enqueue> Core<P> {
     }
 
     /// What became of a request.
-    pub(super) fn on_letters(&mut self, now: Now, done: Result<Reply, RequestError>) {
+    pub(in crate::core) fn on_letters(&mut self, now: Now, done: Result<Reply, RequestError>) {
         let doing = std::mem::replace(&mut self.schedule.doing, Doing::Nothing);
         let done = match done {
             Ok(done) => done,

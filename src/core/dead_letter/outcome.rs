@@ -1,6 +1,6 @@
 //! Letters that were sent: how they fared, and what is written of that.
 
-use super::{Enqueue, Sender, dead_letters::Task, unavailable::next_try};
+use super::policy::Task;
 use crate::core::{
     dead_letter::{
         hold_key::HoldKey,
@@ -8,12 +8,12 @@ use crate::core::{
     },
     ledger::{Ledger, Row, RowState, Seq},
     position::Lsn,
-    send::fault::Class,
+    send::{Enqueue, Sender, fault::Class, unavailable::next_try},
 };
 
 impl<P: Enqueue> Sender<P> {
     /// A letter was sent, or could not even be.
-    pub(super) fn letter_fails(&mut self, ledger: &mut Ledger, seq: Seq, fault: Fault) {
+    pub(in crate::core) fn letter_fails(&mut self, ledger: &mut Ledger, seq: Seq, fault: Fault) {
         let Some(row) = ledger.row(seq) else {
             return;
         };
@@ -57,7 +57,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// A letter of its key before it failed.
-    pub(super) fn letter_returns(&mut self, ledger: &mut Ledger, seq: Seq) {
+    pub(in crate::core) fn letter_returns(&mut self, ledger: &mut Ledger, seq: Seq) {
         let Some(letter) = ledger.row(seq).and_then(|row| row.letter.as_ref()) else {
             return;
         };
@@ -73,7 +73,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// A letter arrived: it is settled when that is written.
-    pub(super) fn letter_arrives(&mut self, ledger: &mut Ledger, seq: Seq) {
+    pub(in crate::core) fn letter_arrives(&mut self, ledger: &mut Ledger, seq: Seq) {
         if let Some(letter) = ledger.row(seq).and_then(|row| row.letter.as_ref()) {
             let id = letter.id;
             self.task(ledger, seq, Write::Resolve { id });
