@@ -36,19 +36,24 @@ fn with_gap_in(scene: Scene) -> (Scene, Walpost, Vec<String>) {
     until("older transactions are over", 120, || {
         (scene.sql.value(settled)? == "t").then_some(())
     });
-    let horizons = || scene.sql.number("SELECT count(*) FROM walpost.mark");
-    let before = horizons();
-    let mut run = scene.started(&walpost);
-    until("the mark of the take-over", 60, || {
-        (horizons() > before).then_some(())
-    });
-    scene.wait_confirmed(60);
-    run.stop(0);
+    leave_horizon(&scene, &walpost);
     let mut late = scene.insert("a", 3);
     scene.drop_slot();
     late.extend(scene.insert("a", 2));
     walpost.run_to_end().expect(4, &["walpost recover"]);
     (scene, walpost, late)
+}
+
+/// A publisher comes and goes.
+fn leave_horizon(scene: &Scene, walpost: &Walpost) {
+    let horizons = || scene.sql.number("SELECT count(*) FROM walpost.mark");
+    let before = horizons();
+    let mut run = scene.started(walpost);
+    until("the mark of the take-over", 60, || {
+        (horizons() > before).then_some(())
+    });
+    scene.wait_confirmed(60);
+    run.stop(0);
 }
 
 /// The `seq` of each record of the key, in the topic's order.
@@ -261,7 +266,7 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
     );
     assert_eq!(walpost.ready(), Some(503));
     // From another host, where the publisher's HTTP server is out of reach.
-    let drain = walpost.twin().command(&["drain", "--timeout", "2s"]);
+    let drain = walpost.twin().command(&["drain", "--timeout", "5s"]);
     drain.expect(6, &["rows of the table are still to be published"]);
     run.kill();
     // Lost once more: the gap begins where it began.
@@ -289,9 +294,7 @@ fn a_table_that_the_slot_never_published_is_recovered_from_its_first_row() {
     until("older transactions are over", 120, || {
         (scene.sql.value(settled)? == "t").then_some(())
     });
-    let mut run = scene.started(&walpost);
-    scene.wait_confirmed(60);
-    run.stop(0);
+    leave_horizon(&scene, &walpost);
     let joins = format!("ALTER PUBLICATION {tag} ADD TABLE public.second");
     scene.sql.run(&joins);
     walpost.tables(&["public.outbox", "public.second"]);
