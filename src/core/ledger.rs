@@ -411,6 +411,7 @@ impl Ledger {
     }
 
     /// Keeps a row, of whatever origin, until it is settled.
+    #[inline]
     pub fn open(
         &mut self,
         origin: Origin,
@@ -759,6 +760,7 @@ impl Ledger {
     }
 
     /// As far as letters let it: see `stored`.
+    #[inline]
     fn before_letters(&self, mut position: Option<Lsn>) -> Option<Lsn> {
         if self.stored.is_empty() {
             return position;
