@@ -411,7 +411,6 @@ impl Ledger {
     }
 
     /// Keeps a row, of whatever origin, until it is settled.
-    #[inline]
     pub fn open(
         &mut self,
         origin: Origin,
@@ -760,11 +759,16 @@ impl Ledger {
     }
 
     /// As far as letters let it: see `stored`.
-    #[inline]
-    fn before_letters(&self, mut position: Option<Lsn>) -> Option<Lsn> {
-        if self.stored.is_empty() {
-            return position;
+    fn before_letters(&self, position: Option<Lsn>) -> Option<Lsn> {
+        match self.stored.is_empty() {
+            true => position,
+            false => self.search_letters(position),
         }
+    }
+
+    /// Apart from its caller, which is then short enough to be inlined.
+    #[cold]
+    fn search_letters(&self, mut position: Option<Lsn>) -> Option<Lsn> {
         loop {
             let is_durable = |(_, durable): &(_, Lsn)| position >= Some(*durable);
             let next = self.stored.partition_point(is_durable);
