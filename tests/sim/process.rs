@@ -318,6 +318,10 @@ impl Process {
             outside.say(self.number, || "wakes up".into());
             self.hear(outside);
         }
+        // As `Driver::drop_unsent`, by a timer: what was on its way comes back into the queue when its connection breaks.
+        if matches!(self.phase, Phase::Pause(_) | Phase::Starting(_)) {
+            self.core().sender.producers().for_each(Handle::purge_queue);
+        }
         match self.phase {
             Phase::Down(until) if clock >= until => self.begin(outside),
             Phase::Pause(until) if clock >= until => {
@@ -418,10 +422,6 @@ impl Process {
         let Phase::Starting(stage) = self.phase else {
             return false;
         };
-        if self.is_awake() {
-            // Again and again: what was on its way comes back into the queue when its connection breaks.
-            self.core().sender.producers().for_each(Handle::purge_queue);
-        }
         if !self.is_awake() || self.cut_off.is_some() {
             return false;
         }

@@ -45,7 +45,7 @@ pub struct Installed {
     /// For the verdict: the first event since the table left the publication.
     pub unpublished_from: usize,
     /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
-    gap_from: Option<usize>,
+    pub(super) gap_from: Option<usize>,
     /// For the verdict: those of earlier gaps, unless they were requested since.
     pub left_out: BTreeSet<usize>,
 }
