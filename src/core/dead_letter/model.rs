@@ -173,7 +173,7 @@ impl Write {
 }
 
 /// A letter as it was written.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Noted {
     pub id: i64,
     pub attempts: i32,

@@ -1,6 +1,6 @@
 //! What is written of letters: rows that are kept, and how letters fared that were sent.
 
-use std::{borrow::Cow, time::SystemTime};
+use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
 use futures_util::future::try_join_all;
 use serde_json::json;
@@ -78,15 +78,20 @@ async fn write_all(
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
     let new_letter = transaction.prepare(insert_new()).await?;
-    // All on their way at once, in order: one round trip for the batch.
-    let each = writes.iter().map(|write| {
+    // A held key is free only once its letters are resolved faster than its rows come: neighbours share a statement.
+    let runs = || writes.chunk_by(|a, b| resolved(a).is_some() && resolved(b).is_some());
+    // All on their way at once. New letters keep their order, so a held one finds the one it waits behind.
+    let each = runs().map(|run| {
         let (transaction, new_letter) = (&transaction, &new_letter);
         async move {
-            match write {
+            match &run[0] {
                 Write::NewDeadLetter(row) => {
                     write_new(transaction, new_letter, owner, row, ascii).await
                 }
-                Write::Resolve { id } => transaction.execute(resolve(), &[id]).await.map(|_| None),
+                Write::Resolve { .. } => {
+                    let ids: Vec<i64> = run.iter().filter_map(resolved).collect();
+                    transaction.execute(resolve(), &[&ids]).await.map(|_| None)
+                }
                 Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
                 Write::Return { id, behind } => {
                     let (generation, commit, ordinal) = parts(behind);
@@ -101,7 +106,9 @@ async fn write_all(
             }
         }
     });
-    let noted = try_join_all(each).await?;
+    let noted = runs().zip(try_join_all(each).await?);
+    let noted = noted.flat_map(|(run, noted)| repeat_n(noted, run.len()));
+    let noted = noted.collect();
     transaction.commit().await?;
     let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text";
     let row = client.query_one(text, &[]).await?;
@@ -113,10 +120,17 @@ fn parts(place: &LogPosition) -> (i32, String, i32) {
     (place.generation, place.position.commit.to_string(), ordinal)
 }
 
+fn resolved(write: &Write) -> Option<i64> {
+    match write {
+        Write::Resolve { id } => Some(*id),
+        _ => None,
+    }
+}
+
 fn resolve() -> &'static str {
     statement!(
         "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1
-        WHERE id = $1 AND {from}",
+        WHERE id = ANY ($1) AND {from}",
         to = target(Change::Resolve),
         from = allows(Change::Resolve)
     )

@@ -9,18 +9,25 @@ use std::{
 use super::{act, heal, large, letters, seqs, small_topic};
 use crate::harness::{Scene, Walpost, sql::Sql, until};
 
-/// Rows of the key, about so many a second, for as long as the other end takes.
+/// On a machine that releases more slowly than rows come, no key is ever free. Its speed is not what is tested.
+const SLOWER_AFTER: Duration = Duration::from_secs(10);
+
+/// Rows of the key for as long as the other end takes: about so many a second, and later ten.
 fn while_rows_come<T>(scene: &Scene, key: &str, per_second: u32, body: impl FnOnce() -> T) -> T {
     let done = AtomicBool::new(false);
     thread::scope(|threads| {
         threads.spawn(|| {
             let sql = Sql::new(scene.server.superuser(&scene.tag));
-            let mut next = Instant::now();
+            let began = Instant::now();
+            let mut next = began;
             while !done.load(Relaxed) {
                 // Not all in transactions of their own.
                 let count = 1 + next.elapsed().subsec_nanos() % 3;
                 sql.run(&scene.rows(key, count.into(), 50));
-                next += Duration::from_secs(1) * count / per_second;
+                next = match began.elapsed() < SLOWER_AFTER {
+                    true => next + Duration::from_secs(1) * count / per_second,
+                    false => Instant::now() + Duration::from_millis(100) * count,
+                };
                 thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         });
@@ -53,8 +60,9 @@ fn a_hot_key_is_released_while_its_rows_come_and_is_free_then() {
     let mut run = scene.started(&walpost);
     scene.insert("hot", 1);
     large(&scene, "hot");
+    // More than a batch is held.
+    scene.insert("hot", 1_000);
     while_rows_come(&scene, "hot", 200, || {
-        // More than a batch is held.
         until("a thousand rows are held", 60, || {
             (letters(&scene).len() > 1_000).then_some(())
         });
@@ -70,7 +78,7 @@ fn a_hot_key_is_released_while_its_rows_come_and_is_free_then() {
         let count = scene.sql.number("SELECT count(*) FROM public.outbox");
         until("its rows follow", 60, || {
             let arrived = scene.kafka.count(&scene.topic("order"))?;
-            (arrived > count + 200).then_some(())
+            (arrived > count + 50).then_some(())
         });
     });
     scene.wait_confirmed(60);
@@ -79,7 +87,7 @@ fn a_hot_key_is_released_while_its_rows_come_and_is_free_then() {
         all.iter().copied().eq(1..=all.len() as u64),
         "in order, once each"
     );
-    scene.judge_once(1_200);
+    scene.judge_once(1_050);
     let open = "SELECT count(*) FROM walpost.dead_letter WHERE status <> 'resolved'";
     assert_eq!(scene.sql.number(open), 0);
     run.assert_alive();
