@@ -45,7 +45,9 @@ pub struct Installed {
     /// For the verdict: the first event since the table left the publication.
     pub unpublished_from: usize,
     /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
-    pub(super) gap_from: Option<usize>,
+    gap_from: Option<usize>,
+    /// For the verdict: the number of the last request that an operator gave up before its end.
+    pub(super) given_up: Option<u32>,
     /// For the verdict: those of earlier gaps, unless they were requested since.
     pub left_out: BTreeSet<usize>,
 }
@@ -177,7 +179,10 @@ impl Postgres {
     fn give_up(&mut self) {
         let first = self.first_event(self.confirmed);
         let disk = &mut self.disk;
-        let requested = disk.request.take().map(|request| request.next);
+        let request = disk.request.take();
+        let number = request.map(|request| request.number);
+        disk.installed.given_up = number.or(disk.installed.given_up);
+        let requested = request.map(|request| request.next);
         let gap_from = &mut disk.installed.gap_from;
         *gap_from = [*gap_from, requested, Some(first)]
             .into_iter()

@@ -36,14 +36,15 @@ impl Postgres {
         }
     }
 
-    /// Events are being repeated, and the standby knows of no reason: its copy of the slot or its recorded position is ahead, or an
-    /// operator's request has not reached it. Or they were, until an operator gave them up, of which it knows nothing either.
+    /// A repeat has begun that the standby would not finish: its copy of the slot or its recorded position is ahead, or an
+    /// operator's request has not reached it. A request counts also if it was given up half-way.
     pub fn repeats_alone(&self) -> bool {
-        let request = |disk: &Disk| disk.request.map(|request| request.number);
-        let gap_from = |disk: &Disk| disk.installed.gap_from.unwrap_or(usize::MAX);
+        let request = |disk: &Disk| {
+            let open = disk.request.map(|request| request.number);
+            open.or(disk.installed.given_up)
+        };
         self.standby.as_ref().is_some_and(|standby| {
             self.confirmed < self.synced
-                || gap_from(&self.disk) < gap_from(&standby.disk)
                 || Some(self.confirmed) < standby.disk.noted
                 || request(&self.disk) > request(&standby.disk)
         })
