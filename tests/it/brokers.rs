@@ -18,7 +18,10 @@ fn broker_stopped_the_slot_stays_and_later_all_arrive_on_the_same_connection() {
     let scene = Scene::on(Server::shared(), broker.kafka.clone());
     // Several keepalives while the broker is away.
     scene.publisher_setting("wal_sender_timeout", "'3s'");
-    let walpost = scene.ready(4);
+    let mut walpost = scene.ready(4);
+    // Reading stands still most of that time. And all rows in memory are sent again in one turn of the loop: for
+    // the default number, a build without optimisation may need more than the 3 s.
+    walpost.set("delivery.in_flight_rows", 500);
     scene.observe();
     let mut run = scene.started(&walpost);
     let walsender = scene.walsender();
@@ -31,7 +34,7 @@ fn broker_stopped_the_slot_stays_and_later_all_arrive_on_the_same_connection() {
     let load = Load::start(
         &scene,
         &Plan {
-            pause: 20,
+            pause: 100,
             ..Plan::default()
         },
     );
