@@ -27,6 +27,9 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
+/// The server cuts an application's name to this many bytes.
+const LONGEST_NAME: usize = 63;
+
 /// What `--json` prints, when it is done and when the time is over.
 #[derive(Serialize)]
 struct Drained<'a> {
@@ -149,9 +152,8 @@ pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool,
     }
     // Within the reserve only a publisher can tell: it reads on from there, or has written the position down.
     let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
-    let slot = reader.and_then(|name| name.strip_prefix("walpost:"));
-    // The server cuts an application's name to 63 bytes.
-    let is_publisher = slot.is_some_and(|slot| slot == names.slot.get(..55).unwrap_or(&names.slot));
+    let ours = format!("walpost:{}", names.slot);
+    let is_publisher = reader == Some(ours.get(..LONGEST_NAME).unwrap_or(&ours));
     let noted = facts.record.as_ref().and_then(|r| r.confirmed_lsn);
     Ok(is_reached && (is_publisher || noted >= Some(target)))
 }

@@ -86,9 +86,10 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
     Ok(())
 }
 
-/// A publisher of this slot has a session.
+/// A publisher of this slot has a session. Anybody can choose its name, so its database and its rights count too.
 pub async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
-    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE application_name = pg_catalog.left('walpost:' || $1, 63))";
+    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE application_name = pg_catalog.left('walpost:' || $1, 63)
+        AND datname = pg_catalog.current_database() AND pg_catalog.has_any_column_privilege(usesysid, 'walpost.slot', 'UPDATE'))";
     let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
     Ok(rows.map_err(setup::explain)?[0].try_get(0)?)
 }

@@ -293,6 +293,18 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     assert_eq!(counted, letters(&walpost));
     let readable = "SELECT c FROM unnest('{payload,headers,raw}'::text[]) c WHERE has_column_privilege('monitor', 'walpost.dead_letter', c, 'SELECT')";
     assert_eq!(scene.sql.column(readable), [""; 0]);
+    // It is no publisher, whatever it calls itself.
+    let session = url("monitor", "x", &host, port, &tag).parse();
+    let pretender = Sql::new(session.expect("a URL"));
+    pretender.run(&format!("SET application_name = 'walpost:{tag}'"));
+    until("the publisher's sessions have ended", 60, || {
+        let named = format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'walpost:{tag}'"
+        );
+        (scene.sql.number(&named) == 1).then_some(())
+    });
+    let drain = walpost.command(&["drain", "--timeout", "20s"]);
+    drain.expect(1, &["no publisher reads"]);
     looking
         .command(&["uninstall", "--yes"])
         .expect(1, &["permission|must be", "42501"]);

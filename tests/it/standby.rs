@@ -217,6 +217,12 @@ fn a_stranger_who_takes_our_locks_is_named_with_the_way_to_end_him() {
     let words = format!("pg_terminate_backend({pid})");
     let init = walpost.command(&["init", "--timeout", "1s"]);
     init.expect(6, &[&words]);
+    let mut consumer = walpost.twin();
+    consumer.outbox(
+        "[[consumer]]\nname = \"c\"\ntopic = \"t\"\nfrom = \"earliest\"\nfunction = \"public.f\"\n",
+    );
+    let init = consumer.command(&["init", "--timeout", "1s"]);
+    init.expect(6, &[&words]);
     let mut run = walpost.start();
     // It would otherwise drop what an `init` with that lock has just created.
     let uninstall = walpost.command(&["uninstall", "--yes"]);
