@@ -15,7 +15,7 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{MissedTickBehavior, interval, timeout},
 };
-use tokio_postgres::{Client, Notification, Statement};
+use tokio_postgres::{Client, Notification};
 use tracing::{debug, warn};
 
 use self::statements::{
@@ -26,7 +26,7 @@ use super::{
     failure::{CannotConnectNow, of_statement},
     horizon::{self, PendingHorizon},
     quote::ident,
-    slot::{Names, Shape, SlotFacts, facts_in, health, prepare, shape},
+    slot::{Names, Prepared, Shape, SlotFacts, facts_in, health, prepare, shape},
     sql,
     timeline::History,
 };
@@ -250,8 +250,8 @@ struct Task {
     history: History,
     /// What the last check found that facts may name.
     shape: Option<Shape>,
-    /// The statement for that shape, on this connection.
-    prepared: Option<Statement>,
+    /// The statements for that shape, on this connection.
+    prepared: Option<Prepared>,
     /// Why the last notes could not be written.
     unwritten: Option<String>,
     /// What was warned of last, without its figures.
@@ -436,7 +436,7 @@ impl Task {
                         (_, prepared) => prepared.clone(),
                     }
                 };
-                let shape = shape(client, names);
+                let shape = shape(client, names, self.prepared.as_ref());
                 let (noted, shape, expected, prepared) =
                     tokio::join!(biased; noted, shape, expected, prepared);
                 let (pending, written) = noted?;

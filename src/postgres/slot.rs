@@ -431,7 +431,7 @@ impl SlotFacts {
 
 /// Reads the facts: two round trips, the second one a single statement.
 pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
-    let shape = shape(client, names).await?;
+    let shape = shape(client, names, None).await?;
     facts_in(client, names, &shape, None).await
 }
 
@@ -440,12 +440,12 @@ pub async fn facts_in(
     client: &Client,
     names: &Names,
     shape: &Shape,
-    prepared: Option<&Statement>,
+    prepared: Option<&Prepared>,
 ) -> Result<SlotFacts, tokio_postgres::Error> {
     let (schemas, tables) = names.schemas_and_tables();
     let values: [&(dyn ToSql + Sync); 4] = [&names.slot, &names.publication, &schemas, &tables];
     let row = match prepared {
-        Some(statement) => client.query_one(statement, &values).await?,
+        Some(prepared) => client.query_one(&prepared.facts, &values).await?,
         None => {
             let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
             client.query_typed_one(&query(shape), &typed).await?
@@ -458,9 +458,20 @@ pub async fn facts_in(
 
 const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
 
-/// For regular checks: the server takes longer to plan the statement than to run it.
-pub async fn prepare(client: &Client, shape: &Shape) -> Result<Statement, tokio_postgres::Error> {
-    client.prepare_typed(&query(shape), &PARAMETERS).await
+/// For regular checks: the server takes longer to plan each of these statements than to run it.
+#[derive(Clone)]
+pub struct Prepared {
+    shape: Statement,
+    facts: Statement,
+}
+
+pub async fn prepare(client: &Client, shape: &Shape) -> Result<Prepared, tokio_postgres::Error> {
+    let (of_shape, of_facts) = (shape_query(), query(shape));
+    let (shape, facts) = tokio::try_join!(
+        client.prepare_typed(&of_shape, &[Type::TEXT]),
+        client.prepare_typed(&of_facts, &PARAMETERS)
+    )?;
+    Ok(Prepared { shape, facts })
 }
 
 /// What the query may name on this server and in this database.
@@ -492,28 +503,38 @@ const IS_CHANGING: &str = "EXISTS (
       THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' END)";
 
 /// The first round trip of [`facts`].
-pub async fn shape(client: &Client, names: &Names) -> Result<Shape, tokio_postgres::Error> {
-    // By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
-    let rows = client
-        .query_typed(
-            &format!(
-                "SELECT pg_catalog.current_setting('server_version_num')::int,
-                   (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
-                    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                    WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot') AND c.relkind = 'r'),
-                   {IS_CHANGING}"
-            ),
-            &[(&names.publication, Type::TEXT)],
-        )
-        .await?;
-    let tables: Vec<String> = rows[0].try_get::<_, Option<_>>(1)?.unwrap_or_default();
+pub async fn shape(
+    client: &Client,
+    names: &Names,
+    prepared: Option<&Prepared>,
+) -> Result<Shape, tokio_postgres::Error> {
+    let name = &names.publication;
+    let row = match prepared {
+        Some(prepared) => client.query_one(&prepared.shape, &[name]).await?,
+        None => {
+            let text = shape_query();
+            client.query_typed_one(&text, &[(name, Type::TEXT)]).await?
+        }
+    };
+    let tables: Vec<String> = row.try_get::<_, Option<_>>(1)?.unwrap_or_default();
     let has = |name: &str| tables.iter().any(|t| t == name);
     Ok(Shape {
-        version_num: rows[0].try_get(0)?,
+        version_num: row.try_get(0)?,
         has_meta: has("meta"),
         has_record: has("slot"),
-        is_changing: rows[0].try_get(2)?,
+        is_changing: row.try_get(2)?,
     })
+}
+
+/// By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
+fn shape_query() -> String {
+    format!(
+        "SELECT pg_catalog.current_setting('server_version_num')::int,
+           (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
+            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot') AND c.relkind = 'r'),
+           {IS_CHANGING}"
+    )
 }
 
 fn query(shape: &Shape) -> String {
