@@ -46,8 +46,6 @@ pub struct Installed {
     pub unpublished_from: usize,
     /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
     gap_from: Option<usize>,
-    /// For the verdict: the number of the last request that an operator gave up before its end.
-    pub(super) given_up: Option<u32>,
     /// For the verdict: those of earlier gaps, unless they were requested since.
     pub left_out: BTreeSet<usize>,
 }
@@ -138,6 +136,8 @@ impl Postgres {
         if self.disk.installed.row == Row::None {
             self.insert_row(clock);
         }
+        // From here on the gap's own excuse applies.
+        self.note_cut(false);
         let first = self.first_event(at);
         let disk = &mut self.disk;
         (disk.consistent, disk.reserved, disk.noted) = (at, at, None);
@@ -177,12 +177,10 @@ impl Postgres {
 
     /// What the slot has not passed, and what is left of a request.
     fn give_up(&mut self) {
+        self.note_cut(self.repeats_alone());
         let first = self.first_event(self.confirmed);
         let disk = &mut self.disk;
-        let request = disk.request.take();
-        let number = request.map(|request| request.number);
-        disk.installed.given_up = number.or(disk.installed.given_up);
-        let requested = request.map(|request| request.next);
+        let requested = disk.request.take().map(|request| request.next);
         let gap_from = &mut disk.installed.gap_from;
         *gap_from = [*gap_from, requested, Some(first)]
             .into_iter()

@@ -6,12 +6,18 @@ use super::*;
 pub struct Standby {
     disk: Disk,
     has_slot: bool,
+    /// For the verdict: an operator gave up a repeat that the standby would not finish either.
+    misses_cut: bool,
 }
 
 impl Postgres {
     pub fn catch_up(&mut self) {
         let (disk, has_slot) = (self.disk.clone(), self.has_slot);
-        self.standby = Some(Standby { disk, has_slot });
+        self.standby = Some(Standby {
+            disk,
+            has_slot,
+            misses_cut: false,
+        });
         self.synced = self.confirmed;
     }
 
@@ -36,15 +42,19 @@ impl Postgres {
         }
     }
 
+    pub(super) fn note_cut(&mut self, misses_cut: bool) {
+        if let Some(standby) = &mut self.standby {
+            standby.misses_cut = misses_cut;
+        }
+    }
+
     /// A repeat has begun that the standby would not finish: its copy of the slot or its recorded position is ahead, or an
-    /// operator's request has not reached it. A request counts also if it was given up half-way.
+    /// operator's request has not reached it.
     pub fn repeats_alone(&self) -> bool {
-        let request = |disk: &Disk| {
-            let open = disk.request.map(|request| request.number);
-            open.or(disk.installed.given_up)
-        };
+        let request = |disk: &Disk| disk.request.map(|request| request.number);
         self.standby.as_ref().is_some_and(|standby| {
-            self.confirmed < self.synced
+            standby.misses_cut
+                || self.confirmed < self.synced
                 || Some(self.confirmed) < standby.disk.noted
                 || request(&self.disk) > request(&standby.disk)
         })
@@ -52,7 +62,7 @@ impl Postgres {
 
     /// After a crash. Returns the events that the standby never had.
     pub fn promote(&mut self, keeps_slot: bool) -> std::ops::Range<usize> {
-        let Some(Standby { disk, has_slot }) = self.standby.take() else {
+        let Some(Standby { disk, has_slot, .. }) = self.standby.take() else {
             return 0..0;
         };
         let gone = disk.events..self.disk.events;
