@@ -7,12 +7,14 @@ use std::{
 };
 
 use super::{act, heal, large, letters, seqs, small_topic};
-use crate::harness::{Scene, Walpost, sql::Sql, until};
+use crate::harness::{Scene, Walpost, pass, sql::Sql, until};
 
-/// On a machine that releases more slowly than rows come, no key is ever free. Its speed is not what is tested.
-const SLOWER_AFTER: Duration = Duration::from_secs(10);
+/// On a machine that releases more slowly than rows come, no key is ever free, and its speed is not what is tested. So after
+/// this time rows come only while the open letters fit into the last batch.
+const CONSIDERATE_AFTER: Duration = Duration::from_secs(10);
+const OPEN: &str = "SELECT count(*) FROM walpost.dead_letter WHERE status IN ('held', 'replaying')";
 
-/// Rows of the key for as long as the other end takes: about so many a second, and later ten.
+/// Rows of the key, about so many a second, for as long as the other end takes.
 fn while_rows_come<T>(scene: &Scene, key: &str, per_second: u32, body: impl FnOnce() -> T) -> T {
     let done = AtomicBool::new(false);
     thread::scope(|threads| {
@@ -21,13 +23,15 @@ fn while_rows_come<T>(scene: &Scene, key: &str, per_second: u32, body: impl FnOn
             let began = Instant::now();
             let mut next = began;
             while !done.load(Relaxed) {
+                if began.elapsed() > CONSIDERATE_AFTER && sql.number(OPEN) > 300 {
+                    pass(100);
+                    next = Instant::now();
+                    continue;
+                }
                 // Not all in transactions of their own.
                 let count = 1 + next.elapsed().subsec_nanos() % 3;
                 sql.run(&scene.rows(key, count.into(), 50));
-                next = match began.elapsed() < SLOWER_AFTER {
-                    true => next + Duration::from_secs(1) * count / per_second,
-                    false => Instant::now() + Duration::from_millis(100) * count,
-                };
+                next += Duration::from_secs(1) * count / per_second;
                 thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         });
@@ -78,7 +82,7 @@ fn a_hot_key_is_released_while_its_rows_come_and_is_free_then() {
         let count = scene.sql.number("SELECT count(*) FROM public.outbox");
         until("its rows follow", 60, || {
             let arrived = scene.kafka.count(&scene.topic("order"))?;
-            (arrived > count + 50).then_some(())
+            (arrived > count + 200).then_some(())
         });
     });
     scene.wait_confirmed(60);
@@ -87,7 +91,7 @@ fn a_hot_key_is_released_while_its_rows_come_and_is_free_then() {
         all.iter().copied().eq(1..=all.len() as u64),
         "in order, once each"
     );
-    scene.judge_once(1_050);
+    scene.judge_once(1_200);
     let open = "SELECT count(*) FROM walpost.dead_letter WHERE status <> 'resolved'";
     assert_eq!(scene.sql.number(open), 0);
     run.assert_alive();
