@@ -88,8 +88,11 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
 
 /// A publisher of this slot has a session. Anybody can choose its name, so its database and its rights count too.
 pub async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
-    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE application_name = pg_catalog.left('walpost:' || $1, 63)
-        AND datname = pg_catalog.current_database() AND pg_catalog.has_any_column_privilege(usesysid, 'walpost.slot', 'UPDATE'))";
+    // The server shows the role that logged in, which may have changed to the owner since.
+    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity a, pg_catalog.pg_class c
+        WHERE a.application_name = pg_catalog.left('walpost:' || $1, 63) AND a.datname = pg_catalog.current_database()
+          AND c.oid = 'walpost.slot'::pg_catalog.regclass
+          AND (pg_catalog.has_any_column_privilege(a.usesysid, c.oid, 'UPDATE') OR pg_catalog.pg_has_role(a.usesysid, c.relowner, 'MEMBER')))";
     let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
     Ok(rows.map_err(setup::explain)?[0].try_get(0)?)
 }

@@ -293,18 +293,26 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     assert_eq!(counted, letters(&walpost));
     let readable = "SELECT c FROM unnest('{payload,headers,raw}'::text[]) c WHERE has_column_privilege('monitor', 'walpost.dead_letter', c, 'SELECT')";
     assert_eq!(scene.sql.column(readable), [""; 0]);
-    // It is no publisher, whatever it calls itself.
-    let session = url("monitor", "x", &host, port, &tag).parse();
-    let pretender = Sql::new(session.expect("a URL"));
-    pretender.run(&format!("SET application_name = 'walpost:{tag}'"));
+    // It is no publisher, whatever it calls itself, and neither is a session of another database.
+    let session = |role| Sql::new(url(role, "x", &host, port, &tag).parse().expect("a URL"));
+    let name = format!("application_name = 'walpost:{tag}'");
+    let pretenders = [session("monitor"), scene.server.admin()];
+    for pretender in &pretenders {
+        pretender.run(&format!("SET {name}"));
+    }
     until("the publisher's sessions have ended", 60, || {
-        let named = format!(
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'walpost:{tag}'"
-        );
-        (scene.sql.number(&named) == 1).then_some(())
+        let named = format!("SELECT count(*) FROM pg_stat_activity WHERE {name}");
+        (scene.sql.number(&named) == 2).then_some(())
     });
-    let drain = walpost.command(&["drain", "--timeout", "20s"]);
-    drain.expect(1, &["no publisher reads"]);
+    let drain = |time| walpost.command(&["drain", "--timeout", time]);
+    drain("20s").expect(1, &["no publisher reads"]);
+    // A role that can change to ours may be one.
+    scene.sql.run(&format!(
+        "CREATE ROLE member LOGIN NOINHERIT PASSWORD 'x' IN ROLE walpost; GRANT CONNECT ON DATABASE {tag} TO member"
+    ));
+    let member = session("member");
+    member.run(&format!("SET {name}"));
+    drain("1s").expect(6, &[]);
     looking
         .command(&["uninstall", "--yes"])
         .expect(1, &["permission|must be", "42501"]);
