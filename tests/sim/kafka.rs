@@ -113,6 +113,8 @@ struct Lane {
     has_gap: bool,
     /// The broker does not know the producer, and the core cannot know that: a batch may overtake one that is refused.
     is_unguarded: bool,
+    /// Its topic was deleted, perhaps with records whose answer is still to be lost.
+    was_deleted: bool,
 }
 
 struct Producer {
@@ -427,6 +429,7 @@ impl Kafka {
         let (process, is_main) = (producer.process, producer.source == Source::Main);
         let lane = &mut producer.lanes[lane];
         let topic = &self.topics[lane.topic];
+        let goes_back = lane.was_deleted && lane.goes_back();
         let next = lane.requests.iter_mut().find(|r| r.outcome.is_none());
         let Some(request) = next.filter(|_| topic.leaders[lane.partition]) else {
             return false;
@@ -441,7 +444,7 @@ impl Kafka {
             _ if records.clone().map(|sent| sent.size).sum::<usize>() > topic.limit => {
                 Some(Code::MessageSizeTooLarge)
             }
-            _ if lane.has_gap && lane.is_known => Some(Code::Other(45)),
+            _ if goes_back || (lane.has_gap && lane.is_known) => Some(Code::Other(45)),
             _ => records
                 .any(|sent| events[sent.event].harm == Harm::TooLarge && !sent.is_there)
                 .then_some(Code::MessageSizeTooLarge),
@@ -662,6 +665,7 @@ impl Producer {
                 is_known: false,
                 has_gap: false,
                 is_unguarded: false,
+                was_deleted: false,
             });
             self.lanes.len() - 1
         });

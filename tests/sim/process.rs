@@ -410,8 +410,10 @@ impl Process {
     /// take a few.
     pub fn rest(&mut self, outside: &mut Outside) {
         let letters = &outside.postgres.disk.letters;
-        let most =
-            20 + 2 * (letters.rows.len() + letters.resends.len() + outside.setup.in_flight_rows);
+        // It is taken and fails, a poll follows, and its key has another turn.
+        let most = 20
+            + 5 * (letters.rows.len() + letters.resends.len())
+            + 2 * outside.setup.in_flight_rows;
         let mut answer = || self.check(outside) | self.write(outside) | self.ask(outside);
         if (0..most).all(|_| answer()) {
             outside.blame(format!("hot: publisher {} asks without end", self.number));

@@ -70,6 +70,7 @@ impl Kafka {
         let lanes = producers.flat_map(|producer| &mut producer.lanes);
         for lane in lanes.filter(|lane| lane.topic == topic) {
             lane.is_unguarded |= std::mem::take(&mut lane.is_known);
+            lane.was_deleted = true;
             let sent = lane.requests.iter_mut().flat_map(|r| &mut r.records);
             sent.chain(&mut lane.queue)
                 .for_each(|sent| sent.is_there = false);
@@ -159,5 +160,14 @@ impl Kafka {
             let lane = self.producer(number).lane(topic, partition);
             lane.is_unguarded |= !lane.is_known;
         }
+    }
+}
+
+impl Lane {
+    /// The next record went with the old topic, and the new one has later ones: its sequence number is too low.
+    pub(super) fn goes_back(&self) -> bool {
+        let open = self.requests.iter().filter(|r| r.outcome.is_none());
+        let mut records = open.flat_map(|r| &r.records).chain(&self.queue);
+        records.next().is_some_and(|next| !next.is_there) && records.any(|sent| sent.is_there)
     }
 }
