@@ -234,15 +234,29 @@ pub struct Work {
     pub last: Option<String>,
 }
 
-/// Another generation begins, and the table's open letters take their places in it, as [`Ranks`] has them: numbers
-/// compare as numbers.
+/// The order of a table's letters by their rows, as [`Ranks`] has it: numbers compare as numbers.
 ///
 /// [`Ranks`]: crate::core::dead_letter::again::Ranks
+const BY_ROW: &str = "CASE WHEN order_by ~ '^-?[0-9]{1,38}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal";
+
+/// The slot in `$1` ends. If it was repeating a table, only the first letters of a key may have moved to their rows, and the others
+/// would overtake them. So all take the order of their rows again, in a generation that `ranked` returns.
+pub(super) fn rank_unfinished() -> String {
+    format!(
+        "unfinished AS (SELECT b.outbox FROM walpost.backfill b JOIN walpost.slot s USING (slot)
+            WHERE slot = $1 AND s.state = 'ready' AND (b.read_to IS NULL OR b.read_to > coalesce(s.confirmed_lsn, s.consistent_point))),
+          letter AS (SELECT id, pg_catalog.row_number() OVER (ORDER BY outbox, {BY_ROW}) AS rank FROM walpost.dead_letter
+            WHERE slot = $1 AND outbox IN (SELECT outbox FROM unfinished) AND order_by IS NOT NULL AND position_lsn IS NOT NULL AND {OPEN}),
+          ranked AS (UPDATE walpost.dead_letter d SET life = {NEW_GENERATION}, position_lsn = '0/0'::pg_catalog.pg_lsn + l.rank * {RANK}, position_ordinal = 0
+            FROM letter l WHERE d.id = l.id RETURNING d.life)"
+    )
+}
+
+/// Another generation begins, and the table's open letters take their places in it.
 fn begin() -> String {
     format!(
         "WITH s AS (UPDATE walpost.slot SET life = greatest(life + 1, {NEW_GENERATION}) WHERE slot = $1 AND epoch = $2 RETURNING life),
-          letter AS (SELECT id, order_by, pg_catalog.row_number() OVER (
-              ORDER BY CASE WHEN order_by ~ '^-?[0-9]{{1,38}}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal) AS rank
+          letter AS (SELECT id, order_by, pg_catalog.row_number() OVER (ORDER BY {BY_ROW}) AS rank
             FROM walpost.dead_letter WHERE slot = $1 AND outbox = $3 AND order_by IS NOT NULL AND position_lsn IS NOT NULL
               AND {OPEN}),
           moved AS (UPDATE walpost.dead_letter d SET life = s.life, position_lsn = '0/0'::pg_catalog.pg_lsn + l.rank * {RANK}, position_ordinal = 0

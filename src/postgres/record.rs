@@ -35,10 +35,11 @@ pub async fn creating(
     // Another generation: positions of an earlier slot of this name may come again. Another epoch: a publisher that connects again
     // compares the new slot with nothing of the old one.
     let text = format!(
-        "WITH {REQUEST}
+        "WITH {REQUEST}, {}
         INSERT INTO walpost.slot AS s (slot, state, life, epoch) VALUES ($1, 'creating', {NEW_GENERATION}, {NEW_EPOCH})
-        ON CONFLICT (slot) DO UPDATE SET state = 'creating', life = greatest(s.life + 1, excluded.life), confirmed_lsn = NULL,
-          committed_at = NULL, epoch = s.epoch + 1, updated_at = pg_catalog.now()"
+        ON CONFLICT (slot) DO UPDATE SET state = 'creating', life = greatest(s.life + 1, excluded.life, (SELECT pg_catalog.max(life) + 1 FROM ranked)),
+          confirmed_lsn = NULL, committed_at = NULL, epoch = s.epoch + 1, updated_at = pg_catalog.now()",
+        backfill::rank_unfinished()
     );
     let requests = requests.map(backfill::as_json);
     let values: &[(&(dyn ToSql + Sync), Type)] = &[(&slot, Type::TEXT), (&requests, Type::TEXT)];
@@ -54,8 +55,13 @@ pub async fn forget(client: &Client, slot: &str) -> anyhow::Result<()> {
 
 /// After the slot was dropped on purpose.
 pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
-    let text = "WITH line AS (DELETE FROM walpost.timeline WHERE slot = $1), backfill AS (DELETE FROM walpost.backfill WHERE slot = $1), passed AS (DELETE FROM walpost.passed WHERE slot = $1), covered AS (DELETE FROM walpost.covered WHERE slot = $1) DELETE FROM walpost.slot WHERE slot = $1";
-    execute(client, text, &[(&slot, Type::TEXT)]).await
+    let text = format!(
+        "WITH {}, line AS (DELETE FROM walpost.timeline WHERE slot = $1), backfill AS (DELETE FROM walpost.backfill WHERE slot = $1),
+          passed AS (DELETE FROM walpost.passed WHERE slot = $1), covered AS (DELETE FROM walpost.covered WHERE slot = $1)
+        DELETE FROM walpost.slot WHERE slot = $1",
+        backfill::rank_unfinished()
+    );
+    execute(client, &text, &[(&slot, Type::TEXT)]).await
 }
 
 /// From which transaction on the slot in `$1`, which was just made or whose publication was accepted, brings

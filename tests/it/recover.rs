@@ -427,6 +427,41 @@ fn dead_letters_of_a_lost_slot_keep_their_order_among_rows_that_come_again() {
 }
 
 #[test]
+fn dead_letters_keep_their_order_when_a_repeat_is_given_up_half_way() {
+    let ways: [&[&[&str]]; 2] = [
+        &[&["uninstall", "--yes"], &["init"]],
+        &[&["recover", "--accept-gap"]],
+    ];
+    for commands in ways {
+        let scene = Scene::new();
+        let mut walpost = scene.ready(1);
+        walpost.set("dead_letters.retry_after", Vec::<String>::new());
+        let mut run = scene.started(&walpost);
+        scene.insert_row(&[("aggregate_id", "'K'"), ("headers", "'[1]'")]);
+        scene.insert("K", 3);
+        scene.wait_confirmed(60);
+        run.stop(0);
+        // The table was read, and the stream has repeated the first two of its four rows.
+        scene.sql.run(
+            "INSERT INTO walpost.backfill (slot, outbox, reason, read_to) SELECT slot, 'public.outbox', 'recover', 'FF/0' FROM walpost.slot;
+             UPDATE walpost.slot SET life = life + 1; UPDATE walpost.dead_letter SET life = life + 1 WHERE id <= 2",
+        );
+        scene.drop_slot();
+        for command in commands {
+            walpost.command(command).expect(0, &[]);
+        }
+        let above = "SELECT (SELECT life FROM walpost.slot) - max(life) FROM walpost.dead_letter";
+        assert!(scene.sql.number(above) > 0, "{commands:?}");
+        let _run = scene.started(&walpost);
+        scene.insert("K", 1);
+        scene.sql.run("SELECT walpost.ignore(1, 'not wanted')");
+        scene.wait_records(4);
+        let arrived = seqs(&scene, "K");
+        assert!(arrived.is_sorted(), "{commands:?}: {arrived:?}");
+    }
+}
+
+#[test]
 fn a_column_is_added_while_rows_wait_and_the_application_goes_on_writing() {
     let scene = Scene::new();
     let walpost = scene.ready(1);

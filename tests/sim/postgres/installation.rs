@@ -116,6 +116,7 @@ impl Postgres {
 
     /// `record::creating`.
     pub fn creating(&mut self, rows: Rows, clock: Duration) {
+        self.rank_unfinished();
         match rows {
             Rows::Unchanged => {}
             Rows::Since(since) => self.request(since),
@@ -154,6 +155,7 @@ impl Postgres {
 
     /// `record::remove`.
     pub fn remove(&mut self) {
+        self.rank_unfinished();
         self.give_up();
         (self.disk.installed.row, self.disk.installed.covered) = (Row::None, None);
         // Without a row no publisher's epoch is found.
@@ -166,6 +168,15 @@ impl Postgres {
         self.request(since);
         if let (0, Some(covered)) = (since, &mut self.disk.installed.covered) {
             *covered = 0;
+        }
+    }
+
+    /// `backfill::rank_unfinished`.
+    fn rank_unfinished(&mut self) {
+        let disk = &mut self.disk;
+        let is_repeating = disk.repeats_to > disk.noted.or(Some(disk.consistent));
+        if disk.installed.row == Row::Ready && (disk.request.is_some() || is_repeating) {
+            disk.letters.rank(disk.letters.last_generation() + 1);
         }
     }
 
