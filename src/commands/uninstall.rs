@@ -383,6 +383,8 @@ impl Uninstall {
             return self.print_line("dropped schema walpost");
         }
         if plan.row {
+            // An operator may have a dead letter locked.
+            self.run("SET lock_timeout = '5s'").await?;
             record::remove(&self.client, slot).await?;
             self.print_line("schema walpost stays, without this slot; --drop-schema drops it")?;
         }

@@ -240,13 +240,15 @@ pub struct Work {
 const BY_ROW: &str = "CASE WHEN order_by ~ '^-?[0-9]{1,38}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal";
 
 /// The slot in `$1` ends. If it was repeating a table, only the first letters of a key may have moved to their rows, and the others
-/// would overtake them. So all take the order of their rows again, in a generation that `ranked` returns.
+/// would overtake them. So those others, and no more, go into a generation that `ranked` returns.
 pub(super) fn rank_unfinished() -> String {
     format!(
         "unfinished AS (SELECT b.outbox FROM walpost.backfill b JOIN walpost.slot s USING (slot)
             WHERE slot = $1 AND s.state = 'ready' AND (b.read_to IS NULL OR b.read_to > coalesce(s.confirmed_lsn, s.consistent_point))),
-          letter AS (SELECT id, pg_catalog.row_number() OVER (ORDER BY outbox, {BY_ROW}) AS rank FROM walpost.dead_letter
-            WHERE slot = $1 AND outbox IN (SELECT outbox FROM unfinished) AND order_by IS NOT NULL AND position_lsn IS NOT NULL AND {OPEN}),
+          keyed AS (SELECT id, life, position_lsn, position_ordinal,
+              life < pg_catalog.max(life) OVER (PARTITION BY outbox, topic, key ORDER BY {BY_ROW}) AS overtakes FROM walpost.dead_letter
+            WHERE slot = $1 AND outbox IN (SELECT outbox FROM unfinished) AND key IS NOT NULL AND order_by IS NOT NULL AND position_lsn IS NOT NULL AND {OPEN}),
+          letter AS (SELECT id, pg_catalog.row_number() OVER (ORDER BY life, position_lsn, position_ordinal) AS rank FROM keyed WHERE overtakes),
           ranked AS (UPDATE walpost.dead_letter d SET life = {NEW_GENERATION}, position_lsn = '0/0'::pg_catalog.pg_lsn + l.rank * {RANK}, position_ordinal = 0
             FROM letter l WHERE d.id = l.id RETURNING d.life)"
     )

@@ -450,6 +450,9 @@ fn dead_letters_keep_their_order_when_a_repeat_is_given_up_half_way() {
         for command in commands {
             walpost.command(command).expect(0, &[]);
         }
+        // Those that had moved stay where they are, among events that are no rows.
+        let last = "SELECT id FROM walpost.dead_letter WHERE life > 2 ORDER BY position_lsn";
+        assert_eq!(scene.sql.column(last), ["3", "4"], "{commands:?}");
         let above = "SELECT (SELECT life FROM walpost.slot) - max(life) FROM walpost.dead_letter";
         assert!(scene.sql.number(above) > 0, "{commands:?}");
         let _run = scene.started(&walpost);

@@ -171,7 +171,7 @@ impl Postgres {
         }
     }
 
-    /// `backfill::rank_unfinished`.
+    /// `backfill::rank_unfinished`. With one table, the order of each key's letters is that of their events then.
     fn rank_unfinished(&mut self) {
         let disk = &mut self.disk;
         let is_repeating = disk.repeats_to > disk.noted.or(Some(disk.consistent));
