@@ -395,6 +395,8 @@ impl<P: Enqueue> Core<P> {
             && !self.sender.dead_letters.pauses_reading()
             && !self.sender.dead_letters.finishes_repeating(&self.ledger)
             && self.session.may(now).read
+            // Many messages are read between two turns, and with a backlog hardly any turn falls between two transactions.
+            && (!self.session.course.is_stopping() || stopping::must_read_on(&self.ledger))
     }
 
     /// The OID of a table that the stream has described since the last call, and whether its rows are read.

@@ -71,6 +71,11 @@ struct Reported {
     is_noting: bool,
 }
 
+/// A stop that ended here would leave rows that the next stream sends again.
+pub(super) fn must_read_on(ledger: &Ledger) -> bool {
+    ledger.in_transaction() || ledger.is_held_back()
+}
+
 impl Stopping {
     pub fn new(why: Why, began: Instant, grace: Duration, reads: bool) -> Self {
         let stage = match reads {
@@ -109,7 +114,7 @@ impl Stopping {
             Why::Undecodable(_) => ledger.settled_to(),
             Why::Signal | Why::Poison => ledger.settled_lsn(),
         };
-        if self.reads && (ledger.in_transaction() || ledger.is_held_back()) {
+        if self.reads && must_read_on(ledger) {
             Stage::Reading
         } else if !flushed {
             Stage::Flushing

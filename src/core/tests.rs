@@ -578,6 +578,7 @@ fn a_signal_ends_the_stream_once_the_slot_shows_what_was_confirmed() {
     run.handle(Event::Stop);
     assert_eq!(run.turn(), None, "the transaction is open");
     run.read_transaction();
+    assert!(!run.read(), "the next one is read before a turn");
     run.flush();
     for _ in 0..10 {
         run.pass(SECOND / 10);
