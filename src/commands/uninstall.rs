@@ -4,6 +4,7 @@ mod left;
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use bytesize::ByteSize;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -385,7 +386,10 @@ impl Uninstall {
         if plan.row {
             // An operator may have a dead letter locked.
             self.run("SET lock_timeout = '5s'").await?;
-            record::remove(&self.client, slot).await?;
+            let removed = record::remove(&self.client, slot).await;
+            removed.with_context(|| {
+                format!("slot {slot} is gone, but its row in walpost.slot is not: run `walpost uninstall` again")
+            })?;
             self.print_line("schema walpost stays, without this slot; --drop-schema drops it")?;
         }
         Ok(())

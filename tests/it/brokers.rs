@@ -39,6 +39,9 @@ fn broker_stopped_the_slot_stays_and_later_all_arrive_on_the_same_connection() {
         },
     );
     scene.noise(&scene.sql, 2);
+    until("more rows wait than may be in flight", 60, || {
+        (scene.sql.number("SELECT count(*) FROM outbox") > 600).then_some(())
+    });
     always("the slot stays before the first undelivered row", 8, || {
         scene.confirmed() <= limit
     });

@@ -9,6 +9,7 @@ use crate::harness::{
     pass,
     postgres::{Cluster, bin},
     process::Process,
+    sql::Sql,
     until,
 };
 
@@ -170,9 +171,20 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
             &["open dead letters", "3 of slot", "Nothing was dropped"],
         );
     assert!(scene.slot().is_some());
+    let operator = Sql::new(scene.server.superuser(&scene.tag));
+    operator.run("BEGIN; LOCK walpost.dead_letter IN EXCLUSIVE MODE");
+    walpost.command(&["uninstall", "--yes"]).expect(
+        1,
+        &[
+            "3 events are dead letters",
+            "dropped slot",
+            "run `walpost uninstall` again",
+        ],
+    );
+    operator.run("COMMIT");
     walpost
         .command(&["uninstall", "--yes"])
-        .expect(0, &["3 events are dead letters", "dropped slot"]);
+        .expect(0, &["without this slot"]);
 
     let (old, new) = (scene.tag.clone(), format!("{}_b", scene.tag));
     walpost.set("postgres.slot", new.as_str());

@@ -54,6 +54,14 @@ impl Stored {
         }
     }
 
+    fn rank(&mut self, generation: i32, rank: u64) {
+        let commit = Lsn::new(rank * RANK);
+        self.place = LogPosition {
+            generation,
+            position: Position { commit, ordinal: 0 },
+        };
+    }
+
     pub fn tell(&self, id: i64) -> String {
         let (event, status) = (self.event, self.status.name());
         let key = String::from_utf8_lossy(self.key.as_deref().unwrap_or_default());
@@ -109,17 +117,30 @@ impl Letters {
         let open = open.filter(|(_, letter)| letter.status.is_open());
         let mut open: Vec<_> = open.collect();
         open.sort_by_key(|(_, letter)| letter.event);
-        let mut places = 1..;
-        let place = |(id, letter): (&i64, &mut Stored)| {
-            let commit = Lsn::new(places.next().expect("no end") * RANK);
-            let position = Position { commit, ordinal: 0 };
-            letter.place = LogPosition {
-                generation,
-                position,
-            };
+        let place = |((id, letter), rank): ((&i64, &mut Stored), u64)| {
+            letter.rank(generation, rank);
             (*id, letter.event.to_string().into())
         };
-        open.into_iter().map(place).collect()
+        open.into_iter().zip(1..).map(place).collect()
+    }
+
+    /// Open letters in an older generation than an earlier letter of their key go into a new one.
+    pub fn rank_overtaking(&mut self) {
+        let generation = self.last_generation() + 1;
+        let is_keyed = |letter: &&mut Stored| letter.status.is_open() && letter.key.is_some();
+        let mut letters: Vec<_> = self.rows.values_mut().filter(is_keyed).collect();
+        letters.sort_by_key(|letter| (letter.event, letter.place));
+        let mut newest = BTreeMap::new();
+        letters.retain(|letter| {
+            let key = (letter.topic.clone(), letter.key.clone());
+            let newest = newest.entry(key).or_insert(0);
+            *newest = letter.place.generation.max(*newest);
+            letter.place.generation < *newest
+        });
+        letters.sort_by_key(|letter| letter.place);
+        for (letter, rank) in letters.into_iter().zip(1..) {
+            letter.rank(generation, rank);
+        }
     }
 
     pub fn last_generation(&self) -> i32 {

@@ -171,12 +171,12 @@ impl Postgres {
         }
     }
 
-    /// `backfill::rank_unfinished`. With one table, the order of each key's letters is that of their events then.
+    /// `backfill::rank_unfinished`.
     fn rank_unfinished(&mut self) {
         let disk = &mut self.disk;
         let is_repeating = disk.repeats_to > disk.noted.or(Some(disk.consistent));
         if disk.installed.row == Row::Ready && (disk.request.is_some() || is_repeating) {
-            disk.letters.rank(disk.letters.last_generation() + 1);
+            disk.letters.rank_overtaking();
         }
     }
 
