@@ -4,7 +4,6 @@ mod left;
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bytesize::ByteSize;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -384,15 +383,26 @@ impl Uninstall {
             return self.print_line("dropped schema walpost");
         }
         if plan.row {
-            // An operator may have a dead letter locked.
-            self.run("SET lock_timeout = '5s'").await?;
-            let removed = record::remove(&self.client, slot).await;
-            removed.with_context(|| {
-                format!("slot {slot} is gone, but its row in walpost.slot is not: run `walpost uninstall` again")
-            })?;
+            self.remove_row().await?;
             self.print_line("schema walpost stays, without this slot; --drop-schema drops it")?;
         }
         Ok(())
+    }
+
+    /// An operator may have a dead letter locked.
+    async fn remove_row(&self) -> anyhow::Result<()> {
+        let slot = &self.names.slot;
+        self.run(&format!("SET lock_timeout = {}", LOCK_WITHIN.as_millis()))
+            .await?;
+        match record::remove(&self.client, slot).await {
+            Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
+                Exit::Grace,
+                "slot {slot} is gone, but its row in walpost.slot is not, as another session has held a lock in schema walpost for \
+                 {LOCK_WITHIN:?}: run `walpost uninstall` again"
+            )
+            .into()),
+            removed => removed,
+        }
     }
 
     /// Says what is left to drop. The role is needed as long as schema walpost holds something.

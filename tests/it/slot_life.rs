@@ -174,7 +174,7 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
     let operator = Sql::new(scene.server.superuser(&scene.tag));
     operator.run("BEGIN; LOCK walpost.dead_letter IN EXCLUSIVE MODE");
     walpost.command(&["uninstall", "--yes"]).expect(
-        1,
+        6,
         &[
             "3 events are dead letters",
             "dropped slot",
