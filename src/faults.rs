@@ -23,6 +23,8 @@ pub const TRUST_OLD_CHECKS: &str = "trust-old-checks";
 pub const COUNT_FROM_ONE: &str = "count-from-one";
 /// Rows that were settled are left out, although another publisher had the slot since.
 pub const KEEP_ALL_SETTLED: &str = "keep-all-settled";
+/// A new stream passes the row of a dead letter at once, although a standby may lack the letter.
+pub const PASS_KNOWN: &str = "pass-known";
 /// Any number of rows is in flight.
 pub const NO_BOUND: &str = "no-bound";
 /// Rows in flight have any number of bytes.

@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import backfill
 import cleanup
 import consume
 import drain
@@ -39,7 +40,7 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["cleanup", "consume", "drain", "latency", "memory", "settings", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "settings", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
@@ -95,6 +96,7 @@ class Bench:
 def main():
     bench = Bench(options())
     run, table = {
+        "backfill": (backfill.run, backfill.table),
         "cleanup": (cleanup.run, cleanup.table),
         "consume": (consume.run, consume.table),
         "drain": (drain.run, report.drains),

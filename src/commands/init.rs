@@ -35,7 +35,7 @@ use crate::{
         record, schema,
         setup::{self, Place, explain},
         slot::{Names, SlotFacts},
-        sql,
+        sql, survey,
         table::Reader,
         timeline::History,
     },
@@ -188,7 +188,7 @@ impl Init {
         let mut readers = Vec::new();
         for mapping in &mappings(config)? {
             let reader = Reader::open(&self.conninfo, mapping, &application).await?;
-            warn_all(reader.check_order().await?.into_iter().collect());
+            warn_all(reader.check_order(true).await?.into_iter().collect());
             readers.push(reader);
         }
         Ok(readers)
@@ -199,10 +199,7 @@ impl Init {
         let Some(readers) = readers else {
             return Ok(None);
         };
-        let mut rows = 0;
-        for reader in &readers {
-            rows += reader.count().await?;
-        }
+        let rows = survey::count(&readers, Since::ALL).await?;
         self.out.print_line(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
             self.names.listed()

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::{
-    gap::{Gap, count, since},
+    gap::{Gap, since},
     gap_report::{GapReport, counted},
 };
 use crate::{
@@ -30,6 +30,7 @@ use crate::{
         quote::table,
         record,
         slot::{Names, SlotFacts},
+        survey::count,
         table::Reader,
     },
 };
@@ -239,7 +240,7 @@ impl Recovery<'_> {
         let lost = format!(
             "rows that were deleted from the table {outbox} before they were published cannot be recovered"
         );
-        match gap_report::count(reader, since).await? {
+        match reader.gaps_since(since).await? {
             Err(why) => {
                 self.print_line(&format!("{lost}, and cannot be counted: {why}"))?;
                 Ok(None)

@@ -77,15 +77,14 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
             outbox.order_by
         );
     }
-    let last = reader.last_number().await?;
     reader.begin().await?;
     let nulls = restrict(&mut reader, outbox, options).await?;
     reader.only_present().await?;
-    let gaps = reader
-        .gaps_between(options.from_seq, options.to_seq, last)
-        .await?;
     let total = reader.count().await?;
     reader.end().await?;
+    let gaps = reader
+        .gaps_between(options.from_seq, options.to_seq)
+        .await?;
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
     }

@@ -537,6 +537,9 @@ impl Ledger {
     /// The row counted last is a dead letter since an earlier stream; that was durable when the log stood at
     /// `durable`, which no letter written since is below.
     pub fn pass_letter(&mut self, durable: Lsn) {
+        if crate::faults::is_on(crate::faults::PASS_KNOWN) {
+            return;
+        }
         let first = self
             .stored
             .front()

@@ -15,19 +15,14 @@ use crate::{
         record::row::Reread,
         table::{Reached, RowPlace},
     },
-    error::{Exit, Stop},
     postgres::{
         conninfo::ConnInfo,
-        horizon,
         letter_status::OPEN,
-        quote::{ident, literal, table},
-        ranges::Start,
+        quote::literal,
         record::{NEW_GENERATION, execute},
         setup::explain,
         sql,
-        table::Reader,
     },
-    stop,
 };
 
 /// The first row to be published: of those that a transaction from this number on wrote, and of those that have
@@ -120,98 +115,6 @@ pub async fn request(client: &Client, slot: &str, requests: &[Request]) -> anyho
     execute(client, &text, values).await
 }
 
-impl Reader {
-    /// Where the rows begin; `None`: there are none. Reads the whole table once.
-    pub async fn begin_since(&self, since: Since) -> anyhow::Result<Option<Start>> {
-        let time = since.time.map(|at| self.since_time(at)).transpose()?;
-        let conditions = since.transaction.map(horizon::is_recent).into_iter();
-        let conditions: Vec<_> = conditions.chain(time).collect();
-        let condition = match conditions.as_slice() {
-            [] => "true".into(),
-            either => either.join(" OR "),
-        };
-        let n = ident(&self.order_by);
-        self.begin().await?;
-        // A bare name would order by the text.
-        let text = format!(
-            "SELECT {n}::text FROM {} AS r WHERE {condition} ORDER BY r.{n} LIMIT 1",
-            self.source()
-        );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        self.end().await?;
-        let first = rows.first().map(|row| row.try_get(0)).transpose()?;
-        Ok(first.map(|value: Option<String>| value.map_or(Start::Nulls, Start::At)))
-    }
-
-    /// How many rows that are, at this moment.
-    pub async fn count_from(&self, start: &Start) -> anyhow::Result<u64> {
-        self.begin().await?;
-        let text = format!(
-            "SELECT pg_catalog.count(*) FROM {} WHERE {}",
-            self.source(),
-            self.from(start)
-        );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        self.end().await?;
-        Ok(rows[0].try_get::<_, i64>(0)?.try_into()?)
-    }
-
-    /// The server gives `order_by` a uuid of version 4.
-    async fn has_random_default(&self) -> anyhow::Result<bool> {
-        let text = "SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid) ~ 'gen_random_uuid|uuidv4|uuid_generate_v4' FROM pg_catalog.pg_attrdef d
-            JOIN pg_catalog.pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum WHERE a.attrelid = $1::pg_catalog.regclass AND a.attname = $2";
-        let values = [
-            (&table(&self.name) as _, Type::TEXT),
-            (&self.order_by as _, Type::TEXT),
-        ];
-        let rows = self.client.query_typed(text, &values).await;
-        let rows = rows.map_err(explain)?;
-        Ok(rows.first().is_some_and(|row| row.get(0)))
-    }
-
-    /// Refuses a column whose order is not that of the events, and tells what else is wrong with it.
-    pub async fn check_order(&self) -> anyhow::Result<Option<String>> {
-        let (name, column) = (table(&self.name), &self.order_by);
-        if self.order_type == UUID {
-            let n = ident(column);
-            // Versions 1, 6 and 7 have a time in them, and only in the last two it comes first.
-            let text = format!(
-                "SELECT pg_catalog.bool_and(pg_catalog.substr({n}::text, 15, 1) IN ('6', '7')) FROM (SELECT {n} FROM {} LIMIT 100) AS r",
-                self.source()
-            );
-            self.begin().await?;
-            let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-            self.end().await?;
-            let is_rising = rows[0].try_get::<_, Option<bool>>(0)?;
-            if is_rising == Some(false) {
-                return Err(random_order(&name, column).into());
-            }
-            if is_rising.is_none() && self.has_random_default().await? {
-                return Ok(Some(format!(
-                    "column {column} orders the rows of {name}, and its default is a random uuid, which tells no order: have each event get one of version 7, \
-                     or set `outbox.order_by` to a column that rises"
-                )));
-            }
-        }
-        Ok((!self.is_unique).then(|| {
-            format!(
-                "column {column} orders the rows of {name} and is not unique: rows with the same value are published in the order of the primary \
-                 key"
-            )
-        }))
-    }
-}
-
-const UUID: u32 = 2950;
-
-fn random_order(name: &str, column: &str) -> Stop {
-    stop!(
-        Exit::Usage,
-        "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a column \
-         that rises with each row, such as an identity"
-    )
-}
-
 /// A request that a publisher carries out.
 pub struct Work {
     client: Client,
@@ -237,7 +140,7 @@ pub struct Work {
 /// The order of a table's letters by their rows, as [`Ranks`] has it: numbers compare as numbers.
 ///
 /// [`Ranks`]: crate::core::dead_letter::again::Ranks
-const BY_ROW: &str = "CASE WHEN order_by ~ '^-?[0-9]{1,38}$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal";
+const BY_ROW: &str = "CASE WHEN order_by ~ '^(-?[0-9]{1,38}|[0-9]{1,38}[.][0-9]{1,255})$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal";
 
 /// The slot in `$1` ends. If it was repeating a table, only the first letters of a key may have moved to their rows, and the others
 /// would overtake them. So those others, and no more, go into a generation that `ranked` returns.

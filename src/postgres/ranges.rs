@@ -249,13 +249,7 @@ impl Reader {
             .iter()
             .map(|c| format!("{} IS NULL", ident(c)))
             .collect();
-        let text = format!(
-            "SELECT pg_catalog.count(*) FROM {} WHERE {}",
-            self.source(),
-            nulls.join(" OR ")
-        );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        Ok(rows[0].try_get::<_, i64>(0)?.try_into()?)
+        self.count_where(&nulls.join(" OR ")).await
     }
 
     /// The rows that were asked for, by `order_by`.

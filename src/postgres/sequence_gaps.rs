@@ -1,12 +1,13 @@
 //! Sequence gaps: numbers of `order_by` that no row has. They indicate deleted rows.
 
-use anyhow::Context as _;
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
     horizon::Horizon,
     quote::{ident, table},
+    ranges::Start,
     setup::explain,
+    slices::Slice,
     table::Reader,
 };
 
@@ -33,7 +34,7 @@ pub struct SequenceGaps {
 
 impl Reader {
     /// The highest number that was handed out, of a sequence that may be read and counts by one.
-    pub async fn last_number(&self) -> anyhow::Result<Option<i64>> {
+    async fn last_number(&self) -> anyhow::Result<Option<i64>> {
         let text = "SELECT s.last_value FROM pg_catalog.pg_sequences s
               JOIN pg_catalog.pg_namespace n ON n.nspname = s.schemaname
               JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = s.sequencename
@@ -62,30 +63,32 @@ impl Reader {
         Ok(rows.map_err(explain)?[0].try_get(0)?)
     }
 
-    /// In the transaction of [`Reader::begin`]; `last`: taken before it. The error says why nothing
-    /// can be counted.
+    /// The error says why nothing can be counted.
     pub async fn gaps_since(
         &self,
         since: Option<&Horizon>,
-        last: Option<i64>,
     ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
             return Ok(Err(format!("column {column} is of type {other}")));
         }
-        let n = ident(column);
+        // Before the rows: one that takes its number later is no gap.
+        let last = self.last_number().await?;
+        let (n, outbox) = (ident(column), table(&self.name));
         let recent = since.map_or("true".into(), Horizon::is_recent);
-        let from = format!(
-            "(SELECT {n}::int8 AS n, {recent} AS recent FROM {}) AS r",
-            table(&self.name)
-        );
-        let text = format!(
-            "SELECT max(n) FILTER (WHERE NOT recent), min(n) FILTER (WHERE recent), max(n) FROM {from}"
-        );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        let row = rows.first().context("no answer")?;
-        let (before, lowest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
-        let highest: Option<i64> = row.try_get(2)?;
+        let (mut before, mut lowest, mut highest) = (None::<i64>, None::<i64>, None::<i64>);
+        let mut slices = self.slices(self.from(&Start::First));
+        while let Some(Slice { rows, .. }) = slices.next().await? {
+            let text = format!(
+                "SELECT max(n) FILTER (WHERE NOT recent), min(n) FILTER (WHERE recent), max(n)
+                 FROM (SELECT {n}::int8 AS n, {recent} AS recent FROM {outbox} WHERE {rows}) AS r"
+            );
+            let row = self.client.query_typed_one(&text, &[]).await;
+            let row = row.map_err(explain)?;
+            before = before.max(row.try_get(0)?);
+            lowest = lowest.or(row.try_get(1)?);
+            highest = highest.max(row.try_get(2)?);
+        }
         let at_horizon = match since {
             Some(horizon) => self.number_at(horizon).await?,
             None => None,
@@ -115,54 +118,34 @@ impl Reader {
         ) else {
             return Ok(Err("the table is empty".into()));
         };
-        let text = format!(
-            "SELECT n + 1, next - 1, (sum(next - 1 - n) OVER ())::int8
-             FROM (SELECT n, lead(n, 1, $2 + 1) OVER (ORDER BY n) AS next
-               FROM (SELECT n FROM {from} WHERE n BETWEEN $1 AND $2 UNION ALL SELECT $1 - 1) AS r) AS g
-             WHERE next - n > 1 ORDER BY n LIMIT {NAMED}"
-        );
-        let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
-        let rows = self.client.query_typed(&text, &values).await;
-        let rows = rows.map_err(explain)?;
-        let mut ranges = Vec::new();
-        for row in &rows {
-            ranges.push((row.try_get(0)?, row.try_get(1)?));
-        }
-        let missing = rows
-            .first()
-            .map(|row| row.try_get::<_, i64>(2))
-            .transpose()?;
         Ok(Ok(SequenceGaps {
-            column: column.clone(),
-            from: low,
-            to: high,
-            missing: missing.unwrap_or(0).try_into()?,
-            ranges,
             is_open_below: first.is_none() && removed_to.is_none(),
             is_open_above: last.is_none(),
+            ..self.gaps(low, high).await?
         }))
     }
 
     /// Numbers without a row between these bounds, or where one is missing, between the lowest and the
-    /// highest of the rows that were asked for. In the transaction of [`Reader::begin`]; `last`: taken
-    /// before it. The error says why nothing can be counted.
+    /// highest of the rows that were asked for. The error says why nothing can be counted.
     pub async fn gaps_between(
         &self,
         from: Option<i64>,
         to: Option<i64>,
-        last: Option<i64>,
     ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
             return Ok(Err(format!("column {column} is of type {other}")));
         }
+        let last = self.last_number().await?;
         let (n, outbox) = (ident(column), table(&self.name));
         let text = format!(
             "SELECT min({n})::int8, max({n})::int8, (SELECT max({n})::int8 FROM {outbox}) FROM {outbox} WHERE {}",
             self.within()
         );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        let row = rows.first().context("no answer")?;
+        self.begin().await?;
+        let row = self.client.query_typed_one(&text, &[]).await;
+        let row = row.map_err(explain)?;
+        self.end().await?;
         let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
         // A number that was not used yet is not a gap.
         let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
@@ -171,38 +154,44 @@ impl Reader {
         let (Some(low), Some(high)) = (from.or(lowest), high) else {
             return Ok(Err("there are no such rows".into()));
         };
+        Ok(Ok(self.gaps(low, high).await?))
+    }
+
+    /// Both bounds are included.
+    async fn gaps(&self, from: i64, to: i64) -> anyhow::Result<SequenceGaps> {
+        let (n, outbox) = (ident(&self.order_by), table(&self.name));
         let text = format!(
             "SELECT before + 1, n - 1, (sum(n - before - 1) OVER ())::int8
              FROM (SELECT n, lag(n, 1, $1 - 1) OVER (ORDER BY n) AS before
                FROM (SELECT {n}::int8 AS n FROM {outbox} WHERE {n} BETWEEN $1 AND $2 UNION ALL SELECT $2 + 1) AS r) AS g
              WHERE n - before > 1 ORDER BY n LIMIT {NAMED}"
         );
-        let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
-        let rows = match low <= high {
-            true => self
-                .client
-                .query_typed(&text, &values)
-                .await
-                .map_err(explain)?,
-            false => Vec::new(),
-        };
-        let mut ranges = Vec::new();
-        for row in &rows {
-            ranges.push((row.try_get(0)?, row.try_get(1)?));
+        let (mut low, mut missing, mut ranges) = (from, 0, Vec::new());
+        let mut slices = self.slices(format!("{n} BETWEEN {from} AND {to}"));
+        // A slice ends with a row, so no gap lies in two of them.
+        while let Some(slice) = slices.next().await? {
+            let high = slice.last.map_or(Ok(to), |last| last.parse())?;
+            if low > high {
+                continue;
+            }
+            let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
+            let rows = self.client.query_typed(&text, &values).await;
+            let rows = rows.map_err(explain)?;
+            missing += rows.first().map_or(Ok(0), |row| row.try_get::<_, i64>(2))?;
+            for row in rows.iter().take(NAMED - ranges.len()) {
+                ranges.push((row.try_get(0)?, row.try_get(1)?));
+            }
+            low = high + 1;
         }
-        let missing = rows
-            .first()
-            .map(|row| row.try_get::<_, i64>(2))
-            .transpose()?;
-        Ok(Ok(SequenceGaps {
-            column: column.clone(),
-            from: low,
-            to: high,
-            missing: missing.unwrap_or(0).try_into()?,
+        Ok(SequenceGaps {
+            column: self.order_by.clone(),
+            from,
+            to,
+            missing: missing.try_into()?,
             ranges,
             is_open_below: false,
             is_open_above: false,
-        }))
+        })
     }
 
     /// The type of `order_by`, if it is none of the integers.

@@ -81,6 +81,12 @@ pub const RISES: &str = "(a.attidentity <> '' OR EXISTS (SELECT FROM pg_catalog.
 pub const UNIQUE: &str = "EXISTS (SELECT FROM pg_catalog.pg_index i
     WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum AND i.indpred IS NULL)";
 
+/// As SQL: an index of table `c` gives its rows in the order of column `a`. One for hashes or patterns doesn't.
+const ORDERED: &str = "EXISTS (SELECT FROM pg_catalog.pg_index i
+      JOIN pg_catalog.pg_opclass o ON o.oid = i.indclass[0] JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod
+    WHERE i.indrelid = c.oid AND i.indkey[0] = a.attnum AND i.indisvalid AND i.indpred IS NULL
+      AND m.amname = 'btree' AND o.opcdefault AND i.indcollation[0] = a.attcollation)";
+
 /// The column that orders the rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
@@ -147,7 +153,7 @@ impl Reader {
         let text = format!("SELECT a.attname::text, a.atttypid::bigint, a.attname = ANY ($3),
               pg_catalog.format_type(a.atttypid, a.atttypmod) || coalesce((SELECT '{COLLATE}' || collname FROM pg_catalog.pg_collation o
                 WHERE o.oid = a.attcollation AND NOT collisdeterministic), ''),
-              EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indkey[0] = a.attnum AND i.indisvalid AND i.indpred IS NULL),
+              {ORDERED},
               c.relkind = 'r',
               {UNIQUE},
               {RISES}, NOT a.attnotnull,
@@ -296,7 +302,12 @@ impl Reader {
 
     /// How many rows were asked for.
     pub async fn count(&self) -> anyhow::Result<u64> {
-        let text = format!("SELECT pg_catalog.count(*) FROM ({}) AS r", self.select());
+        self.count_where(&self.within()).await
+    }
+
+    pub(super) async fn count_where(&self, condition: &str) -> anyhow::Result<u64> {
+        let source = self.source();
+        let text = format!("SELECT pg_catalog.count(*) FROM {source} WHERE {condition}");
         let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
         Ok(rows[0].try_get::<_, i64>(0)?.try_into()?)
     }

@@ -345,6 +345,11 @@ fn what_is_wrong_with_the_table_is_named_with_what_mends_it() {
         "permission denied",
         "GRANT SELECT",
     );
+    walpost.set("outbox.order_by", "event_id");
+    let found = check(&walpost, 0);
+    let doubt = message(&found, "table.order_by", "public.outbox");
+    assert!(doubt.contains("a random uuid"), "{doubt}");
+    walpost.unset("outbox.order_by");
     sql.run(&format!("GRANT SELECT ON outbox TO {role}"));
 
     walpost.set("outbox.table", "public.nowhere");

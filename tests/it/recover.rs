@@ -10,6 +10,7 @@ use crate::harness::{
     kafka::Kafka,
     kafka_server::Breakable,
     postgres::Cluster,
+    proxy::{Proxy, Side},
     records::Record,
     sql::{Sql, connect},
     until,
@@ -158,9 +159,9 @@ fn existing_rows_come_first_with_the_bytes_of_the_stream_and_marked() {
 fn what_cannot_be_read_in_order_is_refused_before_anything_is_made() {
     let scene = Scene::new();
     scene.create_table("jsonb");
-    scene.insert("a", 1);
+    scene.insert_row(&[("aggregate_id", "gen_random_uuid()")]);
     let mut walpost = scene.walpost();
-    for column in ["place", "event_id"] {
+    for column in ["place", "event_id", "aggregate_id"] {
         walpost
             .set("outbox.order_by", column)
             .command(&["init", "--include-existing"])
@@ -245,6 +246,45 @@ fn rows_that_are_gone_or_never_were_are_told_as_lost() {
         (&numbers["without_row"], &numbers["ranges"]),
         (&7.into(), &serde_json::json!([[1, 7]]))
     );
+}
+
+#[test]
+fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.drop_slot();
+    // Slices end at 20,001 and 40,003.
+    scene.sql.run(
+        "INSERT INTO outbox (seq, aggregate_type, event_type, occurred_at)
+         SELECT n, 'order', 'T', CASE n WHEN 30000 THEN '2002-01-01' WHEN 41000 THEN '2003-01-01' ELSE timestamptz '2001-01-01' END
+         FROM generate_series(1, 41005) n WHERE n NOT IN (20000, 20002, 20003, 40999)",
+    );
+    let proxy = Proxy::new(scene.server.socket_address());
+    proxy.trap("words that nobody says", Side::Before);
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url);
+    let told = walpost.command(&["recover", "--dry-run", "--json"]);
+    let told = told.expect(0, &["publish 41001 rows"]).json();
+    let gaps = serde_json::json!([[20000, 20000], [20002, 20003], [40999, 40999]]);
+    assert_eq!(told["numbers"][0]["ranges"], gaps);
+    assert_eq!(told["numbers"][0]["without_row"], 4);
+    let statements = proxy.statements();
+    let transactions = statements.split(|statement| statement == "ROLLBACK");
+    let slices = |statements: &[String]| {
+        let has = |words| statements.iter().any(|text| text.contains(words));
+        (has("<= '20001'"), has("> '20001'"))
+    };
+    let slices: Vec<_> = transactions.map(slices).collect();
+    assert!(slices.contains(&(true, false)) && !slices.contains(&(true, true)));
+
+    walpost
+        .command(&["recover", "--dry-run", "--since", "2001-06-01T00:00:00Z"])
+        .expect(0, &["publish 11005 rows"]);
+    walpost
+        .command(&["recover", "--since", "2002-06-01T00:00:00Z"])
+        .expect(0, &["at most 6 rows"]);
+    let _run = scene.started(&walpost);
+    assert_eq!(scene.records().len(), 6);
 }
 
 #[test]

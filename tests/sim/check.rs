@@ -72,14 +72,17 @@ impl World {
         }
         // A failover explains no jump that came before it.
         if let Some(cut) = self.repeat_cut_at {
-            let before = timely.partition_point(|record| (record.offset as usize) < cut);
-            verdict.replace(&[Fault::NoSuffix], judge(&committed, &timely[..before]));
+            timely.retain(|record| (record.offset as usize) < cut);
+            verdict.replace(&[Fault::NoSuffix], judge(&committed, &timely));
             verdict.replace(&[Fault::Stale], judge(&[], &[]));
         }
-        // Where rows were removed, a table that is published again leaves them out.
-        let has_table_rows = timely.iter().any(|record| record.position.is_none());
-        if has_table_rows && !self.postgres.disk.removed.is_empty() {
-            verdict.replace(&[Fault::NoSuffix], judge(&[], &[]));
+        // A table that is published again lacks the rows that were removed.
+        let removed = &self.postgres.disk.removed;
+        if !removed.is_empty() && timely.iter().any(|record| record.position.is_none()) {
+            committed.retain(|event| !removed.contains(&(event.seq as usize)));
+            timely
+                .retain(|record| !removed.contains(&kafka.arrivals[record.offset as usize].event));
+            verdict.replace(&[Fault::NoSuffix], judge(&committed, &timely));
         }
         (!verdict.is_clean()).then(|| format!("verdict: {verdict}"))
     }

@@ -283,21 +283,14 @@ impl One<'_> {
                 let message = format!("table {name}: no column {column}, which order_by names");
                 findings.fail(id, name, message, fix);
             }
-            Order::There | Order::Indexed => {
-                // Without the right to read, only the catalogue tells.
-                let checked = match may_read {
-                    true => within(reader.check_order()).await,
-                    false => Ok(None),
-                };
-                match checked {
-                    Ok(None) => {
-                        let message = format!("table {name}: column {column} orders its rows");
-                        findings.pass(id, name, message);
-                    }
-                    Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
-                    Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
+            Order::There | Order::Indexed => match within(reader.check_order(may_read)).await {
+                Ok(None) => {
+                    let message = format!("table {name}: column {column} orders its rows");
+                    findings.pass(id, name, message);
                 }
-            }
+                Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
+                Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
+            },
         }
     }
 

@@ -14,6 +14,7 @@ use crate::{
         publication::{covers, wider},
         schema,
         slot::SlotFacts,
+        survey::count,
         table::Reader,
     },
     stop,
@@ -140,17 +141,6 @@ impl Recovery<'_> {
             self.init.names.listed(),
         ))
     }
-}
-
-/// How many rows that are now.
-pub(super) async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u64> {
-    let mut rows = 0;
-    for reader in readers {
-        if let Some(start) = reader.begin_since(since).await? {
-            rows += reader.count_from(&start).await?;
-        }
-    }
-    Ok(rows)
 }
 
 /// For messages.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::postgres::{horizon::Horizon, sequence_gaps::SequenceGaps, table::Reader};
+use crate::postgres::sequence_gaps::SequenceGaps;
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
@@ -27,18 +27,6 @@ impl GapReport {
             ranges: gaps.ranges,
         }
     }
-}
-
-/// Since the horizon. The error says why nothing can be counted.
-pub(super) async fn count(
-    reader: &Reader,
-    since: Option<&Horizon>,
-) -> anyhow::Result<Result<SequenceGaps, String>> {
-    let last = reader.last_number().await?;
-    reader.begin().await?;
-    let gaps = reader.gaps_since(since, last).await;
-    reader.end().await?;
-    gaps
 }
 
 /// How many, which ones, and how that is known.

@@ -169,11 +169,10 @@ async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<
     let last = reader.last().await?;
     reader.only_until(last.as_deref());
     // Nothing is there: an empty range tells.
-    let start = reader
-        .begin_since(work.since)
-        .await?
-        .unwrap_or(ranges::Start::Nulls);
-    let rows = reader.count_from(&start).await?;
+    let (start, rows) = match reader.survey(work.since).await? {
+        Some(survey) => (survey.start, survey.rows),
+        None => (ranges::Start::Nulls, 0),
+    };
     let first = match &start {
         ranges::Start::At(first) => Some(first.as_str()),
         _ => None,

@@ -124,8 +124,17 @@ impl Cause {
 /// Compares values of `order_by`: numbers as such, everything else as text. Times are written in ISO
 /// format and UTC.
 fn compare(a: &str, b: &str) -> Ordering {
-    let numbers = a.parse::<i128>().ok().zip(b.parse::<i128>().ok());
+    let numbers = number(a).zip(number(b));
     numbers.map_or_else(|| a.cmp(b), |(a, b)| a.cmp(&b))
+}
+
+/// The whole part, and the digits after the point, which compare as text unless the number is negative.
+fn number(text: &str) -> Option<(i128, &str)> {
+    let parts = text.split_once('.').filter(|_| !text.starts_with('-'));
+    let (whole, fraction) = parts.unwrap_or((text, ""));
+    let whole = whole.parse().ok()?;
+    let is_number = fraction.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then(|| (whole, fraction.trim_end_matches('0')))
 }
 
 /// Places of letters of a table are so far apart: as many as 2^51 rows come between.
@@ -244,7 +253,9 @@ mod tests {
 
     #[test]
     fn numbers_compare_as_numbers_and_times_as_text() {
-        assert_eq!(compare("9", "10"), Ordering::Less);
+        let numbers = ["-10", "-9", "9", "9.25", "9.5", "10", "10.5"];
+        assert!(numbers.is_sorted_by(|a, b| compare(a, b) == Ordering::Less));
+        assert_eq!(compare("1.50", "1.5"), Ordering::Equal);
         let times = ["2026-01-02 03:04:05+00", "2026-01-02 03:04:05.5+00"];
         assert_eq!(compare(times[0], times[1]), Ordering::Less);
     }

@@ -1,7 +1,7 @@
 //! The rejected one alone is kept, and its neighbours arrive once each, in order.
 
 use super::{LARGE, act, heal, large, letters, patient, seqs, small_topic, wait_statuses};
-use crate::harness::{Scene, Walpost, services, until};
+use crate::harness::{Scene, Walpost, always, services, until};
 
 /// Hundred rows, a large one and hundred again, in one transaction; the large one's event id.
 fn two_hundred_and_one(scene: &Scene) -> String {
@@ -250,6 +250,31 @@ fn letters_of_a_missing_topic_die_and_follow_when_it_is_made() {
     });
     scene.judge_once(22);
     run.stop(0);
+}
+
+/// Or a standby could get the slot's position without the letter.
+#[test]
+fn after_a_restart_too_the_slot_passes_a_row_only_together_with_the_commit_of_its_letter() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.observe();
+    let bad = scene.insert_row(&[("headers", "'[]'")]);
+    // The slot cannot pass this one, and the letter is committed after it.
+    late(&scene, "s");
+    scene.insert("a", 1);
+    let limit = scene.positions()[&bad].commit;
+    for count in [1, 2] {
+        let mut run = walpost.start();
+        wait_statuses(&scene, &["pending"]);
+        scene.wait_records(count);
+        always("the slot stays before the row", 1, || {
+            scene.confirmed() <= limit
+        });
+        run.kill();
+    }
+    scene.create_topic("late", 1, &[]);
+    let _run = walpost.start();
+    scene.wait_confirmed(60);
 }
 
 #[test]
