@@ -48,8 +48,8 @@ impl Postgres {
         }
     }
 
-    /// A repeat has begun that the standby would not finish: its copy of the slot or its recorded position is ahead, or an
-    /// operator's request has not reached it.
+    /// A repeat has begun that the standby would not finish: its copy of the slot or its recorded position is ahead, an
+    /// operator's request has not reached it, or the end of the table has not.
     pub fn repeats_alone(&self) -> bool {
         let request = |disk: &Disk| disk.request.map(|request| request.number);
         self.standby.as_ref().is_some_and(|standby| {
@@ -57,6 +57,7 @@ impl Postgres {
                 || self.confirmed < self.synced
                 || Some(self.confirmed) < standby.disk.noted
                 || request(&self.disk) > request(&standby.disk)
+                || (self.disk.repeats_to.is_some() && standby.disk.request.is_some())
         })
     }
 
