@@ -11,9 +11,10 @@ use crate::postgres::{
 /// A slice of so many takes no longer than a range, whose rows are sent.
 const ROWS: u64 = 20_000;
 
-/// Without statistics, as after an upgrade, the server would sort all rows that are left to find the end of a slice. A sort that
-/// it cannot avoid then counts as so expensive that it would compile the statement.
-const BY_INDEX: &str = "SET LOCAL enable_sort = off; SET LOCAL jit = off";
+/// Without statistics, as after an upgrade, the server would read or sort the whole table for a slice. A sort that it cannot
+/// avoid then counts as so expensive that it would compile the statement.
+const BY_INDEX: &str =
+    "SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off";
 
 pub(super) struct Slices<'a> {
     reader: &'a Reader,
