@@ -208,11 +208,35 @@ impl<P: Enqueue> Sender<P> {
                 };
                 match sent {
                     Sent::Gone => self.topics.leave(number),
-                    Sent::Waits | Sent::Poison => break,
+                    Sent::Waits => {
+                        self.try_by_letter(ledger, number);
+                        break;
+                    }
+                    Sent::Poison => break,
                     Sent::Full => return,
                     Sent::Fatal => return self.abandon_main(),
                 }
             }
+        }
+    }
+
+    /// The first row of a topic that refused records cannot try it if its key is held. Then only a letter can, and that
+    /// may stand behind the row.
+    fn try_by_letter(&mut self, ledger: &mut Ledger, number: usize) {
+        let (topic, dead_letters) = (self.topics.get(number), &self.dead_letters);
+        if !topic.state.refuses_records() || !dead_letters.has_flying(number) {
+            return;
+        }
+        let may_try = |row: &Row| {
+            row.letter.is_some()
+                && matches!(row.state, RowState::Waiting | RowState::Suspect)
+                && !dead_letters.comes_too_early(ledger, topic, row)
+        };
+        let mut waiting = topic.waiting.iter().copied();
+        if let Some(letter) = waiting.find(|seq| ledger.row(*seq).is_some_and(may_try))
+            && matches!(self.send(ledger, letter, false), Sent::Gone)
+        {
+            self.topics.take_waiting(number, |seq| seq == letter);
         }
     }
 

@@ -835,15 +835,17 @@ impl Process {
             Ok(Some(_)) if self.table.is_some() => self.kill(outside, outside.clock + SECOND),
             Ok(Some(confirmed)) => {
                 let (rows, read_to) = (self.core().ledger.rows(), self.core().ledger.boundary());
-                // A crash that ended the stream at this moment may have taken the slot back.
+                // A crash that ended the stream at this moment may have taken the slot back, and `recover` may have replaced it.
                 let stands = outside.postgres.confirmed;
-                let is_false = outside.postgres.is_connected(self.link.pid) && stands != confirmed;
+                let is_ours = outside.postgres.disk.term() == self.taken;
+                let is_false =
+                    is_ours && outside.postgres.is_connected(self.link.pid) && stands != confirmed;
                 if rows > 0 || is_false || read_to > Some(confirmed) {
                     outside.blame(format!(
                         "stopped: {rows} rows are left at {confirmed}, the slot is at {stands}, read was up to {read_to:?}"
                     ));
                 }
-                if outside.postgres.disk.term() == self.taken {
+                if is_ours {
                     outside.postgres.disk.reserved = confirmed;
                 }
                 outside.say(self.number, || format!("stopped at {confirmed}"));

@@ -154,6 +154,11 @@ impl DeadLetterState {
         (2 * self.batch).saturating_sub(self.flying.len())
     }
 
+    /// A letter of the topic is in the ledger.
+    pub(in crate::core) fn has_flying(&self, topic: usize) -> bool {
+        self.flying.values().any(|letter| letter.topic == topic)
+    }
+
     /// Whether a topic's letters take as much room as is left, in number or bytes. They may wait for a broker that is
     /// away: letters of other topics still have a way.
     pub(super) fn exceeds_share(&self, bytes_left: u64) -> impl Fn(usize) -> bool + use<> {
