@@ -8,7 +8,7 @@ use crate::postgres::{
     table::{Order, Reader},
 };
 
-/// A slice of so many takes no longer than a range, whose rows are sent.
+/// Rows in a slice. The server does not send them, so a slice may have more than a range.
 const ROWS: u64 = 20_000;
 
 /// Without statistics, as after an upgrade, the server would read or sort the whole table for a slice. A sort that it cannot
@@ -71,7 +71,7 @@ impl Reader {
         }
     }
 
-    /// Where the row stands that meets the condition after so many others.
+    /// The value of the first row that meets the condition, after skipping `others` such rows.
     pub(super) async fn nth(&self, condition: &str, others: u64) -> anyhow::Result<Option<Start>> {
         let (n, source) = (ident(&self.order_by), self.source());
         let text = format!(

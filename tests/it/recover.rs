@@ -260,7 +260,8 @@ fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them
          FROM generate_series(1, 41005) n WHERE n NOT IN (20000, 20002, 20003, 40999)",
     );
     let proxy = Proxy::new(scene.server.socket_address());
-    proxy.trap("words that nobody says", Side::Before);
+    // The proxy records statements only while it has a trap.
+    proxy.trap("no such statement", Side::Before);
     let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
     walpost.set("postgres.url", url);
     let told = walpost.command(&["recover", "--dry-run", "--json"]);

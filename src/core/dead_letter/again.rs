@@ -128,7 +128,7 @@ fn compare(a: &str, b: &str) -> Ordering {
     numbers.map_or_else(|| a.cmp(b), |(a, b)| a.cmp(&b))
 }
 
-/// The whole part, and the digits after the point, which compare as text unless the number is negative.
+/// The whole part and the digits after the point. `None` for text, and for a negative number with a point.
 fn number(text: &str) -> Option<(i128, &str)> {
     let parts = text.split_once('.').filter(|_| !text.starts_with('-'));
     let (whole, fraction) = parts.unwrap_or((text, ""));
