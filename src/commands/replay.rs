@@ -72,7 +72,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let mut reader = Reader::open(&info, &mappings[index], APPLICATION).await?;
     if reader.order != Order::Indexed {
         warn!(
-            "{} has no index that begins with its order_by column {}: the whole table is read for every few thousand rows",
+            "{} has no B-tree index that begins with its order_by column {}: the whole table is read for every few thousand rows",
             table(&outbox.table),
             outbox.order_by
         );

@@ -224,7 +224,7 @@ impl<P: Enqueue> Sender<P> {
     /// may stand behind the row.
     fn try_by_letter(&mut self, ledger: &mut Ledger, number: usize) {
         let (topic, dead_letters) = (self.topics.get(number), &self.dead_letters);
-        if !topic.state.refuses_records() || !dead_letters.has_flying(number) {
+        if !topic.state.refuses_records() || !dead_letters.has_flying() {
             return;
         }
         let may_try = |row: &Row| {
@@ -232,8 +232,10 @@ impl<P: Enqueue> Sender<P> {
                 && matches!(row.state, RowState::Waiting | RowState::Suspect)
                 && !dead_letters.comes_too_early(ledger, topic, row)
         };
-        let mut waiting = topic.waiting.iter().copied();
-        if let Some(letter) = waiting.find(|seq| ledger.row(*seq).is_some_and(may_try))
+        let letter = topic
+            .all_waiting()
+            .find(|seq| !self.is_beyond_poison(*seq) && ledger.row(*seq).is_some_and(may_try));
+        if let Some(letter) = letter
             && matches!(self.send(ledger, letter, false), Sent::Gone)
         {
             self.topics.take_waiting(number, |seq| seq == letter);

@@ -93,7 +93,7 @@ pub enum Order {
     /// The table has none of that name, or none is configured.
     None,
     There,
-    /// An index begins with it: a few of the newest rows are found quickly.
+    /// A B-tree index begins with it: a few of the newest rows are found quickly.
     Indexed,
 }
 

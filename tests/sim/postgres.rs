@@ -188,6 +188,8 @@ pub struct Postgres {
     /// Transactions that the slot has passed.
     passed: usize,
     pub has_slot: bool,
+    /// How often a slot was made.
+    pub slots: usize,
     pub ruin: Option<Ruin>,
     pub was_lost: bool,
     /// Statements of publishers wait until then, for a disk or a lock.
@@ -327,6 +329,7 @@ impl Postgres {
             last_pid: 0,
             passed: 0,
             has_slot: true,
+            slots: 1,
             ruin: None,
             was_lost: false,
             stalls_until: Duration::ZERO,

@@ -166,6 +166,8 @@ pub struct Process {
     letters: Option<OwnDeadLetters>,
     /// Of the last take-over: epoch and timeline.
     taken: (i64, u32),
+    /// How many slots had been made by then.
+    slot: usize,
     began_at: Lsn,
     /// The last stream's epoch, and how far it had confirmed.
     left: Option<(i64, Lsn)>,
@@ -198,6 +200,7 @@ impl Process {
             moment: Duration::ZERO,
             letters: None,
             taken: (0, 0),
+            slot: 0,
             began_at: Lsn::ZERO,
             left: None,
             is_told_to_stop: false,
@@ -522,7 +525,7 @@ impl Process {
         let epoch = disk.epoch;
         outside.postgres.announced = Some(epoch);
         outside.postgres.write_horizon();
-        self.taken = (epoch, timeline);
+        (self.taken, self.slot) = ((epoch, timeline), outside.postgres.slots);
         if stands > reserved {
             outside.blame(format!(
                 "moved: the slot stands at {stands}, beyond {reserved}"
@@ -837,7 +840,7 @@ impl Process {
                 let (rows, read_to) = (self.core().ledger.rows(), self.core().ledger.boundary());
                 // A crash that ended the stream at this moment may have taken the slot back, and `recover` may have replaced it.
                 let stands = outside.postgres.confirmed;
-                let is_ours = outside.postgres.disk.term() == self.taken;
+                let is_ours = outside.postgres.slots == self.slot;
                 let is_false =
                     is_ours && outside.postgres.is_connected(self.link.pid) && stands != confirmed;
                 if rows > 0 || is_false || read_to > Some(confirmed) {
@@ -845,7 +848,7 @@ impl Process {
                         "stopped: {rows} rows are left at {confirmed}, the slot is at {stands}, read was up to {read_to:?}"
                     ));
                 }
-                if is_ours {
+                if outside.postgres.disk.term() == self.taken {
                     outside.postgres.disk.reserved = confirmed;
                 }
                 outside.say(self.number, || format!("stopped at {confirmed}"));

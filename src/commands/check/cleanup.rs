@@ -48,7 +48,7 @@ impl Cleaned<'_> {
             let column = ident(&self.outbox.order_by);
             let (message, fix) = match self.order {
                 Order::There => (
-                    format!("table {name}: no index begins with {column}, so each pass of clean-up reads the whole table"),
+                    format!("table {name}: no B-tree index begins with {column}, so each pass of clean-up reads the whole table"),
                     format!("`CREATE INDEX CONCURRENTLY ON {name} ({column})`"),
                 ),
                 _ => (

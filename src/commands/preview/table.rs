@@ -55,7 +55,7 @@ pub async fn from_table(
         let name = table(&mapping.table);
         if reader.order != Order::Indexed {
             warn!(
-                "no index of {name} begins with its order_by column, so these are any rows, not the newest"
+                "no B-tree index of {name} begins with its order_by column, so these are any rows, not the newest"
             );
         }
         let mut rows = Vec::new();

@@ -154,9 +154,9 @@ impl DeadLetterState {
         (2 * self.batch).saturating_sub(self.flying.len())
     }
 
-    /// A letter of the topic is in the ledger.
-    pub(in crate::core) fn has_flying(&self, topic: usize) -> bool {
-        self.flying.values().any(|letter| letter.topic == topic)
+    /// A letter is in the ledger.
+    pub(in crate::core) fn has_flying(&self) -> bool {
+        !self.flying.is_empty()
     }
 
     /// Whether a topic's letters take as much room as is left, in number or bytes. They may wait for a broker that is
@@ -188,19 +188,25 @@ impl DeadLetterState {
         first.map(|row| self.place(row))
     }
 
-    /// A letter of a held key, and a row before it came back from a producer since the letter was taken.
+    /// A letter of a held key, and something before it waits in the lane: a letter of that key, or a row that came back from
+    /// a producer since the letter was taken.
     pub(in crate::core) fn comes_too_early(
         &self,
         ledger: &Ledger,
         topic: &Topic,
         row: &Row,
     ) -> bool {
-        let letter = row.letter.as_ref().filter(|letter| letter.taken.is_some());
-        let place = letter.and_then(|letter| letter.place);
-        place.is_some_and(|place| {
-            let waits = self.first_waiting(ledger, topic);
-            waits.is_some_and(|waits| waits < place)
-        })
+        fn hold(row: &Row) -> Option<(&HoldKey, LogPosition)> {
+            let letter = row.letter.as_ref()?;
+            Some((&letter.taken.as_ref()?.hold_key, letter.place?))
+        }
+        let Some((key, place)) = hold(row) else {
+            return false;
+        };
+        let first_row = self.first_waiting(ledger, topic);
+        let mut letters = topic.all_waiting().filter_map(|seq| hold(ledger.row(seq)?));
+        first_row.is_some_and(|first| first < place)
+            || letters.any(|(other, earlier)| other == key && earlier < place)
     }
 
     /// What is to be written next, in order; at most this many.
@@ -454,7 +460,7 @@ impl DeadLetterState {
             return false;
         }
         let polls = *self.full.get_or_insert(POLLS_FOR_ROOM);
-        polls > 0 || !self.flying.is_empty() || self.held.is_releasing()
+        polls > 0 || self.has_flying() || self.held.is_releasing()
     }
 }
 

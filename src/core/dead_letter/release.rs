@@ -287,7 +287,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// A letter is in the ledger until what became of it is written.
-    pub(super) fn open_letter(
+    pub(in crate::core) fn open_letter(
         &mut self,
         ledger: &mut Ledger,
         relations: &Relations,

@@ -158,6 +158,11 @@ impl Topic {
             || self.wanted
     }
 
+    /// All that waits for it: its rows in their order, then the letters that go alone.
+    pub fn all_waiting(&self) -> impl Iterator<Item = Seq> {
+        self.waiting.iter().chain(&self.letters_alone).copied()
+    }
+
     /// The way of its next row. A letter tries a topic that refused records at once: that is what an
     /// operator or a new right asks for.
     pub fn way(&self, is_suspect: bool, is_letter: bool) -> Way {
@@ -492,8 +497,8 @@ impl Topics {
     /// A topic that denied us can be seen now: perhaps it takes records, and its letters are tried.
     pub fn seen(&mut self, number: usize, visible: bool) {
         let topic = &mut self.topics[number];
-        let news = visible && !std::mem::replace(&mut topic.visible, visible);
-        if news && topic.has_letters {
+        let was_visible = std::mem::replace(&mut topic.visible, visible);
+        if visible && !was_visible && topic.has_letters {
             self.opened.push(topic.name.clone());
         }
     }

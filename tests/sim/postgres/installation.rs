@@ -98,6 +98,7 @@ impl Postgres {
         (self.confirmed, self.saved) = (end, end);
         self.passed = self.disk.log.len();
         self.has_slot = true;
+        self.slots += 1;
         end
     }
 

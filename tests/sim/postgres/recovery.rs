@@ -52,6 +52,7 @@ impl Postgres {
         (self.confirmed, self.saved) = (end, end);
         self.passed = disk.log.len();
         (self.has_slot, self.ruin) = (true, None);
+        self.slots += 1;
     }
 
     /// The first event that may not be below this position.
