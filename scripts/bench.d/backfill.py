@@ -4,6 +4,7 @@ import itertools
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from publisher import Walpost
 
@@ -14,32 +15,31 @@ TABLE = """
     CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES FROM (0) TO (1000000000)"""
 
 
-def repeat(postgres, statements, pause, is_over, seconds):
-    """`seconds` gets the time that each of the statements took."""
+def repeat(postgres, statements, pause, is_over):
+    """The seconds that each of the statements took."""
+    seconds = []
     with postgres.connect() as connection:
         for statement in statements:
             began = time.monotonic()
             connection.execute(statement)
             seconds.append(time.monotonic() - began)
             if is_over.wait(pause):
-                return
+                return seconds
 
 
 def beside_the_application(postgres, partitions, work):
     """The slowest INSERT while `work` runs. A new partition waits for every reader of the table, and each INSERT waits behind it."""
-    is_over, inserts = threading.Event(), []
+    is_over = threading.Event()
     insert = itertools.repeat("INSERT INTO outbox (aggregate_type, event_type) VALUES ('order', 'OrderCreated')")
-    threads = [threading.Thread(target=repeat, args=(postgres, *rest)) for rest in ((insert, 0.005, is_over, inserts), (partitions, 0.5, is_over, []))]
     began = time.monotonic()
-    for thread in threads:
-        thread.start()
-    try:
-        work()
-    finally:
-        is_over.set()
-        for thread in threads:
-            thread.join()
-    return {"seconds": time.monotonic() - began, "slowest_insert": max(inserts)}
+    with ThreadPoolExecutor(2) as threads:
+        inserts = threads.submit(repeat, postgres, insert, 0.005, is_over)
+        added = threads.submit(repeat, postgres, partitions, 0.5, is_over)
+        try:
+            work()
+        finally:
+            is_over.set()
+    return {"seconds": time.monotonic() - began, "slowest_insert": max(inserts.result()), "partitions": len(added.result())}
 
 
 def run(bench):
@@ -75,6 +75,6 @@ def run(bench):
 
 def table(result):
     import report
-    rows = [[name, f"{step['seconds']:.1f}", f"{step['slowest_insert'] * 1000:.0f}"] for name, step in result["backfill"].items()]
-    report.text_table(["beside", "seconds", "slowest INSERT, ms"], rows)
+    rows = [[name, f"{step['seconds']:.1f}", str(step["partitions"]), f"{step['slowest_insert'] * 1000:.0f}"] for name, step in result["backfill"].items()]
+    report.text_table(["beside", "seconds", "partitions added", "slowest INSERT, ms"], rows)
     print(f"peak memory of run: {result['peak_bytes'] / 2**20:.0f} MiB")

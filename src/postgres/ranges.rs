@@ -33,7 +33,7 @@ const TIMESTAMPTZ: u32 = 1184;
 const TIMESTAMP: u32 = 1114;
 const DATE: u32 = 1082;
 
-/// Rows that are read as they are taken, up to two ranges ahead, but not beyond a giant row.
+/// Rows that are read as they are taken, one range ahead, but not beyond a giant row.
 pub struct Ranges {
     ranges: mpsc::Receiver<anyhow::Result<Range>>,
     rows: vec::IntoIter<Vec<u8>>,
@@ -257,7 +257,8 @@ impl Reader {
         let (ranges, read) = mpsc::channel(1);
         tokio::spawn(async move {
             let mut limit = FIRST_ROWS;
-            loop {
+            // The receiver is gone when the command ends.
+            while let Ok(place) = ranges.reserve().await {
                 let mut range = tokio::select! {
                     range = self.short_range(&mut start, &mut limit) => range,
                     // The next attempt needs the memory of a giant row that is half read.
@@ -265,8 +266,8 @@ impl Reader {
                 };
                 let released = range.as_mut().ok().and_then(Range::brake);
                 let is_end = range.as_ref().map_or(true, |range| range.is_end);
-                // The receiver is gone when the command ends.
-                if ranges.send(range).await.is_err() || is_end {
+                place.send(range);
+                if is_end {
                     return;
                 }
                 if let Some(released) = released {
