@@ -71,11 +71,16 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
         if !is_running(client, &names.slot).await? {
             break;
         }
-        let left = backfill.rows_left.unwrap_or(0);
-        if progress.is_none() {
-            progress = Some(Progress::new(backfill.rows_sent + left)?);
-        }
-        if let Some(progress) = &mut progress {
+        // The publisher counts the rows of each table when it begins that table.
+        if let Some(left) = backfill.rows_left {
+            let total = backfill.rows_sent + left;
+            if let Some(outdated) = progress.take_if(|progress| progress.total != total) {
+                outdated.end();
+            }
+            let progress = match &mut progress {
+                Some(progress) => progress,
+                none => none.insert(Progress::new(total)?),
+            };
             progress.report(backfill.rows_sent);
         }
         tokio::time::sleep(POLL_EVERY).await;

@@ -289,6 +289,62 @@ fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them
 }
 
 #[test]
+fn rows_without_a_value_of_order_by_come_behind_all_slices() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.drop_slot();
+    scene.sql.run(
+        "CREATE INDEX ON outbox (aggregate_version);
+         INSERT INTO outbox (aggregate_version, aggregate_type, event_type, occurred_at)
+         SELECT CASE WHEN n > 3 THEN n END, 'order', 'T', CASE n WHEN 21000 THEN '2002-01-01' WHEN 2 THEN '2003-01-01' ELSE timestamptz '2001-01-01' END
+         FROM generate_series(1, 21005) n",
+    );
+    walpost.set("outbox.order_by", "aggregate_version");
+    for (year, rows) in [(2000, 21005), (2001, 9), (2002, 3)] {
+        let since = format!("{year}-06-01T00:00:00Z");
+        walpost
+            .command(&["recover", "--dry-run", "--since", &since])
+            .expect(0, &[&format!("publish {rows} rows")]);
+    }
+}
+
+#[test]
+fn only_a_b_tree_index_gives_the_order_of_rows() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.insert("a", 1);
+    walpost.set("outbox.order_by", "event_type");
+    for (index, gives_order) in [
+        ("USING hash (event_type)", false),
+        ("USING brin (event_type)", false),
+        ("(event_type text_pattern_ops)", false),
+        ("(event_type)", true),
+    ] {
+        scene.sql.run(&format!("CREATE INDEX ON outbox {index}"));
+        let preview = walpost.command(&["preview", "--from-table"]);
+        let told = preview.expect(0, &[]).err;
+        assert_eq!(!told.contains("no B-tree index"), gives_order, "{index}");
+    }
+}
+
+#[test]
+fn on_a_terminal_recover_shows_a_bar_until_the_rows_are_published() {
+    let (scene, mut walpost, _) = with_gap();
+    scene.insert_row(&[("aggregate_type", "'late'"), ("aggregate_id", "'late'")]);
+    walpost.exits_on_stop = false;
+    let mut run = walpost.start();
+    run.wait_says("walpost recover", 60);
+    let mut recover = walpost.on_terminal("recover");
+    until("the bar", 60, || {
+        recover.assert_alive();
+        recover.out().contains("0/6 rows").then_some(())
+    });
+    scene.create_topic("late", 1, &[]);
+    recover.expect_end(0, &[], 60);
+    scene.judge(11);
+}
+
+#[test]
 fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_goes_on_from_there() {
     let (scene, walpost, _) = with_gap();
     scene.insert_row(&[("aggregate_type", "'late'"), ("aggregate_id", "'late'")]);

@@ -189,8 +189,27 @@ impl Walpost {
 
     /// Any command in the background; arguments that start with `--` may come before it.
     pub fn spawn(&self, arguments: &[&str]) -> Run {
-        let n = self.calls.fetch_add(1, Ordering::Relaxed);
         let mut command = Command::new(&*BINARY);
+        command.arg("--config").arg(self.file()).args(arguments);
+        if self.exits_on_stop && arguments.contains(&"run") {
+            command.arg("--exit-on-stop");
+        }
+        self.launch(command)
+    }
+
+    /// The same on a terminal; `line` is for a shell. The screen is the run's `out`.
+    pub fn on_terminal(&self, line: &str) -> Run {
+        let line = format!("stty cols 120 rows 40; exec \"$BINARY\" --config walpost.toml {line}");
+        let mut command = Command::new("script");
+        command
+            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+            .envs([("TERM", "xterm"), ("SHELL", "/bin/sh")])
+            .env("BINARY", &*BINARY);
+        self.launch(command)
+    }
+
+    fn launch(&self, mut command: Command) -> Run {
+        let n = self.calls.fetch_add(1, Ordering::Relaxed);
         let ours = |name: &str| {
             name.starts_with("WALPOST_")
                 || name.starts_with("PG")
@@ -200,15 +219,7 @@ impl Walpost {
         for (name, _) in std::env::vars_os().filter(|(name, _)| ours(&name.to_string_lossy())) {
             command.env_remove(name);
         }
-        command
-            .current_dir(&self.folder)
-            .envs(&self.environment)
-            .arg("--config")
-            .arg(self.file())
-            .args(arguments);
-        if self.exits_on_stop && arguments.contains(&"run") {
-            command.arg("--exit-on-stop");
-        }
+        command.current_dir(&self.folder).envs(&self.environment);
         let (out, log) = (
             self.folder.join(format!("{n}.out")),
             self.folder.join(format!("{n}.err")),
