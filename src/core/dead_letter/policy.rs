@@ -59,11 +59,14 @@ pub(super) struct Asked {
 /// What an operator did may not be visible to the first poll after it.
 const POLLS_FOR_ROOM: u8 = 2;
 
-/// What a letter takes of the room for all.
-#[derive(Clone, Copy, Debug)]
+/// A letter in the ledger.
+#[derive(Debug)]
 pub(super) struct Flight {
     pub topic: usize,
+    /// What it takes of the room for all.
     pub bytes: u64,
+    /// The held key that it was taken of.
+    pub of: Option<HoldKey>,
 }
 
 /// All that is known of dead letters in memory.
@@ -77,7 +80,7 @@ pub struct DeadLetterState {
     pub(super) batch: usize,
     pub(in crate::core) guard: Guard,
     pub(super) generation: i32,
-    pub(super) held: Held,
+    pub(in crate::core) held: Held,
     pub(super) held_rows: u64,
     /// Rows at these positions are kept already.
     pub(super) known: HashSet<Position>,

@@ -118,7 +118,6 @@ impl<P: Enqueue> Sender<P> {
 
     /// Letters of the key that was asked for.
     pub fn taken(&mut self, ledger: &mut Ledger, relations: &Relations, taken: Taken) {
-        // Reading pauses, but a row that waited for room may have come in. It stands before the letters, so it has to be held.
         let is_walked = self.first_unwalked(ledger).is_none();
         let dead_letters = &mut self.dead_letters;
         dead_letters.final_release = None;
@@ -126,10 +125,13 @@ impl<P: Enqueue> Sender<P> {
             return;
         };
         let Asked { of, last, revision } = asked;
+        // Reading pauses, but a row that waited for room may have come in. It stands before the letters, so it has to be held.
+        let waits = dead_letters.first_waiting(ledger, self.topics.get(of.topic));
+        let has_no_row = is_walked && waits.is_none();
         // What goes alone goes beside the others: rows of the key wait until it has arrived.
         let alone = taken.letters.iter().any(|letter| letter.failed);
         // Without a letter nothing holds the key, whatever its topic does.
-        let ends = (last && is_walked) || taken.letters.is_empty();
+        let ends = (last && has_no_row) || taken.letters.is_empty();
         let is_free = ends && !alone && taken.left == 0 && !dead_letters.held.has_unwritten(&of);
         let is_free = is_free || crate::faults::is_on(crate::faults::RELEASE_EARLY);
         if taken.letters.is_empty() {
@@ -333,6 +335,7 @@ impl<P: Enqueue> Sender<P> {
             RowState::Waiting
         };
         let committed_at = letter.committed_at;
+        let of = taken.as_ref().map(|taken| taken.hold_key.clone());
         let letter = DeadLetter {
             id: letter.id,
             attempts: letter.attempts,
@@ -345,7 +348,9 @@ impl<P: Enqueue> Sender<P> {
         };
         let seq = ledger.open_letter(origin, committed_at, content, letter, state);
         let bytes = ledger.letter_bytes() - before;
-        self.dead_letters.flying.insert(id, Flight { topic, bytes });
+        self.dead_letters
+            .flying
+            .insert(id, Flight { topic, bytes, of });
         if let Some(text) = broken {
             let fault = event_fault("letter_broken", text);
             self.letter_fails(ledger, seq, fault);
@@ -385,8 +390,10 @@ fn next_turn(
             true => !overflows,
             false => !exceeds_share(turn.hold_key.topic),
         };
+        // A key may be held again while letters of its last release are on their way. A take would pass them.
+        let is_of_key = |flight: &Flight| flight.of.as_ref() == Some(&turn.hold_key);
         let held = &mut dead_letters.held;
-        if !has_room {
+        if !has_room || dead_letters.flying.values().any(is_of_key) {
             held.put_off();
             continue;
         }

@@ -16,14 +16,12 @@ use crate::{
     core::{
         dead_letter::{
             circuit_breaker::Guard,
-            hold_key::HoldKey,
             model::{self, Write},
             policy::Task,
-            stored::{LogPosition, StoredRecord},
+            stored::StoredRecord,
         },
-        ledger::Taken,
         pgoutput::{Column, Relation},
-        position::{Lsn, PgTime, Position},
+        position::{Lsn, PgTime},
         record::relation::{Relations, Role, Shape, Table},
         send::{
             outcomes::{Outcome, Settled, Source},
@@ -781,74 +779,6 @@ fn a_letter_of_a_topic_that_refuses_records_holds_up_no_other_letter() {
     assert!(tasks.iter().any(fails), "it goes back to the table");
 }
 
-/// Topic 0 has refused a record, and its right was granted since.
-fn after_a_refusal() -> Run {
-    let mut run = Run::new();
-    let topic = run.sender.topics.number("t0");
-    run.sender.topics.close(topic, TopicState::Denied);
-    run
-}
-
-#[test]
-fn a_letter_does_not_try_a_topic_before_an_earlier_letter_of_its_key() {
-    let mut run = after_a_refusal();
-    let relations = shape_of("stop").1;
-    let take = |run: &mut Run, id: i64| {
-        let mut letter = letter(id, "t0");
-        let (commit, ordinal) = (Lsn::new(id as u64), 0);
-        let position = Position { commit, ordinal };
-        letter.place = Some(LogPosition {
-            generation: 1,
-            position,
-        });
-        let hold_key = HoldKey {
-            group: 0,
-            topic: 0,
-            key: (*b"a").into(),
-        };
-        let (born, revision) = (0, 0);
-        let taken = Some(Taken {
-            hold_key,
-            born,
-            revision,
-        });
-        (run.sender).open_letter(&mut run.ledger, &relations, letter, taken, false);
-        run.pump();
-    };
-    // The first one waits while a letter of another key tries the topic in vain.
-    run.world.borrow_mut().closed.insert(0, TopicState::Denied);
-    (run.sender).fetched(&mut run.ledger, &relations, vec![letter(9, "t0")]);
-    take(&mut run, 1);
-    run.probe_report();
-    run.world.borrow_mut().closed.clear();
-    take(&mut run, 2);
-    for _ in 0..9 {
-        run.probe_report();
-        run.main_batch(3, false);
-        run.answer_topics();
-        run.pump();
-    }
-    let world = run.world.borrow();
-    let arrived: Vec<u64> = world.arrived.iter().map(|event| event.number).collect();
-    assert_eq!(arrived, [101, 102]);
-}
-
-#[test]
-fn letters_are_due_each_time_that_their_topic_can_be_seen_again() {
-    let mut run = after_a_refusal();
-    run.sender.topics.set_letters(0, 1);
-    let mut is_due_after = |state| {
-        let partitions = PARTITIONS;
-        (run.sender).answered(&mut run.ledger, 0, Answer { state, partitions });
-        run.sender.topics.take_opened().is_some()
-    };
-    for _ in 0..2 {
-        assert!(!is_due_after(TopicState::Denied));
-        assert!(is_due_after(TopicState::Open));
-        assert!(!is_due_after(TopicState::Open));
-    }
-}
-
 #[test]
 fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_the_others() {
     let mut run = Run::new();
@@ -1020,3 +950,5 @@ proptest! {
         }
     }
 }
+
+mod refusing;

@@ -1,0 +1,166 @@
+//! Dead letters of a held key at a topic that refuses records for a while. The simulator seldom meets these moments.
+
+use super::*;
+use crate::core::{
+    dead_letter::{hold_key::HoldKey, stored::LogPosition},
+    ledger::Taken,
+    position::Position,
+};
+
+fn place(id: i64) -> LogPosition {
+    let (commit, ordinal) = (Lsn::new(id as u64), 0);
+    LogPosition {
+        generation: 1,
+        position: Position { commit, ordinal },
+    }
+}
+
+fn hold_key() -> HoldKey {
+    HoldKey {
+        group: 0,
+        topic: 0,
+        key: (*b"a").into(),
+    }
+}
+
+fn held_letter(id: i64) -> model::DeadLetter {
+    let mut letter = letter(id, "t0");
+    (letter.place, letter.failed) = (Some(place(id)), false);
+    letter
+}
+
+impl Run {
+    /// The stream has passed the letters 1 to 3 of key `a`, and topic 0 is known.
+    fn with_held_key() -> Run {
+        let mut run = Run::new();
+        run.sender.load(1, model::Loaded::default(), None, vec![]);
+        (0..4).for_each(|_| run.open(0, 1, false));
+        run.flow();
+        run.world.borrow_mut().arrived.clear();
+        let held = &mut run.sender.dead_letters.held;
+        held.load(&hold_key(), place(1).into(), 2);
+        run
+    }
+
+    fn refuse(&mut self) {
+        self.world.borrow_mut().closed.insert(0, TopicState::Denied);
+        self.sender.topics.close(0, TopicState::Denied);
+    }
+
+    fn grant(&mut self) {
+        self.world.borrow_mut().closed.clear();
+    }
+
+    /// `true`: the table is asked for the key's letters.
+    fn asks(&mut self) -> bool {
+        self.sender.dead_letters.held.wake(&hold_key());
+        self.sender.next_take(&self.ledger).is_some()
+    }
+
+    /// The table answers with its last letters.
+    fn gets(&mut self, ids: &[i64]) {
+        let taken = model::Taken {
+            letters: ids.iter().copied().map(held_letter).collect(),
+            left: 0,
+            waits_for: None,
+        };
+        let relations = shape_of("hold-key").1;
+        self.sender.taken(&mut self.ledger, &relations, taken);
+        self.pump();
+    }
+
+    fn write_letters(&mut self) {
+        for task in self.sender.dead_letters.take_tasks(9) {
+            let (key, ledger) = (task.hold_key.as_ref(), &mut self.ledger);
+            (self.sender).written(ledger, task.seq, key, &task.write, Lsn::ZERO);
+        }
+    }
+
+    /// The events that have arrived once nothing moves any more.
+    fn flow(&mut self) -> Vec<u64> {
+        for _ in 0..20 {
+            self.probe_report();
+            self.main_batch(3, false);
+            self.answer_topics();
+            self.pump();
+        }
+        let world = self.world.borrow();
+        world.arrived.iter().map(|event| event.number).collect()
+    }
+}
+
+/// The walk may pause between two letters, as for a giant one.
+#[test]
+fn a_letter_does_not_try_the_topic_before_an_earlier_letter_of_its_key() {
+    let mut run = Run::with_held_key();
+    let relations = shape_of("hold-key").1;
+    let walk = |run: &mut Run, id| {
+        let taken = Taken {
+            hold_key: hold_key(),
+            born: 0,
+            revision: 0,
+        };
+        let (letter, ledger) = (held_letter(id), &mut run.ledger);
+        (run.sender).open_letter(ledger, &relations, letter, Some(taken), false);
+        run.pump();
+    };
+    run.refuse();
+    // The first one waits while a letter of another key tries the topic in vain.
+    (run.sender).fetched(&mut run.ledger, &relations, vec![letter(9, "t0")]);
+    walk(&mut run, 1);
+    run.probe_report();
+    run.grant();
+    walk(&mut run, 2);
+    assert_eq!(run.flow(), [101, 102]);
+}
+
+#[test]
+fn a_key_that_is_held_again_waits_for_the_letters_of_its_last_release() {
+    let mut run = Run::with_held_key();
+    assert!(run.asks());
+    run.refuse();
+    run.gets(&[1, 2]);
+    run.probe_report();
+    run.write_letters();
+    run.grant();
+    // An operator ignores the first letter. The second one is still in the lane, so the table would give the third.
+    if run.asks() {
+        run.gets(&[3]);
+    }
+    assert_eq!(run.flow(), [0; 0]);
+    run.write_letters();
+    assert!(run.asks());
+    run.gets(&[2, 3]);
+    assert_eq!(run.flow(), [102, 103]);
+}
+
+#[test]
+fn a_key_stays_held_if_a_row_came_into_the_lane_while_its_last_letters_were_taken() {
+    let mut run = Run::with_held_key();
+    assert!(run.asks());
+    run.refuse();
+    // The topic has as many letters as it may have, so the row stays in the lane.
+    run.sender.topics.set_letters(0, u64::MAX);
+    run.open(0, 0, false);
+    run.pump();
+    run.grant();
+    run.gets(&[1, 2]);
+    assert_eq!(run.flow(), [101, 102]);
+}
+
+#[test]
+fn letters_are_due_each_time_that_their_topic_can_be_seen_again() {
+    let mut run = Run::with_held_key();
+    run.refuse();
+    run.sender.topics.set_letters(0, 1);
+    let mut is_due_after = |state| {
+        let partitions = PARTITIONS;
+        (run.sender).answered(&mut run.ledger, 0, Answer { state, partitions });
+        run.sender.topics.take_opened().is_some()
+    };
+    for _ in 0..2 {
+        assert!(!is_due_after(TopicState::Denied));
+        assert!(is_due_after(TopicState::Open));
+        assert!(!is_due_after(TopicState::Open));
+    }
+}
