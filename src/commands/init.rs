@@ -441,7 +441,7 @@ pub(super) fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
     if facts.server.in_recovery {
         return Err(stop!(
             Exit::Error,
-            "the server is a standby: run `walpost init` on the primary"
+            "the server is a standby: run this command on the primary"
         ));
     }
     if session.wal_level != "logical" {

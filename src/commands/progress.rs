@@ -8,9 +8,9 @@ use std::{
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio_postgres::{Client, types::Type};
-use tracing::info;
+use tracing::{info, warn};
 
-use crate::postgres::{setup, slot::Names};
+use crate::postgres::{health::health, lock, setup, slot::Names};
 
 /// Between two lines about the progress, where there is no terminal.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
@@ -62,14 +62,21 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
     if !io::stderr().is_terminal() {
         return Ok(());
     }
+    lock::release_for_setup(client).await?;
     let mut progress: Option<Progress> = None;
-    loop {
+    let stop = loop {
         let facts = setup::query_facts(client, names, role).await?;
         let Some(backfill) = facts.to_publish().filter(|_| facts.record.is_some()) else {
-            break;
+            break None;
         };
         if !is_running(client, &names.slot).await? {
-            break;
+            break None;
+        }
+        if let Err(stop) = health(&facts, names) {
+            break Some(stop.to_string());
+        }
+        if let Some(halt) = facts.record.as_ref().and_then(|ours| ours.halted.as_ref()) {
+            break Some(halt.reason.clone());
         }
         // The publisher counts the rows of each table when it begins that table.
         if let Some(left) = backfill.rows_left {
@@ -84,9 +91,12 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
             progress.report(backfill.rows_sent);
         }
         tokio::time::sleep(POLL_EVERY).await;
-    }
+    };
     if let Some(progress) = progress {
         progress.end();
+    }
+    if let Some(why) = stop {
+        warn!("the request is written, but the publisher has stopped: {why}");
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        backfill::{self, Request, Since},
+        backfill::{self, Request},
         conninfo::ConnInfo,
         horizon::Horizon,
         quote::table,
@@ -204,8 +204,11 @@ impl Recovery<'_> {
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
         record::audit(&self.init.client, "accept-gap", &detail).await?;
         let at = self.init.new_slot(facts, Some(&[])).await?;
-        let since = horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid));
-        let counted = async { count(&self.init.readers(self.config).await?, since).await };
+        let counted = async {
+            let readers = self.init.readers(self.config).await?;
+            let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
+            rows(&readers, &left_out.await?).await
+        };
         let rows = match counted.await {
             Ok(rows) => Some(rows),
             Err(error) => {

@@ -14,7 +14,7 @@ use super::output::{Out, agreed};
 use crate::{
     cli,
     config::Config,
-    core::position::Lsn,
+    core::{ledger::row_count, position::Lsn},
     dead_letters::operator,
     env::Env,
     error::{Exit, Stop},
@@ -102,6 +102,8 @@ struct Shown<'a> {
     /// Events in that WAL; `null` when there is too much of it to count them.
     unpublished_events: Option<i64>,
     tables: Vec<String>,
+    /// Those of which rows were requested and are not published yet.
+    unfinished_tables: Vec<String>,
     /// Rows that the tables hold, published ones included, counted to a million; `null` without
     /// the right to look.
     rows: Option<i64>,
@@ -179,6 +181,9 @@ impl Uninstall {
                 return Err(held(&self.names.slot, facts).into());
             }
         }
+        if facts.to_publish().is_some() {
+            self.no_publisher().await?;
+        }
         let schema = drop_schema && facts.schema_version.is_some();
         if schema {
             self.alone().await?;
@@ -195,6 +200,18 @@ impl Uninstall {
             row: facts.record.is_some(),
             schema,
         })
+    }
+
+    /// One that publishes rows of a table has the slot's lock and does not read the slot.
+    async fn no_publisher(&self) -> anyhow::Result<()> {
+        let (slot, deadline) = (&self.names.slot, Instant::now() + LOCK_WITHIN);
+        let taken = lock::take(&self.client, &lock::of_slot(slot), deadline).await?;
+        Ok(taken.map_err(|holder| {
+            stop!(
+                Exit::Slot,
+                "rows of the table are being published for slot {slot} by {holder}: stop that program first; nothing was dropped"
+            )
+        })?)
     }
 
     /// No other slot's bookkeeping is in the schema.
@@ -323,10 +340,16 @@ impl Uninstall {
                  `walpost init`"
             ))?;
         }
-        if let Some(left) = facts.to_publish().and_then(|left| left.rows_left) {
+        let mut unfinished_tables = Vec::new();
+        for request in facts.unfinished() {
+            let rows = request.rows_left.map_or("rows".into(), |rows| {
+                row_count(usize::try_from(rows).unwrap_or(usize::MAX))
+            });
             self.print_line(&format!(
-                "{left} rows of the tables were still to be published again; uninstall forgets them"
+                "`walpost run` has yet to publish {rows} of table {}, as `init --include-existing` or `recover` requested; uninstall forgets that",
+                request.outbox
             ))?;
+            unfinished_tables.push(request.outbox.clone());
         }
         match &plan.kept {
             None => {}
@@ -349,6 +372,7 @@ impl Uninstall {
             unpublished_bytes: confirmed.and(facts.confirmed_lag_bytes()),
             unpublished_events: events,
             tables: self.names.tables(),
+            unfinished_tables,
             rows: total,
             open_dead_letters,
             publication_owner: match &plan.kept {

@@ -264,13 +264,11 @@ impl Snapshot {
         if let Some((_, stuck)) = &self.stuck {
             return Some(stuck.clone());
         }
-        let facts = self.slot.as_ref().map(|(facts, _)| facts);
-        if let Some(backfill) = facts.and_then(SlotFacts::to_publish) {
-            let topics = self.stream.iter().flat_map(|stream| &stream.waiting_topics);
-            let topics: String = topics
-                .map(|t| format!("; topic {}: {}", t.topic, t.reason))
-                .collect();
-            return Some(format!("{}{topics}", backfill.progress()));
+        if let Some(progress) = self.table_progress() {
+            return Some(match self.obstacle() {
+                Some(obstacle) => format!("{progress}; {obstacle}"),
+                None => progress,
+            });
         }
         let Some(stream) = &self.stream else {
             return Some("no replication stream".into());
@@ -289,6 +287,12 @@ impl Snapshot {
                 suspended.as_secs()
             ));
         }
+        self.obstacle().or_else(|| self.standstill(not_ready_after))
+    }
+
+    /// What keeps rows from Kafka, be they of the stream or of a table.
+    fn obstacle(&self) -> Option<String> {
+        let stream = self.stream.as_ref()?;
         if let Some(trouble) = &stream.dead_letter_error {
             return Some(trouble.clone());
         }
@@ -309,10 +313,8 @@ impl Snapshot {
         }
         let since = self.kafka_trouble_since.map(|since| since.elapsed());
         let lasts = since.is_some_and(|since| since >= KAFKA_LIMIT);
-        match &self.kafka_trouble {
-            Some(kafka) if lasts || stream.in_flight_rows > 0 => Some(format!("kafka {kafka}")),
-            _ => self.standstill(not_ready_after),
-        }
+        let kafka = self.kafka_trouble.as_ref()?;
+        (lasts || stream.in_flight_rows > 0).then(|| format!("kafka {kafka}"))
     }
 
     /// How far the table is that is published before the stream.
@@ -331,8 +333,7 @@ impl Snapshot {
         let what = match (&stream.waits, stream.in_flight_rows) {
             (Some(row), count) => format!("{row}; in flight: {}", row_count(count)),
             (None, count @ 1..) => format!("in flight: {}", row_count(count)),
-            (None, 0) if let Some(progress) = self.table_progress() => progress,
-            (None, 0) => {
+            (None, 0) => self.table_progress().unwrap_or_else(|| {
                 let passed = self.behind.passed();
                 let end = self
                     .slot
@@ -345,7 +346,7 @@ impl Snapshot {
                     "PostgreSQL has not sent the {} of WAL after {passed}{warning}",
                     ByteSize(left)
                 )
-            }
+            }),
         };
         Some(format!(
             "nothing was published for {} s: {what}",

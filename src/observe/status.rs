@@ -279,12 +279,21 @@ pub fn object(
 /// Where no publisher answers, the slot shows whether there is one.
 fn unanswered(names: &Names, facts: Option<&SlotFacts>) -> (Option<bool>, Option<String>) {
     let slot = &names.slot;
-    match facts.and_then(|facts| facts.slot.as_ref()) {
-        Some(found) if found.active => {
+    let found = facts.and_then(|facts| facts.slot.as_ref());
+    match (found, facts.and_then(SlotFacts::to_publish)) {
+        (Some(found), _) if found.active => {
             let text = format!(
                 "slot {slot} is read, but its publisher does not answer at http.listen of this configuration"
             );
             (None, Some(text))
+        }
+        // A publisher does not read the slot meanwhile.
+        (_, Some(backfill)) => {
+            let text = format!(
+                "{}; no publisher answers at http.listen of this configuration: start `walpost run` unless it runs elsewhere",
+                backfill.progress()
+            );
+            (Some(false), Some(text))
         }
         _ => {
             let text = format!("nothing reads slot {slot}: start `walpost run`");

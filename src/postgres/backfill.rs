@@ -230,13 +230,16 @@ impl Work {
         })
     }
 
-    /// Each row that committed before the slot was created can be seen: also those whose transactions
-    /// waited for a synchronous standby.
-    pub async fn is_visible(&self) -> anyhow::Result<bool> {
-        let text = "SELECT $1::text::pg_catalog.xid8 <= pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())";
+    /// The oldest transaction that was open at the request and still is. Without one, each row that committed before can be
+    /// seen: also those whose transactions waited for a synchronous standby.
+    pub async fn waits_for(&self) -> anyhow::Result<Option<String>> {
+        let text = "SELECT 'transaction ' || x || coalesce((SELECT ' of pid ' || pg_catalog.min(pid) FROM pg_catalog.pg_stat_activity
+              WHERE backend_xid = pg_catalog.xid(x)), '')
+            FROM pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) x WHERE x < $1::text::pg_catalog.xid8";
         let values = [(&self.open_below as _, Type::TEXT)];
         let rows = self.client.query_typed(text, &values).await;
-        Ok(rows.map_err(explain)?[0].try_get(0)?)
+        let rows = rows.map_err(explain)?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
     }
 
     /// What is about to be published.

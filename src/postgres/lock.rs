@@ -19,30 +19,47 @@ const OF_SETUP: &str = "pg_catalog.hashtext('walpost.init'), 0";
 
 const TRY_EVERY: Duration = Duration::from_millis(200);
 
-/// One command at a time creates or drops things in a database. The lock is held until the connection ends; waiting for
-/// it by trying keeps no snapshot open. `limit` names the deadline for people.
-pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
-    let text = format!("SELECT pg_catalog.pg_try_advisory_lock({OF_SETUP})");
+/// Takes the lock with these two keys until the connection ends, or tells who still has it at the deadline. Waiting for it by
+/// trying keeps no snapshot open.
+pub async fn take(
+    client: &Client,
+    keys: &str,
+    deadline: Instant,
+) -> anyhow::Result<Result<(), String>> {
+    let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
     loop {
         let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
         if row.try_get(0)? {
-            return Ok(());
+            return Ok(Ok(()));
         }
         if Instant::now() >= deadline {
             break;
         }
         sleep(TRY_EVERY).await;
     }
-    let rows = client.query_typed(&holder(OF_SETUP), &[]).await;
+    let rows = client.query_typed(&holder(keys), &[]).await;
     let rows = rows.map_err(explain)?;
     let holder = rows.first().map(|row| row.try_get(0)).transpose()?;
+    Ok(Err(holder.unwrap_or("it ended just now".to_owned())))
+}
+
+/// One command at a time creates or drops things in a database. `limit` names the deadline for people.
+pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
+    let Err(holder) = take(client, OF_SETUP, deadline).await? else {
+        return Ok(());
+    };
     Err(stop!(
         Exit::Grace,
-        "another `walpost init`, `walpost recover` or `walpost uninstall` is running in this database and did not end within {limit}: {}. \
-         Nothing was changed; run the command again when it has ended",
-        holder.unwrap_or("it ended just now".to_owned())
+        "another `walpost init`, `walpost recover` or `walpost uninstall` is running in this database and did not end within {limit}: {holder}. \
+         Nothing was changed; run the command again when it has ended"
     )
     .into())
+}
+
+/// The command has changed all that it changes, and stays to watch.
+pub async fn release_for_setup(client: &Client) -> anyhow::Result<()> {
+    let text = format!("SELECT pg_catalog.pg_advisory_unlock({OF_SETUP})");
+    client.batch_execute(&text).await.map_err(explain)
 }
 
 /// The two keys of the lock that a slot's reader holds, as SQL.

@@ -222,7 +222,7 @@ impl Reader {
     }
 
     /// True of rows that have this time or a later one, as SQL.
-    pub(super) fn since_time(&self, at: Timestamp) -> Result<String, Stop> {
+    pub fn since_time(&self, at: Timestamp) -> Result<String, Stop> {
         let column = self.time_column.as_deref();
         let time = column.ok_or_else(|| "no column has role occurred_at".to_owned());
         match time.and_then(|column| self.time(column)) {

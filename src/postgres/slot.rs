@@ -333,7 +333,7 @@ impl Backfill {
     /// For people.
     pub fn progress(&self) -> String {
         let Some(left) = self.rows_left else {
-            return "rows of the table are to be published first".into();
+            return "rows of the table are to be published first, once the transactions have ended that were open at the request".into();
         };
         let (sent, all) = (self.rows_sent, self.rows_sent + left);
         format!(
@@ -379,8 +379,13 @@ impl SlotFacts {
 
     /// Rows of a table are to be published before the slot is read.
     pub fn to_publish(&self) -> Option<&Backfill> {
-        let mut backfill = self.backfill.iter().flatten();
-        backfill.find(|backfill| backfill.read_to.is_none())
+        self.unfinished().next()
+    }
+
+    /// Requests of which rows are left.
+    pub fn unfinished(&self) -> impl Iterator<Item = &Backfill> {
+        let backfill = self.backfill.iter().flatten();
+        backfill.filter(|backfill| backfill.read_to.is_none())
     }
 
     /// What was read from the tables comes again from the slot, up to this position.

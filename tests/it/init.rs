@@ -133,6 +133,7 @@ fn init_and_uninstall_tell_what_they_did_as_one_object() {
     );
     assert!(scene.slot().is_some() && shown["unpublished_bytes"].is_u64());
     assert_eq!(shown["unpublished_events"], 0, "rows from before the slot");
+    assert_eq!(shown["unfinished_tables"][0], "public.outbox");
     let dropped = walpost
         .command(&["uninstall", "--yes", "--json"])
         .expect(0, &[])
@@ -172,6 +173,9 @@ fn print_sql_prints_the_publication_before_the_slot_and_runs_nothing() {
         text.find("create publication") < text.rfind("pgoutput"),
         "{text}"
     );
+    let with_rows = ["init", "--print-sql", "--include-existing"];
+    let script = scene.walpost().command(&with_rows);
+    script.expect(0, &["`walpost init --include-existing`"]);
     let made = scene.sql.rows("SELECT 1 FROM pg_publication UNION ALL SELECT 1 FROM pg_namespace WHERE nspname = 'walpost'");
     assert!(
         made.is_empty() && scene.slot().is_none(),

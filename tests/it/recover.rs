@@ -339,6 +339,15 @@ fn on_a_terminal_recover_shows_a_bar_until_the_rows_are_published() {
         recover.assert_alive();
         recover.out().contains("0/6 rows").then_some(())
     });
+    // It keeps no other command waiting, and does not wait for a publisher that has stopped.
+    walpost.command(&["init", "--timeout", "5s"]).expect(0, &[]);
+    scene.drop_slot();
+    recover.expect_end(0, &["the publisher has stopped", "is missing"], 60);
+    let mut recover = walpost.on_terminal("recover");
+    until("the next bar", 60, || {
+        recover.assert_alive();
+        recover.out().contains("0/6 rows").then_some(())
+    });
     scene.create_topic("late", 1, &[]);
     recover.expect_end(0, &[], 60);
     scene.judge(11);
@@ -365,7 +374,13 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
     // From another host, where the publisher's HTTP server is out of reach.
     let drain = walpost.twin().command(&["drain", "--timeout", "5s"]);
     drain.expect(6, &["rows of the table are still to be published"]);
+    let status = walpost.twin().command(&["status"]);
+    status.expect(0, &["0 of about 6", "unless it runs elsewhere"]);
+    let uninstall = walpost.command(&["uninstall", "--yes"]);
+    uninstall.expect(4, &["are being published", "nothing was dropped"]);
     run.kill();
+    let uninstall = walpost.command(&["uninstall"]);
+    uninstall.expect(2, &["yet to publish 6 rows of table public.outbox"]);
     // Lost once more: the gap begins where it began.
     scene.drop_slot();
     scene.insert("a", 1);
@@ -431,16 +446,45 @@ fn a_commit_from_before_the_new_slot_that_waits_for_a_standby_is_waited_for() {
              INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', 'z', 'T', '{\"seq\": 7}')",
         )
     });
-    let text = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    until("its commit waits", 60, || scene.sql.column(text).pop());
+    let text = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let pid = until("its commit waits", 60, || scene.sql.column(text).pop());
     second.run("COMMIT");
     recover.expect_end(0, &[], 60);
     let mut run = walpost.start();
     run.wait_says("waiting for transactions that were open", 60);
+    assert!(run.says(&format!("of pid {pid}")), "{}", run.log());
     cluster.set("synchronous_standby_names", "''");
     late.join().expect("the commit ends");
     scene.wait_confirmed(60);
     assert_eq!(seqs(&scene, "z"), [7]);
+}
+
+#[test]
+fn an_accepted_gap_counts_the_rows_of_an_earlier_request_too() {
+    let (scene, walpost, _) = with_gap();
+    walpost.command(&["recover", "--all"]).expect(0, &[]);
+    scene.drop_slot();
+    let accepted = walpost.command(&["recover", "--accept-gap"]);
+    accepted.expect(0, &["at most 10 rows"]);
+}
+
+#[test]
+fn since_takes_a_position_and_refuses_a_time_that_the_table_does_not_have() {
+    let (scene, mut walpost, _) = with_gap();
+    let since = |walpost: &Walpost, since| walpost.command(&["recover", "--since", since]);
+    let position = scene.sql.value("SELECT min(lsn) FROM walpost.mark");
+    let position = position.expect("the mark of init");
+    since(&walpost, &position).expect(0, &["at most 10 rows"]);
+    let mut run = scene.started(&walpost);
+    scene.judge(10);
+    run.stop(0);
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{}'\n[outbox.columns]\noccurred_at = false\n",
+        scene.topic("{aggregate_type}")
+    ));
+    since(&walpost, "2020-01-01T00:00:00Z").expect(2, &["times of the rows"]);
+    // Nothing was requested that would stop the publisher.
+    scene.started(&walpost).stop(0);
 }
 
 #[test]

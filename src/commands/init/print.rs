@@ -156,9 +156,13 @@ pub fn script(
             literal(&names.slot)
         ),
     ));
+    let init = match options.include_existing {
+        true => "walpost init --include-existing",
+        false => "walpost init",
+    };
     parts.push((
         Who::Walpost,
-        "-- Last, in a shell, to record these objects: walpost init".into(),
+        format!("-- Last, in a shell, to record these objects: {init}"),
     ));
     let wanted = |(who, text)| match options.print_as {
         Some(only) => (only == who).then_some(text),
@@ -166,10 +170,9 @@ pub fn script(
     };
     let mut parts: Vec<String> = parts.into_iter().filter_map(wanted).collect();
     if options.print_as.is_none() {
-        parts.push(
-            "-- Then, as the role that runs walpost: `walpost init` creates its tables and the slot (plugin pgoutput). `--as walpost` prints that SQL."
-                .into(),
-        );
+        parts.push(format!(
+            "-- Then, as the role that runs walpost: `{init}` creates its tables and the slot (plugin pgoutput). `--as walpost` prints that SQL."
+        ));
     }
     Ok(parts.join("\n\n"))
 }

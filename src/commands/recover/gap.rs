@@ -1,5 +1,7 @@
 //! What is lost: from which position on, and from which row on each table is published again.
 
+use jiff::Timestamp;
+
 use super::Recovery;
 use crate::{
     cli::LostSince,
@@ -71,7 +73,7 @@ impl Recovery<'_> {
         horizon::newest(&self.init.client, position).await
     }
 
-    /// What `run` is to publish of each table.
+    /// What `run` is to publish of each table, or what an accepted gap leaves out.
     pub(super) async fn requests(
         &self,
         facts: &SlotFacts,
@@ -87,13 +89,14 @@ impl Recovery<'_> {
                 Some(horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid)))
             }
         };
+        // `run` could not carry out such a request.
+        if let Some(LostSince::Time(time)) = self.options.since {
+            tell_time(readers, time)?;
+        }
         let mut requests = Vec::new();
         for (outbox, found) in self.config.outbox.iter().zip(&facts.tables) {
             let name = outbox.table.to_string();
-            let begun = facts.backfill.iter().flatten();
-            let begun = begun
-                .filter(|backfill| backfill.read_to.is_none())
-                .find(|backfill| backfill.outbox == name);
+            let begun = facts.unfinished().find(|request| request.outbox == name);
             let oid = found.table.as_ref().map(|table| table.oid);
             let is_new = facts
                 .record
@@ -106,6 +109,7 @@ impl Recovery<'_> {
                 (None, Some(begun), _) => begun.since(),
                 _ if is_new => Since::ALL,
                 (_, _, Some(horizon)) => Since::transaction(horizon.xid),
+                (_, _, None) if self.options.accept_gap => Since::ALL,
                 (_, _, None) => return Err(self.without_horizon(facts, readers).await?.into()),
             };
             // What an earlier request left, and what a slot that is fine still holds, comes no later than that.
@@ -124,7 +128,10 @@ impl Recovery<'_> {
     async fn without_horizon(&self, facts: &SlotFacts, readers: &[Reader]) -> anyhow::Result<Stop> {
         let all = count(readers, Since::ALL).await?;
         let last = facts.record.as_ref().and_then(|record| record.committed_at);
-        let mut since = "the rows from a time on with `--since TIME`".to_owned();
+        let mut since = match tell_time(readers, facts.now) {
+            Ok(()) => "the rows from a time on with `--since TIME`".to_owned(),
+            Err(_) => "none of them with `--accept-gap`".to_owned(),
+        };
         // The time of a row that was published.
         if let Some(last) = last
             && let Ok(rows) = count(readers, Since::time(last)).await
@@ -141,6 +148,12 @@ impl Recovery<'_> {
             self.init.names.listed(),
         ))
     }
+}
+
+/// The rows of each table can be compared with this time.
+fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop> {
+    let mut each = readers.iter();
+    each.try_for_each(|reader| reader.since_time(time).map(drop))
 }
 
 /// For messages.

@@ -131,10 +131,13 @@ impl Publisher {
             .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
             .await;
         let work = work.map_err(failure)?;
-        let mut is_logged = false;
-        while !limit.bound(work.is_visible()).await.map_err(failure)? {
-            if !std::mem::replace(&mut is_logged, true) {
-                info!("waiting for transactions that were open when slot {slot} was created");
+        let mut logged = String::new();
+        while let Some(oldest) = limit.bound(work.waits_for()).await.map_err(failure)? {
+            if oldest != logged {
+                info!(
+                    "waiting for transactions that were open when the rows were requested; the oldest is {oldest}"
+                );
+                logged = oldest;
             }
             tokio::time::sleep(POLL_EVERY).await;
         }

@@ -108,6 +108,19 @@ fn the_way_to_the_limit_and_rows_of_a_table_are_told_while_there_are_such() {
     ] {
         assert!(text.lines().any(|l| l == line), "{line} is not in\n{text}");
     }
+
+    // The progress does not hide why there is none.
+    let mut now = state.lock();
+    (now.role, now.trouble) = (Role::Publisher, None);
+    now.stream = Some(Streaming {
+        dead_letter_error: Some("the disk is full".into()),
+        ..Streaming::begin(start)
+    });
+    let reason = now.not_ready(Duration::from_secs(60)).expect("a reason");
+    assert!(
+        reason.ends_with("3 of about 7; the disk is full"),
+        "{reason}"
+    );
 }
 
 #[test]
