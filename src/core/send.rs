@@ -221,7 +221,7 @@ impl<P: Enqueue> Sender<P> {
     }
 
     /// The first row of a topic that refused records cannot try it if its key is held. Then only a letter can, and that
-    /// may stand behind the row.
+    /// may stand behind the row. One that belongs behind another goes back to the table, so that the other is taken.
     fn try_by_letter(&mut self, ledger: &mut Ledger, number: usize) {
         let (topic, dead_letters) = (self.topics.get(number), &self.dead_letters);
         if !topic.state.refuses_records() || !dead_letters.has_flying() {
@@ -230,7 +230,8 @@ impl<P: Enqueue> Sender<P> {
         let may_try = |row: &Row| {
             row.letter.is_some()
                 && matches!(row.state, RowState::Waiting | RowState::Suspect)
-                && !dead_letters.comes_too_early(ledger, topic, row)
+                && (dead_letters.goes_behind(row)
+                    || !dead_letters.comes_too_early(ledger, topic, row))
         };
         let letter = topic
             .all_waiting()

@@ -138,7 +138,7 @@ impl FailureLog {
             Request::Take(_) => Reply::Taken(Taken {
                 letters: Vec::new(),
                 left: 0,
-                waits_for: None,
+                ..Default::default()
             }),
             // As if they had letters: their next rows don't wait once more.
             Request::Poll(poll) => Reply::Polled(Polled {

@@ -144,6 +144,9 @@ const FAULTS: [(What, u32); 35] = [
     (What::Rest, 8),
 ];
 
+/// A storm keeps these, if its history has them: they decide the way of dead letters.
+const STORMY: [What; 2] = [What::Operate, What::Topic];
+
 /// Steps of a history: about 1,000 on average.
 const LENGTHS: [usize; 12] = [
     200, 200, 200, 500, 500, 500, 500, 500, 1000, 1000, 2000, 5000,
@@ -217,6 +220,13 @@ impl History {
         let setup = Setup::of(&mut dice);
         let faults = FAULTS.iter().filter(|_| dice.one_in(2)).copied();
         let mut kinds: Vec<(What, u32)> = faults.collect();
+        // A storm: few kinds of faults, each so often that it meets what the last one began.
+        if dice.one_in(4) {
+            kinds.retain(|(what, _)| dice.one_in(if STORMY.contains(what) { 1 } else { 8 }));
+            for (_, weight) in &mut kinds {
+                *weight *= dice.pick(&[1, 4, 12]);
+            }
+        }
         kinds.extend(USUAL);
         let mut lots = Vec::new();
         for (what, weight) in kinds {

@@ -313,10 +313,11 @@ impl Letters {
         let mut taken = Taken {
             letters: Vec::new(),
             left: open.len(),
-            waits_for: None,
+            ..Default::default()
         };
         match choose(&candidates, take.below, take.max_bytes) {
-            Choice::Nothing | Choice::NotYet => {}
+            Choice::Nothing => {}
+            Choice::NotYet(first) => taken.not_yet = Some(first),
             Choice::WaitsFor(cause) => taken.waits_for = Some(cause),
             Choice::Take(count) => {
                 let count = count.min(take.max_rows);

@@ -281,10 +281,13 @@ impl Held {
         }
     }
 
-    /// The stream has not reached its position yet. The next poll wakes it.
-    pub fn waits_for_stream(&mut self, of: &HoldKey) {
-        if let Some(hold) = self.get_mut(of) {
-            hold.step = Step::Waits;
+    /// The stream has not reached its `first` open letter yet. The next poll wakes it. If the cause was closed meanwhile, rows
+    /// before that letter go on: at a topic that refused records nothing else may be left to try it.
+    pub fn waits_for_stream(&mut self, of: &HoldKey, first: Option<LogPosition>) {
+        let Some(hold) = self.get_mut(of) else { return };
+        hold.step = Step::Waits;
+        if let Some(first) = first.filter(|first| hold.cause.place < *first) {
+            self.waits_for(of, first);
         }
     }
 

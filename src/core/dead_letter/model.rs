@@ -283,13 +283,15 @@ pub struct Polled {
 }
 
 /// The letters of one key that were taken.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Taken {
     pub letters: Vec<DeadLetter>,
     /// Open ones that were not.
     pub left: usize,
     /// The first open letter, where it waits itself.
     pub waits_for: Option<LogPosition>,
+    /// The first open letter, where it is not before [`Take::below`].
+    pub not_yet: Option<LogPosition>,
 }
 
 /// The key whose letters are taken, and which.

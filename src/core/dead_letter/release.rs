@@ -145,7 +145,7 @@ impl<P: Enqueue> Sender<P> {
                 }
                 None => {
                     dead_letters.poll_again = true;
-                    dead_letters.held.waits_for_stream(&of);
+                    dead_letters.held.waits_for_stream(&of, taken.not_yet);
                 }
             }
             return;
@@ -156,6 +156,10 @@ impl<P: Enqueue> Sender<P> {
         dead_letters.held_rows = dead_letters
             .held_rows
             .saturating_sub(taken.letters.len() as u64);
+        // First, as a letter that is broken fails at once and holds the key again.
+        if is_free {
+            dead_letters.held.release(&of);
+        }
         for letter in taken.letters {
             let from = ledger::Taken {
                 hold_key: of.clone(),
@@ -164,9 +168,6 @@ impl<P: Enqueue> Sender<P> {
             };
             let alone = letter.failed;
             self.open_letter(ledger, relations, letter, Some(from), alone);
-        }
-        if is_free {
-            self.dead_letters.held.release(&of);
         }
     }
 

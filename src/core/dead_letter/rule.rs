@@ -71,7 +71,7 @@ pub enum Choice {
     /// The first one waits itself.
     WaitsFor(LogPosition),
     /// The stream has not been read up to the first one, or one before it is not written yet.
-    NotYet,
+    NotYet(LogPosition),
     /// This number of letters, from the first one on.
     Take(usize),
 }
@@ -87,7 +87,7 @@ pub fn choose(letters: &[Candidate], below: LogPosition, max_bytes: u64) -> Choi
         return Choice::WaitsFor(first.place);
     }
     if !is_read(first) {
-        return Choice::NotYet;
+        return Choice::NotYet(first.place);
     }
     if first.failed {
         return Choice::Take(1);

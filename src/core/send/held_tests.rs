@@ -548,10 +548,11 @@ impl Run {
         let mut taken = Taken {
             letters: Vec::new(),
             left: candidates.len(),
-            waits_for: None,
+            ..Default::default()
         };
         match rule::choose(&candidates, take.below, 2) {
-            Choice::Nothing | Choice::NotYet => {}
+            Choice::Nothing => {}
+            Choice::NotYet(first) => taken.not_yet = Some(first),
             Choice::WaitsFor(cause) => taken.waits_for = Some(cause),
             Choice::Take(count) => {
                 for (row, _) in &open[..count] {

@@ -52,7 +52,7 @@ pub async fn take(
             return Ok(Taken {
                 letters: Vec::new(),
                 left: 1,
-                waits_for: None,
+                ..Default::default()
             });
         }
         rows => rows?,
@@ -71,10 +71,11 @@ pub async fn take(
     let mut taken = Taken {
         letters: Vec::new(),
         left: candidates.len(),
-        waits_for: None,
+        ..Default::default()
     };
     match choose(&candidates, take.below, take.max_bytes) {
-        Choice::Nothing | Choice::NotYet => {}
+        Choice::Nothing => {}
+        Choice::NotYet(first) => taken.not_yet = Some(first),
         Choice::WaitsFor(cause) => taken.waits_for = Some(cause),
         Choice::Take(count) => {
             let count = count.min(take.max_rows);

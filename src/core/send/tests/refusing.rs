@@ -1,4 +1,4 @@
-//! Dead letters of a held key at a topic that refuses records for a while. The simulator seldom meets these moments.
+//! Dead letters of a held key at a topic that refuses records for a while, and broken ones. The simulator seldom meets these moments.
 
 use super::*;
 use crate::core::{
@@ -59,13 +59,28 @@ impl Run {
 
     /// The table answers with its last letters.
     fn gets(&mut self, ids: &[i64]) {
+        self.gets_letters(ids.iter().copied().map(held_letter).collect());
+    }
+
+    fn gets_letters(&mut self, letters: Vec<model::DeadLetter>) {
         let taken = model::Taken {
-            letters: ids.iter().copied().map(held_letter).collect(),
-            left: 0,
-            waits_for: None,
+            letters,
+            ..Default::default()
         };
         let relations = shape_of("hold-key").1;
         self.sender.taken(&mut self.ledger, &relations, taken);
+        self.pump();
+    }
+
+    /// The walk comes to a letter that was taken earlier.
+    fn walk(&mut self, id: i64) {
+        let taken = Taken {
+            hold_key: hold_key(),
+            born: 0,
+            revision: 0,
+        };
+        let (relations, letter) = (shape_of("hold-key").1, held_letter(id));
+        (self.sender).open_letter(&mut self.ledger, &relations, letter, Some(taken), false);
         self.pump();
     }
 
@@ -94,23 +109,13 @@ impl Run {
 fn a_letter_does_not_try_the_topic_before_an_earlier_letter_of_its_key() {
     let mut run = Run::with_held_key();
     let relations = shape_of("hold-key").1;
-    let walk = |run: &mut Run, id| {
-        let taken = Taken {
-            hold_key: hold_key(),
-            born: 0,
-            revision: 0,
-        };
-        let (letter, ledger) = (held_letter(id), &mut run.ledger);
-        (run.sender).open_letter(ledger, &relations, letter, Some(taken), false);
-        run.pump();
-    };
     run.refuse();
     // The first one waits while a letter of another key tries the topic in vain.
     (run.sender).fetched(&mut run.ledger, &relations, vec![letter(9, "t0")]);
-    walk(&mut run, 1);
+    run.walk(1);
     run.probe_report();
     run.grant();
-    walk(&mut run, 2);
+    run.walk(2);
     assert_eq!(run.flow(), [101, 102]);
 }
 
@@ -146,6 +151,35 @@ fn a_key_stays_held_if_a_row_came_into_the_lane_while_its_last_letters_were_take
     run.grant();
     run.gets(&[1, 2]);
     assert_eq!(run.flow(), [101, 102]);
+}
+
+#[test]
+fn a_broken_letter_among_the_last_ones_keeps_its_key_held() {
+    let mut run = Run::with_held_key();
+    assert!(run.asks());
+    let mut broken = held_letter(1);
+    broken.body = model::Body::Broken("not enough memory".into());
+    run.gets_letters(vec![broken, held_letter(2)]);
+    run.open(0, 0, false);
+    assert_eq!(run.flow(), [0; 0]);
+}
+
+#[test]
+fn a_letter_that_stands_behind_held_rows_of_its_key_goes_back_to_the_table() {
+    let mut run = Run::with_held_key();
+    run.refuse();
+    run.sender.topics.set_letters(0, u64::MAX);
+    run.open(0, 0, false);
+    run.pump();
+    // It was taken before the row came back into the lane, and before an earlier row became the cause.
+    run.walk(9);
+    let held = &mut run.sender.dead_letters.held;
+    held.hold_cause(&hold_key(), place(1).into());
+    held.written(&hold_key(), place(1));
+    run.grant();
+    run.flow();
+    run.write_letters();
+    assert!(run.asks());
 }
 
 #[test]
