@@ -223,24 +223,25 @@ impl<P: Enqueue> Sender<P> {
     /// The first row of a topic that refused records cannot try it if its key is held. Then only a letter can, and that
     /// may stand behind the row. One that belongs behind another goes back to the table, so that the other is taken.
     fn try_by_letter(&mut self, ledger: &mut Ledger, number: usize) {
-        let (topic, dead_letters) = (self.topics.get(number), &self.dead_letters);
-        if !topic.state.refuses_records() || !dead_letters.has_flying() {
-            return;
-        }
-        let may_try = |row: &Row| {
-            row.letter.is_some()
-                && matches!(row.state, RowState::Waiting | RowState::Suspect)
-                && (dead_letters.goes_behind(row)
-                    || !dead_letters.comes_too_early(ledger, topic, row))
-        };
-        let letter = topic
-            .all_waiting()
-            .find(|seq| !self.is_beyond_poison(*seq) && ledger.row(*seq).is_some_and(may_try));
-        if let Some(letter) = letter
+        while let Some(letter) = self.letter_to_try(ledger, number)
             && matches!(self.send(ledger, letter, false), Sent::Gone)
         {
             self.topics.take_waiting(number, |seq| seq == letter);
         }
+    }
+
+    fn letter_to_try(&self, ledger: &Ledger, number: usize) -> Option<Seq> {
+        let (topic, letters) = (self.topics.get(number), &self.dead_letters);
+        if !topic.state.refuses_records() || topic.alone.is_some() {
+            return None;
+        }
+        let may_try = |row: &Row| {
+            row.letter.is_some()
+                && matches!(row.state, RowState::Waiting | RowState::Suspect)
+                && (letters.goes_behind(row) || !letters.comes_too_early(ledger, topic, row))
+        };
+        let mut waiting = topic.all_waiting();
+        waiting.find(|seq| !self.is_beyond_poison(*seq) && ledger.row(*seq).is_some_and(may_try))
     }
 
     fn is_beyond_poison(&self, seq: Seq) -> bool {
@@ -327,6 +328,11 @@ impl<P: Enqueue> Sender<P> {
         let topic = self.topics.get(number);
         if self.dead_letters.holds(row, number, record.key) {
             let stays = topic.is_closed() && self.dead_letters.room_for_letters(topic) == 0;
+            // It cannot try the topic. Perhaps its letter is closed by now: the table is asked, once after each answer.
+            if stays && is_first {
+                self.dead_letters.wake(row, number, record.key);
+                self.topics.spend_trial(number);
+            }
             return refused(if stays { Refusal::Waits } else { Refusal::Held });
         }
         let is_suspect = row.state == RowState::Suspect;

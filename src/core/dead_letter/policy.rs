@@ -157,11 +157,6 @@ impl DeadLetterState {
         (2 * self.batch).saturating_sub(self.flying.len())
     }
 
-    /// A letter is in the ledger.
-    pub(in crate::core) fn has_flying(&self) -> bool {
-        !self.flying.is_empty()
-    }
-
     /// Whether a topic's letters take as much room as is left, in number or bytes. They may wait for a broker that is
     /// away: letters of other topics still have a way.
     pub(super) fn exceeds_share(&self, bytes_left: u64) -> impl Fn(usize) -> bool + use<> {
@@ -306,6 +301,14 @@ impl DeadLetterState {
             return false;
         };
         self.behind(row, self.group_of(shape), topic, key).is_some()
+    }
+
+    /// The table is asked for the letters that hold this row's key.
+    pub(in crate::core) fn wake(&mut self, row: &Row, topic: usize, key: Option<&[u8]>) {
+        if let (Content::Tuple { shape, .. }, Some(key)) = (&row.content, key) {
+            let (group, key) = (self.group_of(shape), key.into());
+            self.held.wake(&HoldKey { group, topic, key });
+        }
     }
 
     /// The letter that the row waits behind.
@@ -463,7 +466,7 @@ impl DeadLetterState {
             return false;
         }
         let polls = *self.full.get_or_insert(POLLS_FOR_ROOM);
-        polls > 0 || self.has_flying() || self.held.is_releasing()
+        polls > 0 || !self.flying.is_empty() || self.held.is_releasing()
     }
 }
 

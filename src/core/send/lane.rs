@@ -494,6 +494,11 @@ impl Topics {
         self.topics[number].trial = true;
     }
 
+    /// Its first row could not.
+    pub fn spend_trial(&mut self, number: usize) {
+        self.topics[number].trial = false;
+    }
+
     /// A topic that denied us can be seen now: perhaps it takes records, and its letters are tried.
     pub fn seen(&mut self, number: usize, visible: bool) {
         let topic = &mut self.topics[number];
