@@ -308,6 +308,6 @@ tests:
           - exp_labels: {job: postgres, slot_name: walpost, slot_type: logical, severity: critical}
             exp_annotations:
               summary: "Nothing reads slot walpost, or it is about to be lost"
-              description: "PostgreSQL keeps WAL for it until a publisher runs again. Start one; if none will, remove the slot with walpost uninstall."
+              description: "PostgreSQL keeps WAL for it. A publisher reads it once it has published the requested rows of its table. If none runs, start one; if none will, remove the slot with walpost uninstall."
               command: walpost status
               runbook: docs/incidents.md#the-slot-fills-up

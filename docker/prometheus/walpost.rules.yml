@@ -170,6 +170,6 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nothing reads slot {{ $labels.slot_name }}, or it is about to be lost"
-          description: "PostgreSQL keeps WAL for it until a publisher runs again. Start one; if none will, remove the slot with walpost uninstall."
+          description: "PostgreSQL keeps WAL for it. A publisher reads it once it has published the requested rows of its table. If none runs, start one; if none will, remove the slot with walpost uninstall."
           command: walpost status
           runbook: docs/incidents.md#the-slot-fills-up

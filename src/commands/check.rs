@@ -109,7 +109,7 @@ async fn publisher(
 
 /// The topics that rows wait for, if a publisher is at work and answers.
 async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, at_hand: &mut AtHand) {
-    if facts.holder.is_none() {
+    if !facts.may_have_publisher() {
         return;
     }
     let publisher = status::publisher(&config.http.listen, names, facts).await;

@@ -26,7 +26,7 @@ use crate::{
         conninfo::ConnInfo,
         create_slot::Within,
         failure::ON_MANAGED,
-        health::{health, is_complete, possible_failover, tables},
+        health::{fit_to_run, health, is_complete, possible_failover, tables},
         horizon, lock,
         lost_position::is_recorded,
         publication::{covers, wider},
@@ -146,7 +146,7 @@ impl Init {
             let accepted = options.accept_publication && self.accept(&self.facts().await?).await?;
             let facts = self.facts().await?;
             if let Some(requests) = &requests {
-                warn_all(health(&facts, &self.names)?);
+                warn_all(fit_to_run(&facts, &self.names)?);
                 backfill::request(&self.client, &self.names.slot, requests).await?;
             }
             let changed = self.failover(&facts).await? || accepted || requests.is_some();

@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio_postgres::{Client, types::Type};
 use tracing::{info, warn};
 
-use crate::postgres::{health::health, lock, setup, slot::Names};
+use crate::postgres::{health::fit_to_run, lock, setup, slot::Names};
 
 /// Between two lines about the progress, where there is no terminal.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
         if !is_running(client, &names.slot).await? {
             break None;
         }
-        if let Err(stop) = health(&facts, names) {
+        if let Err(stop) = fit_to_run(&facts, names) {
             break Some(stop.to_string());
         }
         if let Some(halt) = facts.record.as_ref().and_then(|ours| ours.halted.as_ref()) {

@@ -53,7 +53,11 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
         Some(gap) if options.accept_gap => recovery.accept(&facts, &gap).await?,
         None if options.accept_gap || !(options.all || options.since.is_some()) => {
             let slot = &recovery.init.names.slot;
-            out.print_line(&format!("slot {slot} is ready; nothing to recover"))?;
+            let left = facts
+                .to_publish()
+                .map(|request| format!("; {}", request.progress()));
+            let left = left.unwrap_or_default();
+            out.print_line(&format!("slot {slot} is ready; nothing to recover{left}"))?;
             Recovered::of(slot, Outcome::NothingToRecover)
         }
         gap => recovery.go(&facts, gap.as_ref()).await?,

@@ -33,7 +33,7 @@ use crate::{
     },
     postgres::{
         conninfo::ConnInfo,
-        health::{health, unmoved},
+        health::fit_to_run,
         quote::ident,
         schema,
         setup::{self, explain},
@@ -187,15 +187,10 @@ fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         );
         return Ok(());
     }
-    let warnings = health(facts, names)?;
-    warnings
-        .iter()
-        .for_each(|warning| tracing::warn!("{warning}"));
-    // A publisher looks at this when it takes over, and moves the slot afterwards.
-    match facts.holder {
-        None => unmoved(facts, names),
-        Some(_) => Ok(()),
+    for warning in fit_to_run(facts, names)? {
+        tracing::warn!("{warning}");
     }
+    Ok(())
 }
 
 /// `GET /api/status` of the process that listens at `http.listen`.
@@ -317,6 +312,7 @@ fn table(seen: &Seen) -> Table {
                 or_unknown(h.since)
             ),
             None if facts.is_none() => "unknown".into(),
+            None if o.backfill.is_some() => "no process: rows of the table come first".into(),
             None => "no process".into(),
         },
     );

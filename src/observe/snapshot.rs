@@ -265,7 +265,9 @@ impl Snapshot {
             return Some(stuck.clone());
         }
         if let Some(progress) = self.table_progress() {
-            return Some(match self.obstacle() {
+            let has_rows = self.stream.as_ref().is_some_and(|s| s.in_flight_rows > 0);
+            let standstill = || self.standstill(not_ready_after).filter(|_| has_rows);
+            return Some(match self.obstacle().or_else(standstill) {
                 Some(obstacle) => format!("{progress}; {obstacle}"),
                 None => progress,
             });

@@ -95,7 +95,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
     if retained.saturating_sub(lag) > lag {
         return open(facts.oldest_transaction.as_ref()?, facts);
     }
-    if state.role == Role::Standby && facts.holder.is_some() {
+    if state.role == Role::Standby && facts.may_have_publisher() {
         // The holder can tell.
         return None;
     }
@@ -164,7 +164,7 @@ pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
         state.set_facts(facts.clone());
         // Lost or missing: that is said elsewhere, and is no danger that is over.
         let is_lost = facts.retained_bytes().is_none();
-        let is_reported_by_another = state.role == Role::Standby && facts.holder.is_some();
+        let is_reported_by_another = state.role == Role::Standby && facts.may_have_publisher();
         if is_lost || is_reported_by_another {
             return;
         }

@@ -334,6 +334,16 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     }
 }
 
+/// What keeps `run` from starting, or from going on. A publisher looks whether the slot was moved when it takes over, and
+/// moves it afterwards.
+pub fn fit_to_run(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
+    let warnings = health(facts, names)?;
+    if facts.holder.is_none() {
+        unmoved(facts, names)?;
+    }
+    Ok(warnings)
+}
+
 /// As a synchronous standby we would keep the application's commits waiting.
 pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let holder = facts.holder.as_ref();

@@ -333,7 +333,7 @@ impl Backfill {
     /// For people.
     pub fn progress(&self) -> String {
         let Some(left) = self.rows_left else {
-            return "rows of the table are to be published first, once the transactions have ended that were open at the request".into();
+            return "rows of the table are to be published first, once transactions that were open at the request have ended and the rows are counted".into();
         };
         let (sent, all) = (self.rows_sent, self.rows_sent + left);
         format!(
@@ -380,6 +380,11 @@ impl SlotFacts {
     /// Rows of a table are to be published before the slot is read.
     pub fn to_publish(&self) -> Option<&Backfill> {
         self.unfinished().next()
+    }
+
+    /// The slot is read, or would not be even if a publisher ran: that has the rows of a table to publish first.
+    pub fn may_have_publisher(&self) -> bool {
+        self.holder.is_some() || self.to_publish().is_some()
     }
 
     /// Requests of which rows are left.

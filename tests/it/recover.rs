@@ -376,6 +376,11 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
     drain.expect(6, &["rows of the table are still to be published"]);
     let status = walpost.twin().command(&["status"]);
     status.expect(0, &["0 of about 6", "unless it runs elsewhere"]);
+    let checked = walpost.command(&["check"]);
+    let late = scene.topic("late");
+    assert!(checked.out.contains(&late), "{}", checked.out);
+    let again = walpost.command(&["recover"]);
+    again.expect(0, &["nothing to recover", "0 of about 6"]);
     let uninstall = walpost.command(&["uninstall", "--yes"]);
     uninstall.expect(4, &["are being published", "nothing was dropped"]);
     run.kill();

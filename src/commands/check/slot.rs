@@ -8,6 +8,7 @@ use super::{
     finding::{Findings, Then},
     rights, server, wal, within,
 };
+use crate::commands::progress::is_running;
 use crate::postgres::{
     conninfo::ConnInfo,
     health,
@@ -67,9 +68,11 @@ pub async fn check(
         findings.warn("postgres.primary", "server", message, fix);
         return Some(facts);
     }
-    findings.then = match facts.holder {
-        Some(_) => Then::Nothing,
-        None => Then::Run,
+    let publishes_table = facts.to_publish().is_some()
+        && (is_running(client, &names.slot).await).is_ok_and(|is_running| is_running);
+    findings.then = match facts.holder.is_some() || publishes_table {
+        true => Then::Nothing,
+        false => Then::Run,
     };
     initialised(&facts, server_settings.as_ref(), info, names, findings);
     slot(&facts, names, findings);

@@ -56,8 +56,9 @@ fn others(facts: &SlotFacts, findings: &mut Findings) {
         let message = format!(
             "slot {name}: no process has read it{since}, and the server retains {size} of WAL for it (plugin {plugin})"
         );
-        let fix =
-            format!("start its reader, or drop it: `SELECT pg_drop_replication_slot('{name}')`");
+        let fix = format!(
+            "start its reader, or drop it: `SELECT pg_drop_replication_slot('{name}')`. Another walpost does not read its slot while it publishes rows of its table"
+        );
         findings.warn(id, name, message, &fix);
     }
 }

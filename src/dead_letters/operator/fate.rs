@@ -5,7 +5,10 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::book::Book;
-use crate::postgres::letter_status::{HELD, PENDING, REPLAYING};
+use crate::postgres::{
+    letter_status::{HELD, PENDING, REPLAYING},
+    lock,
+};
 
 /// A letter that was sent, or that somebody else acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,12 +60,14 @@ pub async fn held_behind(
     rows.iter().map(count).collect()
 }
 
-/// Whether a publisher reads the slot, or a process runs the consumer.
+/// Whether a publisher has the slot, or a process runs the consumer.
 pub async fn is_read(client: &Client, book: &Book) -> Result<bool, Error> {
     let text = match book {
-        Book::Slot(_) => {
-            "SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND active"
-        }
+        // While it publishes rows of a table it has only the lock.
+        Book::Slot(slot) => &format!(
+            "SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND (active OR EXISTS ({}))",
+            lock::holder(&lock::of_slot(slot))
+        ),
         // The server cuts names.
         Book::Consumer(_) => {
             "SELECT FROM pg_catalog.pg_stat_activity WHERE datname = pg_catalog.current_database()
