@@ -764,6 +764,32 @@ fn a_stop_reads_on_until_the_slot_may_pass_the_last_dead_letters() {
 }
 
 #[test]
+fn a_stop_does_not_wait_for_the_release_of_a_key() {
+    use crate::core::dead_letter::{hold_key::HoldKey, stored::LogPosition};
+
+    let mut run = Run::new();
+    run.core.use_letters(Some(no_letters()), None);
+    run.turn();
+    run.check(Some(7));
+    run.read_transaction();
+    run.flush();
+    let (group, topic, key) = (0, 0, (*b"a").into());
+    let key = HoldKey { group, topic, key };
+    let place = LogPosition {
+        generation: 1,
+        position: run.core.ledger.read_up_to(),
+    };
+    let Core { sender, ledger, .. } = &mut run.core;
+    // Its last letter is not written yet, and reading pauses for it.
+    sender.dead_letters.held.hold_cause(&key, place.into());
+    sender.dead_letters.held.wake(&key);
+    assert!(sender.next_take(ledger).is_none() && sender.dead_letters.pauses_reading());
+    run.handle(Event::Stop);
+    run.turn();
+    assert!(!run.core.sender.dead_letters.pauses_reading());
+}
+
+#[test]
 fn a_stream_that_broke_left_rows_unless_the_slot_was_seen_behind_them_or_is_anothers() {
     let mut run = Run::new();
     run.turn();

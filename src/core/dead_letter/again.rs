@@ -114,7 +114,8 @@ impl Cause {
             (Some(row), Some(letter))
                 if place.generation != self.place.generation && row.outbox == letter.outbox =>
             {
-                compare(&letter.value, &row.value) == Ordering::Less
+                // One with the same value may be a later one. If it is not, its place lets it go first.
+                compare(&letter.value, &row.value) != Ordering::Greater
             }
             _ => self.place < place,
         }
@@ -250,6 +251,27 @@ mod tests {
         },
         send::tests::tuple,
     };
+
+    #[test]
+    fn a_repeated_row_passes_a_letter_only_with_a_lower_value() {
+        let place = |generation| LogPosition {
+            generation,
+            position: Position {
+                commit: Lsn::ZERO,
+                ordinal: 1,
+            },
+        };
+        let rank = |value: &str| Rank {
+            outbox: "s.t".into(),
+            value: value.into(),
+        };
+        let cause = Cause {
+            place: place(1),
+            rank: Some(rank("5")),
+        };
+        let waits = ["4", "5", "10"].map(|value| cause.precedes(place(2), Some(&rank(value))));
+        assert_eq!(waits, [false, true, true]);
+    }
 
     #[test]
     fn numbers_compare_as_numbers_and_times_as_text() {

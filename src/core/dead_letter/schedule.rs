@@ -213,6 +213,10 @@ impl<P: Enqueue> Core<P> {
     /// `only_writes`: only what lets the slot pass.
     pub(in crate::core) fn request_dead_letters(&mut self, now: Now, only_writes: bool) {
         self.limit_final_release(now);
+        // No take follows, and a stop may have to read on.
+        if only_writes {
+            self.sender.dead_letters.give_up_final_release();
+        }
         let schedule = &mut self.schedule;
         let is_free = schedule.doing == Doing::Nothing && schedule.owner.is_some();
         if !is_free || now.instant < schedule.pause_until {
