@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use tracing::info;
+use tracing::{info, warn};
 
 use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
 use super::service::Service;
@@ -333,6 +333,16 @@ impl Publisher {
             .context("the slot has no position")
             .map_err(Failure::Passing)?;
         let record = facts.record.as_ref();
+        // Only on a new timeline, where the record may be older than the slot.
+        if let Some(reserved) = record.and_then(|record| record.reserved_lsn)
+            && reserved < confirmed
+        {
+            warn!(
+                "slot {} stands at {confirmed}, beyond the last position that this server has on record, {reserved}. That is normal if it was \
+                 behind when it was promoted. If another program moved the slot before that, run `walpost recover --since {reserved}`",
+                self.names.slot
+            );
+        }
         let take_over = Question::TakeOver {
             stands: confirmed,
             after: record.and_then(|record| record.epoch).unwrap_or_default(),

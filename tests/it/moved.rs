@@ -327,6 +327,7 @@ fn a_slot_kept_in_step_may_be_ahead_of_what_was_recorded_of_it_on_every_version(
         run.assert_alive();
         pair.have_arrived(&wanted).then_some(())
     });
+    assert!(run.says("walpost recover --since"), "{}", run.log());
     run.stop(0);
     // From then on it is a primary like any other.
     promoted.run("UPDATE walpost.slot SET reserved_lsn = consistent_point");
