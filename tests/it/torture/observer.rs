@@ -76,11 +76,12 @@ pub fn sample(scene: &Scene, history: &History, samples: &mut Vec<Sample>) {
     }
 }
 
-/// `None` while rows before the slot are still published from the table.
+/// `None` while rows before the slot are still published from the table. A server that replays its log has the slot before
+/// it has that request.
 pub fn sample_once(scene: &Scene, sql: &Sql) -> Option<Sample> {
     let query = format!(
         "SELECT confirmed_flush_lsn, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint
-         FROM pg_replication_slots WHERE slot_name = '{0}'
+         FROM pg_replication_slots WHERE slot_name = '{0}' AND NOT pg_is_in_recovery()
            AND NOT EXISTS (SELECT FROM walpost.backfill WHERE slot = '{0}' AND read_to IS NULL)",
         scene.tag
     );
