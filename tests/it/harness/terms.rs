@@ -208,7 +208,8 @@ impl Terms {
         let log = fs::read(&ended.log).expect("read a log");
         let log = String::from_utf8_lossy(&log);
         let last_stream = log.rsplit("replication started").next();
-        let is_superseded = last_stream.is_some_and(|log| log.contains(TAKEN_OVER));
+        let has_lost = |log: &str| log.contains(TAKEN_OVER) || log.contains("standby: slot");
+        let is_superseded = last_stream.is_some_and(has_lost);
         if last.process != process || is_superseded {
             return None;
         }
