@@ -375,7 +375,7 @@ impl<P: Enqueue> Core<P> {
     /// What the client still has may arrive later than what another publisher sends.
     fn note_ownership(&mut self, ownership: Ownership) {
         if std::mem::replace(&mut self.ownership, ownership) != ownership {
-            let records = self.ledger.enqueued();
+            let records = self.ledger.enqueued() + self.sender.alone();
             debug!(?ownership, records, "slot ownership changed");
         }
     }

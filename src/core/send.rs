@@ -515,6 +515,11 @@ impl<P: Enqueue> Sender<P> {
         }
     }
 
+    /// Records that the second producer has not reported.
+    pub fn alone(&self) -> usize {
+        self.second.records
+    }
+
     pub fn probe(&self) -> &P {
         &self.second.producer
     }
