@@ -281,8 +281,8 @@ impl Held {
         }
     }
 
-    /// The stream has not reached its `first` open letter yet. The next poll wakes it. If the cause was closed meanwhile, rows
-    /// before that letter go on: at a topic that refused records nothing else may be left to try it.
+    /// The stream has not reached its `first` open letter yet. The next poll tries again. If the cause was closed, that letter
+    /// becomes the cause. Rows before it are then free, and can try a topic that refused records.
     pub fn waits_for_stream(&mut self, of: &HoldKey, first: Option<LogPosition>) {
         let Some(hold) = self.get_mut(of) else { return };
         hold.step = Step::Waits;

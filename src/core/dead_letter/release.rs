@@ -156,7 +156,7 @@ impl<P: Enqueue> Sender<P> {
         dead_letters.held_rows = dead_letters
             .held_rows
             .saturating_sub(taken.letters.len() as u64);
-        // First, as a letter that is broken fails at once and holds the key again.
+        // Free the key first: a broken letter fails at once and holds it again.
         if is_free {
             dead_letters.held.release(&of);
         }

@@ -494,7 +494,7 @@ impl Topics {
         self.topics[number].trial = true;
     }
 
-    /// Its first row could not.
+    /// The first row cannot try the topic. The next answer of the brokers allows another try.
     pub fn spend_trial(&mut self, number: usize) {
         self.topics[number].trial = false;
     }
