@@ -40,13 +40,25 @@ impl World {
     }
 
     /// An operator asks for the rows from this one on. An ignored event whose dead letter was removed comes like any other.
-    pub fn excuse_ignored(&mut self, since: usize) {
+    /// A row from before the slot comes without the later ones of its key that clean-up has removed.
+    pub fn excuse_request(&mut self, since: usize) {
         let disk = &self.postgres.disk;
         let mut kafka = self.kafka.borrow_mut();
         for event in since..disk.events {
             let mut letters = disk.letters.rows.values();
             if kafka.events[event].is_ignored && !letters.any(|letter| letter.event == event) {
                 kafka.requested_again.insert(event);
+            }
+        }
+        let mut has_lost_later = [[false; KEYS.len()]; TOPICS.len()];
+        for number in (since..disk.events).rev() {
+            let event = kafka.events[number];
+            let Some(key) = event.key else { continue };
+            let has_lost_later = &mut has_lost_later[event.topic][key];
+            if disk.removed.contains(&number) {
+                *has_lost_later |= event.has_arrived;
+            } else if *has_lost_later && number < disk.installed.began_at {
+                kafka.cut_short.insert(number);
             }
         }
     }

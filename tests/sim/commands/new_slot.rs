@@ -88,7 +88,7 @@ impl NewSlot {
             Next::Creating => {
                 postgres.creating(self.rows, clock);
                 if let (Rows::Since(since), true) = (self.rows, self.are_chosen) {
-                    world.excuse_ignored(since);
+                    world.excuse_request(since);
                 }
                 match self.had_slot {
                     true => Next::DropOld,
@@ -137,7 +137,7 @@ impl World {
     /// Rows that an operator chose, beside a slot that stays.
     pub(super) fn request(&mut self, since: usize) {
         self.postgres.request_rows(since);
-        self.excuse_ignored(since);
+        self.excuse_request(since);
         self.announce_request();
     }
 }
