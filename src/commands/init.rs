@@ -36,7 +36,7 @@ use crate::{
         setup::{self, Place, explain},
         slot::{Names, SlotFacts},
         sql, survey,
-        table::Reader,
+        table::{Order, Reader},
         timeline::History,
     },
     stop,
@@ -107,12 +107,13 @@ impl Init {
 
     /// Waits for other commands. From here on `--timeout` also limits the wait for each of the server's locks.
     pub async fn lock(&self) -> anyhow::Result<()> {
-        let lock_timeout = format!("SET lock_timeout = {}", self.within.timeout.as_millis());
-        self.client
-            .batch_execute(&lock_timeout)
-            .await
-            .map_err(explain)?;
+        self.limit_locks(&self.client).await?;
         lock::take_for_setup(&self.client, self.within.deadline, "--timeout").await
+    }
+
+    async fn limit_locks(&self, client: &Client) -> anyhow::Result<()> {
+        let lock_timeout = format!("SET lock_timeout = {}", self.within.timeout.as_millis());
+        client.batch_execute(&lock_timeout).await.map_err(explain)
     }
 
     async fn go(&self, config: &Config, options: &cli::Init) -> anyhow::Result<Report> {
@@ -147,6 +148,7 @@ impl Init {
             let facts = self.facts().await?;
             if let Some(requests) = &requests {
                 warn_all(fit_to_run(&facts, &self.names)?);
+                self.warn_of_old_rows().await?;
                 backfill::request(&self.client, &self.names.slot, requests).await?;
             }
             let changed = self.failover(&facts).await? || accepted || requests.is_some();
@@ -158,6 +160,9 @@ impl Init {
                 requested_rows: self.requested(readers).await?,
                 ..Report::default()
             });
+        }
+        if readers.is_none() {
+            self.check_order(config).await?;
         }
         self.new_slot(&facts, requests.as_deref()).await?;
         self.strays().await?;
@@ -192,6 +197,32 @@ impl Init {
             readers.push(reader);
         }
         Ok(readers)
+    }
+
+    /// The stream needs no order. But when `recover` needs one, it is too late to give the rows a column that rises.
+    async fn check_order(&self, config: &Config) -> anyhow::Result<()> {
+        for mapping in &mappings(config)? {
+            let reader = Reader::describe(&self.conninfo, mapping, "walpost:init").await?;
+            if reader.order == Order::None {
+                continue;
+            }
+            self.limit_locks(reader.client()).await?;
+            let may_read =
+                reader.may_hold_uuids() && reader.may_read(&self.conninfo.user).await.is_ok();
+            warn_all(reader.check_order(may_read).await?.into_iter().collect());
+        }
+        Ok(())
+    }
+
+    /// Before an operator's request, which may reach back to rows from before the slot.
+    pub async fn warn_of_old_rows(&self) -> anyhow::Result<()> {
+        for outbox in backfill::cleaned_above_old_rows(&self.client, &self.names.slot).await? {
+            tracing::warn!(
+                "{outbox} may hold rows from before the slot, and clean-up has removed newer ones. If such a row is published, an old event \
+                 can become the last record of its key: see `walpost docs cleanup`"
+            );
+        }
+        Ok(())
     }
 
     /// Tells how many rows `run` publishes first.

@@ -154,6 +154,9 @@ impl Recovery<'_> {
                  application emit them again"
             );
         }
+        if self.options.all || self.options.since.is_some() {
+            self.init.warn_of_old_rows().await?;
+        }
         let mut numbers = Vec::new();
         if gap.is_some() {
             for reader in &readers {

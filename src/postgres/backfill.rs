@@ -115,6 +115,15 @@ pub async fn request(client: &Client, slot: &str, requests: &[Request]) -> anyho
     execute(client, &text, values).await
 }
 
+/// Tables that may hold rows from before the slot, and of which clean-up has removed newer ones.
+pub async fn cleaned_above_old_rows(client: &Client, slot: &str) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT outbox FROM walpost.covered JOIN walpost.cleanup USING (outbox)
+        WHERE slot = $1 AND removed_rows > 0 AND since_xid <> '0' AND above IS DISTINCT FROM ''";
+    let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
+    let rows = rows.map_err(explain)?;
+    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+}
+
 /// A request that a publisher carries out.
 pub struct Work {
     client: Client,

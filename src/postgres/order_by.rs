@@ -20,7 +20,7 @@ impl Reader {
     /// `may_read` the rows, only the catalogue tells.
     pub async fn check_order(&self, may_read: bool) -> anyhow::Result<Option<String>> {
         let (name, column) = (table(&self.name), &self.order_by);
-        if MAY_HOLD_UUIDS.contains(&self.order_type) {
+        if self.may_hold_uuids() {
             let rise = match may_read {
                 true => self.uuids_rise().await?,
                 false => None,
@@ -46,6 +46,11 @@ impl Reader {
                  key"
             )
         }))
+    }
+
+    /// Only then do the rows tell more than the catalogue.
+    pub fn may_hold_uuids(&self) -> bool {
+        MAY_HOLD_UUIDS.contains(&self.order_type)
     }
 
     /// By some rows; `None`: none of them has a uuid.

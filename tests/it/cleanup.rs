@@ -215,6 +215,9 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
     });
     run.stop(0);
     assert_eq!(clean(&walpost)["removed_rows"], 3);
+    let old_last = "an old event can become the last record of its key";
+    let all_rows = || walpost.command(&["recover", "--all", "--dry-run"]);
+    all_rows().expect(0, &[old_last]);
     walpost
         .command(&["cleanup", "--before-slot"])
         .expect(2, &["not a terminal", "--yes"]);
@@ -223,6 +226,7 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
         .command(&["cleanup", "--before-slot", "--yes"])
         .expect(0, &["removed 3 rows"]);
     assert_eq!(rows(&scene), 0);
+    assert!(!all_rows().expect(0, &[]).err.contains(old_last));
 }
 
 /// Transactions alone don't tell: an UPDATE, an ALTER TABLE and ATTACH PARTITION make old rows look new.
