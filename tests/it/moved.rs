@@ -311,6 +311,16 @@ fn a_slot_kept_in_step_may_be_ahead_of_what_was_recorded_of_it_on_every_version(
     pair.scene.wait_confirmed(60);
     pair.wait_in_step();
     run.kill();
+    // Another program passes two rows. After the failover that looks the same as a record that is behind.
+    let passed = pair.scene.insert("b", 2);
+    until("the slot is free", 60, || {
+        pair.scene.slot()?.active_pid.is_none().then_some(())
+    });
+    pair.scene.sql.run(&format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_lsn())",
+        pair.scene.tag
+    ));
+    pair.wait_in_step();
     let promoted = pair.fail_over();
     until("promoted", 60, || {
         promoted.value("SELECT 1 WHERE NOT pg_is_in_recovery()")
@@ -327,7 +337,19 @@ fn a_slot_kept_in_step_may_be_ahead_of_what_was_recorded_of_it_on_every_version(
         run.assert_alive();
         pair.have_arrived(&wanted).then_some(())
     });
-    assert!(run.says("walpost recover --since"), "{}", run.log());
+    assert!(!pair.have_arrived(&passed));
+    let log = run.log();
+    let advised = log.split("walpost recover --since ").nth(1);
+    let since = advised.and_then(|rest| rest.split('`').next()).expect(&log);
+    let recover = pair.walpost.command(&["recover", "--since", since]);
+    recover.expect(0, &[]);
+    until("the advice brings them", 60, || {
+        run.assert_alive();
+        pair.have_arrived(&passed).then_some(())
+    });
+    until("the stream goes on", 60, || {
+        promoted.value("SELECT 1 FROM pg_replication_slots WHERE active")
+    });
     run.stop(0);
     // From then on it is a primary like any other.
     promoted.run("UPDATE walpost.slot SET reserved_lsn = consistent_point");

@@ -167,6 +167,7 @@ fn what_cannot_be_read_in_order_is_refused_before_anything_is_made() {
             .command(&["init", "--include-existing"])
             .expect(2, &[column, "outbox.order_by"]);
     }
+    walpost.command(&["init"]).expect(2, &["random uuids"]);
     walpost.unset("outbox.order_by");
     let role = scene.server.publisher_name();
     scene.sql.run(&format!(
@@ -395,6 +396,28 @@ fn a_publisher_that_stands_in_the_middle_of_the_table_tells_how_far_it_is_and_go
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(13);
+}
+
+#[test]
+fn replay_of_a_dead_letter_knows_a_publisher_that_stands_in_the_table() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.insert_row(&[("aggregate_id", "'bad'"), ("headers", "'[1]'")]);
+    scene.insert_row(&[("aggregate_type", "'late'"), ("aggregate_id", "'late'")]);
+    let walpost = scene.walpost();
+    walpost
+        .command(&["init", "--include-existing"])
+        .expect(0, &[]);
+    let _run = stands(&scene, &walpost);
+    let id = until("a dead letter", 60, || {
+        scene.sql.column("SELECT id FROM walpost.dead_letter").pop()
+    });
+    let replay = walpost.command(&["dead-letters", "replay", &id]);
+    let said = format!("{}{}", replay.out, replay.err);
+    assert!(
+        said.contains("failed again") || said.contains("see `walpost status`"),
+        "{said}"
+    );
 }
 
 #[test]

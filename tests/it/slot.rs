@@ -337,6 +337,8 @@ fn rows_that_another_reader_confirmed_while_run_waited_end_it_and_recover_publis
     run.expect_end(4, &["was moved, or dropped", "walpost recover"], 60);
     // Known from now on, to each command.
     walpost.run_to_end().expect(4, &["was moved, or dropped"]);
+    let existing = walpost.command(&["init", "--include-existing"]);
+    existing.expect(4, &["was moved, or dropped"]);
     walpost
         .command(&["recover"])
         .expect(0, &["`walpost run` publishes at most"]);

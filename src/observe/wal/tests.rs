@@ -119,6 +119,38 @@ fn what_keeps_the_position_back_is_named() {
     assert_eq!(cause_of(&held), None, "its holder can tell");
 }
 
+/// Nobody reads the slot, because rows of the table come first.
+fn before_the_stream() -> State {
+    let held = state(900, 890, Value::Null);
+    let mut now = held.lock();
+    let (mut facts, _) = now.slot.clone().expect("facts");
+    let request = json!([{"outbox": "public.outbox", "reason": "recover", "requested_at": "2026-01-02T03:04:05Z",
+        "rows_sent": 3, "rows_left": 4}]);
+    facts.backfill = serde_json::from_value(request).expect("a request");
+    facts.holder = None;
+    now.set_facts(facts);
+    drop(now);
+    held
+}
+
+#[test]
+fn a_standby_leaves_the_cause_to_a_publisher_of_the_table() {
+    let held = before_the_stream();
+    held.lock().role = Role::Standby;
+    assert_eq!(cause_of(&held), None);
+}
+
+#[test]
+fn rows_of_the_table_that_stand_still_are_told_beside_the_progress() {
+    let held = before_the_stream();
+    let reason = |limit| held.lock().not_ready(limit).expect("a reason");
+    let (early, late) = (reason(Duration::from_secs(60)), reason(Duration::ZERO));
+    assert!(early.contains("3 of about 7"), "{early}");
+    assert!(!early.contains("nothing was published"), "{early}");
+    assert!(late.starts_with(&early), "{late}");
+    assert!(late.contains("nothing was published"), "{late}");
+}
+
 #[test]
 fn one_line_is_logged_when_danger_begins_and_one_when_it_is_over() {
     let (mut last, start) = (None, Instant::now());
