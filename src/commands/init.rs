@@ -161,7 +161,11 @@ impl Init {
                 ..Report::default()
             });
         }
-        if readers.is_none() {
+        if readers.is_some() && facts.schema_version.is_some() {
+            self.warn_of_old_rows().await?;
+        }
+        // A slot that is begun retains WAL, so nothing may keep it from being finished.
+        if readers.is_none() && facts.record.is_none() && facts.slot.is_none() {
             self.check_order(config).await?;
         }
         self.new_slot(&facts, requests.as_deref()).await?;
@@ -207,8 +211,12 @@ impl Init {
                 continue;
             }
             self.limit_locks(reader.client()).await?;
-            let may_read =
-                reader.may_hold_uuids() && reader.may_read(&self.conninfo.user).await.is_ok();
+            let may_read = reader.may_hold_uuids()
+                && match reader.may_read(&self.conninfo.user).await {
+                    // The stream needs no right to read the table.
+                    Err(refusal) if refusal.is::<Stop>() => false,
+                    tried => tried.map(|()| true)?,
+                };
             warn_all(reader.check_order(may_read).await?.into_iter().collect());
         }
         Ok(())
@@ -216,9 +224,9 @@ impl Init {
 
     /// Before an operator's request, which may reach back to rows from before the slot.
     pub async fn warn_of_old_rows(&self) -> anyhow::Result<()> {
-        for outbox in backfill::cleaned_above_old_rows(&self.client, &self.names.slot).await? {
+        for outbox in backfill::cleaned_above_old_rows(&self.client, &self.names).await? {
             tracing::warn!(
-                "{outbox} may hold rows from before the slot, and clean-up has removed newer ones. If such a row is published, an old event \
+                "{outbox} may hold rows from before the slot, and clean-up may have removed newer ones. If such a row is published, an old event \
                  can become the last record of its key: see `walpost docs cleanup`"
             );
         }

@@ -21,6 +21,7 @@ use crate::{
         quote::literal,
         record::{NEW_GENERATION, execute},
         setup::explain,
+        slot::Names,
         sql,
     },
 };
@@ -115,12 +116,16 @@ pub async fn request(client: &Client, slot: &str, requests: &[Request]) -> anyho
     execute(client, &text, values).await
 }
 
-/// Tables that may hold rows from before the slot, and of which clean-up has removed newer ones.
-pub async fn cleaned_above_old_rows(client: &Client, slot: &str) -> anyhow::Result<Vec<String>> {
-    let text = "SELECT outbox FROM walpost.covered JOIN walpost.cleanup USING (outbox)
-        WHERE slot = $1 AND removed_rows > 0 AND since_xid <> '0' AND above IS DISTINCT FROM ''";
-    let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
-    let rows = rows.map_err(explain)?;
+/// Tables that may hold rows from before the slot, and of which clean-up has removed some. After `uninstall` that is all
+/// that is known.
+pub async fn cleaned_above_old_rows(client: &Client, names: &Names) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT c.outbox FROM walpost.cleanup c LEFT JOIN walpost.covered v ON v.outbox = c.outbox AND v.slot = $1
+        WHERE c.outbox = ANY ($2) AND c.removed_rows > 0 AND v.since_xid IS DISTINCT FROM '0' AND v.above IS DISTINCT FROM ''";
+    let tables = names.tables.iter();
+    let tables: Vec<_> = tables.map(|outbox| outbox.table.to_string()).collect();
+    let values: &[(&(dyn ToSql + Sync), Type)] =
+        &[(&names.slot, Type::TEXT), (&tables, Type::TEXT_ARRAY)];
+    let rows = client.query_typed(text, values).await.map_err(explain)?;
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 

@@ -29,7 +29,8 @@ impl Reader {
                 return Err(stop!(
                     Exit::Usage,
                     "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a \
-                     column that rises with each row, such as an identity"
+                     column that rises with each row, such as an identity. Without one (`order_by = \"\"`) rows are only streamed, and a lost \
+                     slot loses events"
                 )
                 .into());
             }

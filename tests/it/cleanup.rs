@@ -227,6 +227,10 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
         .expect(0, &["removed 3 rows"]);
     assert_eq!(rows(&scene), 0);
     assert!(!all_rows().expect(0, &[]).err.contains(old_last));
+    // Then nothing tells which rows are from before the slot.
+    walpost.command(&["uninstall", "--yes"]).expect(0, &[]);
+    let existing = walpost.command(&["init", "--include-existing"]);
+    existing.expect(0, &[old_last]);
 }
 
 /// Transactions alone don't tell: an UPDATE, an ALTER TABLE and ATTACH PARTITION make old rows look new.

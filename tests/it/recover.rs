@@ -177,6 +177,13 @@ fn what_cannot_be_read_in_order_is_refused_before_anything_is_made() {
         .command(&["init", "--include-existing"])
         .expect(1, &["GRANT SELECT ON public.outbox"]);
     assert!(scene.slot().is_none() && scene.sql.rows("SELECT 1 FROM pg_publication").is_empty());
+    // Without the right to read only the column's default tells.
+    scene.sql.run(&format!(
+        "CREATE PUBLICATION {} FOR TABLE public.outbox WITH (publish = 'insert', publish_via_partition_root)",
+        scene.tag
+    ));
+    walpost.set("outbox.order_by", "event_id");
+    walpost.command(&["init"]).expect(0, &["a random uuid"]);
 }
 
 #[test]

@@ -57,7 +57,7 @@ impl World {
             let has_lost_later = &mut has_lost_later[event.topic][key];
             if disk.removed.contains(&number) {
                 *has_lost_later |= event.has_arrived;
-            } else if *has_lost_later && number < disk.installed.began_at {
+            } else if *has_lost_later && disk.installed.covered.is_none_or(|first| number < first) {
                 kafka.cut_short.insert(number);
             }
         }

@@ -136,8 +136,8 @@ fn publication(world: &World) -> Result<u32, Stop> {
 impl World {
     /// Rows that an operator chose, beside a slot that stays.
     pub(super) fn request(&mut self, since: usize) {
-        self.postgres.request_rows(since);
         self.excuse_request(since);
+        self.postgres.request_rows(since);
         self.announce_request();
     }
 }

@@ -42,8 +42,6 @@ pub struct Installed {
     pub recorded: u32,
     /// `walpost.covered`: clean-up removes no row before this one; `None`: none at all.
     pub covered: Option<usize>,
-    /// The highest value that `covered` ever had.
-    pub began_at: usize,
     /// For the verdict: the first event since the table left the publication.
     pub unpublished_from: usize,
     /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
@@ -57,7 +55,6 @@ impl Installed {
         Installed {
             has_publication: true,
             covered: Some(0),
-            began_at: 0,
             ..Installed::default()
         }
     }
@@ -153,7 +150,6 @@ impl Postgres {
             Some(_) => installed.covered.or(Some(disk.events)),
             None => Some(disk.events),
         };
-        installed.began_at = installed.began_at.max(installed.covered.unwrap_or(0));
         let end = disk.request.map_or(first, |r| r.next.min(first));
         installed.gap_from.take().unwrap_or(end)..end
     }
