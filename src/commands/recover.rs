@@ -157,23 +157,18 @@ impl Recovery<'_> {
         if self.options.all || self.options.since.is_some() {
             self.init.warn_of_old_rows().await?;
         }
-        let mut numbers = Vec::new();
-        if gap.is_some() {
-            for reader in &readers {
-                numbers.extend(self.count_gaps(reader, horizon.as_ref()).await?);
-            }
-        }
+        let gapped = if gap.is_some() { &readers[..] } else { &[] };
         let mut done = Recovered {
             lost_lsn: lost,
             since: horizon.as_ref().map(|horizon| SinceHorizon {
                 lsn: horizon.lsn,
                 at: horizon.at,
             }),
-            numbers,
             ..Recovered::of(slot, Outcome::Requested)
         };
         let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
+            done.numbers = self.count_gaps(gapped, horizon.as_ref()).await?;
             let rows = rows(&readers, &requests).await?;
             self.print_line(&format!(
                 "`walpost run` would publish {rows} rows again: {which}. Nothing was changed"
@@ -195,7 +190,8 @@ impl Recovery<'_> {
             }
             None => backfill::request(&self.init.client, slot, &requests).await?,
         }
-        // Only now: rows were committed while the server waited to create the slot.
+        // Only now: rows were committed, and perhaps deleted, while the server waited to create the slot.
+        done.numbers = self.count_gaps(gapped, horizon.as_ref()).await?;
         let rows = rows(&readers, &requests).await?;
         self.print_line(&format!(
             "`walpost run` publishes at most {rows} rows again, then what follows: {which}. Some of them arrive twice, in their order"
@@ -211,8 +207,10 @@ impl Recovery<'_> {
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
         record::audit(&self.init.client, "accept-gap", &detail).await?;
         let at = self.init.new_slot(facts, Some(&[])).await?;
+        let mut numbers = Vec::new();
         let counted = async {
             let readers = self.init.readers(self.config).await?;
+            numbers = self.count_gaps(&readers, horizon.as_ref()).await?;
             let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
             rows(&readers, &left_out.await?).await
         };
@@ -226,6 +224,10 @@ impl Recovery<'_> {
         let mut left = rows.map_or_else(String::new, |rows| {
             format!(": at most {rows} rows of {}", self.init.names.listed())
         });
+        let deleted: u64 = numbers.iter().map(|numbers| numbers.without_row).sum();
+        if deleted > 0 {
+            left += &format!(", and at most {deleted} that were deleted");
+        }
         if self.init.names.messages {
             left += ", and events of walpost.emit, which have no row";
         }
@@ -235,31 +237,33 @@ impl Recovery<'_> {
         Ok(Recovered {
             lost_lsn: Some(gap.position).filter(|position| *position > Lsn::ZERO),
             rows,
+            numbers,
             consistent_point: Some(at),
             ..Recovered::of(slot, Outcome::GapAccepted)
         })
     }
 
-    /// Tells what is gone for good, as far as the table's numbers show it.
+    /// Tells what is gone for good, as far as the tables' numbers show it.
     async fn count_gaps(
         &self,
-        reader: &Reader,
+        readers: &[Reader],
         since: Option<&Horizon>,
-    ) -> anyhow::Result<Option<GapReport>> {
-        let outbox = table(&reader.shape.mapping.table);
-        let lost = format!(
-            "rows that were deleted from the table {outbox} before they were published cannot be recovered"
-        );
-        match reader.gaps_since(since).await? {
-            Err(why) => {
-                self.print_line(&format!("{lost}, and cannot be counted: {why}"))?;
-                Ok(None)
-            }
-            Ok(gaps) => {
-                self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
-                Ok(Some(GapReport::of(outbox, gaps)))
+    ) -> anyhow::Result<Vec<GapReport>> {
+        let mut reports = Vec::new();
+        for reader in readers {
+            let outbox = table(&reader.shape.mapping.table);
+            let lost = format!(
+                "rows that were deleted from the table {outbox} before they were published cannot be recovered"
+            );
+            match reader.gaps_since(since).await? {
+                Err(why) => self.print_line(&format!("{lost}, and cannot be counted: {why}"))?,
+                Ok(gaps) => {
+                    self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                    reports.push(GapReport::of(outbox, gaps));
+                }
             }
         }
+        Ok(reports)
     }
 }
 

@@ -11,7 +11,7 @@ pub(in crate::commands) struct GapReport {
     column: String,
     from: i64,
     to: i64,
-    without_row: u64,
+    pub without_row: u64,
     /// The first ones, each first and last.
     ranges: Vec<(i64, i64)>,
 }
