@@ -343,6 +343,8 @@ fn a_publisher_killed_while_it_publishes_the_table_goes_on_from_there_on_every_v
         place.walpost.command(&["recover"]).expect(0, &[]);
         place.kill_at(&["run"], words, side);
         finish(&place, &format!("{side:?} {words:?}"));
+        // `init` and `recover` came by the same way.
+        place.is_whole(&[INIT, RECOVER, TAKE_OVER, NOTES, ROWS]);
     }
     for side in share(SIDES) {
         let (place, late) = with_gap(&kafka);

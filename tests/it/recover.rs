@@ -257,6 +257,77 @@ fn rows_that_are_gone_or_never_were_are_told_as_lost() {
 }
 
 #[test]
+fn rows_that_are_deleted_while_the_slot_is_made_are_told_as_lost_too() {
+    for command in [&["recover"][..], &["recover", "--accept-gap"]] {
+        let scene = Scene::new();
+        let walpost = scene.ready(1);
+        scene.drop_slot();
+        let old = Sql::new(scene.server.superuser(&scene.tag));
+        old.run("BEGIN; SELECT pg_current_xact_id()");
+        let mut recover = walpost.spawn(&[command, &["--json"]].concat());
+        until("it waits", 60, || scene.slot());
+        scene.insert("a", 7);
+        scene.sql.run("DELETE FROM public.outbox");
+        old.run("ROLLBACK");
+        recover.expect_end(0, &["at most 7", "\"without_row\":7"], 60);
+    }
+}
+
+/// The first range has 100 rows.
+#[test]
+fn a_publisher_that_is_killed_between_two_ranges_goes_on_with_the_second() {
+    let ties = "ALTER TABLE public.outbox ALTER occurred_at SET DEFAULT '2026-01-02'";
+    let no_key = format!("{ties}, DROP CONSTRAINT outbox_pkey");
+    for (order_by, change) in [
+        ("seq", ties),
+        ("occurred_at", ties),
+        ("occurred_at", &no_key),
+    ] {
+        let scene = Scene::new();
+        scene.create_table("jsonb");
+        scene.create_topic("order", 1, &[]);
+        scene.sql.run(change);
+        scene.insert("a", 100);
+        scene.insert_row(&[("aggregate_type", "'late'"), ("aggregate_id", "'late'")]);
+        scene.insert("a", 20);
+        let mut walpost = scene.walpost();
+        walpost.set("outbox.order_by", order_by);
+        let request = walpost.command(&["init", "--include-existing"]);
+        request.expect(0, &["the 121 rows"]);
+        let mut run = stands(&scene, &walpost);
+        until("the first range is noted", 60, || {
+            let sent = scene.sql.number("SELECT rows_sent FROM walpost.backfill");
+            (sent == 100).then_some(())
+        });
+        scene.wait_records(120);
+        run.kill();
+        scene.create_topic("late", 1, &[]);
+        let _run = scene.started(&walpost);
+        scene.judge(121);
+        let once_more = 101..=120;
+        let wanted: Vec<u64> = (1..=120).chain(once_more).collect();
+        assert_eq!(seqs(&scene, "a"), wanted, "{order_by}: {change}");
+    }
+}
+
+#[test]
+fn a_table_with_too_many_held_rows_goes_on_once_their_letter_is_ignored() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.set("dead_letters.max_held_rows", 2);
+    scene.drop_slot();
+    scene.insert_row(&[("aggregate_id", "'K'"), ("headers", "'[1]'")]);
+    scene.insert("K", 5);
+    walpost.command(&["recover"]).expect(0, &[]);
+    walpost.run_to_end().expect(5, &["max_held_rows"]);
+    scene.sql.run("SELECT walpost.ignore(1, 'not wanted')");
+    let mut run = scene.started(&walpost);
+    scene.wait_records(5);
+    assert_eq!(seqs(&scene, "K"), [2, 3, 4, 5, 6]);
+    run.stop(0);
+}
+
+#[test]
 fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);
@@ -646,13 +717,13 @@ fn a_column_is_added_while_rows_wait_and_the_application_goes_on_writing() {
     let walpost = scene.ready(1);
     scene.insert("a", 2);
     scene.insert_row(&[("aggregate_type", "'late'")]);
-    walpost
-        .command(&["init", "--include-existing"])
-        .expect(0, &[]);
     // A role's limits end nothing.
     for limit in ["statement_timeout", "idle_session_timeout"] {
         scene.publisher_setting(limit, "'1s'");
     }
+    walpost
+        .command(&["init", "--include-existing"])
+        .expect(0, &[]);
     let mut run = stands(&scene, &walpost);
     let idle = format!(
         "SELECT 1 FROM pg_stat_activity WHERE application_name = 'walpost:{}' AND backend_type = 'client backend'
