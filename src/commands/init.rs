@@ -25,6 +25,7 @@ use crate::{
         cleanup,
         conninfo::ConnInfo,
         create_slot::Within,
+        extent,
         failure::ON_MANAGED,
         health::{fit_to_run, health, is_complete, possible_failover, tables},
         horizon, lock,
@@ -35,7 +36,7 @@ use crate::{
         record, schema,
         setup::{self, Place, explain},
         slot::{Names, SlotFacts},
-        sql, survey,
+        sql,
         table::{Order, Reader},
         timeline::History,
     },
@@ -238,7 +239,7 @@ impl Init {
         let Some(readers) = readers else {
             return Ok(None);
         };
-        let rows = survey::count(&readers, Since::ALL).await?;
+        let rows = extent::count(&readers, Since::ALL).await?;
         self.out.print_line(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
             self.names.listed()

@@ -26,11 +26,11 @@ use crate::{
     postgres::{
         backfill::{self, Request},
         conninfo::ConnInfo,
+        extent::count,
         horizon::Horizon,
         quote::table,
         record,
         slot::{Names, SlotFacts},
-        survey::count,
         table::Reader,
     },
 };

@@ -16,17 +16,17 @@
 //! | an owner with nothing to do needs it, too, from time to time: a database put back to a backup has forgotten letters | [`Session::rest`] |
 //! | an event whose id is in the inbox is a duplicate, also the second of two in a batch | [`Session::claim`] |
 //! | claims, effects, letters and position are committed together | [`Session::commit`] |
-//! | what the inbox has forgotten is read after the claim; an older event is not applied | [`Known::judge`] |
+//! | what the inbox has forgotten is read after the claim; an older event is not applied | [`Known::decide`] |
 //! | an event is remembered until the time at which it claims to occur, should that be later | `FORGET` in `cleanup.rs` |
-//! | later events of a key with an open letter become letters | [`Known::judge`] |
+//! | later events of a key with an open letter become letters | [`Known::decide`] |
 //! | a letter claims its event's id | [`Session::commit`] |
 //! | only the first open letter of a key is run, locked and with its status read again | [`Session::letter`] |
 //! | a passing failure makes a letter only if others got an answer meanwhile, or after a long time | [`Health`](blame::Health) |
 
 pub mod batch;
 pub mod blame;
+pub mod decision;
 pub mod http;
-pub mod judge;
 pub mod record;
 pub mod session;
 pub mod sql;
@@ -35,8 +35,8 @@ mod window;
 
 pub use self::{
     batch::{Done, Settings},
-    judge::{Cause, Known, NewDeadLetter},
+    decision::{Cause, Known, NewDeadLetter},
     record::Record,
-    session::{Answer, DeadLetter, DeadLetterEnd, Look, Owned, Session, Token},
+    session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session, Token},
     window::Window,
 };

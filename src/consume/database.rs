@@ -24,7 +24,7 @@ use tokio_postgres::{
 use super::{
     consumer::{Consumer, Handler},
     core::{
-        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record,
+        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
         Session, Token,
     },
     start,
@@ -466,8 +466,8 @@ impl Session for Connection {
     }
 }
 
-impl Look for Connection {
-    async fn look(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
+impl Lookup for Connection {
+    async fn look_up(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
         let (ids, keys) = names(records);
         let values: [Typed<'_>; 5] = [
             (&self.consumer.name, Type::TEXT),
@@ -476,7 +476,7 @@ impl Look for Connection {
             (&keys, Type::BYTEA_ARRAY),
             (&owned.token.0, Type::INT8),
         ];
-        let rows = self.query(statements::look(), &values).await?;
+        let rows = self.query(statements::look_up(), &values).await?;
         let Some(row) = rows.first() else {
             return Ok(None);
         };

@@ -320,7 +320,7 @@ impl Run<'_> {
                         progress.sees_end(ends.partition, ends.end);
                     }
                     match is_refused || compared.is_final(&progress) {
-                        true => compared.judge(&consumer),
+                        true => compared.check(&consumer),
                         false => Ok(()),
                     }
                 };

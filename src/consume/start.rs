@@ -275,7 +275,7 @@ impl Compared {
     }
 
     /// Fails if events are missing.
-    pub fn judge(&self, consumer: &Consumer) -> anyhow::Result<()> {
+    pub fn check(&self, consumer: &Consumer) -> anyhow::Result<()> {
         let Some((why, what)) = &self.missing else {
             return Ok(());
         };
@@ -324,7 +324,7 @@ pub async fn agree(
     let compared = compare(client, settings, consumer).await?;
     if !accept {
         compared.store(client, consumer).await?;
-        compared.judge(consumer)?;
+        compared.check(consumer)?;
     }
     let topic = &compared.topic;
     if compared.is_first {

@@ -79,7 +79,7 @@ pub async fn check(
         }
         if let Some(client) = client.filter(|_| is_ready) {
             let compared = compare(client, &reader(config, &consumer)?, &consumer).await;
-            let gaps = compared.and_then(|compared| compared.judge(&consumer));
+            let gaps = compared.and_then(|compared| compared.check(&consumer));
             let well = |(): &()| format!("consumer {name}: the topic has all events that it needs");
             findings.judge("consumer.gap", name, gaps, well);
         }

@@ -172,8 +172,8 @@ async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<
     let last = reader.last().await?;
     reader.only_until(last.as_deref());
     // Nothing is there: an empty range tells.
-    let (start, rows) = match reader.survey(work.since).await? {
-        Some(survey) => (survey.start, survey.rows),
+    let (start, rows) = match reader.extent(work.since).await? {
+        Some(extent) => (extent.start, extent.rows),
         None => (ranges::Start::Nulls, 0),
     };
     let first = match &start {

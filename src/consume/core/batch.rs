@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    judge::{Cause, Known, NewDeadLetter, Verdict},
+    decision::{Cause, Decision, Known, NewDeadLetter},
     record::Record,
 };
 use crate::core::{
@@ -54,14 +54,14 @@ pub(super) struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     /// A record that isn't called.
-    pub fn settle(&mut self, verdict: Verdict, record: &'a Record, known: &mut Known) {
-        match verdict {
-            Verdict::Duplicate => self.done.duplicates += 1,
-            Verdict::Repeated => {
+    pub fn settle(&mut self, decision: Decision, record: &'a Record, known: &mut Known) {
+        match decision {
+            Decision::Duplicate => self.done.duplicates += 1,
+            Decision::Repeated => {
                 self.done.duplicates += 1;
                 self.repeated.push(record);
             }
-            Verdict::Keep(wait) => {
+            Decision::Keep(wait) => {
                 match wait.fault() {
                     Some(fault) => self.done.failed.push((record.event_id.clone(), fault)),
                     None => self.done.held += 1,
@@ -73,11 +73,11 @@ impl<'a> Batch<'a> {
                     retry_after: None,
                 });
             }
-            Verdict::Refuse => {
+            Decision::Refuse => {
                 let fault = record.fault.clone().expect("it was refused for its fault");
                 self.fail(record, fault, None, known);
             }
-            Verdict::Call => unreachable!("a record that is called is settled by its answer"),
+            Decision::Call => unreachable!("a record that is called is settled by its answer"),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The handler `http`: effects are elsewhere, and many calls are under way at once, one for each key.
 //!
 //! Answers are written before anything new is looked at. So a key's next event is called only after the failure before it
-//! is committed, and a look finds every event that was settled.
+//! is committed, and a lookup finds every event that was settled.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -11,9 +11,9 @@ use std::{
 use super::{
     batch::{Batch, Done, PAUSE, Settings},
     blame::{Call, Health, Suspect},
-    judge::{Known, Verdict},
+    decision::{Decision, Known},
     record::Record,
-    session::{Answer, DeadLetterEnd, Look, Owned, Session},
+    session::{Answer, DeadLetterEnd, Lookup, Owned, Session},
     turns::Turns,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     core::{Random, dead_letter::model::Fault},
 };
 
-/// Records that a look asks about, for each call that may be under way.
+/// Records that a lookup asks about, for each call that may be under way.
 const LOOKED_AT: usize = 8;
 
 /// What a call is for.
@@ -77,7 +77,7 @@ enum State {
     /// To be written.
     Applied,
     Failed(Fault),
-    Waits(Verdict),
+    Waits(Decision),
     Written,
 }
 
@@ -158,9 +158,13 @@ impl Lane {
         });
     }
 
-    /// One transaction or look: answers are written, else a letter that is due is called, else records. If the future is
+    /// One transaction or lookup: answers are written, else a letter that is due is called, else records. If the future is
     /// dropped, so must be lane and transaction.
-    pub async fn step<S: Look>(&mut self, session: &mut S, now: Instant) -> Result<Step, S::Lost> {
+    pub async fn step<S: Lookup>(
+        &mut self,
+        session: &mut S,
+        now: Instant,
+    ) -> Result<Step, S::Lost> {
         if self.has_answers() {
             return self.write(session).await;
         }
@@ -179,8 +183,8 @@ impl Lane {
         }
         self.after_letter = false;
         let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
-        match session.look(&self.owned, &asked).await? {
-            Some(known) => Ok(Step::Calls(self.judge(&records, known, free))),
+        match session.look_up(&self.owned, &asked).await? {
+            Some(known) => Ok(Step::Calls(self.decide(&records, known, free))),
             None => Ok(Step::Fenced),
         }
     }
@@ -248,7 +252,7 @@ impl Lane {
     }
 
     /// Settles what isn't to be called, and begins calls.
-    fn judge(&mut self, records: &[usize], mut known: Known, free: usize) -> Vec<(For, Record)> {
+    fn decide(&mut self, records: &[usize], mut known: Known, free: usize) -> Vec<(For, Record)> {
         let mut busy = Busy::default();
         let mut calls = Vec::new();
         for at in records {
@@ -257,18 +261,18 @@ impl Lane {
                 busy.add(&entry.record);
                 continue;
             }
-            let verdict = known.judge(&entry.record);
-            match verdict {
-                Verdict::Call => {
+            let decision = known.decide(&entry.record);
+            match decision {
+                Decision::Call => {
                     busy.add(&entry.record);
                     if calls.len() < free {
                         entry.state = State::Calling(self.health.begin());
                         calls.push((For::Offset(entry.record.offset), entry.record.clone()));
                     }
                 }
-                Verdict::Duplicate | Verdict::Repeated => entry.state = State::Waits(verdict),
-                Verdict::Keep(_) | Verdict::Refuse => {
-                    entry.state = State::Waits(verdict);
+                Decision::Duplicate | Decision::Repeated => entry.state = State::Waits(decision),
+                Decision::Keep(_) | Decision::Refuse => {
+                    entry.state = State::Waits(decision);
                     known.hold(&entry.record);
                     // The inbox will have it when its repetition is looked at.
                     busy.events.insert(entry.record.event_id.clone());
@@ -290,7 +294,7 @@ impl Lane {
             let record = &entry.record;
             match &entry.state {
                 State::Applied => batch.done.applied += 1,
-                State::Waits(verdict) => batch.settle(*verdict, record, &mut known),
+                State::Waits(decision) => batch.settle(*decision, record, &mut known),
                 State::Failed(fault) => {
                     let pause = self.settings.pause(0, &mut self.random);
                     batch.fail(record, fault.clone(), pause, &mut known);
@@ -299,7 +303,7 @@ impl Lane {
             }
             if !matches!(
                 entry.state,
-                State::Waits(Verdict::Duplicate | Verdict::Repeated)
+                State::Waits(Decision::Duplicate | Decision::Repeated)
             ) {
                 claims.push(record);
             }

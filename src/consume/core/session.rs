@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::{
-    judge::{Known, NewDeadLetter},
+    decision::{Known, NewDeadLetter},
     record::Record,
 };
 use crate::core::dead_letter::{model::Fault, rule, state::Change};
@@ -135,10 +135,10 @@ pub trait Session {
 
 /// For effects that are elsewhere.
 #[expect(async_fn_in_trait, reason = "see above")]
-pub trait Look: Session {
+pub trait Lookup: Session {
     /// What is known of these records' events, in one statement without a transaction. `None`: the partition is not as its
     /// owner left it.
-    async fn look(
+    async fn look_up(
         &mut self,
         owned: &Owned,
         records: &[&Record],

@@ -8,7 +8,7 @@ use std::{
 use super::{
     batch::{Batch, Done, PAUSE, Settings},
     blame::{Health, Suspect},
-    judge::Verdict,
+    decision::Decision,
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
     turns::Turns,
@@ -162,9 +162,9 @@ impl Lane {
         let mut known = session.claim(&records.iter().collect::<Vec<_>>()).await?;
         let (mut batch, mut calls) = (Batch::default(), Vec::new());
         for record in records {
-            match known.judge(record) {
-                Verdict::Call => calls.push(record),
-                verdict => batch.settle(verdict, record, &mut known),
+            match known.decide(record) {
+                Decision::Call => calls.push(record),
+                decision => batch.settle(decision, record, &mut known),
             }
         }
         if !calls.is_empty() {
@@ -204,9 +204,9 @@ impl Lane {
                 }
                 return self.again(session, Some(index)).await;
             }
-            let verdict = known.judge(record);
-            if verdict != Verdict::Call {
-                batch.settle(verdict, record, &mut known);
+            let decision = known.decide(record);
+            if decision != Decision::Call {
+                batch.settle(decision, record, &mut known);
                 continue;
             }
             let call = self.health.begin();

@@ -53,7 +53,7 @@ pub fn known() -> &'static str {
 }
 
 /// The same without a claim, and which events are in the inbox; nothing if the partition isn't as its owner left it.
-pub fn look() -> &'static str {
+pub fn look_up() -> &'static str {
     statement!(
         "{known}, ARRAY(SELECT event_id FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($3))
     FROM walpost.consumer_position mine WHERE mine.consumer = $1 AND mine.partition = $2 AND mine.token = $5",

@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record,
-        Session, Token, judge::Wait,
+        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
+        Session, Token, decision::Wait,
     },
     core::dead_letter::{model::Fault, rule, state::Change},
 };
@@ -548,8 +548,8 @@ impl Session for Connection {
     }
 }
 
-impl Look for Connection {
-    async fn look(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
+impl Lookup for Connection {
+    async fn look_up(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
         let (part, events) = (owned.partition as usize, Self::numbers(records));
         self.statement(|world| {
             let disk = &world.disk;

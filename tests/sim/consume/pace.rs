@@ -10,8 +10,8 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Answer, DeadLetter, DeadLetterEnd, Known, Look, NewDeadLetter, Owned, Record, Session,
-            Settings, Token, Window, http, sql,
+            Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
+            Session, Settings, Token, Window, http, sql,
         },
         progress::{Progress, Source},
     },
@@ -163,8 +163,8 @@ impl Session for Bench {
     }
 }
 
-impl Look for Bench {
-    async fn look(&mut self, _: &Owned, _: &[&Record]) -> Result<Option<Known>, ()> {
+impl Lookup for Bench {
+    async fn look_up(&mut self, _: &Owned, _: &[&Record]) -> Result<Option<Known>, ()> {
         Ok(Some(Known::default()))
     }
 }

@@ -21,7 +21,7 @@ pub struct Known {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Decision {
     /// Its event is in the inbox.
     Duplicate,
     /// The inbox has forgotten whether it had its event, but an operator repeats it, or it has a letter. It must leave no claim:
@@ -72,9 +72,9 @@ pub struct NewDeadLetter<'a> {
 }
 
 impl Known {
-    pub fn judge(&self, record: &Record) -> Verdict {
+    pub fn decide(&self, record: &Record) -> Decision {
         if self.duplicates.contains(&record.offset) {
-            return Verdict::Duplicate;
+            return Decision::Duplicate;
         }
         // Without a key it may have been in any partition.
         let forgotten = match record.key {
@@ -84,16 +84,16 @@ impl Known {
         if forgotten.is_some_and(|forgotten| record.at <= forgotten) {
             // An event has one letter, ever.
             return match record.is_replay || self.with_letter.contains(&record.event_id) {
-                true => Verdict::Repeated,
-                false => Verdict::Keep(Wait::OlderThanInbox),
+                true => Decision::Repeated,
+                false => Decision::Keep(Wait::OlderThanInbox),
             };
         }
         if record.fault.is_some() {
-            return Verdict::Refuse;
+            return Decision::Refuse;
         }
         match rule::behind(record.key.as_deref(), |key| self.held.get(key)) {
-            Some(_) => Verdict::Keep(Wait::Held),
-            None => Verdict::Call,
+            Some(_) => Decision::Keep(Wait::Held),
+            None => Decision::Call,
         }
     }
 

@@ -3,7 +3,7 @@
 
 use crate::postgres::{backfill::Since, horizon, ranges::Start, slices::Slice, table::Reader};
 
-pub struct Survey {
+pub struct Extent {
     pub start: Start,
     /// From there on. Others may commit meanwhile.
     pub rows: u64,
@@ -13,14 +13,14 @@ pub struct Survey {
 pub async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u64> {
     let mut rows = 0;
     for reader in readers {
-        rows += reader.survey(since).await?.map_or(0, |survey| survey.rows);
+        rows += reader.extent(since).await?.map_or(0, |extent| extent.rows);
     }
     Ok(rows)
 }
 
 impl Reader {
     /// `None`: there are no such rows.
-    pub async fn survey(&self, since: Since) -> anyhow::Result<Option<Survey>> {
+    pub async fn extent(&self, since: Since) -> anyhow::Result<Option<Extent>> {
         let time = since.time.map(|at| self.since_time(at)).transpose()?;
         let either = since.transaction.map(horizon::is_recent).into_iter();
         let either: Vec<_> = either.chain(time).collect();
@@ -38,7 +38,7 @@ impl Reader {
                 rows += self.count_where(&slice.rows).await?;
             }
         }
-        Ok(Some(Survey { start, rows }))
+        Ok(Some(Extent { start, rows }))
     }
 
     /// The first row that meets the condition.
