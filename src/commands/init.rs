@@ -165,7 +165,7 @@ impl Init {
         if readers.is_some() && facts.schema_version.is_some() {
             self.warn_of_old_rows().await?;
         }
-        // A slot that is begun retains WAL, so nothing may keep it from being finished.
+        // An unfinished slot retains WAL, so this check must not stop the `init` that finishes it.
         if readers.is_none() && facts.record.is_none() && facts.slot.is_none() {
             self.check_order(config).await?;
         }
@@ -223,7 +223,7 @@ impl Init {
         Ok(())
     }
 
-    /// Before an operator's request, which may reach back to rows from before the slot.
+    /// An operator's request can include rows from before the slot.
     pub async fn warn_of_old_rows(&self) -> anyhow::Result<()> {
         for outbox in backfill::cleaned_above_old_rows(&self.client, &self.names).await? {
             tracing::warn!(

@@ -116,8 +116,8 @@ pub async fn request(client: &Client, slot: &str, requests: &[Request]) -> anyho
     execute(client, &text, values).await
 }
 
-/// Tables that may hold rows from before the slot, and of which clean-up has removed some. After `uninstall` that is all
-/// that is known.
+/// Tables where clean-up has removed rows, and rows from before the slot may be left. `uninstall` deletes the record of where
+/// the slot began, so then each table with removed rows counts.
 pub async fn cleaned_above_old_rows(client: &Client, names: &Names) -> anyhow::Result<Vec<String>> {
     let text = "SELECT c.outbox FROM walpost.cleanup c LEFT JOIN walpost.covered v ON v.outbox = c.outbox AND v.slot = $1
         WHERE c.outbox = ANY ($2) AND c.removed_rows > 0 AND v.since_xid IS DISTINCT FROM '0' AND v.above IS DISTINCT FROM ''";

@@ -323,6 +323,7 @@ fn a_table_with_too_many_held_rows_goes_on_once_their_letter_is_ignored() {
     scene.sql.run("SELECT walpost.ignore(1, 'not wanted')");
     let mut run = scene.started(&walpost);
     scene.wait_records(5);
+    // The ignored row was the first of its key.
     assert_eq!(seqs(&scene, "K"), [2, 3, 4, 5, 6]);
     run.stop(0);
 }

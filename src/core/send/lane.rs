@@ -12,7 +12,7 @@
 //!
 //! One wait is common to all lanes. A refusal ends the main producer, and the next one begins when the old one has reported
 //! each record: what it had not sent at once, a request on the wire when it is answered or its connection ends.
-//! Before the lanes there is one more: no new row is read until the rows that a slot repeats are done.
+//! After a backfill all topics wait once more: the publisher reads no new row until the repeated rows are done.
 
 use std::{
     collections::{HashMap, VecDeque},

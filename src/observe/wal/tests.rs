@@ -119,7 +119,7 @@ fn what_keeps_the_position_back_is_named() {
     assert_eq!(cause_of(&held), None, "its holder can tell");
 }
 
-/// Nobody reads the slot, because rows of the table come first.
+/// The slot is not active: the publisher sends the rows of the table first.
 fn before_the_stream() -> State {
     let held = state(900, 890, Value::Null);
     let mut now = held.lock();
