@@ -207,11 +207,13 @@ impl Init {
     /// The stream needs no order. But when `recover` needs one, it is too late to give the rows a column that rises.
     async fn check_order(&self, config: &Config) -> anyhow::Result<()> {
         for mapping in &mappings(config)? {
-            let reader = Reader::describe(&self.conninfo, mapping, "walpost:init").await?;
+            let client = sql::connect(&self.conninfo, "walpost:init").await?;
+            sql::without_time_limits(&client).await.map_err(explain)?;
+            self.limit_locks(&client).await?;
+            let reader = Reader::describe_on(client, mapping).await?;
             if reader.order == Order::None {
                 continue;
             }
-            self.limit_locks(reader.client()).await?;
             let may_read = reader.may_hold_uuids()
                 && match reader.may_read(&self.conninfo.user).await {
                     // The stream needs no right to read the table.

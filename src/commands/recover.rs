@@ -164,11 +164,12 @@ impl Recovery<'_> {
                 lsn: horizon.lsn,
                 at: horizon.at,
             }),
+            // Before the slot is made: if this command fails after that, the next one finds nothing to recover.
+            numbers: self.count_gaps(gapped, horizon.as_ref(), &[]).await?,
             ..Recovered::of(slot, Outcome::Requested)
         };
         let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
-            done.numbers = self.count_gaps(gapped, horizon.as_ref()).await?;
             let rows = rows(&readers, &requests).await?;
             self.print_line(&format!(
                 "`walpost run` would publish {rows} rows again: {which}. Nothing was changed"
@@ -191,7 +192,8 @@ impl Recovery<'_> {
             None => backfill::request(&self.init.client, slot, &requests).await?,
         }
         // Only now: rows were committed, and perhaps deleted, while the server waited to create the slot.
-        done.numbers = self.count_gaps(gapped, horizon.as_ref()).await?;
+        let told = &done.numbers;
+        done.numbers = self.count_gaps(gapped, horizon.as_ref(), told).await?;
         let rows = rows(&readers, &requests).await?;
         self.print_line(&format!(
             "`walpost run` publishes at most {rows} rows again, then what follows: {which}. Some of them arrive twice, in their order"
@@ -210,7 +212,7 @@ impl Recovery<'_> {
         let mut numbers = Vec::new();
         let counted = async {
             let readers = self.init.readers(self.config).await?;
-            numbers = self.count_gaps(&readers, horizon.as_ref()).await?;
+            numbers = self.count_gaps(&readers, horizon.as_ref(), &[]).await?;
             let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
             rows(&readers, &left_out.await?).await
         };
@@ -224,9 +226,8 @@ impl Recovery<'_> {
         let mut left = rows.map_or_else(String::new, |rows| {
             format!(": at most {rows} rows of {}", self.init.names.listed())
         });
-        let deleted: u64 = numbers.iter().map(|numbers| numbers.without_row).sum();
-        if deleted > 0 {
-            left += &format!(", and at most {deleted} that were deleted");
+        if numbers.iter().any(|numbers| numbers.without_row > 0) {
+            left += ", and those that were deleted";
         }
         if self.init.names.messages {
             left += ", and events of walpost.emit, which have no row";
@@ -243,11 +244,12 @@ impl Recovery<'_> {
         })
     }
 
-    /// Tells what is gone for good, as far as the tables' numbers show it.
+    /// Tells what is gone for good, as far as the tables' numbers show it. A count that was `told` is not printed again.
     async fn count_gaps(
         &self,
         readers: &[Reader],
         since: Option<&Horizon>,
+        told: &[GapReport],
     ) -> anyhow::Result<Vec<GapReport>> {
         let mut reports = Vec::new();
         for reader in readers {
@@ -258,7 +260,11 @@ impl Recovery<'_> {
             match reader.gaps_since(since).await? {
                 Err(why) => self.print_line(&format!("{lost}, and cannot be counted: {why}"))?,
                 Ok(gaps) => {
-                    self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                    let is_same =
+                        |told: &GapReport| told.table == outbox && told.without_row == gaps.missing;
+                    if !told.iter().any(is_same) {
+                        self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                    }
                     reports.push(GapReport::of(outbox, gaps));
                 }
             }

@@ -142,6 +142,11 @@ impl Reader {
     ) -> anyhow::Result<Reader> {
         let client = sql::connect(info, application).await?;
         sql::without_time_limits(&client).await.map_err(explain)?;
+        Reader::describe_on(client, mapping).await
+    }
+
+    /// The same within the time limits of this session. Even the catalogue waits for a table that is locked.
+    pub async fn describe_on(client: Client, mapping: &Arc<Mapping>) -> anyhow::Result<Reader> {
         // A transaction may wait for a slow caller. Of an SQL_ASCII database the bytes are taken as they are, as in the stream.
         let settings =
             "SELECT pg_catalog.set_config('idle_in_transaction_session_timeout', '0', false),
@@ -172,7 +177,15 @@ impl Reader {
                 ],
             )
             .await
-            .map_err(explain)?;
+            .map_err(|error| match error.code() {
+                Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
+                    Exit::Grace,
+                    "cannot look at table {}: another session holds it for longer than --timeout",
+                    table(&mapping.table)
+                )
+                .into(),
+                _ => explain(error),
+            })?;
         let (mut columns, mut types, mut order) = (Vec::new(), Vec::new(), Order::None);
         let (mut only, mut ties) = (false, Vec::new());
         let (mut order_type, mut is_unique, mut is_key, mut has_nulls) = (0, false, false, true);

@@ -273,6 +273,33 @@ fn rows_that_are_deleted_while_the_slot_is_made_are_told_as_lost_too() {
     }
 }
 
+#[test]
+fn deleted_rows_are_told_before_the_slot_is_made_too() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.drop_slot();
+    scene.insert("a", 7);
+    scene.sql.run("DELETE FROM public.outbox");
+    let old = Sql::new(scene.server.superuser(&scene.tag));
+    old.run("BEGIN; SELECT pg_current_xact_id()");
+    let recover = walpost.spawn(&["recover"]);
+    until("it waits", 60, || scene.slot());
+    let said = recover.out();
+    old.run("ROLLBACK");
+    assert!(said.contains("at most 7"), "{said}");
+}
+
+#[test]
+fn a_locked_table_ends_the_first_init_after_its_timeout() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    let locker = Sql::new(scene.server.superuser(&scene.tag));
+    locker.run("BEGIN; LOCK public.outbox");
+    let walpost = scene.walpost();
+    let mut init = walpost.spawn(&["init", "--timeout", "1s"]);
+    init.expect_end(6, &["public.outbox", "--timeout"], 60);
+}
+
 /// The first range has 100 rows.
 #[test]
 fn a_publisher_that_is_killed_between_two_ranges_goes_on_with_the_second() {

@@ -7,7 +7,7 @@ use crate::postgres::sequence_gaps::SequenceGaps;
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
 pub(in crate::commands) struct GapReport {
-    table: String,
+    pub table: String,
     column: String,
     from: i64,
     to: i64,
