@@ -3,7 +3,7 @@
 # One PostgreSQL cluster per major version, under $dir. Needs common.sh.
 
 # Minor versions of the binaries on Maven Central, for majors that neither the system nor conda-forge has. Those lack pg_upgrade.
-declare -A postgres_releases=([14]=14.23.0 [15]=15.18.0 [16]=16.14.0 [17]=17.10.0 [18]=18.4.0)
+declare -A postgres_releases=([14]=14.23.0 [15]=15.18.0 [16]=16.14.0 [17]=17.10.0 [18]=18.4.0 [19]=19.0.0)
 
 # postgres_bin MAJOR: the folder of initdb, pg_ctl and postgres; nothing when it isn't installed.
 postgres_bin() {
@@ -20,12 +20,18 @@ postgres_install() {
   # PostgreSQL refuses to run as root; this package makes the user.
   if [ "$(id -u)" = 0 ] && ! id postgres > /dev/null 2>&1; then need postgresql-common; fi
   [ -z "$(postgres_bin "$1")" ] || return 0
-  if command -v micromamba > /dev/null; then
+  if conda_has_postgres "$1"; then
     cached "postgresql-$1" "installing PostgreSQL $1" postgres_create_environment "$1"
     return
   fi
   need_commands java:default-jre-headless mvn:maven xz:xz-utils
   cached "postgres-${postgres_releases[$1]}" "fetching PostgreSQL ${postgres_releases[$1]}" postgres_fetch "${postgres_releases[$1]}"
+}
+
+# A new major version reaches conda-forge later than Maven Central.
+conda_has_postgres() {
+  command -v micromamba > /dev/null &&
+    micromamba create --dry-run -y -q -c conda-forge --override-channels "postgresql=$1" -p "$(cache)/dry-run" > /dev/null 2>&1
 }
 
 # conda-forge's build has all programs, and knows its own place: it can't be moved.
