@@ -490,6 +490,7 @@ pub struct Shape {
     version_num: i32,
     has_meta: bool,
     has_record: bool,
+    has_backfill: bool,
     is_changing: bool,
 }
 
@@ -532,6 +533,7 @@ pub async fn shape(
         version_num: row.try_get(0)?,
         has_meta: has("meta"),
         has_record: has("slot"),
+        has_backfill: has("backfill"),
         is_changing: row.try_get(2)?,
     })
 }
@@ -542,7 +544,7 @@ fn shape_query() -> String {
         "SELECT pg_catalog.current_setting('server_version_num')::int,
            (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-            WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot') AND c.relkind = 'r'),
+            WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot', 'backfill') AND c.relkind = 'r'),
            {IS_CHANGING}"
     )
 }
@@ -591,7 +593,7 @@ fn query(shape: &Shape) -> String {
     } else {
         "NULL"
     };
-    let backfill = if shape.has_record {
+    let backfill = if shape.has_backfill {
         "(SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b) ORDER BY b.outbox) FROM walpost.backfill b WHERE b.slot = $1)"
     } else {
         "NULL"
