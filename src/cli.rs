@@ -14,7 +14,12 @@ use jiff::Timestamp;
 
 pub use replay::Replay;
 
-use crate::{config::parse_duration, core::position::Lsn, docs::Page, table_name::TableName};
+use crate::{
+    core::position::Lsn,
+    docs::Page,
+    table_name::TableName,
+    time::{parse_duration, parse_time},
+};
 
 /// Publishes a PostgreSQL outbox table to Kafka from the write-ahead log.
 ///
@@ -42,7 +47,8 @@ pub struct Cli {
         value_name = "FORMAT",
         env = "WALPOST_LOG_FORMAT",
         hide_env_values = true,
-        default_value = "text"
+        default_value = "text",
+        ignore_case = true
     )]
     pub log_format: LogFormat,
 
@@ -54,7 +60,8 @@ pub struct Cli {
         value_name = "LEVEL",
         env = "WALPOST_LOG_LEVEL",
         hide_env_values = true,
-        default_value = "info"
+        default_value = "info",
+        ignore_case = true
     )]
     pub log_level: LogLevel,
 
@@ -102,6 +109,7 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogLevel {
     Error,
+    #[value(alias = "warning")]
     Warn,
     Info,
     Debug,
@@ -154,14 +162,14 @@ pub enum Command {
     Uninstall(Uninstall),
     /// Print a page of the manual; without a name, the list of pages
     Docs {
-        #[arg(value_name = "PAGE")]
+        #[arg(value_name = "PAGE", ignore_case = true)]
         page: Option<Page>,
     },
     /// Print the script that completes commands and flags in this shell
     ///
     /// For bash: `walpost completions bash > /etc/bash_completion.d/walpost`
     Completions {
-        #[arg(value_name = "SHELL")]
+        #[arg(value_name = "SHELL", ignore_case = true)]
         shell: Shell,
     },
     /// Print the man page walpost(1), or write one for each command
@@ -195,7 +203,12 @@ pub struct Init {
     pub print_sql: bool,
 
     /// Print only the SQL for this role [default: dba and owner]
-    #[arg(long = "as", value_name = "ROLE", requires = "print_sql")]
+    #[arg(
+        long = "as",
+        value_name = "ROLE",
+        ignore_case = true,
+        requires = "print_sql"
+    )]
     pub print_as: Option<Who>,
 
     /// Create a slot that is synchronized to standbys (PostgreSQL 17 and later)
@@ -228,7 +241,7 @@ pub struct Recover {
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Publish again from this WAL position or time on
+    /// Publish again from this WAL position or time on: 0/16B3748, "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, value_name = "LSN|TIME", value_parser = lost_since)]
     pub since: Option<LostSince>,
 
@@ -261,11 +274,12 @@ pub enum LostSince {
 }
 
 fn lost_since(text: &str) -> Result<LostSince, String> {
-    let position = text.parse().map(LostSince::Position);
-    let since = position.or_else(|_| text.parse().map(LostSince::Time));
-    since.map_err(|_| {
-        "is neither a WAL position such as 0/16B3748 nor a time such as 2026-01-02T03:04:05Z".into()
-    })
+    if let Ok(position) = text.trim().parse() {
+        return Ok(LostSince::Position(position));
+    }
+    parse_time(text)
+        .map(LostSince::Time)
+        .map_err(|why| format!("{why}. A WAL position is written as 0/16B3748"))
 }
 
 #[derive(Clone, Debug, Args)]
@@ -416,6 +430,37 @@ mod tests {
     #[test]
     fn the_definition_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn enumerated_values_have_any_letter_case() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            for arg in command.get_arguments() {
+                let is_enumerated =
+                    arg.get_action().takes_values() && !arg.get_possible_values().is_empty();
+                assert!(
+                    !is_enumerated || arg.is_ignore_case_set(),
+                    "{}",
+                    arg.get_id()
+                );
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+        let cli = Cli::try_parse_from(["walpost", "status", "--log-level", "WARNING"]);
+        assert_eq!(cli.unwrap().log_level, LogLevel::Warn);
+    }
+
+    #[test]
+    fn recover_takes_a_position_and_the_times_of_other_commands() {
+        assert!(matches!(
+            lost_since("0/16B3748"),
+            Ok(LostSince::Position(_))
+        ));
+        for text in ["2h", "2026-12-26", "2026-12-26 18:30:00 UTC"] {
+            assert!(matches!(lost_since(text), Ok(LostSince::Time(_))), "{text}");
+        }
+        assert!(lost_since("0/x").is_err());
     }
 
     #[test]

@@ -39,7 +39,7 @@
 //! # The modules
 //!
 //! - [`cli`], [`commands`]: the command line, and one file per command. [`config`], [`logging`],
-//!   [`shutdown`], [`backoff`], `retry`, [`error`], [`memory`]: what every command needs.
+//!   [`shutdown`], [`backoff`], `retry`, [`error`], [`memory`], [`text_file`], [`time`]: what every command needs.
 //! - [`mod@core`] decides which rows are open, what is sent next and how far the slot may move. It has no
 //!   socket, no task, no SQL and no clock.
 //! - [`postgres`] and [`kafka`] know their server and not each other. [`dead_letters`] stores events that
@@ -73,3 +73,5 @@ pub mod postgres;
 mod retry;
 pub mod shutdown;
 pub mod table_name;
+pub mod text_file;
+pub mod time;

@@ -43,7 +43,7 @@ const ALLOWED: [(&str, &[&str]); 10] = [
 ];
 
 /// Files beside the folders that all may name.
-const GROUND: [&str; 9] = [
+const GROUND: [&str; 11] = [
     "backoff",
     "docs",
     "env",
@@ -53,6 +53,8 @@ const GROUND: [&str; 9] = [
     "retry",
     "shutdown",
     "table_name",
+    "text_file",
+    "time",
 ];
 
 /// A folder of its own within `consume`.

@@ -6,7 +6,7 @@ use clap::{
 };
 use jiff::Timestamp;
 
-use crate::{core::dead_letter::state::Status, dead_letters::operator::parse_time};
+use crate::{core::dead_letter::state::Status, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
 pub struct DeadLetters {
@@ -44,6 +44,28 @@ pub enum Verb {
     ///
     /// Each creates a new dead letter. An event that is held or being published is refused.
     Resend(Resend),
+}
+
+impl Verb {
+    /// Returns the selectors of a verb that has them.
+    pub fn selectors(&self) -> Option<&Selectors> {
+        match self {
+            Verb::List(List { selectors, .. })
+            | Verb::Replay(Replay { selectors, .. })
+            | Verb::Ignore(Ignore { selectors, .. }) => Some(selectors),
+            Verb::Show(_) | Verb::Resend(_) => None,
+        }
+    }
+
+    pub fn prints_json(&self) -> bool {
+        match self {
+            Verb::List(List { json, .. })
+            | Verb::Show(Show { json, .. })
+            | Verb::Replay(Replay { json, .. })
+            | Verb::Ignore(Ignore { json, .. })
+            | Verb::Resend(Resend { json, .. }) => *json,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Args)]
@@ -151,10 +173,10 @@ pub struct Selectors {
     pub code: Option<String>,
 
     /// Dead letters with this status; separate several with commas
-    #[arg(long, value_name = "STATUS", value_delimiter = ',')]
+    #[arg(long, value_name = "STATUS", value_delimiter = ',', ignore_case = true)]
     pub status: Vec<Status>,
 
-    /// Failed (held ones: committed) at this time or later: 2026-01-02T03:04:05Z, a day, or an age such as 2h
+    /// Failed (held ones: committed) at this time or later: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub since: Option<Timestamp>,
 

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 
-use crate::{dead_letters::operator::parse_time, table_name::TableName};
+use crate::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("range").args(["from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
@@ -14,7 +14,7 @@ pub struct Replay {
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
     pub table: TableName,
 
-    /// Rows of this time or later, by the column with role occurred_at: 2026-01-02T03:04:05Z, a day, or an age such as 2h
+    /// Rows of this time or later, by the column with role occurred_at: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,
 

@@ -7,9 +7,10 @@ use std::{
 };
 
 use anyhow::Context as _;
+use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{error::Exit, stop};
+use crate::{error::Exit, stop, time::TimeRange};
 
 /// Where the lines go while a command works.
 #[derive(Clone, Copy)]
@@ -30,6 +31,18 @@ impl Out {
                 Ok(())
             }
             false => print(line),
+        }
+    }
+
+    /// Prints how the times of the command line were understood, if there are any.
+    pub fn print_time_range(
+        self,
+        start: Option<Timestamp>,
+        end: Option<Timestamp>,
+    ) -> anyhow::Result<()> {
+        match TimeRange::new(start, end).map_err(|why| stop!(Exit::Usage, "{why}"))? {
+            Some(range) => self.print_line(&range.to_string()),
+            None => Ok(()),
         }
     }
 

@@ -46,6 +46,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
+    out.print_time_range(options.from, options.to)?;
     let Some(index) = config
         .outbox
         .iter()

@@ -24,7 +24,6 @@ pub use layers::load;
 pub use limits::Problem;
 pub use mapping::mappings;
 pub use outbox::Outbox;
-pub use units::parse_duration;
 
 use crate::env::Secret;
 

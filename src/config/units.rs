@@ -4,34 +4,12 @@
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 use bytesize::ByteSize;
-use jiff::{Span, SpanRelativeTo};
 use serde::{
     Deserialize, Deserializer,
     de::{Error, MapAccess, SeqAccess, Visitor},
 };
 
-use crate::env::Secret;
-
-/// `"10s"`, `"1m 30s"`, `"7d"`; days have 24 hours, months and years have no fixed length.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    const EXAMPLE: &str = "write a duration with its unit, such as \"10s\", \"500ms\" or \"5m\"";
-    if text.trim().parse::<f64>().is_ok() {
-        return Err(format!("`{}` has no unit; {EXAMPLE}", text.trim()));
-    }
-    let span: Span = text
-        .trim()
-        .parse()
-        .map_err(|_| format!("`{text}` is not a duration; {EXAMPLE}"))?;
-    if span.get_years() != 0 || span.get_months() != 0 {
-        return Err(format!(
-            "`{text}`: months and years have no fixed length; write days, such as \"30d\""
-        ));
-    }
-    let signed = span
-        .to_duration(SpanRelativeTo::days_are_24_hours())
-        .map_err(|_| format!("`{text}` is too long"))?;
-    Duration::try_from(signed).map_err(|_| format!("`{text}` is negative"))
-}
+use crate::{env::Secret, time::parse_duration};
 
 pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     struct Text;
@@ -176,42 +154,5 @@ impl<'de> Deserialize<'de> for Property {
             }
         }
         deserializer.deserialize_any(Scalar)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_need_a_unit_of_fixed_length() {
-        for (text, seconds) in [
-            ("10s", 10.0),
-            ("500ms", 0.5),
-            ("1m 30s", 90.0),
-            ("14d", 1_209_600.0),
-            ("1w", 604_800.0),
-            ("0s", 0.0),
-            ("1.5h", 5400.0),
-        ] {
-            assert_eq!(
-                parse_duration(text).map(|d| d.as_secs_f64()),
-                Ok(seconds),
-                "{text}"
-            );
-        }
-        let example = "write a duration with its unit, such as \"10s\", \"500ms\" or \"5m\"";
-        for (text, error) in [
-            ("10", format!("`10` has no unit; {example}")),
-            ("soon", format!("`soon` is not a duration; {example}")),
-            ("", format!("`` is not a duration; {example}")),
-            (
-                "1mo",
-                "`1mo`: months and years have no fixed length; write days, such as \"30d\"".into(),
-            ),
-            ("-5s", "`-5s` is negative".into()),
-        ] {
-            assert_eq!(parse_duration(text), Err(error), "{text}");
-        }
     }
 }

@@ -17,7 +17,7 @@ pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
-pub use select::{Selection, content_bytes, ids, page, parse_time};
+pub use select::{Selection, content_bytes, ids, page};
 pub use skipped::Skipped;
 
 use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};

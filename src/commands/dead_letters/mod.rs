@@ -9,6 +9,7 @@ use tokio_postgres::Client;
 
 use crate::{
     cli::dead_letters::{DeadLetters, Selectors, Verb},
+    commands::output::Out,
     config::Config,
     consume::consumer::Consumer,
     dead_letters::operator::{Book, Selection, prepare, trouble},
@@ -23,6 +24,9 @@ pub async fn dead_letters(
     env: &Env,
     options: &DeadLetters,
 ) -> anyhow::Result<Exit> {
+    if let Some(selectors) = options.verb.selectors() {
+        Out::new(options.verb.prints_json()).print_time_range(selectors.since, selectors.until)?;
+    }
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:dead-letters").await?;
     let book = match &options.consumer {

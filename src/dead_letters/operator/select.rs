@@ -1,6 +1,6 @@
 //! Which letters: by id, event, key, topic, error code, status, time.
 
-use jiff::{Timestamp, civil::Date};
+use jiff::Timestamp;
 use tokio_postgres::{
     Client, Error,
     types::{ToSql, Type},
@@ -10,7 +10,7 @@ use super::{
     book::Book,
     detail::{Listed, columns},
 };
-use crate::{config::parse_duration, core::dead_letter::state::Status};
+use crate::core::dead_letter::state::Status;
 
 /// Letters of one book that have all of these; what is left out excludes none.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ pub struct Selection {
 }
 
 const WHERE: &str = "l.slot = $1 AND ($2::bigint[] IS NULL OR l.id = ANY ($2)) AND ($3::text IS NULL OR l.event_id = $3)
-    AND ($4::bytea IS NULL OR l.key = $4) AND ($5::text IS NULL OR l.topic = $5) AND ($6::text IS NULL OR l.error_code = $6)
+    AND ($4::bytea IS NULL OR l.key = $4) AND ($5::text IS NULL OR l.topic = $5) AND ($6::text IS NULL OR pg_catalog.lower(l.error_code) = pg_catalog.lower($6))
     AND ($7::text[] IS NULL OR l.status = ANY ($7))
     AND ($8::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) >= $8::timestamptz)
     AND ($9::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) < $9::timestamptz)
@@ -140,52 +140,4 @@ pub async fn page(
     rows.iter()
         .map(|row| Listed::of(row, with_content))
         .collect()
-}
-
-const FIRST: Timestamp = Timestamp::constant(-62_135_596_800, 0);
-
-/// A moment: `2026-01-02T03:04:05Z`, a day (its start in UTC), or how long ago, such as `2h`.
-pub fn parse_time(text: &str) -> Result<Timestamp, String> {
-    let day = || {
-        format!("{}T00:00:00Z", text.parse::<Date>().ok()?)
-            .parse()
-            .ok()
-    };
-    if let Some(at) = text.parse::<Timestamp>().ok().or_else(day) {
-        return Some(at)
-            .filter(|at| *at >= FIRST)
-            .ok_or_else(|| format!("`{text}` is too long ago"));
-    }
-    let ago = parse_duration(text).map_err(|_| {
-        format!(
-            "`{text}` is not a time: write 2026-01-02T03:04:05Z, 2026-01-02, or an age such as 2h"
-        )
-    })?;
-    // PostgreSQL writes years before the first one differently.
-    let at = Timestamp::now().checked_sub(ago).ok();
-    at.filter(|at| *at >= FIRST)
-        .ok_or_else(|| format!("`{text}` is too long ago"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_a_moment_a_day_or_an_age() {
-        let at = |text: &str| parse_time(text).map(|at| at.to_string());
-        assert_eq!(
-            at("2026-01-02T03:04:05+01:00").unwrap(),
-            "2026-01-02T02:04:05Z"
-        );
-        assert_eq!(at("2026-01-02").unwrap(), "2026-01-02T00:00:00Z");
-        let hours = Timestamp::now()
-            .duration_since(parse_time("2h").unwrap())
-            .as_secs_f64()
-            / 3600.0;
-        assert!((1.99..2.01).contains(&hours), "{hours}");
-        for bad in ["yesterday", "", "5", "9999999d", "800000d", "-000001-01-01"] {
-            assert!(parse_time(bad).is_err(), "{bad}");
-        }
-    }
 }

@@ -11,6 +11,7 @@ use axum::{
     routing::{get, post},
 };
 use clap::ValueEnum;
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{sync::Semaphore, time::timeout};
@@ -19,9 +20,8 @@ use tracing::info;
 use super::{Client, OperatorSession, Probed, guard::Forbidden};
 use crate::{
     core::dead_letter::state::Status,
-    dead_letters::operator::{
-        Book, Outcome, Selection, Verb, act, content_bytes, one, page, parse_time,
-    },
+    dead_letters::operator::{Book, Outcome, Selection, Verb, act, content_bytes, one, page},
+    time::{TimeRange, parse_time},
 };
 
 /// From the turn at the connection to the answer of the database.
@@ -203,14 +203,14 @@ fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool
             "status" => {
                 let statuses = value
                     .split(',')
-                    .map(|status| Status::from_str(status, false));
+                    .map(|status| Status::from_str(status.trim(), true));
                 let statuses: Vec<_> = statuses
                     .collect::<Result<_, _>>()
                     .map_err(|why| format!("status: {why}"))?;
                 selection.statuses.get_or_insert_default().extend(statuses);
             }
-            "since" => selection.since = Some(parse_time(value)?),
-            "until" => selection.until = Some(parse_time(value)?),
+            "since" => selection.since = Some(time(value)?),
+            "until" => selection.until = Some(time(value)?),
             "limit" => selection.limit = Some(value.parse().map_err(|_| number(value))?),
             "payload" => with_content = flag(name, value)?,
             // There is no other limit than what is given.
@@ -223,11 +223,20 @@ fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool
             }
         }
     }
+    TimeRange::new(selection.since, selection.until)?;
     Ok((selection, with_content))
 }
 
+fn time(value: &str) -> Result<Timestamp, String> {
+    parse_time(value).or_else(|why| {
+        // The `+` of an offset arrives as a blank unless the client encoded it.
+        let (time, offset) = value.rsplit_once(' ').ok_or(&why)?;
+        parse_time(&format!("{time}+{offset}")).map_err(|_| why)
+    })
+}
+
 fn flag(name: &str, value: &str) -> Result<bool, String> {
-    match value {
+    match value.to_ascii_lowercase().as_str() {
         "" | "1" | "true" => Ok(true),
         "0" | "false" => Ok(false),
         _ => Err(format!("{name} must be true or false")),
@@ -350,4 +359,30 @@ async fn read(headers: &HeaderMap, body: Body) -> Result<Asked, Refused> {
         ));
     }
     serde_json::from_slice(&body).map_err(|error| refused(StatusCode::BAD_REQUEST, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_read_as_the_flags_are() {
+        let read = |flags: &[(&str, &str)]| {
+            let flags = flags
+                .iter()
+                .map(|&(name, value)| (name.into(), value.into()));
+            selection(&Book::Slot("s".into()), &flags.collect::<Vec<_>>())
+        };
+        let (found, with_content) = read(&[
+            ("since", "2026-12-26 18:00"),
+            ("until", "2026-12-26T20:00:00 01:00"),
+            ("status", "DEAD"),
+            ("payload", "True"),
+        ])
+        .unwrap();
+        assert_eq!(found.since.unwrap().to_string(), "2026-12-26T18:00:00Z");
+        assert_eq!(found.until.unwrap().to_string(), "2026-12-26T19:00:00Z");
+        assert!(with_content && found.statuses == Some(vec![Status::Dead]));
+        assert!(read(&[("since", "1h"), ("until", "2h")]).is_err());
+    }
 }
