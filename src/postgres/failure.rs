@@ -143,7 +143,7 @@ impl Attempt {
             || *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
         let message = match (&self.password, login) {
             (Some(password), true) => {
-                format!("{message} (the password is from {})", password.source)
+                format!("{message} ({})", password.describe())
             }
             (None, true) => format!("{message} (no password was found)"),
             _ => message.to_string(),

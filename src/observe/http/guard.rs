@@ -5,7 +5,6 @@
 //! name is not ours.
 
 use std::{
-    fs,
     net::IpAddr,
     path::PathBuf,
     sync::{Mutex, PoisonError},
@@ -20,7 +19,7 @@ use axum::http::{
 use crate::{
     config,
     error::{Exit, Stop},
-    stop,
+    stop, text_file,
 };
 
 /// A request that is not allowed: the answer's code, and why.
@@ -58,13 +57,13 @@ impl Guard {
             return Ok(None);
         };
         let name = file.display();
-        let text = fs::read_to_string(file)
+        let text = text_file::read(file)
             .map_err(|error| format!("cannot read http.admin_token_file {name}: {error}"))?;
-        match text.lines().next().map(str::trim) {
-            None | Some("") => Err(format!(
+        match text_file::first_line(&text).trim() {
+            "" => Err(format!(
                 "http.admin_token_file {name} has no token in its first line"
             )),
-            Some(token) => Ok(Some(token.to_owned())),
+            token => Ok(Some(token.to_owned())),
         }
     }
 

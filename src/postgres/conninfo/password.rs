@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
-use crate::env::Secret;
+use crate::{env::Secret, text_file};
 
 /// Where a password may come from, in this order.
 #[derive(Clone, Debug)]
@@ -27,6 +27,17 @@ pub struct Passwords {
 pub struct Password {
     pub text: Secret,
     pub source: String,
+}
+
+impl Password {
+    /// Names the source for the message of a refused login, and what is suspect about the password.
+    pub fn describe(&self) -> String {
+        let source = &self.source;
+        match text_file::suspect(self.text.reveal()) {
+            Some(suspect) => format!("the password is from {source}, and {suspect}"),
+            None => format!("the password is from {source}"),
+        }
+    }
 }
 
 impl Passwords {
@@ -48,10 +59,11 @@ impl Passwords {
         }
         if let Some(file) = &self.file {
             let source = format!("postgres.password_file {}", file.display());
-            let text = fs::read_to_string(file).with_context(|| format!("cannot read {source}"))?;
-            let Some(password) = text.lines().next().filter(|line| !line.is_empty()) else {
+            let text = text_file::read(file).with_context(|| format!("cannot read {source}"))?;
+            let password = text_file::first_line(&text);
+            if password.is_empty() {
                 bail!("{source} has no password in its first line");
-            };
+            }
             return found(&Secret::new(password), &source);
         }
         if let Some(text) = &self.variable {
@@ -106,7 +118,7 @@ fn in_file(file: &Path, host: &str, port: u16, database: &str, user: &str) -> Op
     if others_can_read(file) {
         return None;
     }
-    let text = fs::read_to_string(file).ok()?;
+    let text = text_file::read(file).ok()?;
     let port = port.to_string();
     text.lines()
         .filter(|line| !line.starts_with('#'))

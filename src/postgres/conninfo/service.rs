@@ -1,10 +1,12 @@
 //! libpq's service file. <https://www.postgresql.org/docs/current/libpq-pgservice.html>
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
+
+use crate::text_file;
 
 /// The parameters of `[service]`; `None` when the file or the section isn't there.
 pub fn read(file: &Path, service: &str) -> Result<Option<Vec<(String, String)>>, String> {
-    let text = match fs::read_to_string(file) {
+    let text = match text_file::read(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.to_string()),
@@ -38,6 +40,8 @@ pub fn read(file: &Path, service: &str) -> Result<Option<Vec<(String, String)>>,
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

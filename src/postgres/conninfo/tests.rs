@@ -273,6 +273,12 @@ fn the_password_is_looked_for_in_order_and_read_anew() {
     postgres.url = Some(Secret::new("postgres://u@db/d"));
     let info = case.resolve(&postgres).unwrap();
     assert_eq!(password(&info), found("of_file", &name));
+    fs::write(&file, "\u{feff}blank \r\n").unwrap();
+    assert_eq!(password(&info), found("blank ", &name));
+    assert_eq!(
+        info.password(&info.hosts[0]).unwrap().unwrap().describe(),
+        format!("the password is from {name}, and ends with a blank")
+    );
     fs::write(&file, "changed").unwrap();
     assert_eq!(password(&info), found("changed", &name));
     // PGPASSWORD does not stand in for a secret that was mounted empty.

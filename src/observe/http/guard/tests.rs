@@ -1,6 +1,6 @@
 //! Requests of operators, of strangers, and of pages in operators' browsers.
 
-use std::io::Write;
+use std::{fs, io::Write};
 
 use super::*;
 
@@ -120,7 +120,7 @@ fn the_token_is_compared_and_read_again_at_each_request() {
     }
     let headers = [host, ("authorization", "Bearer n3w")];
     let file = file.unwrap();
-    fs::write(file.path(), "n3w\nnot this\n").unwrap();
+    fs::write(file.path(), "\u{feff}n3w\r\nnot this\n").unwrap();
     assert_eq!(ask(&guard, &headers), Ok(()), "read again");
     file.close().unwrap();
     assert_eq!(ask(&guard, &headers), Err(500), "never open without it");
