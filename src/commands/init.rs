@@ -127,6 +127,9 @@ impl Init {
             role: &session.role,
             database: &database,
         };
+        // All that follows reads the schema as it is today.
+        let migrated = facts.schema_version.is_some() && self.migrate(&facts, &place).await?;
+        let facts = if migrated { self.facts().await? } else { facts };
         let facts = match options.create_table {
             true => self.tables(config, facts, &place).await?,
             false => facts,
@@ -144,7 +147,6 @@ impl Init {
         };
         let requests = readers.is_some().then(|| all_rows(config));
         if is_ready {
-            let migrated = self.migrate(&facts, &place).await?;
             let accepted = options.accept_publication && self.accept(&self.facts().await?).await?;
             let facts = self.facts().await?;
             if let Some(requests) = &requests {
@@ -462,7 +464,7 @@ impl Init {
     async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
         let made = setup::make_schema(&self.client, facts.schema_version, place).await?;
         if let Some(made) = &made {
-            self.out.print_line(&format!("created {made}"))?;
+            self.out.print_line(made)?;
         }
         Ok(made.is_some())
     }
@@ -494,7 +496,7 @@ pub(super) fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
         ));
     }
     match facts.schema_version {
-        Some(newer) if newer > schema::VERSION => schema::check(newer, &facts.database),
+        Some(found) if !schema::can_migrate(found) => schema::check(found, &facts.database),
         _ => Ok(()),
     }
 }

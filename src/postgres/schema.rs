@@ -5,8 +5,8 @@ use crate::{
     stop,
 };
 
-/// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. Each runs in a transaction
-/// of its own that also writes the version.
+/// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
+/// never changes.
 pub const MIGRATIONS: &[&str] = &[
     include_str!("../../sql/walpost.sql"),
     concat!(
@@ -18,12 +18,32 @@ pub const MIGRATIONS: &[&str] = &[
 /// What this binary works with.
 pub const VERSION: i32 = MIGRATIONS.len() as i32;
 
+/// The one released version of the older numbering, which had no column `readable_from`. [`version`]
+/// returns versions of that numbering as negative numbers, so that they come before version 1.
+pub const OLDER_6: i32 = -6;
+
 /// The schema's version, as SQL. A newer one that this binary can work with counts as its own: a publisher goes on
 /// while `walpost init` of a newer version migrates the schema, and an older binary can be put back.
 pub fn version() -> String {
     format!(
-        "SELECT CASE WHEN {VERSION} BETWEEN coalesce(readable_from, version) AND version THEN {VERSION} ELSE version END FROM walpost.meta"
+        "SELECT CASE WHEN j -> 'readable_from' IS NULL THEN -version
+           WHEN {VERSION} BETWEEN coalesce((j ->> 'readable_from')::int, version) AND version THEN {VERSION} ELSE version END
+         FROM walpost.meta m, pg_catalog.to_jsonb(m) j"
     )
+}
+
+/// Returns a version as messages name it.
+pub fn name(version: i32) -> String {
+    if version < 0 {
+        format!("version {} of the older numbering", -version)
+    } else {
+        format!("version {version}")
+    }
+}
+
+/// Whether [`migration`] leads from this version to ours, or it is ours.
+pub fn can_migrate(found: i32) -> bool {
+    found == OLDER_6 || (0..=VERSION).contains(&found)
 }
 
 /// Another version than ours is the end, for every command but `init`.
@@ -31,22 +51,94 @@ pub fn check(found: i32, database: &str) -> Result<(), Stop> {
     if found == VERSION {
         return Ok(());
     }
-    let what = if found < VERSION {
+    let what = if can_migrate(found) {
         "run `walpost init`, which migrates it"
-    } else {
+    } else if found > VERSION {
         "use a newer walpost"
+    } else {
+        "no release had that version; publish its dead letters with the build that made it, then `DROP SCHEMA walpost CASCADE` and \
+         `walpost init`, which keeps the slot"
     };
     Err(stop!(
         Exit::Usage,
-        "schema walpost in database {database} has version {found}, this walpost works with version \
-         {VERSION}: {what}"
+        "schema walpost in database {database} has {}, this walpost works with version {VERSION}: {what}",
+        name(found)
     ))
+}
+
+/// The objects of a migration belong to the owner of those that exist, also when a superuser runs it.
+const AS_OWNER: &str =
+    "SELECT pg_catalog.set_config('role', pg_catalog.pg_get_userbyid(relowner), true)
+FROM pg_catalog.pg_class WHERE oid = 'walpost.meta'::pg_catalog.regclass;";
+
+/// Returns the one transaction that brings schema `walpost` from a version (0: none) to the last one of
+/// `migrations`. `exists`: the schema is there, perhaps empty.
+pub fn migration(migrations: &[&str], from: i32, exists: bool) -> String {
+    let mut parts = vec!["BEGIN;".to_owned()];
+    match from {
+        0 if exists => {}
+        0 => parts.push("CREATE SCHEMA walpost;".into()),
+        _ => parts.push(AS_OWNER.into()),
+    }
+    let done = if from == OLDER_6 {
+        parts.push(from_older_6());
+        1
+    } else {
+        from
+    };
+    for (version, statements) in (1..).zip(migrations).filter(|(version, _)| *version > done) {
+        parts.push((*statements).into());
+        parts.push(if version == 1 {
+            "INSERT INTO walpost.meta (version) VALUES (1);".into()
+        } else {
+            format!(
+                "UPDATE walpost.meta SET version = {version}, readable_from = coalesce(readable_from, version);"
+            )
+        });
+    }
+    parts.push("COMMIT;".into());
+    parts.join("\n")
+}
+
+/// Version 1 is released, so these replacements find the same statements for good.
+fn from_older_6() -> String {
+    let version_1 = [
+        ("CREATE TABLE ", "CREATE TABLE IF NOT EXISTS "),
+        ("CREATE INDEX ", "CREATE INDEX IF NOT EXISTS "),
+        ("CREATE UNIQUE INDEX ", "CREATE UNIQUE INDEX IF NOT EXISTS "),
+        ("CREATE FUNCTION ", "CREATE OR REPLACE FUNCTION "),
+        (
+            "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA walpost FROM PUBLIC;",
+            "",
+        ),
+    ]
+    .into_iter()
+    .fold(MIGRATIONS[0].to_owned(), |text, (from, to)| {
+        text.replace(from, to)
+    });
+    include_str!("../../sql/walpost-from-6.sql").replace("{version_1}", &version_1)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
     fn the_statements_are_understood_in_every_encoding() {
-        assert!(super::MIGRATIONS.iter().all(|sql| sql.is_ascii()));
+        assert!(migration(MIGRATIONS, OLDER_6, true).is_ascii());
+    }
+
+    #[test]
+    fn each_other_version_gets_the_advice_that_helps() {
+        for (found, advice) in [
+            (1, "has version 1, this walpost"),
+            (OLDER_6, "version 6 of the older numbering"),
+            (OLDER_6, "run `walpost init`, which migrates it"),
+            (-5, "no release had that version"),
+            (VERSION + 1, "use a newer walpost"),
+        ] {
+            let text = check(found, "app").expect_err("not ours").to_string();
+            assert!(text.contains(advice), "{text}");
+        }
     }
 }

@@ -195,37 +195,14 @@ pub async fn make_publication(
     })
 }
 
-/// The statements that bring schema `walpost` from a version (0: none) to the last one of
-/// `migrations`, each in a transaction of its own. `exists`: the schema is there, perhaps empty.
-pub fn schema_sql(migrations: &[&str], from: i32, exists: bool) -> Vec<String> {
-    let mut steps = Vec::new();
-    for (done, migration) in migrations.iter().enumerate().skip(from.max(0) as usize) {
-        let version = done + 1;
-        let create = if done == 0 && !exists {
-            "CREATE SCHEMA walpost;\n\n"
-        } else {
-            ""
-        };
-        let mark = if done == 0 {
-            format!("INSERT INTO walpost.meta (version) VALUES ({version});")
-        } else {
-            format!(
-                "UPDATE walpost.meta SET version = {version}, readable_from = coalesce(readable_from, version);"
-            )
-        };
-        steps.push(format!("BEGIN;\n{create}{migration}\n{mark}\nCOMMIT;"));
-    }
-    steps
-}
-
-/// Brings the schema to our version; what was made, or `None` if it was there.
+/// Brings the schema to our version; returns what was done, or `None` if it had that version.
 pub async fn make_schema(
     client: &Client,
     from: Option<i32>,
     place: &Place<'_>,
 ) -> anyhow::Result<Option<String>> {
     let from = from.unwrap_or(0);
-    if from > schema::VERSION {
+    if !schema::can_migrate(from) {
         schema::check(from, place.database)?;
     }
     let rows = client
@@ -249,31 +226,44 @@ pub async fn make_schema(
         )
         .into());
     }
-    for step in schema_sql(schema::MIGRATIONS, from, exists) {
-        if let Err(error) = client.batch_execute(&step).await {
-            // The connection is left in the failed transaction.
-            let _ = client.batch_execute("ROLLBACK").await;
-            return Err(unless_denied(error, "create schema walpost", || {
-                let role = ident(place.role);
-                if exists {
-                    format!(
-                        "give the schema to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run `walpost init` again"
-                    )
-                } else {
-                    format!(
-                        "let a superuser or a member of {role} run `CREATE SCHEMA walpost AUTHORIZATION {role}`, then run `walpost init` \
-                         again"
-                    )
-                }
-            }));
-        }
+    if from == schema::VERSION {
+        return Ok(None);
     }
-    Ok(match from {
-        schema::VERSION => None,
-        0 => Some(format!("schema walpost, version {}", schema::VERSION)),
-        _ => Some(format!(
-            "schema walpost, version {} from {from}",
-            schema::VERSION
-        )),
-    })
+    let migration = schema::migration(schema::MIGRATIONS, from, exists);
+    if let Err(error) = client.batch_execute(&migration).await {
+        // The connection is left in the failed transaction.
+        let _ = client.batch_execute("ROLLBACK").await;
+        let role = ident(place.role);
+        let (doing, fix) = match (from, exists) {
+            (0, false) => (
+                "create",
+                format!(
+                    "let a superuser or a member of {role} run `CREATE SCHEMA walpost AUTHORIZATION {role}`, then run `walpost init` again"
+                ),
+            ),
+            (0, true) => (
+                "create",
+                format!(
+                    "give the schema to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run `walpost init` again"
+                ),
+            ),
+            _ => (
+                "migrate",
+                "run `walpost init` as the role that owns its tables".into(),
+            ),
+        };
+        return Err(unless_denied(
+            error,
+            &format!("{doing} schema walpost"),
+            || fix,
+        ));
+    }
+    let version = schema::VERSION;
+    Ok(Some(match from {
+        0 => format!("created schema walpost, version {version}"),
+        _ => format!(
+            "migrated schema walpost from {} to version {version}",
+            schema::name(from)
+        ),
+    }))
 }

@@ -53,5 +53,6 @@ mod take_over;
 mod topics;
 mod torture;
 mod types;
+mod upgrade;
 mod values;
 mod wal;

@@ -4,10 +4,7 @@ use std::process::{Child, Command};
 
 use walpost::{
     core::position::Lsn,
-    postgres::{
-        schema::{MIGRATIONS, VERSION},
-        setup::schema_sql,
-    },
+    postgres::schema::{MIGRATIONS, VERSION, migration},
 };
 
 use crate::harness::{
@@ -148,18 +145,12 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
     let mut run = scene.started(&walpost);
     // This program is the newer binary: it has one more migration, and applies it as `init` does.
     let later = "ALTER TABLE walpost.slot ADD later integer DEFAULT 7; ALTER TABLE walpost.dead_letter ADD later text;";
-    let (role, walsender) = (scene.server.publisher_name(), scene.walsender());
-    for step in schema_sql(&[MIGRATIONS, &[later]].concat(), VERSION, true) {
-        scene
-            .sql
-            .run(&format!("SET ROLE {role}; {step} RESET ROLE"));
-    }
+    let walsender = scene.walsender();
+    let migration = migration(&[MIGRATIONS, &[later]].concat(), VERSION, true);
+    scene.sql.run(&migration);
     let seen =
         "SELECT concat_ws(' ', version, readable_from, later) FROM walpost.meta, walpost.slot";
-    assert_eq!(
-        scene.sql.column(seen),
-        [format!("{} {VERSION} 7", VERSION + 1)]
-    );
+    assert_eq!(scene.sql.column(seen), [format!("{} 1 7", VERSION + 1)]);
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     scene.wait_confirmed(60);

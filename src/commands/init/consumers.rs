@@ -14,7 +14,7 @@ use crate::{
         lock,
         quote::{ident, table},
         schema,
-        setup::{Place, explain, make_schema, schema_sql},
+        setup::{Place, explain, make_schema},
         sql,
     },
     stop,
@@ -60,7 +60,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     };
     let made = make_schema(&client, version, &place).await?;
     match &made {
-        Some(made) => out.print_line(&format!("created {made}"))?,
+        Some(made) => out.print_line(made)?,
         None => out.print_line("schema walpost is ready; nothing was changed")?,
     }
     for consumer in &config.consumer {
@@ -79,11 +79,11 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
 
 fn script(role: &str, database: &str, print_as: Option<cli::Who>) -> String {
     let dba = format!(
-        "CREATE ROLE {role} LOGIN;   -- then, in psql: \\password {role}\nCREATE SCHEMA walpost AUTHORIZATION {role};   -- by a superuser or a member of {role}"
+        "CREATE ROLE {role} LOGIN;   -- then, in psql: \\password {role}\nGRANT {role} TO CURRENT_USER;   -- the next statement needs it, unless you are a superuser\nCREATE SCHEMA walpost AUTHORIZATION {role};"
     );
     let tables = format!(
         "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {role};\n{}\nRESET ROLE;",
-        schema_sql(schema::MIGRATIONS, 0, true).join("\n\n")
+        schema::migration(schema::MIGRATIONS, 0, true)
     );
     match print_as {
         Some(cli::Who::Walpost) => tables,
