@@ -2,7 +2,8 @@
 GRANT CONNECT ON DATABASE {database} TO {role};
 -- The owner of table {table} needs CREATE on the database to create the publication; revoke it afterwards:
 -- GRANT CREATE ON DATABASE {database} TO {owner};
--- Optional, by the table's owner. For `init --include-existing`, `recover`, `replay` and `dead-letters resend`, which read the table; init then also counts the rows that it does not publish:
--- GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ON {table} TO {role};
+-- By the table's owner. `run` reads the WAL alone; `recover`, `replay`, `dead-letters resend`, `init --include-existing` and `check` read the table:
+GRANT USAGE ON SCHEMA {schema} TO {role};
+GRANT SELECT ON {table} TO {role};
 -- Optional, by the table's owner. For clean-up (`cleanup.mode = "delete"`):
--- GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT, DELETE ON {table} TO {role};
+-- GRANT DELETE ON {table} TO {role};

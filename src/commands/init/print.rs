@@ -14,7 +14,7 @@ use crate::{
         publication::create_publication,
         quote::{ident, literal},
         schema,
-        setup::{outbox_sql, schema_sql},
+        setup::outbox_sql,
         slot::Names,
         sql,
     },
@@ -90,22 +90,8 @@ pub fn script(
             .replace("{table}", &names.listed());
         filled.trim_end().to_owned()
     };
-    let mut parts = vec![
-        (
-            Who::Dba,
-            format!(
-                "-- Role and schema.\n{}",
-                fill(include_str!("../../../sql/roles.sql"))
-            ),
-        ),
-        (
-            Who::Owner,
-            format!(
-                "-- Rights.\n{}",
-                fill(include_str!("../../../sql/grants.sql"))
-            ),
-        ),
-    ];
+    let roles = fill(include_str!("../../../sql/roles.sql"));
+    let mut parts = vec![(Who::Dba, format!("-- Role and schema.\n{roles}"))];
     if let Some(level) = server
         .wal_level
         .as_ref()
@@ -114,13 +100,15 @@ pub fn script(
         let text = format!(
             "-- wal_level is {level}. After this statement, restart the server:\nALTER SYSTEM SET wal_level = 'logical';"
         );
-        parts.insert(1, (Who::Dba, text));
+        parts.push((Who::Dba, text));
     }
     for mapping in mappings(config)?.iter().filter(|_| options.create_table) {
         let table = outbox_sql(mapping, None)?;
         let table = format!("-- The outbox table.\n{}", table.trim_end());
         parts.push((Who::Owner, table));
     }
+    let grants = fill(include_str!("../../../sql/grants.sql"));
+    parts.push((Who::Owner, format!("-- Rights.\n{grants}")));
     parts.push((
         Who::Owner,
         format!(
@@ -134,7 +122,7 @@ pub fn script(
             // Whoever makes the tables owns them, and the publisher writes to them.
             "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {};\n{}\nRESET ROLE;",
             ident(&conninfo.user),
-            schema_sql(schema::MIGRATIONS, 0, true).join("\n\n")
+            schema::migration(schema::MIGRATIONS, 0, true)
         ),
     ));
     parts.push((
