@@ -3,6 +3,7 @@
 
 mod cleanup;
 mod consumers;
+mod dead_letters;
 mod exposure;
 mod finding;
 mod kafka;
@@ -24,7 +25,7 @@ use anyhow::anyhow;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-pub(super) use self::kafka::missing_topics;
+pub(super) use self::{finding::split, kafka::missing_topics};
 use self::{
     finding::{Findings, Then},
     rows::AtHand,
@@ -98,6 +99,7 @@ async fn publisher(
         let facts = slot::check(client, info, &names, findings).await;
         if let Some(facts) = facts {
             waiting(config, &names, &facts, &mut at_hand).await;
+            dead_letters::check(client, &names.slot, &facts, &mut at_hand, findings).await;
             let what = (info, &names, &facts);
             table::check(client, config, what, &mut at_hand, findings).await?;
         }

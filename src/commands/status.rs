@@ -21,7 +21,10 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
-    commands::output::{TO_STDOUT, shown},
+    commands::{
+        check::split,
+        output::{TO_STDOUT, shown},
+    },
     config::Config,
     core::{dead_letter::model::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
@@ -74,7 +77,7 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
             Ok((facts, mut seen)) => {
                 let health = check_health(&facts, &names);
                 if let Err(stop) = &health {
-                    (seen.object.ready, seen.object.reason) = (Some(false), Some(stop.to_string()));
+                    seen.show_stop(stop, options.json);
                 }
                 seen.facts = Some(facts);
                 has_seen = true;
@@ -126,6 +129,22 @@ struct Seen {
     object: StatusObject,
     /// Of the tables of letters; `None` where there are none.
     sizes: Option<Sizes>,
+}
+
+impl Seen {
+    /// Shows that an operator must act. The command ends with the whole error, so the text has only
+    /// its cause, and that once.
+    fn show_stop(&mut self, stop: &Stop, is_json: bool) {
+        let object = &mut self.object;
+        let mut reason = stop.to_string();
+        if !is_json {
+            reason = split(&reason).0;
+            object
+                .last_error
+                .take_if(|error| error.starts_with(&reason));
+        }
+        (object.ready, object.reason) = (Some(false), Some(reason));
+    }
 }
 
 async fn query(
@@ -258,11 +277,17 @@ fn headline(o: &StatusObject) -> String {
     match o.ready {
         Some(true) => {
             let rate = o.events_per_second.unwrap_or_default();
-            let behind = match o.oldest_unpublished_seconds {
-                Some(age) if age >= 0.001 => format!("{} behind", duration(age)),
-                _ => "nothing is waiting".into(),
-            };
-            format!("ready      {rate:.0} events/s, {behind}")
+            let age = o.oldest_unpublished_seconds.filter(|age| *age >= 0.001);
+            let behind = age.map(|age| format!(", {} behind", duration(age)));
+            let parked = o.dead_letters.as_ref().and_then(unpublished);
+            let parked =
+                parked.map(|events| format!(", but {events}: `walpost dead-letters list`"));
+            let waiting: String = behind.into_iter().chain(parked).collect();
+            if waiting.is_empty() {
+                format!("ready      {rate:.0} events/s, nothing is waiting")
+            } else {
+                format!("ready      {rate:.0} events/s{waiting}")
+            }
         }
         Some(false) => {
             let waits = o.waiting_topics.as_ref().is_some_and(|t| !t.is_empty());
@@ -274,6 +299,15 @@ fn headline(o: &StatusObject) -> String {
             format!("NOT READY  {reason}{next}")
         }
         None => format!("unknown    {reason}"),
+    }
+}
+
+/// Says how many events wait in open dead letters; `None` without any.
+pub(super) fn unpublished(letters: &DeadLetterCounts) -> Option<String> {
+    match letters.pending + letters.replaying + letters.held + letters.dead {
+        0 => None,
+        1 => Some("1 event is not published".into()),
+        open => Some(format!("{open} events are not published")),
     }
 }
 
@@ -293,10 +327,13 @@ fn table(seen: &Seen) -> Table {
         row("  state", slot_state(facts));
         row(
             "  initialised",
-            facts.record.as_ref().map_or_else(
-                || "no".into(),
-                |r| format!("{} (life {})", r.state, or_unknown(r.generation)),
-            ),
+            match &facts.record {
+                None => "no: run `walpost init`".into(),
+                Some(record) if record.state == "ready" => "yes".into(),
+                Some(_) => {
+                    "not completely: `walpost init` or `walpost recover` has not ended".into()
+                }
+            },
         );
     }
     row(
@@ -362,6 +399,7 @@ fn table(seen: &Seen) -> Table {
             RoleName::Publisher => "holds the slot".into(),
             RoleName::Standby => "standby, waits for the slot".into(),
             RoleName::None if facts.is_none() => "runs without a connection to PostgreSQL".into(),
+            RoleName::None if o.started_at.is_some() => "runs, but does not read the slot".into(),
             RoleName::None => "no answer at http.listen".into(),
         },
     );
@@ -531,6 +569,16 @@ mod tests {
             headline(&object),
             "ready      50 events/s, nothing is waiting"
         );
+        object.dead_letters = Some(DeadLetterCounts {
+            pending: 2,
+            held: 1,
+            ignored: 7,
+            ..DeadLetterCounts::default()
+        });
+        assert_eq!(
+            headline(&object),
+            "ready      50 events/s, but 3 events are not published: `walpost dead-letters list`"
+        );
         (object.ready, object.reason) = (Some(false), Some("topic a does not exist".into()));
         assert_eq!(headline(&object), "NOT READY  topic a does not exist");
         object.waiting_topics = Some(vec![WaitingTopic {
@@ -543,6 +591,25 @@ mod tests {
             headline(&object)
                 .ends_with("does not exist; `walpost check` prints the command that helps")
         );
+    }
+
+    #[test]
+    fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
+        let mut lost = facts();
+        lost.slot = None;
+        let stop = check_health(&lost, &names()).expect_err("the slot is missing");
+        let mut seen = Seen {
+            object: object(&names(), Some(&lost), None, None),
+            facts: Some(lost),
+            sizes: None,
+        };
+        seen.object.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
+        seen.object.last_error = Some(format!("{stop}. At stake: 2 rows"));
+        seen.show_stop(&stop, false);
+        let text = format!("{}\n{}", headline(&seen.object), table(&seen).trim_fmt());
+        assert_eq!(text.matches("is missing").count(), 1, "{text}");
+        assert!(text.contains("runs, but does not read the slot"), "{text}");
+        assert!(!text.contains("walpost recover"), "{text}");
     }
 
     #[test]

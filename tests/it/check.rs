@@ -658,3 +658,19 @@ fn settings_of_the_server_are_judged_on_every_version() {
         "{failover}"
     );
 }
+
+#[test]
+fn open_dead_letters_are_named_and_an_ignored_event_is_no_failure() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let _run = scene.started(&walpost);
+    scene.insert_row(&[("aggregate_type", "'no topic'")]);
+    scene.wait_confirmed(60);
+    let open = ["1 event is not published", "walpost dead-letters list"];
+    walpost.command(&["check"]).expect(3, &open);
+    walpost.command(&["status"]).expect(0, &open);
+    let ignore = ["dead-letters", "ignore", "--all", "--reason", "a test"];
+    walpost.command(&ignore).expect(0, &[]);
+    let passes = walpost.command(&["check", "--all"]);
+    passes.expect(0, &["no open dead letter"]);
+}

@@ -1,6 +1,6 @@
 //! What the rows at hand become, and so which topics there must be.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use crate::core::{
     pgoutput::Tuple,
@@ -26,6 +26,8 @@ pub struct AtHand {
     pub more: bool,
     /// Tables without a row, whose topics depend on the row.
     pub unknown: Vec<Unknown>,
+    /// Table and id of events that an operator gave up. Their rows ask for nothing any more.
+    pub ignored: HashSet<(String, String)>,
 }
 
 /// An example of a topic that a table will need.
@@ -148,12 +150,16 @@ impl AtHand {
 impl Tried {
     /// Maps a row; without a time of its own it has that of `now`.
     pub fn row(&mut self, shape: &Shape, tuple: Tuple<'_>, now: PgTime, at_hand: &mut AtHand) {
-        self.rows += 1;
         let row = OutboxRow::new(shape, tuple);
         let event = row.as_ref().ok().and_then(OutboxRow::event_id);
         let event = event.map_or("without id".into(), |id| {
             String::from_utf8_lossy(id).into_owned()
         });
+        let table = shape.mapping.table.to_string();
+        if at_hand.ignored.contains(&(table, event.clone())) {
+            return;
+        }
+        self.rows += 1;
         let nowhere = Position {
             commit: Lsn::ZERO,
             ordinal: 0,

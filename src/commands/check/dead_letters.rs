@@ -1,0 +1,47 @@
+//! The slot's dead letters: events that are not published, although nothing else may be wrong.
+
+use tokio_postgres::{Client, types::Type};
+
+use super::{finding::Findings, rows::AtHand, within};
+use crate::{
+    commands::status::unpublished,
+    dead_letters::operator::count,
+    postgres::{letter_status::IGNORED, schema, slot::SlotFacts},
+};
+
+/// The newest ignored events that are looked up. Only the newest rows of a table are sampled.
+const MOST_IGNORED: i64 = 10_000;
+
+/// Warns of open dead letters, and keeps ignored events out of the sampled rows. A role that may not
+/// read dead letters has a finding of its own, so errors end this check silently.
+pub async fn check(
+    client: &Client,
+    slot: &str,
+    facts: &SlotFacts,
+    at_hand: &mut AtHand,
+    findings: &mut Findings,
+) {
+    if facts.schema_version != Some(schema::VERSION) {
+        return;
+    }
+    let Ok(Some(counted)) = within(count(client, slot, &[])).await else {
+        return;
+    };
+    let id = "dead_letters.open";
+    match unpublished(&counted.letters) {
+        None => findings.pass(id, slot, format!("slot {slot}: no open dead letter")),
+        Some(events) => {
+            let message = format!("slot {slot} has open dead letters: {events}");
+            let fix = "`walpost dead-letters list` shows the causes; repair them and replay, or ignore the events";
+            findings.warn(id, slot, message, fix);
+        }
+    }
+    let text = format!(
+        "SELECT outbox, event_id FROM walpost.dead_letter WHERE slot = $1 AND {IGNORED} AND event_id IS NOT NULL
+         ORDER BY id DESC LIMIT {MOST_IGNORED}"
+    );
+    let ignored = within(client.query_typed(&text, &[(&slot, Type::TEXT)])).await;
+    for row in ignored.unwrap_or_default() {
+        at_hand.ignored.insert((row.get(0), row.get(1)));
+    }
+}
