@@ -26,6 +26,7 @@ macro_rules! pages {
 
 pages! {
     Install "install",
+    Guarantees "guarantees",
     AnyTable "any-table",
     Records "records",
     Configuration "configuration",
