@@ -32,6 +32,15 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     if rest.is_empty() { Ok(text) } else { Err(text) }
 }
 
+/// Resolves a relative path of a configuration file in `folder`, unless it exists in the working
+/// directory: installations rely on that.
+pub fn locate(path: &str, folder: &Path) -> String {
+    if path.is_empty() || Path::new(path).exists() {
+        return path.to_owned();
+    }
+    folder.join(path).to_string_lossy().into_owned()
+}
+
 /// Returns the first line without its end, which is LF, CRLF or CR.
 pub fn first_line(text: &str) -> &str {
     text.split(['\r', '\n']).next().unwrap_or_default()

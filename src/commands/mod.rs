@@ -95,6 +95,7 @@ impl Names {
 impl ConnInfo {
     pub fn resolve(postgres: &Postgres, env: &Env) -> Result<ConnInfo, Stop> {
         let file = postgres.password_file.clone();
-        ConnInfo::new(postgres.url.as_ref(), file, postgres.receive_timeout, env)
+        let (url, folder) = (postgres.url.as_ref(), &postgres.url_folder);
+        ConnInfo::with_folder(url, folder, file, postgres.receive_timeout, env)
     }
 }

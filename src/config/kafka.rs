@@ -1,7 +1,15 @@
-//! Which of the user's librdkafka properties would break the promise that a confirmed row is in
-//! Kafka, in order. Those are refused here, before anything is connected.
+//! The user's librdkafka properties. Those that would break the promise that a confirmed row is in
+//! Kafka, in order, are refused when the configuration is read. Those that only keep a client from
+//! working are refused when one is needed, so `status` works without Kafka's login.
 
-use std::{collections::HashMap, path::PathBuf};
+pub(super) mod brokers;
+mod java;
+mod login;
+
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context as _;
 use tracing::warn;
@@ -10,7 +18,7 @@ use super::{Kafka, Problem};
 use crate::{
     core::send::partitioner::Partitioner,
     error::{Exit, Stop},
-    stop,
+    stop, text_file,
 };
 
 /// Java's default: producers of other services and we agree on a key's partition.
@@ -30,13 +38,16 @@ pub fn largest_record(kafka: &Kafka) -> u64 {
 /// of what is allowed but unwise, so call it once per process and keep the answer.
 pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     refuse(kafka).map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
-    let mut settings: Vec<_> = kafka
-        .properties
-        .iter()
-        .map(|(name, value)| (canonical(name).to_owned(), value.clone()))
-        .collect();
-    if !settings.iter().any(|(name, _)| name == "compression.type") {
-        settings.push(("compression.type".into(), "lz4".into()));
+    let all = Properties::of(kafka);
+    let mut settings = client_settings(kafka, &all)?;
+    // Event Hubs refuses lz4 in every tier.
+    let compression = if brokers::is_event_hubs(&kafka.brokers) {
+        "none"
+    } else {
+        "lz4"
+    };
+    if all.get("compression.type").is_none() {
+        settings.push(("compression.type".into(), compression.into()));
     }
     for (_, warning) in unwise(kafka) {
         warn!("{warning}");
@@ -46,9 +57,15 @@ pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
 
 /// The same for a consumer.
 pub fn consumer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
-    let names = kafka.properties.keys().chain(kafka.property_files.keys());
-    for name in names {
-        let why = match canonical(name) {
+    let all = Properties::of(kafka);
+    for (name, value) in &all.0 {
+        let why = match name.as_str() {
+            "group.protocol" if value == "consumer" => {
+                "walpost assigns partitions with cooperative-sticky, which needs the classic protocol"
+            }
+            "isolation.level" if value == "read_uncommitted" => {
+                "events of aborted Kafka transactions would be applied"
+            }
             "auto.offset.reset" => {
                 "consumer.from says where the first start begins, and no later one may skip events"
             }
@@ -66,16 +83,94 @@ pub fn consumer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
             "kafka.properties.{name}: cannot be set for `walpost consume`: {why}; leave it out"
         ));
     }
-    let properties = kafka.properties.iter();
-    Ok(properties
-        .map(|(name, value)| (canonical(name).to_owned(), value.clone()))
-        .collect())
+    client_settings(kafka, &all)
+}
+
+/// Refuses what no client can work with, and returns the properties that are not in files.
+fn client_settings(kafka: &Kafka, all: &Properties) -> Result<Vec<(String, String)>, Stop> {
+    let java = java::objections(all);
+    let objection = (!java.is_empty())
+        .then(|| java.join(". "))
+        .or_else(|| match all.protocol() {
+            Properties::UNREADABLE => None,
+            protocol => brokers::objection(&kafka.brokers, protocol),
+        })
+        .or_else(|| login::objection(all));
+    if let Some(objection) = objection {
+        return Err(stop!(Exit::Usage, "{objection}"));
+    }
+    let mut settings: Vec<_> = kafka
+        .properties
+        .iter()
+        .map(|(n, v)| spelled(n, v))
+        .collect();
+    // Azure drops a connection that is idle for 240 s without telling the client.
+    if brokers::is_event_hubs(&kafka.brokers) && all.get("connections.max.idle.ms").is_none() {
+        settings.push(("connections.max.idle.ms".into(), "230000".into()));
+    }
+    Ok(settings)
+}
+
+/// Names a probable cause of a refused login that the broker cannot see, such as a blank after the
+/// password. Reads the files of secrets.
+pub fn login_hint(kafka: &Kafka) -> Option<String> {
+    login::hint(&Properties::of(kafka))
+}
+
+/// The properties of both tables by their canonical names, with what their files hold now.
+struct Properties(Vec<(String, String)>);
+
+impl Properties {
+    /// The value of a property whose file cannot be read. No real one has a zero byte.
+    const UNREADABLE: &str = "\0";
+
+    fn of(kafka: &Kafka) -> Properties {
+        let values = kafka
+            .properties
+            .iter()
+            .map(|(name, value)| spelled(name, value));
+        let files = kafka.property_files.iter().map(|(name, file)| {
+            read_property_file(name, file)
+                .unwrap_or_else(|_| (canonical(name).into(), Self::UNREADABLE.into()))
+        });
+        Properties(values.chain(files).collect())
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        let found = self.0.iter().find(|(known, _)| known == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    fn protocol(&self) -> &str {
+        let protocol = self
+            .get("security.protocol")
+            .filter(|value| !value.is_empty());
+        protocol.unwrap_or("plaintext")
+    }
+}
+
+/// Returns the canonical name, and the value as librdkafka spells it if it is an enumerated one.
+fn spelled(name: &str, value: &str) -> (String, String) {
+    let name = canonical(name);
+    let value = match name {
+        "sasl.mechanism" => value.trim().to_ascii_uppercase(),
+        "acks"
+        | "compression.type"
+        | "group.protocol"
+        | "isolation.level"
+        | "partitioner"
+        | "sasl.oauthbearer.method"
+        | "security.protocol"
+        | "ssl.endpoint.identification.algorithm" => value.trim().to_ascii_lowercase(),
+        _ => value.to_owned(),
+    };
+    (name.to_owned(), value)
 }
 
 /// Properties that are allowed, and what speaks against them.
 pub fn unwise(kafka: &Kafka) -> Vec<(&str, String)> {
     let warning = |(name, value): (&'_ String, &String)| match canonical(name) {
-        "partitioner" if value != PARTITIONER => Some(format!(
+        "partitioner" if !value.trim().eq_ignore_ascii_case(PARTITIONER) => Some(format!(
             "kafka.properties: partitioner = {value}: keys go to other partitions than with the Java client"
         )),
         "allow.auto.create.topics" if !is_false(value) => Some(format!(
@@ -102,8 +197,8 @@ pub(super) fn refuse(kafka: &Kafka) -> Result<(), Problem> {
     let mut set = HashMap::new();
     for (table, name, value) in values.chain(files) {
         let path = format!("kafka.{table}.{name}");
-        let name = canonical(name);
-        if let Some(why) = objection(name, value) {
+        let (name, value) = spelled(name, value);
+        if let Some(why) = objection(&name, &value) {
             return Err(Problem::new(path, why));
         }
         if let Some(first) = set.insert(name, path.clone()) {
@@ -117,18 +212,20 @@ pub(super) fn refuse(kafka: &Kafka) -> Result<(), Problem> {
 /// The properties whose values are in files, as the files are now. A line's end behind a value is
 /// not part of it.
 pub fn read_property_files(kafka: &Kafka) -> anyhow::Result<Vec<(String, String)>> {
-    let read = |(name, file): (&String, &PathBuf)| {
-        let text = std::fs::read_to_string(file)
-            .with_context(|| format!("read kafka.property_files.{name} from {}", file.display()))?;
-        let text = text.trim_end_matches(['\r', '\n']);
-        anyhow::ensure!(
-            !text.is_empty(),
-            "kafka.property_files.{name}: {} is empty",
-            file.display()
-        );
-        Ok((canonical(name).to_owned(), text.to_owned()))
-    };
+    let read = |(name, file): (&String, &PathBuf)| read_property_file(name, file);
     kafka.property_files.iter().map(read).collect()
+}
+
+fn read_property_file(name: &str, file: &Path) -> anyhow::Result<(String, String)> {
+    let text = text_file::read(file)
+        .with_context(|| format!("read kafka.property_files.{name} from {}", file.display()))?;
+    let text = text.trim_end_matches(['\r', '\n']);
+    anyhow::ensure!(
+        !text.is_empty(),
+        "kafka.property_files.{name}: {} is empty",
+        file.display()
+    );
+    Ok(spelled(name, text))
 }
 
 /// One name for each property. librdkafka has several for some, and the value that it is given last
@@ -333,6 +430,83 @@ mod tests {
             error.contains("kafka.properties.sasl.mechanisms"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn enumerated_values_have_any_letter_case() {
+        for (name, typed, passed) in [
+            ("acks", "ALL", "all"),
+            ("partitioner", "Murmur2", "murmur2"),
+            ("sasl.mechanism", "scram-sha-512 ", "SCRAM-SHA-512"),
+            ("client.id", "Shop", "Shop"),
+        ] {
+            let settings = producer_settings(&kafka(name, typed)).unwrap();
+            assert_eq!(settings[0], (name.into(), passed.into()));
+        }
+        assert!(producer_settings(&kafka("partitioner", "RANDOM")).is_err());
+    }
+
+    #[test]
+    fn what_no_client_can_use_is_refused_only_when_one_is_needed() {
+        let prefixed = Kafka {
+            brokers: "SASL_SSL://a:1".into(),
+            ..Kafka::default()
+        };
+        let mut token = kafka("security.protocol", "SASL_SSL");
+        token
+            .properties
+            .insert("sasl.mechanisms".into(), "oauthbearer".into());
+        for kafka in [prefixed, token, kafka("sasl.jaas.config", "x")] {
+            assert!(refuse(&kafka).is_ok());
+            assert_eq!(producer_settings(&kafka).unwrap_err().exit, Exit::Usage);
+            assert_eq!(consumer_settings(&kafka).unwrap_err().exit, Exit::Usage);
+        }
+    }
+
+    #[test]
+    fn a_consumer_keeps_its_group_protocol_and_reads_only_what_is_committed() {
+        for (name, good, bad) in [
+            ("group.protocol", "classic", "Consumer"),
+            ("isolation.level", "read_committed", "READ_UNCOMMITTED"),
+        ] {
+            assert!(consumer_settings(&kafka(name, good)).is_ok());
+            let stop = consumer_settings(&kafka(name, bad)).unwrap_err();
+            assert!(stop.exit == Exit::Usage && stop.to_string().contains(name));
+        }
+    }
+
+    #[test]
+    fn event_hubs_get_no_compression_and_no_idle_connections() {
+        let mut hubs = Kafka {
+            brokers: "shop.servicebus.windows.net:9093".into(),
+            ..Kafka::default()
+        };
+        let idle = ("connections.max.idle.ms".to_owned(), "230000".to_owned());
+        let none = ("compression.type".into(), "none".into());
+        assert_eq!(producer_settings(&hubs).unwrap(), [idle.clone(), none]);
+        assert_eq!(consumer_settings(&hubs).unwrap(), [idle]);
+        let own = [
+            ("compression.type", "gzip"),
+            ("connections.max.idle.ms", "9"),
+        ];
+        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        hubs.properties = own.clone().into();
+        assert_eq!(producer_settings(&hubs).unwrap(), own);
+    }
+
+    #[test]
+    fn a_secret_loses_its_byte_order_mark_and_its_blank_is_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let kafka = Kafka {
+            property_files: [("sasl.password".into(), file.path().into())].into(),
+            ..Kafka::default()
+        };
+        std::fs::write(&file, "\u{feff}secret\r\n").unwrap();
+        assert_eq!(read_property_files(&kafka).unwrap()[0].1, "secret");
+        assert_eq!(login_hint(&kafka), None);
+        std::fs::write(&file, "secret \n").unwrap();
+        let hint = "the value of sasl.password ends with a blank";
+        assert_eq!(login_hint(&kafka).as_deref(), Some(hint));
     }
 
     #[test]

@@ -15,15 +15,27 @@ use toml::{
 use super::{
     Config, Problem,
     origins::settings,
-    variables::{OUTSIDE, PREFIX, Variable, variables},
+    paths, spelling,
+    variables::{LISTS, OUTSIDE, PREFIX, Variable, variables},
 };
 use crate::{
     env::{Env, Setting},
     error::{Exit, Stop},
-    stop,
+    stop, text_file,
 };
 
 const DEFAULT_FILE: &str = "walpost.toml";
+
+/// The tables that come once.
+const SECTIONS: [&str; 7] = [
+    "postgres",
+    "kafka",
+    "delivery",
+    "dead_letters",
+    "wal",
+    "cleanup",
+    "http",
+];
 
 /// Reads `file`, or `./walpost.toml` if present, and lays the environment over it; and where each value came
 /// from. Every error is `Exit::Usage` and names the place: `file:line:column` or a variable.
@@ -55,16 +67,15 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
             ));
         }
     };
-    match std::str::from_utf8(&bytes) {
+    match text_file::decode(&bytes) {
         Ok(text) => read(
             &Source {
                 name: name.to_string(),
-                text,
+                text: &text,
             },
             env,
         ),
-        Err(error) => {
-            let good = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
+        Err(good) => {
             let source = Source {
                 name: name.to_string(),
                 text: &good,
@@ -123,11 +134,16 @@ impl Source<'_> {
 }
 
 fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
-    let file = DeTable::parse(source.text).map_err(|error| {
+    let mut file = DeTable::parse(source.text).map_err(|error| {
         let offset = error.span().map_or(source.text.len(), |span| span.start);
         stop!(Exit::Usage, "{}: {}", source.place(offset), error.message())
     })?;
+    check_headers(file.get_ref(), source)?;
+    let folder = Path::new(&source.name).parent().unwrap_or(Path::new(""));
+    paths::resolve(file.get_mut(), "", folder);
     let mut variables = variables(env, file.get_ref())?;
+    // The places of values that serde refused for their spelling alone, each with its message.
+    let mut misspelt: Vec<(Vec<String>, String)> = Vec::new();
     loop {
         let mut root = file.clone();
         for variable in &variables {
@@ -135,10 +151,13 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
                 .lay(root.get_mut())
                 .map_err(|why| stop!(Exit::Usage, "{}: {why}", variable.name))?;
         }
-        let origins = root.clone();
+        for (path, message) in &misspelt {
+            spelling::correct(root.get_mut(), path, message);
+        }
+        let mut origins = root.clone();
         let error =
             match serde_path_to_error::deserialize::<_, Config>(toml::Deserializer::from(root)) {
-                Ok(config) => {
+                Ok(mut config) => {
                     let place = |problem| {
                         stop!(
                             Exit::Usage,
@@ -147,6 +166,12 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
                         )
                     };
                     config.check().map_err(place)?;
+                    if !variables
+                        .iter()
+                        .any(|variable| variable.path == ["postgres", "url"])
+                    {
+                        config.postgres.url_folder = folder.to_owned();
+                    }
                     let settings = settings(origins.get_ref(), source, &variables);
                     return Ok((config, settings));
                 }
@@ -155,6 +180,11 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
         let path: Vec<String> = error.path().iter().filter_map(segment).collect();
         let span = error.inner().span();
         let message = error.inner().message();
+        let is_new = misspelt.iter().all(|(known, _)| *known != path);
+        if is_new && spelling::correct(origins.get_mut(), &path, message) {
+            misspelt.push((path, message.to_owned()));
+            continue;
+        }
         let from_file = span.clone().is_some_and(|span| span != OUTSIDE);
         let Some(variable) = variables
             .iter_mut()
@@ -199,6 +229,25 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
     }
 }
 
+/// Refuses `[outbox]` for `[[outbox]]`, and the reverse, which serde reports as a wrong type.
+fn check_headers(file: &DeTable, source: &Source) -> Result<(), Stop> {
+    for (key, value) in file.iter() {
+        let name = key.get_ref().as_ref();
+        let why = match (LISTS.contains(&name), value.get_ref()) {
+            (true, DeValue::Table(_)) => {
+                format!("write `[[{name}]]` with double brackets, as there can be several")
+            }
+            (false, DeValue::Array(_)) if SECTIONS.contains(&name) => {
+                format!("write `[{name}]` with single brackets, as there is only one")
+            }
+            _ => continue,
+        };
+        let place = source.place(key.span().start);
+        return Err(stop!(Exit::Usage, "{place}: {name}: {why}"));
+    }
+    Ok(())
+}
+
 fn segment(segment: &Segment) -> Option<String> {
     match segment {
         Segment::Seq { index } => Some(index.to_string()),
@@ -228,7 +277,7 @@ fn nearest(message: &str) -> Option<&str> {
     let unknown = message
         .strip_prefix("unknown field `")
         .or_else(|| message.strip_prefix("unknown variant `"))?;
-    let unknown = unknown.split('`').next()?;
+    let unknown = unknown.split('`').next()?.to_ascii_lowercase();
     let alike = |name: &str| strsim::jaro(&unknown.replace('_', "-"), &name.replace('_', "-"));
     let best = candidates(message).max_by(|a, b| alike(a).total_cmp(&alike(b)))?;
     (alike(best) > 0.7).then_some(best)

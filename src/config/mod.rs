@@ -10,6 +10,8 @@ mod limits;
 mod mapping;
 mod origins;
 pub mod outbox;
+mod paths;
+mod spelling;
 mod units;
 mod variables;
 
@@ -66,6 +68,9 @@ pub struct Postgres {
     /// libpq connection string or URL. Falls back to `DATABASE_URL`, then to `PG*` alone.
     #[serde(deserialize_with = "units::secret_or_empty")]
     pub url: Option<Secret>,
+    /// The folder of the configuration file if `url` is from there, for the relative paths in it.
+    #[serde(skip)]
+    pub url_folder: PathBuf,
     /// Lower case, digits, underscore; at most 63.
     pub slot: String,
     pub publication: String,
@@ -89,6 +94,7 @@ impl Default for Postgres {
     fn default() -> Self {
         Postgres {
             url: None,
+            url_folder: PathBuf::new(),
             slot: "walpost".into(),
             publication: "walpost".into(),
             failover_slot: false,
@@ -103,7 +109,8 @@ impl Default for Postgres {
 #[derive(Clone, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Kafka {
-    /// `host:port`, comma-separated. Falls back to `KAFKA_BROKERS`.
+    /// `host:port`, comma-separated; the file may have an array. Falls back to `KAFKA_BROKERS`.
+    #[serde(deserialize_with = "kafka::brokers::deserialize")]
     pub brokers: String,
     /// librdkafka producer properties, passed on.
     #[serde(deserialize_with = "units::properties")]

@@ -19,7 +19,7 @@ pub const PREFIX: &str = "WALPOST_";
 /// Names without `__` that the command line reads.
 const FLAGS: [&str; 3] = ["WALPOST_CONFIG", "WALPOST_LOG_LEVEL", "WALPOST_LOG_FORMAT"];
 /// Sections that come several times.
-const LISTS: [&str; 2] = ["outbox", "consumer"];
+pub const LISTS: [&str; 2] = ["outbox", "consumer"];
 /// The place of what a variable put into the tree.
 pub const OUTSIDE: Range<usize> = usize::MAX..usize::MAX;
 

@@ -2,11 +2,16 @@
 
 use anyhow::anyhow;
 use rdkafka::{
+    ClientConfig,
     error::KafkaError,
     types::{RDKafkaConfRes, RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use crate::core::send::fault::{Code, spelled};
+use crate::{
+    core::send::fault::{Code, spelled},
+    error::{Exit, Stop},
+    stop,
+};
 
 impl From<Native> for Code {
     fn from(code: Native) -> Code {
@@ -42,17 +47,48 @@ pub fn code_name(code: impl Into<Code>) -> String {
     }
 }
 
-/// Why there is no producer. librdkafka's own text repeats the value of a property, which may be a
-/// secret under a misspelt name.
+/// How those of librdkafka's reasons begin that repeat no value, or only a number or a word that
+/// the library knows.
+const WITHOUT_SECRET: [&str; 4] = [
+    "Configuration property ",
+    "Expected bool value ",
+    "Property ",
+    "Unsupported value ",
+];
+
+/// Says why there is no client. The error's own text repeats the value of a property, which may be
+/// a secret under a misspelt name.
 pub fn no_producer(error: KafkaError) -> anyhow::Error {
-    match error {
-        KafkaError::ClientConfig(RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN, _, name, _) => {
-            anyhow!("{name}: librdkafka has no such property")
-        }
-        KafkaError::ClientConfig(_, _, name, _) => {
-            anyhow!("{name}: librdkafka doesn't accept this value")
-        }
-        other => other.into(),
+    let KafkaError::ClientConfig(result, reason, name, _) = error else {
+        return error.into();
+    };
+    if result == RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN {
+        let hint = if name.contains(char::is_uppercase) {
+            "; names are in lower case"
+        } else {
+            ""
+        };
+        return anyhow!("{name}: librdkafka has no such property{hint}");
+    }
+    let reason = if WITHOUT_SECRET.iter().any(|start| reason.starts_with(start)) {
+        reason.trim_end()
+    } else if name == "compression.type" {
+        "write none, gzip, snappy, lz4 or zstd"
+    } else {
+        "see its CONFIGURATION.md for the valid ones"
+    };
+    anyhow!("{name}: librdkafka doesn't accept this value: {reason}")
+}
+
+/// Refuses a property that librdkafka doesn't take, without making a client. Waiting cannot help.
+pub fn check_properties(settings: &ClientConfig) -> Result<(), Stop> {
+    match settings.create_native_config() {
+        Ok(_) => Ok(()),
+        Err(error) => Err(stop!(
+            Exit::Usage,
+            "kafka.properties: {}",
+            no_producer(error)
+        )),
     }
 }
 
@@ -116,7 +152,10 @@ mod tests {
         );
         assert_eq!(
             refused("compression.type", "hunter2"),
-            "compression.type: librdkafka doesn't accept this value"
+            "compression.type: librdkafka doesn't accept this value: write none, gzip, snappy, lz4 or zstd"
         );
+        assert!(!refused("debug", "broker,hunter2").contains("hunter2"));
+        assert!(refused("message.max.bytes", "5").ends_with("1000..1000000000"));
+        assert!(refused("check.crcs", "hunter2").ends_with("true or false"));
     }
 }

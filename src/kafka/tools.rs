@@ -1,6 +1,11 @@
 //! The commands of Kafka's own tools that repair what is wrong with topics and rights.
 
-use crate::{config::Kafka, core::send::lane::TopicState};
+use std::collections::BTreeSet;
+
+use crate::{
+    config::{Config, Kafka, Outbox},
+    core::send::lane::TopicState,
+};
 
 /// For one cluster.
 pub struct Tools {
@@ -82,6 +87,15 @@ impl Tools {
         ))
     }
 
+    /// Returns the commands that let the login write to every topic that the configuration can name.
+    pub fn allow_all(&self, config: &Config) -> String {
+        let mut resources: BTreeSet<_> = config.outbox.iter().map(topics_of).collect();
+        let copies = &config.dead_letters.topic;
+        resources.extend((!copies.is_empty()).then(|| copies.clone()));
+        let commands: Vec<_> = resources.iter().map(|topics| self.allow(topics)).collect();
+        commands.join("; ")
+    }
+
     pub fn allow_idempotence(&self) -> String {
         self.acl("--operation IdempotentWrite --cluster")
     }
@@ -94,9 +108,37 @@ impl Tools {
     }
 }
 
+/// Returns what follows `--topic`: the name, the prefix of the template, or a placeholder.
+fn topics_of(outbox: &Outbox) -> String {
+    let is_routed = !outbox.topic_column.is_empty() || !outbox.topic_regex.is_empty();
+    match outbox.topic.split_once('{') {
+        _ if is_routed => "TOPIC".into(),
+        None => outbox.topic.clone(),
+        Some(("", _)) => "TOPIC".into(),
+        Some((prefix, _)) => format!("{prefix} --resource-pattern-type prefixed"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_login_without_rights_is_allowed_all_configured_topics() {
+        let text = "[[outbox]]\ntable = 'a'\n[[outbox]]\ntable = 'b'\ntopic = 'bills'\n\
+                    [[outbox]]\ntable = 'c'\ntopic_column = 'to'\n[dead_letters]\ntopic = 'dlq'";
+        let config: Config = toml::from_str(text).unwrap();
+        let commands = Tools::new(&config.kafka, 3).allow_all(&config);
+        let topics = commands.split("; ").map(|command| {
+            assert!(command.contains("--operation Write"), "{command}");
+            command.split_once("--topic ").unwrap().1
+        });
+        let prefixed = "outbox.event. --resource-pattern-type prefixed";
+        assert_eq!(
+            topics.collect::<Vec<_>>(),
+            ["TOPIC", "bills", "dlq", prefixed]
+        );
+    }
 
     #[test]
     fn commands_are_for_this_cluster_and_this_login() {

@@ -4,6 +4,7 @@
 //! `tokio_postgres::Config` reads no file and no variable and knows four of the six `sslmode`s,
 //! so it only gets the result.
 
+mod drivers;
 mod host;
 mod keywords;
 mod password;
@@ -91,7 +92,19 @@ impl ConnInfo {
         receive_timeout: Duration,
         env: &Env,
     ) -> Result<ConnInfo, Stop> {
-        let given = Parameters::collect(url, env)?;
+        ConnInfo::with_folder(url, Path::new(""), password_file, receive_timeout, env)
+    }
+
+    /// As `new`, for a `url` from a configuration file in `folder`: its relative paths may be there.
+    pub fn with_folder(
+        url: Option<&Secret>,
+        folder: &Path,
+        password_file: Option<PathBuf>,
+        receive_timeout: Duration,
+        env: &Env,
+    ) -> Result<ConnInfo, Stop> {
+        let mut given = Parameters::collect(url, env)?;
+        given.locate_files(folder);
         let home = env
             .filled("HOME")?
             .map(|home| Path::new(home).join(".postgresql"));
@@ -176,15 +189,12 @@ impl ConnInfo {
         self.passwords.find(host, &self.database, &self.user)
     }
 
-    /// What every start-up packet carries besides the user: database, the user's `options`, and
-    /// what we pin, which wins over them.
+    /// The start-up parameters of a replication connection besides the user. What we pin is there
+    /// twice, because some proxies forward only `options` (Neon's), and others all but `options`.
     pub fn startup_parameters(&self) -> Vec<(String, String)> {
-        let database = ("database", self.database.as_str());
-        let options = self
-            .options
-            .iter()
-            .map(|options| ("options", options.as_str()));
-        let all = [database].into_iter().chain(options).chain(PINNED);
+        let options = self.options_with(PINNED.iter());
+        let own = [("database", self.database.as_str()), ("options", &options)];
+        let all = own.into_iter().chain(PINNED);
         all.map(|(name, value)| (name.to_string(), value.to_string()))
             .collect()
     }
@@ -209,21 +219,21 @@ impl ConnInfo {
     }
 
     /// The same as command-line options, for tokio_postgres, whose start-up packet takes nothing
-    /// else. It sends the encoding itself.
+    /// else.
     pub(super) fn startup_options(&self) -> String {
         let is_left_out = |name| match name {
-            "client_encoding" => true,
+            "client_encoding" => false,
             "TimeZone" if self.keeps_time_zone => true,
             _ => self.calls_functions,
         };
-        let pinned = PINNED.iter().filter(|(name, _)| !is_left_out(*name));
+        self.options_with(PINNED.iter().filter(|(name, _)| !is_left_out(*name)))
+    }
+
+    /// Appends settings to the user's `options`; of two with one name the later one wins.
+    fn options_with<'p>(&self, pinned: impl Iterator<Item = &'p (&'p str, &'p str)>) -> String {
         let pinned = pinned.map(|(name, value)| format!("-c {name}={value}"));
-        self.options
-            .iter()
-            .cloned()
-            .chain(pinned)
-            .collect::<Vec<_>>()
-            .join(" ")
+        let all: Vec<_> = self.options.iter().cloned().chain(pinned).collect();
+        all.join(" ")
     }
 
     /// Whether this process has not logged in anywhere yet: a refused login is then a typing error.

@@ -715,6 +715,106 @@ fn root_trusts_only_its_own_file_and_that_of_the_user_of_sudo() {
 }
 
 #[test]
+fn enumerated_values_have_any_letter_case() {
+    let text = "[[outbox]]\ntable = \"T\"\nformat = \"CloudEvents\"\non_poison = \"SKIP\"\nmessages = \"true\"";
+    let env = [
+        ("WALPOST_CLEANUP__MODE", "Delete"),
+        ("WALPOST_POSTGRES__FAILOVER_SLOT", "True"),
+    ];
+    let config = parse(text, &env).unwrap();
+    let outbox = &config.outbox[0];
+    assert_eq!(
+        (outbox.on_poison, outbox.table.name.as_str()),
+        (OnPoison::Skip, "T")
+    );
+    assert_ne!(outbox.format, Format::Raw);
+    assert_eq!(config.cleanup.mode, crate::config::Mode::Delete);
+    assert!(outbox.messages && config.postgres.failover_slot);
+    assert!(bad("[Postgres]", &[]).ends_with("did you mean `postgres`?"));
+}
+
+#[test]
+fn brokers_are_a_text_or_an_array_and_hold_no_login() {
+    for list in [r#"["a:1", "b:2"]"#, r#"" a:1 , b:2,""#, r#""a:1;b:2""#] {
+        let config = good(&format!("[kafka]\nbrokers = {list}"), &[]);
+        assert_eq!(config.kafka.brokers, "a:1,b:2");
+        let config = good("", &[("WALPOST_KAFKA__BROKERS", list)]);
+        assert_eq!(config.kafka.brokers, "a:1,b:2");
+    }
+    for list in ["u:hunter2@a:1", "Endpoint=sb://a/;SharedAccessKey=hunter2"] {
+        let error = bad(OUTBOX, &[("KAFKA_BROKERS", list)]);
+        assert!(
+            error.contains("sasl.password") && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn wrong_brackets_are_named() {
+    assert_eq!(
+        bad("[outbox]\ntable = \"t\"", &[]),
+        "walpost.toml:1:2: outbox: write `[[outbox]]` with double brackets, as there can be several"
+    );
+    assert!(bad("[[kafka]]", &[]).contains("write `[kafka]`"));
+}
+
+#[test]
+fn relative_paths_of_the_file_are_beside_it_unless_they_are_in_the_working_directory() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, beside) = (folder.path().join("a.toml"), |name| {
+        folder.path().join(name)
+    });
+    let text = r#"
+        [postgres]
+        url = "sslrootcert=root.crt"
+        password_file = "password"
+        [kafka.properties]
+        "ssl.ca.location" = "probe"
+        "ssl.key.location" = "tls/key.pem"
+        [kafka.property_files]
+        "sasl.password" = "kafka"
+        "sasl.username" = "Cargo.toml"
+        [http]
+        admin_token_file = "token"
+        [[consumer]]
+        name = "c"
+        topic = "t"
+        from = "earliest"
+        handler = "http"
+        url = "http://localhost/"
+        headers = { x_file = "text" }
+        header_files = { authorization = "bearer" }
+    "#;
+    fs::write(&file, format!("\u{feff}{text}")).unwrap();
+    let (config, _) = load(Some(&file), &Env::default()).unwrap();
+    assert_eq!(config.postgres.url_folder, folder.path());
+    assert_eq!(config.postgres.password_file, Some(beside("password")));
+    assert_eq!(config.http.admin_token_file, Some(beside("token")));
+    let (kafka, consumer) = (&config.kafka, &config.consumer[0]);
+    assert_eq!(kafka.properties["ssl.ca.location"], "probe");
+    assert_eq!(
+        Path::new(&kafka.properties["ssl.key.location"]),
+        beside("tls/key.pem")
+    );
+    assert_eq!(kafka.property_files["sasl.password"], beside("kafka"));
+    assert_eq!(
+        kafka.property_files["sasl.username"],
+        Path::new("Cargo.toml")
+    );
+    assert_eq!(consumer.header_files["authorization"], beside("bearer"));
+    assert_eq!(consumer.headers["x_file"], "text");
+
+    let env = [
+        ("WALPOST_POSTGRES__URL", "host=h"),
+        ("WALPOST_POSTGRES__PASSWORD_FILE", "password"),
+    ];
+    let (config, _) = load(Some(&file), &env.into_iter().collect()).unwrap();
+    assert_eq!(config.postgres.url_folder, Path::new(""));
+    assert_eq!(config.postgres.password_file, Some("password".into()));
+}
+
+#[test]
 fn secrets_are_not_shown() {
     let config = good(
         "[postgres]\nurl = \"postgres://u:hunter2@h/d\"\n[kafka.properties]\n\"sasl.password\" = \"hunter2\"",

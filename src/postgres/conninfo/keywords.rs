@@ -10,6 +10,7 @@ use crate::{
     env::{Env, Secret, Setting},
     error::{Exit, Stop},
     stop,
+    text_file::locate,
 };
 
 /// libpq's keyword and variable; "" where libpq has no variable. PGPASSWORD is not here: the
@@ -44,6 +45,12 @@ const KEYWORDS: [(&str, &str); 24] = [
 /// `options` can set anything.
 const SECRET: [&str; 3] = ["password", "sslpassword", "options"];
 
+/// Those that name a file.
+const FILES: [&str; 5] = ["passfile", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
+
+/// The source of the values of the configuration's string.
+const URL: &str = "postgres.url";
+
 /// Debian's place for the system's service file.
 const SYSCONFDIR: &str = "/etc/postgresql-common";
 
@@ -55,11 +62,7 @@ impl Parameters {
         let mut found = Parameters(BTreeMap::new());
         if let Some(url) = url {
             let shared = env.get("DATABASE_URL")? == Some(url.reveal());
-            let from = if shared {
-                "DATABASE_URL"
-            } else {
-                "postgres.url"
-            };
+            let from = if shared { "DATABASE_URL" } else { URL };
             let pairs =
                 string::parse(url.reveal()).map_err(|why| stop!(Exit::Usage, "{from}: {why}"))?;
             for (key, value) in pairs {
@@ -79,11 +82,13 @@ impl Parameters {
             }
         }
         for (key, variable) in KEYWORDS.iter().filter(|(_, variable)| !variable.is_empty()) {
-            if let Some(value) = env.filled(variable)? {
+            if let Some(value) = env.filled(variable)?
+                && !found.0.contains_key(key)
+            {
+                check_single(key, value).map_err(|why| stop!(Exit::Usage, "{variable}: {why}"))?;
                 found
                     .0
-                    .entry(key)
-                    .or_insert((value.to_string(), variable.to_string()));
+                    .insert(key, (value.to_string(), variable.to_string()));
             }
         }
         for (key, variable) in unsupported::variables() {
@@ -93,6 +98,16 @@ impl Parameters {
             }
         }
         Ok(found)
+    }
+
+    /// Resolves the relative paths of `postgres.url`, which is in a file in `folder`.
+    pub fn locate_files(&mut self, folder: &Path) {
+        for (key, (value, from)) in &mut self.0 {
+            let is_system = (*key, value.as_str()) == ("sslrootcert", "system");
+            if from == URL && FILES.contains(key) && !is_system {
+                *value = locate(value, folder);
+            }
+        }
     }
 
     /// What is set, and where; what may be a secret without its value.
@@ -114,13 +129,30 @@ impl Parameters {
     }
 
     pub fn wrong(&self, key: &str, why: String) -> Stop {
-        let from = self.0.get(key).map_or("postgres.url", |(_, from)| from);
+        let from = self.0.get(key).map_or(URL, |(_, from)| from);
         stop!(Exit::Usage, "{from}: {key}: {why}")
     }
 }
 
+/// Refuses a value that has swallowed other parameters, as in .NET's `host=db;password=secret`.
+/// Messages print such values, so this one is not shown.
+fn check_single(key: &str, value: &str) -> Result<(), String> {
+    let is_separator = |c: char| matches!(c, ';' | '&' | ',') || c.is_whitespace();
+    let is_list = value.ends_with(';') || (value.contains('=') && value.contains(is_separator));
+    // .NET's own keys, such as `Server`, are no keywords.
+    let is_foreign = value.contains(';') && KEYWORDS.iter().all(|(keyword, _)| *keyword != key);
+    if SECRET.contains(&key) || !(is_list || is_foreign || value.contains("://")) {
+        return Ok(());
+    }
+    Err(format!(
+        "the value of `{key}` holds further parameters; {}",
+        string::SEMICOLONS
+    ))
+}
+
 /// The keyword; `None` for one that we don't have and whose value changes nothing.
 fn known(key: &str, value: &str) -> Result<Option<&'static str>, String> {
+    check_single(key, value)?;
     if let Some((keyword, _)) = KEYWORDS.iter().find(|(keyword, _)| *keyword == key) {
         return Ok(Some(keyword));
     }

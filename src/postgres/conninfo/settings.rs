@@ -179,7 +179,7 @@ impl Tls {
             (Some(_), None) => {
                 return Err(given.wrong(
                     "sslcert",
-                    "a certificate without its key: set sslkey".into(),
+                    "a certificate without its key: set sslkey; the certificate of the server's authority is sslrootcert".into(),
                 ));
             }
             (None, _) => None,
@@ -201,8 +201,13 @@ pub fn channel_binding(given: &Parameters) -> Result<ChannelBinding, Stop> {
 }
 
 pub fn require_auth(given: &Parameters) -> Result<RequireAuth, Stop> {
-    RequireAuth::parse(given.get("require_auth").unwrap_or_default())
-        .map_err(|why| given.wrong("require_auth", why))
+    RequireAuth::parse(
+        &given
+            .get("require_auth")
+            .unwrap_or_default()
+            .to_ascii_lowercase(),
+    )
+    .map_err(|why| given.wrong("require_auth", why))
 }
 
 pub fn connect_timeout(given: &Parameters) -> Result<Option<Duration>, Stop> {
@@ -223,7 +228,7 @@ impl Parameters {
         let given = self.filled(key).unwrap_or(default);
         let found = words
             .iter()
-            .find(|(word, _)| *word == given)
+            .find(|(word, _)| word.eq_ignore_ascii_case(given.trim()))
             .map(|(_, value)| *value);
         found.ok_or_else(|| {
             let all: Vec<_> = words.iter().map(|(word, _)| *word).collect();

@@ -1,27 +1,46 @@
-//! libpq's two ways to write a connection: a URL, and `key=value` words.
+//! libpq's two ways to write a connection: a URL, and `key=value` words. The URL may be
+//! written for another driver.
 //! <https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-CONNSTRING>
 //!
 //! An error never repeats what it could not read: it may be a part of the password.
 
 use percent_encoding::percent_decode_str;
 
+use super::drivers::translate;
+
+pub type Pairs = Vec<(String, String)>;
+
+pub const SEMICOLONS: &str = "parameters are separated by blanks, not by semicolons or commas: write `host=HOST port=5432 dbname=DATABASE user=USER`, \
+    or a URL with `?` before its parameters and `&` between them";
+
 /// The parameters in the order of the string; a later one of the same name counts.
-pub fn parse(text: &str) -> Result<Vec<(String, String)>, String> {
+pub fn parse(text: &str) -> Result<Pairs, String> {
     let text = text.trim();
-    match text
-        .strip_prefix("postgresql://")
-        .or_else(|| text.strip_prefix("postgres://"))
-    {
-        Some(rest) => url(rest),
-        None if text.contains("://") => {
-            Err("a URL begins with postgres:// or postgresql://".into())
-        }
-        None => words(text),
+    let Some((scheme, rest)) = text
+        .split_once("://")
+        .filter(|(scheme, _)| !scheme.contains('='))
+    else {
+        let has_semicolons = text.contains(';');
+        let pairs = words(text).map_err(|why| {
+            if has_semicolons {
+                format!("{why}; {SEMICOLONS}")
+            } else {
+                why
+            }
+        })?;
+        return translate(pairs, false);
+    };
+    let scheme = scheme.to_ascii_lowercase();
+    let jdbc = scheme.strip_prefix("jdbc:");
+    // SQLAlchemy names its driver after a plus.
+    match jdbc.unwrap_or(&scheme).split('+').next() {
+        Some("postgres" | "postgresql" | "postgis") => translate(url(rest, jdbc.is_some())?, jdbc.is_some()),
+        _ => Err("a URL begins with postgres://, postgresql://, postgresql+DRIVER:// or jdbc:postgresql://".into()),
     }
 }
 
 /// What follows the scheme: `user:password@host:port,host:port/dbname?key=value&…`.
-fn url(text: &str) -> Result<Vec<(String, String)>, String> {
+fn url(text: &str, is_jdbc: bool) -> Result<Pairs, String> {
     const ENCODE: &str = "write `@` in a user or password as %40, `:` as %3A, `/` as %2F";
     let mut found = Vec::new();
     let mut put = |key: &str, value: &str| -> Result<(), String> {
@@ -69,18 +88,17 @@ fn url(text: &str) -> Result<Vec<(String, String)>, String> {
         let (key, value) = pair
             .split_once('=')
             .ok_or("a query parameter without `=`")?;
-        if value.contains('=') {
+        let value = if is_jdbc {
+            // JDBC decodes a value as a form's.
+            decode(&value.replace('+', " "))?
+        } else if value.contains('=') {
             return Err(format!(
                 "query parameter `{key}` has a second `=`; write it as %3D"
             ));
-        }
-        // JDBC's way to say it, which libpq takes too.
-        let (key, value) = if (key, value) == ("ssl", "true") {
-            ("sslmode", "require")
         } else {
-            (key, value)
+            decode(value)?
         };
-        found.push((decode(key)?, decode(value)?));
+        found.push((decode(key)?, value));
     }
     Ok(found)
 }
@@ -241,11 +259,54 @@ mod tests {
             ),
             (
                 "mysql://h/d",
-                "error: a URL begins with postgres:// or postgresql://",
+                "error: a URL begins with postgres://, postgresql://, postgresql+DRIVER:// or jdbc:postgresql://",
             ),
         ] {
             assert_eq!(shown(url), seen, "{url}");
         }
+    }
+
+    #[test]
+    fn urls_of_other_drivers() {
+        for (url, seen) in [
+            (
+                "jdbc:postgresql://a:1,b:2/d?user=u@x&password=p+q%2B==&currentSchema=s&ApplicationName=shop\
+                 &targetServerType=master&connectTimeout=3&reWriteBatchedInserts=true",
+                "host=a,b port=1,2 dbname=d user=u@x password=p q+== target_session_attrs=primary connect_timeout=3",
+            ),
+            (
+                "jdbc:postgresql://h/?ssl=true",
+                "host=h sslmode=verify-full",
+            ),
+            (
+                "jdbc:postgresql://h/?sslmode=require&ssl=true",
+                "host=h sslmode=require",
+            ),
+            (
+                "jdbc:postgresql://h/?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory",
+                "host=h sslmode=require",
+            ),
+            (
+                "postgresql+psycopg://u:p+q@h/d?application_name=x",
+                "user=u password=p+q host=h dbname=d",
+            ),
+            (
+                "PostgreSQL+asyncpg://h?ssl=verify-ca",
+                "host=h sslmode=verify-ca",
+            ),
+            (
+                "postgresql://h/d?schema=public&connection_limit=5&pool_timeout=2",
+                "host=h dbname=d",
+            ),
+            (
+                "postgresql://h?sslaccept=strict",
+                "host=h sslmode=verify-full sslrootcert=system",
+            ),
+            ("Host=h Password=a://b", "host=h password=a://b"),
+        ] {
+            assert_eq!(shown(url), seen, "{url}");
+        }
+        assert!(shown("postgresql://h?pgbouncer=true").contains("direct address"));
     }
 
     #[test]

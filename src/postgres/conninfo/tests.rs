@@ -183,8 +183,8 @@ fn variables_fill_what_the_string_leaves_out() {
 fn what_we_dont_do_is_refused_by_name() {
     for (url, error) in [
         (
-            "postgres://h?application_name=x",
-            "postgres.url: connection parameter `application_name` is set by walpost itself; leave it out",
+            "postgres://h?replication=true",
+            "postgres.url: connection parameter `replication` is set by walpost itself; leave it out",
         ),
         (
             "client_encoding=LATIN1",
@@ -195,8 +195,8 @@ fn what_we_dont_do_is_refused_by_name() {
             "postgres.url: connection parameter `requirepeer` is not supported; leave it out",
         ),
         (
-            "postgres://h?pgbouncer=true",
-            "postgres.url: unknown connection parameter `pgbouncer`",
+            "postgres://h?xyz=true",
+            "postgres.url: unknown connection parameter `xyz`",
         ),
         (
             "postgres://h?sslmod=require",
@@ -360,7 +360,7 @@ fn tls_settings() {
         ),
         (
             "sslcert=/c.pem",
-            "postgres.url: sslcert: a certificate without its key: set sslkey",
+            "postgres.url: sslcert: a certificate without its key: set sslkey; the certificate of the server's authority is sslrootcert",
         ),
         (
             "sslcrl=/c.pem",
@@ -429,15 +429,52 @@ fn the_users_options_come_before_ours() {
     let info = good("options='-c datestyle=German'", &[("PGUSER", "u")]);
     assert_eq!(
         info.startup_options(),
-        "-c datestyle=German -c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3 -c TimeZone=UTC -c bytea_output=hex -c search_path=pg_catalog -c standard_conforming_strings=on -c row_security=off"
+        "-c datestyle=German -c client_encoding=UTF8 -c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3 -c TimeZone=UTC -c bytea_output=hex -c search_path=pg_catalog -c standard_conforming_strings=on -c row_security=off"
     );
     let parameters = info.startup_parameters();
     assert_eq!(parameters[0], ("database".into(), "u".into()));
-    assert_eq!(
-        parameters[1],
-        ("options".into(), "-c datestyle=German".into())
-    );
+    assert_eq!(parameters[1], ("options".into(), info.startup_options()));
     assert!(parameters.contains(&("client_encoding".into(), "UTF8".into())));
+}
+
+#[test]
+fn a_value_that_swallowed_other_parameters_is_refused_and_not_shown() {
+    let refused = |url, variables: &[_]| {
+        let error = resolve(url, variables).unwrap_err();
+        assert!(
+            error.contains("semicolons") && !error.contains("hunter2"),
+            "{error}"
+        );
+    };
+    for url in [
+        "host=db;port=5432;database=app;username=u;password=hunter2",
+        "Server=db;User Id=u;Password=hunter2",
+        "Host=db; Port=5432; Password=hunter2",
+        "Host=db;Password=a hunter2",
+        "host=db,password=hunter2",
+        "postgres://db/app&password=hunter2",
+        "jdbc:postgresql://db/app?user=u;password=hunter2",
+    ] {
+        refused(url, &[]);
+    }
+    refused("", &[("PGDATABASE", "postgres://u:hunter2@db/app")]);
+    let info = good("dbname='a=b' password=a;b=c; sslmode=REQUIRE", &[]);
+    assert_eq!(password(&info).unwrap().0, "a;b=c;");
+    assert_eq!(info.tls.mode, SslMode::Require);
+}
+
+#[test]
+fn relative_paths_of_the_string_are_beside_the_configuration() {
+    let case = Case::new(&[("PGSSLCRL", "of_env.crl")]);
+    let beside = |url| Postgres {
+        url_folder: "/etc/walpost".into(),
+        ..with_url(url)
+    };
+    let tls = case.resolve(&beside("sslrootcert=ca.pem")).unwrap().tls;
+    assert_eq!(tls.root, Root::File("/etc/walpost/ca.pem".into()));
+    assert_eq!(tls.revoked, Some("of_env.crl".into()));
+    let tls = case.resolve(&beside("sslrootcert=system")).unwrap().tls;
+    assert_eq!(tls.root, Root::System);
 }
 
 #[test]

@@ -37,7 +37,7 @@ const UNSUPPORTED: [(&str, &str, &[&str]); 25] = [
 /// Whether libpq has this keyword and we don't; `Ok` for a value that changes nothing.
 pub fn judge(key: &str, value: &str) -> Option<Result<(), String>> {
     let (_, _, harmless) = UNSUPPORTED.iter().find(|(keyword, ..)| *keyword == key)?;
-    if value.is_empty() || harmless.contains(&value) {
+    if value.is_empty() || harmless.iter().any(|word| word.eq_ignore_ascii_case(value)) {
         return Some(Ok(()));
     }
     Some(Err(format!(

@@ -1,0 +1,49 @@
+//! Values that serde refuses although their meaning is certain: `"RAW"`, `"True"`. They are
+//! corrected by serde's own message, so the rule covers every key without code of its own.
+
+use toml::de::{DeTable, DeValue};
+
+use super::layers::candidates;
+
+/// Replaces the text at `path` by the value that it stands for; `message` is why serde refused it.
+/// Returns whether it did.
+pub fn correct(root: &mut DeTable, path: &[String], message: &str) -> bool {
+    let Some(value) = find(root, path) else {
+        return false;
+    };
+    let Some(meant) = value.as_str().and_then(|text| meant(text, message)) else {
+        return false;
+    };
+    *value = meant;
+    true
+}
+
+fn meant(text: &str, message: &str) -> Option<DeValue<'static>> {
+    let word = text.trim();
+    if message.starts_with("unknown variant ") {
+        let mut variants = candidates(message);
+        let variant = variants.find(|name| name.eq_ignore_ascii_case(word))?;
+        return Some(DeValue::String(variant.to_owned().into()));
+    }
+    let (_, expected) = message
+        .strip_prefix("invalid type: string ")?
+        .rsplit_once(", expected ")?;
+    if expected == "a boolean" {
+        return word.to_ascii_lowercase().parse().ok().map(DeValue::Boolean);
+    }
+    None
+}
+
+fn find<'t, 'i>(root: &'t mut DeTable<'i>, path: &[String]) -> Option<&'t mut DeValue<'i>> {
+    let (first, rest) = path.split_first()?;
+    let mut value = root.get_mut(first.as_str())?.get_mut();
+    for part in rest {
+        let inner = match value {
+            DeValue::Table(table) => table.get_mut(part.as_str()),
+            DeValue::Array(items) => items.get_mut(part.parse::<usize>().ok()?),
+            _ => None,
+        };
+        value = inner?.get_mut();
+    }
+    Some(value)
+}
