@@ -34,13 +34,9 @@ SELECT pg_catalog.json_build_object(
     'version', pg_catalog.split_part(pg_catalog.current_setting('server_version'), ' ', 1),
     'version_num', pg_catalog.current_setting('server_version_num')::int,
     'system_identifier', (SELECT system_identifier::text FROM pg_catalog.pg_control_system()),
-    'timeline', CASE WHEN pg_catalog.pg_is_in_recovery()
-      THEN (SELECT timeline_id FROM pg_catalog.pg_control_checkpoint())
-      -- The control file follows a promotion only at the next checkpoint.
-      ELSE ('x' || pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::int END,
+    'timeline', {timeline},
     'in_recovery', pg_catalog.pg_is_in_recovery(),
-    'wal_lsn', CASE WHEN pg_catalog.pg_is_in_recovery()
-      THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END,
+    'wal_lsn', {wal_lsn},
     'synchronous_standby_names', pg_catalog.current_setting('synchronous_standby_names'),
     'slot_limit', CASE WHEN pg_catalog.current_setting('max_slot_wal_keep_size') <> '-1' THEN greatest(
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('max_slot_wal_keep_size')),
@@ -80,6 +76,8 @@ SELECT pg_catalog.json_build_object(
               ORDER BY b.oid), '[]') FROM below b WHERE b.number = tab.number AND b.oid <> tab.oid AND NOT b.relispartition))
         FROM tab WHERE tab.number = w.number),
       'published', (SELECT pg_catalog.json_build_object(
+          -- The only tables that a publication of all tables lists are those of its EXCEPT clause (PostgreSQL 19).
+          'excepted', puballtables AND EXISTS (SELECT FROM rel WHERE rel.number = w.number),
           'names_table', puballtables OR EXISTS (SELECT FROM rel JOIN tab USING (number) WHERE rel.number = w.number AND rel.relation = tab.oid)
             OR EXISTS (SELECT FROM sch JOIN tab USING (number) WHERE sch.number = w.number AND sch.schema = tab.relnamespace),
           'names_root', puballtables

@@ -17,6 +17,7 @@ use crate::core::{
     dead_letter::model::Owner,
     position::{Lsn, Position},
 };
+use crate::postgres::timeline::TIMELINE;
 
 pub use self::{
     fetch::fetch,
@@ -77,10 +78,10 @@ async fn begin<'a>(
         Commit::Durable => "1",
         Commit::Local => "pg_catalog.set_config('synchronous_commit', 'local', true)",
     };
-    let text =
-        format!("SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2
-           AND pg_catalog.starts_with(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), $3) FOR KEY SHARE");
-    let timeline = format!("{:08X}", owner.timeline);
+    let text = format!(
+        "SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2 AND {TIMELINE} = $3 FOR KEY SHARE"
+    );
+    let timeline = owner.timeline.cast_signed();
     let ours = transaction
         .query_opt(&text, &[&owner.slot, &owner.epoch, &timeline])
         .await?;

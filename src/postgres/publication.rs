@@ -126,6 +126,7 @@ impl Coverage<'_> {
         let again =
             format!("`BEGIN; {alter} DROP TABLE {outbox}; {alter} ADD TABLE {outbox}; COMMIT`");
         let missed = "rows that were written meanwhile are not in the stream";
+        self.has_no_exceptions()?;
         if !publication.insert {
             return Err(stop!(
                 Exit::Slot,
@@ -175,6 +176,31 @@ impl Coverage<'_> {
             ));
         }
         self.generated_are_published()
+    }
+
+    /// From 19 on a publication of all tables can exclude some. An exception that is set and removed
+    /// again leaves no trace in the catalogue, so such a publication is refused even without one.
+    fn has_no_exceptions(&self) -> Result<(), Stop> {
+        if !self.publication.all_tables || self.version_num < 190_000 {
+            return Ok(());
+        }
+        let (name, outbox) = (self.name, table(&self.outbox.table));
+        let cause = if self.published.excepted {
+            format!(
+                "does not cover table {outbox}, as it is FOR ALL TABLES and its EXCEPT clause excludes that table, so rows that were \
+                 written meanwhile are not in the stream"
+            )
+        } else {
+            format!(
+                "is FOR ALL TABLES, and from PostgreSQL 19 on an EXCEPT clause can exclude table {outbox} for a while without a trace, \
+                 which would lose events"
+            )
+        };
+        Err(stop!(
+            Exit::Slot,
+            "publication {name} {cause}: set `postgres.publication` to a publication FOR TABLE {outbox}, or to a new name, then run \
+             `walpost init`, or `walpost recover` if the slot was initialised before"
+        ))
     }
 
     /// The table's columns that become something. `missing = "ignore"` is for a column that the table

@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::LazyLock};
 
 use crate::table_name::TableName;
 
-/// Words that cannot be a table's or column's plain name, of PostgreSQL 14 to 18.
+/// Words that cannot be a table's or column's plain name, of PostgreSQL 14 to 19.
 /// <https://www.postgresql.org/docs/current/sql-keywords-appendix.html>
 const RESERVED: &str = "all analyse analyze and any array as asc asymmetric authorization binary \
     both case cast check collate collation column concurrently constraint create cross \

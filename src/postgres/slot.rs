@@ -11,7 +11,15 @@ use tokio_postgres::{
 };
 
 pub use super::health::health;
-use super::{backfill::Since, halt::Halt, health::MISSED_AFTER, quote::table, schema};
+use super::{
+    backfill::Since,
+    halt::Halt,
+    health::MISSED_AFTER,
+    quote::{ident, table},
+    schema,
+    server_settings::can_decode,
+    timeline::TIMELINE,
+};
 use crate::{
     core::{position::Lsn, record::mapping::Mapping},
     table_name::TableName,
@@ -129,7 +137,8 @@ pub struct Server {
     pub system_identifier: String,
     pub timeline: u32,
     pub in_recovery: bool,
-    /// Where WAL is written; on a standby, up to where it was received.
+    /// Where WAL is written; on a standby, up to where it was received. `None` while `wal_level`
+    /// allows no logical decoding.
     pub wal_lsn: Option<Lsn>,
     pub synchronous_standby_names: String,
     /// Bytes of WAL that a slot may keep; `None` without a limit.
@@ -274,6 +283,9 @@ pub struct Publication {
 /// The publication's hold on one table.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Published {
+    /// Lists the table, or one that it is a partition of, in `EXCEPT`. PostgreSQL 19+.
+    #[serde(default)]
+    pub excepted: bool,
     /// Has the table in it, by name, by schema or with all.
     pub names_table: bool,
     /// Has a table in it that ours is a partition of.
@@ -466,6 +478,20 @@ pub async fn facts_in(
     Ok(facts)
 }
 
+/// The `GRANT` that lets `role`, the session's own, call the functions behind the facts that
+/// hardened servers revoke from `PUBLIC`. `None`: it may call them all.
+pub async fn missing_function_grant(client: &Client, role: &str) -> Option<String> {
+    let text = "SELECT pg_catalog.string_agg(oid::pg_catalog.regprocedure::text, ', ' ORDER BY proname) FROM pg_catalog.pg_proc
+        WHERE pronamespace = 'pg_catalog'::pg_catalog.regnamespace AND NOT pg_catalog.has_function_privilege(oid, 'EXECUTE')
+          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn')";
+    let row = client.query_typed_one(text, &[]).await.ok()?;
+    let functions: &str = row.try_get(0).ok()?;
+    Some(format!(
+        "GRANT EXECUTE ON FUNCTION {functions} TO {}",
+        ident(role)
+    ))
+}
+
 const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
 
 /// For regular checks: the server takes longer to plan each of these statements than to run it.
@@ -488,6 +514,7 @@ pub async fn prepare(client: &Client, shape: &Shape) -> Result<Prepared, tokio_p
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
     version_num: i32,
+    can_decode: bool,
     has_meta: bool,
     has_record: bool,
     has_backfill: bool,
@@ -529,8 +556,10 @@ pub async fn shape(
     };
     let tables: Vec<String> = row.try_get::<_, Option<_>>(1)?.unwrap_or_default();
     let has = |name: &str| tables.iter().any(|t| t == name);
+    let version_num = row.try_get(0)?;
     Ok(Shape {
-        version_num: row.try_get(0)?,
+        version_num,
+        can_decode: can_decode(row.try_get(3)?, version_num),
         has_meta: has("meta"),
         has_record: has("slot"),
         has_backfill: has("backfill"),
@@ -545,7 +574,7 @@ fn shape_query() -> String {
            (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
             WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot', 'backfill') AND c.relkind = 'r'),
-           {IS_CHANGING}"
+           {IS_CHANGING}, pg_catalog.current_setting('wal_level')"
     )
 }
 
@@ -573,11 +602,17 @@ fn query(shape: &Shape) -> String {
         150_000.. => "",
         _ => {
             ", 'attached', (SELECT pg_catalog.json_object_agg(a.attrelid, a.attrelid::pg_catalog.regclass::text)
-               FROM tab, pg_catalog.pg_partition_tree(tab.oid) t
-                 JOIN pg_catalog.pg_attribute a ON a.attrelid = t.relid AND a.attnum = -1
-               WHERE tab.number = w.number AND tab.relkind = 'p' AND t.parentrelid IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
+               FROM tab JOIN below b USING (number)
+                 JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = -1
+               WHERE tab.number = w.number AND tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
                  WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND c.cmin = a.cmin))"
         }
+    };
+    // Without logical decoding Aurora refuses these functions, and the error would hide the cause.
+    let wal_lsn = if shape.can_decode {
+        "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END"
+    } else {
+        "NULL"
     };
     let generated = match shape.version_num {
         180_000.. => "pubgencols = 's'",
@@ -599,6 +634,8 @@ fn query(shape: &Shape) -> String {
         "NULL"
     };
     include_str!("../../sql/facts.sql")
+        .replace("{timeline}", TIMELINE)
+        .replace("{wal_lsn}", wal_lsn)
         .replace("{filter}", filter)
         .replace("{columns}", columns)
         .replace("{schemas}", schemas)

@@ -7,6 +7,12 @@ use crate::{
     postgres::{conninfo::ConnInfo, replication, slot::SlotFacts},
 };
 
+/// The server's timeline, as SQL. Aurora has no `pg_walfile_name`, so it is read from the control
+/// file. A promotion writes the new timeline there as the end of recovery, and the next checkpoint
+/// moves it to its own field: read in this order, it is always in one of them.
+pub const TIMELINE: &str = "greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, \
+    (pg_catalog.pg_control_checkpoint()).timeline_id)";
+
 /// The last answer: it never changes, and there may be no free connection to ask again.
 #[derive(Default)]
 pub struct History(Option<(u32, u32, Option<Lsn>)>);

@@ -169,7 +169,7 @@ fn each(places: &[&'static str]) -> impl Iterator<Item = (&'static str, Side)> {
     share(before.chain(last))
 }
 
-/// The places are the same on every version. So where all versions are tested, one has all of them, and the other four
+/// The places are the same on every version. So where all versions are tested, one has all of them, and the others
 /// a quarter each.
 fn share<T>(places: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let quarter = std::env::var("WALPOST_TEST_QUARTER").ok();

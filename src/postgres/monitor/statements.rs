@@ -8,11 +8,10 @@ use crate::{
         health::MISSED_AFTER,
         horizon::{self, PendingHorizon, write_pending},
         quote::literal,
+        slot::SlotFacts,
+        timeline::TIMELINE,
     },
 };
-
-/// Of a primary. The control file follows a promotion only at the next checkpoint.
-const TIMELINE: &str = "('x' || pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::int";
 
 /// Where every take-over of this database is told: slot and epoch, with a blank in between.
 const CHANNEL: &str = "walpost.slot";
@@ -209,6 +208,26 @@ pub(super) async fn missed(
         (&MISSED_AFTER as _, Type::TEXT),
     ];
     client.query_typed(text, &values).await.map(drop)
+}
+
+/// Records today's fingerprint in the place of the one that was read with it, unless another session
+/// has replaced that meanwhile. While the row is locked, this is left to the next check.
+pub(super) async fn record_fingerprint(
+    client: &Client,
+    slot: &str,
+    facts: &SlotFacts,
+) -> Result<(), tokio_postgres::Error> {
+    let recorded = facts.record.as_ref().and_then(|r| r.publication.as_ref());
+    let (Some(recorded), Some(today)) = (recorded, facts.fingerprint()) else {
+        return Ok(());
+    };
+    let text = format!(
+        "UPDATE walpost.slot SET publication = {} WHERE slot = {} AND publication = {}",
+        literal(&today.to_string()),
+        literal(slot),
+        literal(&recorded.to_string()),
+    );
+    unless_locked(client.batch_execute(&soon(&text)).await)
 }
 
 /// `horizon`: the newest one that the slot has passed.

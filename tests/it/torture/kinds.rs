@@ -64,6 +64,8 @@ impl Kinds {
         let commands = setting("TORTURE_COMMANDS", 0) > 0;
         // Such a publication would give the rows of the two tables their parent's name.
         let all_tables = commands && seed.is_multiple_of(4) && layout != Layout::TwoTables;
+        // From 19 on walpost refuses it.
+        let all_tables = all_tables && setting("WALPOST_TEST_PG_VERSION", 15) < 19;
         Kinds {
             servers,
             take_overs,
