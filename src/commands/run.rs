@@ -4,6 +4,7 @@ mod cleanup;
 mod ending;
 mod halted;
 mod server;
+mod smart_shutdown;
 mod standby;
 mod table;
 
@@ -15,6 +16,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
@@ -42,7 +44,7 @@ use crate::{
     },
     postgres::{
         conninfo::ConnInfo,
-        health::unmoved,
+        health::{behind_record, unmoved},
         monitor::{Answer, Monitor, Question},
         replication,
         slot::{Found, Names, SlotFacts},
@@ -89,16 +91,20 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         Arc::new(State::default()),
         Arc::new(Metrics::new()),
     );
+    let writer = Writer::of(&config, &info);
+    let disconnect_writer = writer.disconnector();
     let driver = Driver::new(
         config.clone(),
         state.clone(),
         metrics.clone(),
         mappings.clone(),
         &properties,
-        Writer::of(&config, &info),
+        writer,
     )?;
     let seen = wal::seen(state.clone(), names.slot.clone(), &config);
     let (monitor, refresh) = Monitor::spawn(info.clone(), names.clone(), seen);
+    let watch = smart_shutdown::watch(info.clone(), state.clone(), refresh.clone());
+    service.background.spawn(watch);
     let operator = info.clone();
     service.serve(|guard| {
         let shared = http::Shared {
@@ -138,6 +144,7 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
         metrics,
         driver,
         monitor,
+        disconnect_writer,
         shutdown,
         stuck: None,
         awaited: None,
@@ -171,6 +178,8 @@ struct Publisher {
     metrics: Arc<Metrics>,
     driver: Driver,
     monitor: Monitor,
+    /// Closes the connection that writes dead letters.
+    disconnect_writer: Arc<Notify>,
     shutdown: Shutdown,
     /// A transaction that the server cannot decode, while it is tried again.
     stuck: Option<Stuck>,
@@ -215,8 +224,11 @@ impl Retried for Publisher {
             }
             Err(failure) => Err(failure),
         };
+        // Without a stream that connection is not needed, and a smart shutdown would wait for it.
+        self.disconnect_writer.notify_one();
         if began.elapsed() >= LIVED {
             pauses.reset();
+            self.halted = None;
         }
         let Err(Failure::Stop(stop)) = ended else {
             return ended;
@@ -352,6 +364,9 @@ impl Publisher {
             other => return Err(unanswered(other)),
         };
         self.epoch = epoch;
+        if let Some(warning) = behind_record(&facts, &self.names) {
+            warn!("{warning}");
+        }
         self.forget_halt(&facts).await?;
         if facts.to_publish().is_some() {
             self.newest = Some(server);

@@ -1,10 +1,16 @@
 //! A task with a connection of its own that reads and writes dead letters. The driver never waits
 //! for it; its answers arrive like any other event.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::anyhow;
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::sleep,
+};
 use tokio_postgres::Client;
 use tracing::debug;
 
@@ -49,6 +55,7 @@ pub struct Writer {
     answers: mpsc::Receiver<(u64, Result<Reply, RequestError>)>,
     asked: u64,
     waiting: bool,
+    disconnect: Arc<Notify>,
 }
 
 impl Writer {
@@ -71,8 +78,14 @@ impl Writer {
             closed: Closed::default(),
             loading: None,
         };
-        tokio::spawn(task.run(requested, answer));
-        Writer::at(requests, answers)
+        let writer = Writer::at(requests, answers);
+        tokio::spawn(task.run(requested, answer, writer.disconnector()));
+        writer
+    }
+
+    /// Notifying it closes the connection once it is idle. The next request opens another.
+    pub fn disconnector(&self) -> Arc<Notify> {
+        self.disconnect.clone()
     }
 
     /// `answer` does it all, without a server.
@@ -98,6 +111,7 @@ impl Writer {
             answers,
             asked: 0,
             waiting: false,
+            disconnect: Arc::default(),
         }
     }
 
@@ -162,9 +176,21 @@ impl Task {
         mut self,
         mut requests: mpsc::Receiver<(u64, Owner, Request)>,
         answers: mpsc::Sender<(u64, Result<Reply, RequestError>)>,
+        disconnect: Arc<Notify>,
     ) {
         let _vital = Vital;
-        while let Some((number, owner, mut request)) = requests.recv().await {
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = disconnect.notified() => {
+                    self.client = None;
+                    continue;
+                }
+                next = requests.recv() => next,
+            };
+            let Some((number, owner, mut request)) = next else {
+                return;
+            };
             self.loading = None;
             let done = loop {
                 let moved = Moved::default();

@@ -1,5 +1,6 @@
 //! May the publisher read this slot? What is lost or waiting, and the command that fixes it.
 
+use bytesize::ByteSize;
 use serde_json::Value;
 
 use crate::{
@@ -39,6 +40,7 @@ pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
         .chain(unsynchronised(facts, names))
         .chain(wider(publication, names))
         .chain(changing(facts, names))
+        .chain(rewritten(facts, names))
         .collect())
 }
 
@@ -99,7 +101,8 @@ pub fn slot<'a>(facts: &'a SlotFacts, names: &Names, record: &Record) -> Result<
         };
         return Err(stop!(
             Exit::Slot,
-            "{cause}. Rows committed after its position were not published. {}",
+            "{cause}. Rows committed after its position were not published. {}. Patroni drops a slot that is not in its `slots:` \
+             setting: see `walpost docs failover`",
             recover()
         ));
     };
@@ -209,10 +212,12 @@ pub fn unchanged(
             recover()
         ));
     }
-    if let Some((rewritten, outbox)) = new_since(record, facts, names, REWRITTEN) {
+    if let Some((rewritten, outbox)) = new_since(record, facts, names, REWRITTEN)
+        && !is_streaming(facts, names)
+    {
         return Err(stop!(
             Exit::Slot,
-            "an ALTER TABLE rewrote {rewritten} (table {outbox}) since init recorded the publication. If it was UNLOGGED until then, rows \
+            "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the slot. If it was UNLOGGED until then, rows \
              that were written meanwhile are not in the WAL. Nothing after {after} is confirmed. If it never was, run `walpost init \
              --accept-publication`; otherwise `walpost recover`, after which `walpost run` publishes its rows again",
             outbox = table(outbox),
@@ -242,6 +247,45 @@ pub fn unchanged(
         )),
         _ => Ok(()),
     }
+}
+
+/// A publisher reads the slot. It checks every few seconds that the tables are logged.
+fn is_streaming(facts: &SlotFacts, names: &Names) -> bool {
+    let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
+    reader == Some(&application(names))
+}
+
+/// The server cuts an `application_name` to this length.
+const NAME_BYTES: usize = 63;
+
+/// The `application_name` of a publisher's connections, as the server shows it.
+fn application(names: &Names) -> String {
+    let name = format!("walpost:{}", names.slot);
+    name.chars().take(NAME_BYTES).collect()
+}
+
+/// A warning: a table was rewritten since the fingerprint was recorded. Migrations and pg_repack do
+/// that routinely. It hides rows only if the table was unlogged until then, which the last check of a
+/// running publisher would have found.
+pub fn rewritten(facts: &SlotFacts, names: &Names) -> Option<String> {
+    let (rewritten, outbox) = new_since(facts.record.as_ref()?, facts, names, REWRITTEN)?;
+    Some(format!(
+        "an ALTER TABLE or pg_repack rewrote {rewritten} (table {}); publishing goes on. Only if it was UNLOGGED in the seconds before \
+         that are rows missing from the stream: then run `walpost recover --since {}`",
+        table(outbox),
+        facts.confirmed()?,
+    ))
+}
+
+/// The publication has covered the same tables since it was recorded, though they may have been
+/// rewritten.
+pub fn has_kept_coverage(facts: &SlotFacts, names: &Names) -> bool {
+    let Some(record) = &facts.record else {
+        return false;
+    };
+    let prints = record.publication.as_ref().zip(facts.fingerprint());
+    prints.is_some_and(|(was, today)| is_same(was, &today))
+        && new_since(record, facts, names, ATTACHED).is_none()
 }
 
 fn after(slot: &Slot) -> String {
@@ -344,32 +388,44 @@ pub fn fit_to_run(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop>
     Ok(warnings)
 }
 
+/// The server takes the slot's reader for a synchronous standby.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct WaitedFor(String);
+
+/// `synchronous_standby_names` matches a publisher's replication connection.
+pub fn may_be_waited_for(facts: &SlotFacts, names: &Names) -> bool {
+    let listed = facts.server.synchronous_standby_names.to_lowercase();
+    listed.contains('*') || listed.contains(&application(names))
+}
+
+/// How to keep the connection named `application` out of `synchronous_standby_names`.
+pub fn name_real_standbys(application: &str) -> String {
+    format!(
+        "name the real standbys there, without * and without {application} (Patroni's synchronous_mode_strict sets * only until a \
+         standby is back)"
+    )
+}
+
 /// As a synchronous standby we would keep the application's commits waiting.
 pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let holder = facts.holder.as_ref();
-    let application = format!("walpost:{}", names.slot);
     let waited_for = match holder.and_then(|h| h.sync_state.as_deref()) {
         Some(state) => matches!(state, "sync" | "quorum"),
         // Hidden without pg_read_all_stats: then by the list of names alone.
-        None => {
-            let listed = &facts.server.synchronous_standby_names;
-            let any = listed.contains('*') || listed.contains(&application);
-            any && holder.is_some()
-        }
+        None => holder.is_some() && may_be_waited_for(facts, names),
     };
-    match waited_for {
-        true => Err(stop!(
-            Exit::Slot,
-            "the server treats the reader of slot {} as a synchronous standby, so commits wait for it: synchronous_standby_names is {:?}; \
-             name the real standbys there, without * and without {}",
-            names.slot,
-            facts.server.synchronous_standby_names,
-            holder
-                .and_then(|h| h.application.as_deref())
-                .unwrap_or("ours")
-        )),
-        false => Ok(()),
+    if !waited_for {
+        return Ok(());
     }
+    let reader = holder.and_then(|h| h.application.as_deref());
+    let text = format!(
+        "the server treats the reader of slot {} as a synchronous standby, so commits wait for it: synchronous_standby_names is {:?}; {}",
+        names.slot,
+        facts.server.synchronous_standby_names,
+        name_real_standbys(reader.unwrap_or("ours")),
+    );
+    Err(Stop::new(Exit::Slot, WaitedFor(text)))
 }
 
 /// A failover slot is asked for where there are such slots.
@@ -398,6 +454,31 @@ pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<String> {
             names.slot
         )
     })
+}
+
+/// A slot that went back by less than this on the same server has lost only its last moves.
+const FAR_BEHIND: u64 = 16 << 20;
+
+/// A warning at start: the slot stands before the position that walpost recorded as confirmed.
+pub fn behind_record(facts: &SlotFacts, names: &Names) -> Option<String> {
+    let (stands, recorded) = (facts.confirmed()?, facts.record.as_ref()?.confirmed_lsn?);
+    let bytes = recorded.bytes().saturating_sub(stands.bytes());
+    let cause = match (facts.former_timeline(), bytes) {
+        (Some(_), 1..) => {
+            "After a failover the copy of the slot is a few seconds behind; if it is more, this server kept its own slot from when it was \
+             the primary: see `walpost docs failover`"
+        }
+        (None, FAR_BEHIND..) => {
+            "The server saves the position only at checkpoints, so this is normal after a crash or restart"
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "slot {} stands at {stands}, {} of WAL behind the recorded position {recorded}: the events in between are published again, as \
+         duplicates. {cause}",
+        names.slot,
+        ByteSize(bytes),
+    ))
 }
 
 /// The slot comes near the limit at which the server drops its WAL.

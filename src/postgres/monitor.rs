@@ -7,23 +7,26 @@ mod statements;
 
 use std::{
     collections::VecDeque,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::anyhow;
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     time::{MissedTickBehavior, interval, timeout},
 };
 use tokio_postgres::{Client, Notification};
 use tracing::{debug, warn};
 
 use self::statements::{
-    advance, end_waits, heard, holders, is_locked, listen, missed, release, take_over, write,
+    advance, end_waits, heard, holders, is_locked, listen, missed, record_fingerprint, release,
+    take_over, write,
 };
 use super::{
     conninfo::ConnInfo,
     failure::{CannotConnectNow, of_statement},
+    health::rewritten,
     horizon::{self, PendingHorizon},
     quote::ident,
     slot::{Names, Prepared, Shape, SlotFacts, facts_in, health, prepare, shape},
@@ -130,14 +133,23 @@ pub type Seen = Box<dyn Fn(Option<&SlotFacts>) + Send + Sync>;
 
 /// Anybody's way to fresh facts; the regular check isn't disturbed.
 #[derive(Clone)]
-pub struct Refresh(mpsc::Sender<oneshot::Sender<SlotFacts>>);
+pub struct Refresh {
+    asks: mpsc::Sender<oneshot::Sender<SlotFacts>>,
+    reconnect: Arc<Notify>,
+}
 
 impl Refresh {
     /// `None` when the side connection has no answer.
     pub async fn facts(&self) -> Option<SlotFacts> {
         let (ask, answer) = oneshot::channel();
-        self.0.send(ask).await.ok()?;
+        self.asks.send(ask).await.ok()?;
         answer.await.ok()
+    }
+
+    /// Closes the side connection and opens another. The driver learns the outcome as it does when
+    /// the server ends the connection.
+    pub fn reconnect(&self) {
+        self.reconnect.notify_one();
     }
 }
 
@@ -145,7 +157,8 @@ impl Monitor {
     pub fn spawn(info: ConnInfo, names: Names, seen: Seen) -> (Monitor, Refresh) {
         let (questions, questioned) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(4);
-        let (refresh, refreshes) = mpsc::channel(4);
+        let (asks, refreshes) = mpsc::channel(4);
+        let reconnect = Arc::new(Notify::new());
         let (hear, heard) = watch::channel(Hints::default());
         let task = Task {
             info,
@@ -163,7 +176,7 @@ impl Monitor {
             warned: Vec::new(),
             pending_horizons: VecDeque::new(),
         };
-        tokio::spawn(task.run(questioned, answer, refreshes));
+        tokio::spawn(task.run(questioned, answer, refreshes, reconnect.clone()));
         (
             Monitor {
                 questions,
@@ -173,7 +186,7 @@ impl Monitor {
                 asked: 0,
                 waiting: false,
             },
-            Refresh(refresh),
+            Refresh { asks, reconnect },
         )
     }
 
@@ -266,6 +279,7 @@ impl Task {
         mut questions: mpsc::Receiver<(u64, Question)>,
         answers: mpsc::Sender<(Option<u64>, Answer)>,
         mut refreshes: mpsc::Receiver<oneshot::Sender<SlotFacts>>,
+        reconnect: Arc<Notify>,
     ) {
         let mut closed = interval(CLOSED_POLL);
         closed.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -290,6 +304,10 @@ impl Task {
                         _ => continue,
                     }
                 }
+                () = reconnect.notified() => match self.client.take() {
+                    Some(_) => (None, self.answer(Question::Connect).await),
+                    None => continue,
+                },
                 _ = closed.tick() => match &self.client {
                     Some(client) if client.is_closed() => {
                         (None, self.answer(Question::Connect).await)
@@ -459,6 +477,15 @@ impl Task {
                     Failure::Passing(error) => Answer::Lost(error),
                     Failure::Stop(stop) => Answer::Broken(stop),
                 })?;
+                let verdict = health(&facts, &self.names);
+                if verdict.is_ok()
+                    && !facts.server.in_recovery
+                    && rewritten(&facts, &self.names).is_some()
+                {
+                    // Otherwise the next start would stop at this rewrite.
+                    let recorded = record_fingerprint(client, &self.names.slot, &facts).await;
+                    recorded.map_err(|error| self.lost(error))?;
+                }
                 self.forget_moments(facts.confirmed());
                 // Where another publisher reads the slot, its epoch may be a number that was ours on a server that is gone.
                 let reader = facts.slot.as_ref().and_then(|slot| slot.active_pid);
@@ -473,7 +500,7 @@ impl Task {
                         self.info.database
                     )));
                 }
-                Ok(match health(&facts, &self.names) {
+                Ok(match verdict {
                     Ok(mut warnings) => {
                         warnings.extend(self.unwritten.clone());
                         self.warn(&warnings);

@@ -10,6 +10,7 @@ use super::backfill::{self, REQUEST, Request, VISIBLE};
 use crate::{
     core::position::Lsn,
     postgres::{
+        health::has_kept_coverage,
         setup::{explain, unless_denied},
         slot::{Names, SlotFacts},
     },
@@ -67,14 +68,14 @@ pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
 /// From which transaction on the slot in `$1`, which was just made or whose publication was accepted, brings
 /// the rows of each table: every younger one began behind the slot's beginning. `tables`: an array of names. A
 /// table that is published again from a horizon on keeps its beginning; one that is published from its first row on
-/// has none.
-fn covers(tables: &str) -> String {
+/// has none. `moves`: whether a beginning that is recorded is replaced.
+fn covers(tables: &str, moves: bool) -> String {
     format!(
         "covers AS (INSERT INTO walpost.covered AS c (slot, outbox, since_xid)
           SELECT $1, t.name, CASE WHEN b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at IS NOT NULL THEN '0' ELSE pg_catalog.pg_current_xact_id() END
           FROM pg_catalog.unnest({tables}::text[]) AS t (name) LEFT JOIN walpost.backfill b ON b.slot = $1 AND b.outbox = t.name AND b.read_to IS NULL
           ON CONFLICT (slot, outbox) DO UPDATE SET since_xid = excluded.since_xid, above = NULL
-          WHERE NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = c.slot AND b.outbox = c.outbox AND b.read_to IS NULL
+          WHERE {moves} AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = c.slot AND b.outbox = c.outbox AND b.read_to IS NULL
             AND b.since_xid IS NOT NULL AND b.since_time IS NULL))"
     )
 }
@@ -102,7 +103,7 @@ pub async fn made(
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
           consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb,
           confirmed_lsn = NULL, committed_at = NULL,
-          reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7"));
+          reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true));
     let timeline = facts.server.timeline.cast_signed();
     let at = consistent_point.to_string();
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
@@ -126,7 +127,8 @@ pub async fn audit(client: &Client, verb: &str, detail: &Value) -> anyhow::Resul
     execute(client, text, values).await
 }
 
-/// The publication as it is now was reviewed by an operator.
+/// The publication as it is now was reviewed by an operator. After a mere rewrite, clean-up still counts
+/// the rows that were published before it.
 pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
     let was = facts.record.as_ref().map(|record| &record.publication);
     let detail = json!({
@@ -137,7 +139,7 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
     let fingerprint = facts.fingerprint().map(|print| print.to_string());
     let text = format!(
         "WITH {} UPDATE walpost.slot SET publication = $2::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
-        covers("$3")
+        covers("$3", !has_kept_coverage(facts, names))
     );
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
         (&names.slot, Type::TEXT),

@@ -1,6 +1,6 @@
 //! What only an operator can mend: the publisher stays alive, not ready, and goes on once that is done.
 
-use crate::harness::{Scene, until};
+use crate::harness::{Scene, always, kafka::Kafka, postgres::Cluster, until};
 
 #[test]
 fn a_stop_at_an_event_outlives_a_restart_until_it_is_resumed() {
@@ -11,7 +11,7 @@ fn a_stop_at_an_event_outlives_a_restart_until_it_is_resumed() {
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     let mut run = walpost.start();
-    run.wait_says("Nothing is published until then", 60);
+    run.wait_says("Publishing is paused", 60);
     let (code, why) = walpost.get("/ready").expect("it listens");
     assert_eq!(code, 503);
     assert!(why.contains("headers is not a JSON object"), "{why}");
@@ -48,7 +48,7 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     walpost.exits_on_stop = false;
     let mut run = walpost.start();
     run.wait_says(
-        "run `walpost init`. Nothing is published until then; then it goes on by itself",
+        "run `walpost init`. Publishing is paused, and resumes automatically",
         60,
     );
     walpost.command(&["init"]).expect(0, &[]);
@@ -57,11 +57,34 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     run.kill();
     scene.drop_slot();
     let mut run = walpost.start();
-    run.wait_says("then it goes on by itself", 60);
+    run.wait_says("resumes automatically", 60);
     scene.insert("a", 1);
     walpost.command(&["recover", "--detach"]).expect(0, &[]);
     until("the event of the gap", 60, || {
         (scene.records().len() >= 2).then_some(())
     });
+    run.stop(0);
+}
+
+#[test]
+fn a_star_in_synchronous_standby_names_is_waited_out_and_logged_each_time() {
+    let cluster = Cluster::start("synchronous_commit = local");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(1);
+    walpost.exits_on_stop = false;
+    let mut run = scene.started(&walpost);
+    for round in 1..=2 {
+        cluster.set("synchronous_standby_names", "'*'");
+        until("the stop is logged", 60, || {
+            scene.insert("a", 1);
+            (run.log().matches("Publishing is paused").count() == round).then_some(())
+        });
+        always("nothing counts as repaired", 3, || {
+            run.log().matches("is repaired").count() == round - 1
+        });
+        cluster.set("synchronous_standby_names", "''");
+        scene.wait_confirmed(60);
+        assert_eq!(run.log().matches("is repaired").count(), round);
+    }
     run.stop(0);
 }

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use crate::harness::{
     Run, Scene, kafka::Kafka, kafka_server::Breakable, pass, postgres::Cluster, run::cpu_seconds,
     sql::Sql, until,
@@ -22,6 +24,27 @@ fn an_idle_publisher_lets_the_server_shut_down_at_once_on_every_version() {
     scene.insert("a", 3);
     // Up to 16 a restarted server may come back at an older position of the slot.
     scene.judge(6);
+    run.assert_alive();
+}
+
+#[test]
+fn a_smart_shutdown_does_not_wait_for_an_idle_publisher() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    walpost.wait_ready();
+    cluster.server.admin().run(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'walpost tests' AND pid <> pg_backend_pid()",
+    );
+    let took = cluster.stop_by(Signal::TERM);
+    assert!(took < Duration::from_secs(30), "took {took:?}");
+    cluster.restart();
+    until("the server answers", 60, || {
+        scene.sql.try_rows("SELECT 1").ok()
+    });
+    scene.insert("a", 3);
+    scene.judge(3);
     run.assert_alive();
 }
 

@@ -11,13 +11,19 @@ use super::Publisher;
 use crate::{
     error::{Exit, Failure, Stop},
     observe::snapshot::Role,
-    postgres::{halt, health::unmoved, slot::SlotFacts, sql},
+    postgres::{
+        halt,
+        health::{WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
+        slot::SlotFacts,
+        sql,
+    },
+    stop,
 };
 
 /// How soon a repair is noticed.
 const POLL_EVERY: Duration = Duration::from_secs(2);
 
-/// A stop that comes back each time it seems repaired is tried ever more seldom, in steps of twice the time.
+/// A stop whose cause no check shows, and that comes back at once, is tried ever more seldom, in steps of twice the time.
 const STEPS: u32 = 5;
 
 /// The record in the database waits for no lock for longer.
@@ -63,6 +69,7 @@ impl Publisher {
     /// Returns once the cause is repaired; the stop itself when a signal comes first.
     pub(super) async fn wait_for_operator(&mut self, stop: Stop) -> Result<(), Stop> {
         let is_policy = stop.exit == Exit::Policy;
+        let was_waited_for = stop.cause.is::<WaitedFor>();
         let text = stop.to_string();
         let before = self.halted.take().filter(|halted| halted.text == text);
         let again = before.map_or(0, |halted| (halted.again + 1).min(STEPS));
@@ -79,23 +86,24 @@ impl Publisher {
         self.set_role(Role::None, Some(stop.to_string()));
         match (again, stop.exit) {
             (0, Exit::Slot) => {
-                error!("{stop}. Nothing is published until then; then it goes on by itself")
+                error!("{stop}. Publishing is paused, and resumes automatically after the repair")
             }
-            (0, _) => error!("{stop}. Nothing is published until then"),
+            (0, _) => error!("{stop}. Publishing is paused"),
             _ => debug!("{stop}"),
         }
         let shutdown = self.shutdown.clone();
+        let mut pause = POLL_EVERY * (1 << again);
         loop {
             let query = async {
                 if is_recorded {
-                    sleep(POLL_EVERY * (1 << again)).await;
+                    sleep(pause).await;
                 } else {
                     while !self.record(&stop).await {
                         sleep(POLL_EVERY).await;
                     }
                     is_recorded = true;
                 }
-                self.query_halted().await
+                self.query_halted(was_waited_for).await
             };
             let Some(query) = shutdown.until_requested(query).await else {
                 return Err(stop);
@@ -106,6 +114,8 @@ impl Publisher {
                     return Err(now);
                 }
                 Err(Failure::Stop(now)) => {
+                    // A check shows the cause, so it will show the repair too: no attempt is in vain.
+                    (self.halted, pause) = (None, POLL_EVERY);
                     self.note_missed(&now).await;
                     self.set_role(Role::None, Some(now.to_string()));
                 }
@@ -115,7 +125,7 @@ impl Publisher {
         if stop.exit == Exit::Policy {
             self.driver.forget_failures();
         }
-        if again == 0 {
+        if again == 0 || self.halted.is_none() {
             info!(
                 slot = self.names.slot,
                 "the cause of the stop is repaired; going on"
@@ -124,9 +134,20 @@ impl Publisher {
         Ok(())
     }
 
-    /// All that a start would look at.
-    async fn query_halted(&mut self) -> Result<(), Failure> {
+    /// All that a start would look at. Without a stream nothing is a synchronous standby, so after such
+    /// a stop the setting itself has to change.
+    async fn query_halted(&mut self, was_waited_for: bool) -> Result<(), Failure> {
         let facts = self.check().await?;
+        if was_waited_for && may_be_waited_for(&facts, &self.names) {
+            return Err(stop!(
+                Exit::Slot,
+                "synchronous_standby_names is {:?}, so the server would treat the reader of slot {} as a synchronous standby: {}",
+                facts.server.synchronous_standby_names,
+                self.names.slot,
+                name_real_standbys(&format!("walpost:{}", self.names.slot)),
+            )
+            .into());
+        }
         self.not_halted(&facts)?;
         Ok(unmoved(&facts, &self.names)?)
     }

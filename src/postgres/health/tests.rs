@@ -422,3 +422,32 @@ fn on_a_new_timeline_a_slot_is_ours_up_to_where_the_timelines_part() {
     );
     assert_eq!(health_of(2, json!("0/1000100"), "0/1000000"), Ok(()));
 }
+
+#[test]
+fn a_missing_slot_points_to_patroni() {
+    let text = with("/slot", Value::Null).unwrap_err().to_string();
+    assert!(
+        text.contains("Patroni drops") && text.contains("walpost docs failover"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_slot_behind_its_record_warns_after_a_failover_or_when_it_is_far() {
+    // It stands at 0/1000100.
+    let warning = |timeline: u32, recorded: &str| {
+        let mut facts = good();
+        facts["record"]["timeline"] = json!(1);
+        facts["record"]["confirmed_lsn"] = json!(recorded);
+        facts["server"]["timeline"] = json!(timeline);
+        behind_record(&serde_json::from_value(facts).unwrap(), &names())
+    };
+    assert_eq!(warning(1, "0/1000200"), None);
+    assert_eq!(warning(2, "0/1000100"), None);
+    assert!(warning(1, "0/3000000").unwrap().contains("crash"));
+    assert!(
+        warning(2, "0/1000200")
+            .unwrap()
+            .contains("kept its own slot")
+    );
+}

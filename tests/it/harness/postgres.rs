@@ -206,8 +206,13 @@ impl Cluster {
 
     /// Stops with SIGINT (fast shutdown); how long it took.
     pub fn stop(&mut self) -> Duration {
+        self.stop_by(Signal::INT)
+    }
+
+    /// SIGTERM is the smart shutdown, which waits for all sessions to end.
+    pub fn stop_by(&mut self, signal: Signal) -> Duration {
         let began = Instant::now();
-        self.process.signal(Signal::INT);
+        self.process.signal(signal);
         self.process
             .wait(Duration::from_secs(60))
             .expect("PostgreSQL stops within a minute");
