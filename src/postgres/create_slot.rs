@@ -11,7 +11,8 @@ use crate::{
     error::{Exit, Failure, Stop},
     postgres::{
         conninfo::ConnInfo, failure::ON_MANAGED, quote::ident, replication,
-        server_error::ServerError, setup::explain, slot::Names,
+        server_error::ServerError, server_settings::WITHOUT_ALTER_SYSTEM, setup::explain,
+        slot::Names,
     },
     stop,
 };
@@ -191,7 +192,7 @@ async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -
                 .unwrap_or(10);
             format!(
                 "drop one that is not needed (`SELECT slot_name, active FROM pg_replication_slots`), or let \
-                 a superuser run `ALTER SYSTEM SET max_replication_slots = {}` and restart the server",
+                 a superuser run `ALTER SYSTEM SET max_replication_slots = {}` and restart the server; {WITHOUT_ALTER_SYSTEM}",
                 now.saturating_add(10)
             )
         }

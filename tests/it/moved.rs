@@ -420,3 +420,46 @@ fn an_old_primary_that_comes_back_is_not_read_on_every_version() {
     });
     run.stop(0);
 }
+
+#[test]
+fn check_finds_a_standby_with_a_slot_of_its_own_on_every_version() {
+    let Some(pair) = Pair::new() else { return };
+    let (scene, tag) = (&pair.scene, &pair.scene.tag);
+    let mut run = scene.started(&pair.walpost);
+    pair.wait_in_step();
+    run.stop(0);
+    let (user, password) = (
+        scene.server.publisher_name(),
+        scene.server.publisher_password(),
+    );
+    let [primary, standby] = [&pair.primary, &pair.standby].map(|c| c.server.socket_address());
+    let mut walpost = pair.walpost.twin();
+    walpost.set(
+        "postgres.url",
+        format!(
+            "postgres://{user}:{password}@{standby},{primary}/{tag}?target_session_attrs=primary"
+        ),
+    );
+    let passed = ["has a synchronised copy", "once standby has them"];
+    walpost.command(&["check", "--all"]).expect(0, &passed);
+
+    // The primary's slot was never synchronised: as a standby, that server keeps it as it is.
+    let Pair {
+        primary: mut former,
+        standby: promoted,
+        ..
+    } = pair;
+    former.set("synchronized_standby_slots", "''");
+    promoted.server.admin().run("SELECT pg_promote()");
+    former.stop();
+    former.put("standby.signal", b"");
+    former.restart();
+    let drop = format!("pg_drop_replication_slot('{tag}')");
+    let warned = [
+        "former primary",
+        &drop,
+        "synchronized_standby_slots is empty",
+    ];
+    walpost.command(&["check"]).expect(0, &warned);
+    former.server.admin().run("SELECT pg_promote()");
+}

@@ -1,5 +1,7 @@
 //! Servers that are not as they must be: the reason is told with the command that mends it.
 
+mod platforms;
+
 use std::{
     io::{Read, Write},
     net::TcpListener,
@@ -91,7 +93,7 @@ fn a_role_that_may_not_replicate_ends_run_with_the_command_on_every_version() {
 #[test]
 fn wal_level_and_exhausted_slots_and_walsenders_are_told_with_their_setting_on_every_version() {
     let mut cluster =
-        Cluster::start("wal_level = replica\nmax_replication_slots = 2\nmax_wal_senders = 1");
+        Cluster::start("wal_level = minimal\nmax_replication_slots = 2\nmax_wal_senders = 0");
     let scene = Scene::on(cluster.server.clone(), Kafka::shared());
     scene.create_topic("order", 1, &[]);
     let walpost = scene.walpost();
@@ -99,6 +101,7 @@ fn wal_level_and_exhausted_slots_and_walsenders_are_told_with_their_setting_on_e
         .command(&["init", "--create-table"])
         .expect(1, &["wal_level", "alter system set wal_level"]);
     cluster.set("wal_level", "logical");
+    cluster.set("max_wal_senders", "1");
     cluster.stop();
     cluster.restart();
 

@@ -142,19 +142,21 @@ fn kafka(config: &Config, findings: &mut Findings) {
 }
 
 /// What every role may do in the database.
-pub fn messages(server_settings: &ServerSettings, user: &str, findings: &mut Findings) {
+pub fn messages(server_settings: &ServerSettings, info: &ConnInfo, findings: &mut Findings) {
     let functions = server_settings.public_messages.join(", ");
     if functions.is_empty() {
         return;
     }
     let message = "server: every role that may connect can write messages of any size into the log, and each reader of the log gets them";
     // The functions of schema walpost run with the rights of its owner.
-    let mut roles = vec![ident(user)];
+    let mut roles = vec![ident(&info.user)];
     roles.extend(server_settings.schema_owner.as_deref().map(ident));
     roles.dedup();
     let user = roles.join(", ");
     let fix = format!(
-        "`REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; GRANT EXECUTE ON FUNCTION {functions} TO {user}` as a superuser"
+        "`REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; GRANT EXECUTE ON FUNCTION {functions} TO {user}` as a superuser. A managed \
+         server has none: there, grant CONNECT only to the roles that need it, and `REVOKE CONNECT ON DATABASE {} FROM PUBLIC`",
+        ident(&info.database)
     );
     findings.warn(
         "postgres.messages",

@@ -4,14 +4,14 @@ use super::finding::Findings;
 use crate::postgres::{
     failure::ON_MANAGED,
     health,
-    server_settings::ServerSettings,
+    server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM, can_decode},
     slot::{Names, SlotFacts},
 };
 
 /// Below it the stream's protocol is another one.
 const OLDEST: i32 = 140_000;
 /// Newer ones work as far as nothing changed.
-const NEWEST: i32 = 190_000;
+const NEWEST: i32 = 200_000;
 
 pub fn check(
     facts: &SlotFacts,
@@ -22,7 +22,7 @@ pub fn check(
     version(facts, findings);
     not_waited_for(facts, names, findings);
     if let Some(server_settings) = server_settings {
-        settings(server_settings, findings);
+        settings(facts, server_settings, findings);
         free_place(facts, server_settings, names, findings);
     }
 }
@@ -44,27 +44,28 @@ fn version(facts: &SlotFacts, findings: &mut Findings) {
     }
 }
 
-fn settings(server_settings: &ServerSettings, findings: &mut Findings) {
+fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut Findings) {
     let level = &server_settings.wal_level;
     let message = format!("server: wal_level is {level}");
-    match level.as_str() {
-        "logical" => findings.pass("postgres.wal_level", "wal_level", message),
-        _ => {
-            let fix = format!(
-                "`ALTER SYSTEM SET wal_level = 'logical'`, then restart the server{ON_MANAGED}"
-            );
-            findings.fail("postgres.wal_level", "wal_level", message, &fix);
-        }
+    if can_decode(level, facts.server.version_num) {
+        findings.pass("postgres.wal_level", "wal_level", message);
+    } else {
+        let fix = format!(
+            "`ALTER SYSTEM SET wal_level = 'logical'` (under Patroni: `patronictl edit-config`), then restart the server{ON_MANAGED}"
+        );
+        findings.fail("postgres.wal_level", "wal_level", message, &fix);
     }
     match server_settings.wal_sender_timeout {
         0 => {
             let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
-            let fix = "`ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf()`";
+            let fix = format!(
+                "`ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}"
+            );
             findings.warn(
                 "postgres.wal_sender_timeout",
                 "wal_sender_timeout",
                 message,
-                fix,
+                &fix,
             );
         }
         ms => {
@@ -78,14 +79,13 @@ fn settings(server_settings: &ServerSettings, findings: &mut Findings) {
 fn not_waited_for(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let listed = &facts.server.synchronous_standby_names;
     let (id, subject) = ("postgres.synchronous", "synchronous_standby_names");
-    let application = format!("walpost:{}", names.slot);
     if let Err(stop) = health::not_waited_for(facts, names) {
         findings.error(id, subject, &stop);
-    } else if listed.contains('*') || listed.contains(&application) {
+    } else if health::may_be_waited_for(facts, names) {
         let message = format!(
             "server: synchronous_standby_names is {listed:?}, so commits would wait for the publisher"
         );
-        let fix = format!("name the real standbys there, without * and without {application}");
+        let fix = health::name_real_standbys(&format!("walpost:{}", names.slot));
         findings.fail(id, subject, message, &fix);
     } else {
         findings.pass(

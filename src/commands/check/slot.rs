@@ -1,5 +1,7 @@
 //! What is published from: schema, slot, publication.
 
+mod failover;
+
 use bytesize::ByteSize;
 use tokio_postgres::Client;
 
@@ -59,7 +61,7 @@ pub async fn check(
     };
     server::check(&facts, server_settings.as_ref(), names, findings);
     if let Some(server_settings) = &server_settings {
-        exposure::messages(server_settings, &info.user, findings);
+        exposure::messages(server_settings, info, findings);
         updated(server_settings, findings);
     }
     if facts.server.in_recovery {
@@ -76,6 +78,7 @@ pub async fn check(
     };
     initialised(&facts, server_settings.as_ref(), info, names, findings);
     slot(&facts, names, findings);
+    failover::check(client, info, &facts, names, findings).await;
     wal::check(&facts, names, findings);
     // Without its table nothing sensible can be said of a publication.
     let are_there = facts.tables.iter().all(|found| found.table.is_some());

@@ -5,7 +5,10 @@ use indicatif::HumanCount;
 use jiff::SignedDuration;
 
 use super::finding::Findings;
-use crate::postgres::slot::{Names, OtherSlot, SlotFacts};
+use crate::postgres::{
+    server_settings::WITHOUT_ALTER_SYSTEM,
+    slot::{Names, OtherSlot, SlotFacts},
+};
 
 /// A slot that no process reads may keep this many bytes, and be idle for so long, before it counts as forgotten.
 const MUCH: u64 = 1 << 30;
@@ -24,9 +27,11 @@ fn limit(facts: &SlotFacts, findings: &mut Findings) {
     let (id, subject) = ("wal.limit", "max_slot_wal_keep_size");
     let Some(limit) = facts.server.slot_limit else {
         let message = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
-        let fix = "`ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'; SELECT pg_reload_conf()`; beyond this size the slot is lost, and \
-                   `walpost recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes";
-        findings.warn(id, subject, message, fix);
+        let fix = format!(
+            "`ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'; SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}. Beyond this size \
+             the slot is lost, and `walpost recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes"
+        );
+        findings.warn(id, subject, message, &fix);
         return;
     };
     let limit = ByteSize(limit);
