@@ -65,7 +65,7 @@ pub async fn uninstall(
         uninstall.out.object(&shown)?;
         if options.json
             || !agreed(
-                "Drop them?",
+                &plan.question(&uninstall.names),
                 "the slot's name",
                 &uninstall.names.slot,
                 "walpost uninstall --yes",
@@ -147,6 +147,27 @@ enum Kept {
 impl Plan {
     fn is_empty(&self) -> bool {
         !(self.slot || self.publication || self.row || self.schema)
+    }
+
+    /// Names what is dropped: the lines above the question also name things that stay.
+    fn question(&self, names: &Names) -> String {
+        let parts = [
+            (self.slot, format!("slot {}", names.slot)),
+            (
+                self.publication,
+                format!("publication {}", names.publication),
+            ),
+            (self.schema, "schema walpost".to_owned()),
+            (
+                self.row && !self.slot && !self.schema,
+                format!("the row of slot {} in walpost.slot", names.slot),
+            ),
+        ];
+        let parts = parts.into_iter();
+        let parts: Vec<_> = parts
+            .filter_map(|(is_dropped, part)| is_dropped.then_some(part))
+            .collect();
+        format!("Drop {}?", parts.join(" and "))
     }
 
     fn names(&self) -> Vec<&'static str> {
@@ -312,6 +333,11 @@ impl Uninstall {
             None if plan.slot => self.print_line(&format!("slot {slot} was never read"))?,
             None => self.print_line(&format!("slot {slot} does not exist"))?,
         }
+        if plan.slot {
+            self.print_line(&format!(
+                "under Patroni, remove {slot} from `slots:`, or Patroni creates the slot again and it retains WAL without end"
+            ))?;
+        }
         if facts.publication.is_none() {
             self.print_line(&format!("publication {publication} does not exist"))?;
         }
@@ -469,4 +495,27 @@ fn held(slot: &str, facts: &SlotFacts) -> Stop {
             .and_then(|h| h.application.as_deref())
             .unwrap_or("an unknown application")
     )
+}
+
+#[test]
+fn the_question_names_only_what_is_dropped() {
+    let question = |slot, publication, schema| {
+        let plan = Plan {
+            slot,
+            publication,
+            kept: None,
+            row: true,
+            schema,
+        };
+        plan.question(&crate::postgres::slot::tests::names())
+    };
+    assert_eq!(question(true, false, false), "Drop slot walpost?");
+    assert_eq!(
+        question(true, true, true),
+        "Drop slot walpost and publication walpost and schema walpost?"
+    );
+    assert_eq!(
+        question(false, false, false),
+        "Drop the row of slot walpost in walpost.slot?"
+    );
 }

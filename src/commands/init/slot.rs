@@ -13,6 +13,7 @@ use crate::{
         create_slot::{Made, blamed, blockers, create_slot, make_failover},
         health::{lacks_failover, ours, without_two_phase},
         horizon,
+        publication::create_publication,
         quote::literal,
         record,
         setup::query_facts_at_rest,
@@ -36,9 +37,11 @@ impl Init {
             return Err(stop!(
                 Exit::Slot,
                 "slot {name} exists but publication {} does not: rows written since the slot was created cannot be decoded. If no program reads the \
-                 slot, drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again",
+                 slot, drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again. Patroni creates a slot that is in its \
+                 `slots:` setting again: there, first run `{}`, then drop the slot, and run `walpost init` when it is back",
                 self.names.publication,
-                literal(name)
+                literal(name),
+                create_publication(&self.names),
             ));
         }
         match (slot.confirmed_flush_lsn, slot.wal_status.as_deref()) {
