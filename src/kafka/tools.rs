@@ -96,6 +96,17 @@ impl Tools {
         commands.join("; ")
     }
 
+    /// What a consumer does with its topic.
+    pub fn allow_reading(&self, topic: &str) -> String {
+        self.acl(&format!("--operation Read --topic {topic}"))
+    }
+
+    /// Lets a consumer join its group, whose name may have any character.
+    pub fn allow_group(&self, group: &str) -> String {
+        let group = group.replace('\'', r"'\''");
+        self.acl(&format!("--operation Read --group '{group}'"))
+    }
+
     pub fn allow_idempotence(&self) -> String {
         self.acl("--operation IdempotentWrite --cluster")
     }
