@@ -33,6 +33,7 @@ pages! {
     Move "move",
     Operations "operations",
     Incidents "incidents",
+    Failover "failover",
     DeadLetters "dead-letters",
     Consume "consume",
     Cleanup "cleanup",

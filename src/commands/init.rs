@@ -34,6 +34,7 @@ use crate::{
         quote::{literal, table},
         reading::{self, or_more},
         record, schema,
+        server_settings::can_decode,
         setup::{self, Place, explain},
         slot::{Names, SlotFacts},
         sql,
@@ -488,10 +489,10 @@ pub(super) fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
             "the server is a standby: run this command on the primary"
         ));
     }
-    if session.wal_level != "logical" {
+    if !can_decode(&session.wal_level, facts.server.version_num) {
         return Err(stop!(
             Exit::Error,
-            "wal_level is {}, and logical decoding needs logical: as a superuser run `ALTER SYSTEM SET wal_level = 'logical'` and restart the server{ON_MANAGED}",
+            "wal_level is {}, and logical decoding needs logical: as a superuser run `ALTER SYSTEM SET wal_level = 'logical'` (under Patroni: `patronictl edit-config`) and restart the server{ON_MANAGED}",
             session.wal_level
         ));
     }

@@ -13,7 +13,7 @@ use crate::{
         publication::{columns_are_there, create_publication},
         quote::{ident, literal, table},
         schema,
-        slot::{Names, SlotFacts, Table, facts},
+        slot::{Names, SlotFacts, Table, facts, missing_function_grant},
     },
     stop,
     table_name::TableName,
@@ -61,15 +61,25 @@ pub(super) fn unless_denied(
 
 /// `slot::facts` for a command that ends when it may not look.
 pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
-    facts(client, names).await.map_err(|error| {
-        unless_denied(error, &format!("read the state of slot {}", names.slot), || {
-            let role = ident(role);
-            format!(
-                "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
-                 GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
-            )
-        })
-    })
+    let error = match facts(client, names).await {
+        Ok(facts) => return Ok(facts),
+        Err(error) => error,
+    };
+    let grant = match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_function_grant(client, role).await,
+        _ => None,
+    };
+    let doing = format!("read the state of slot {}", names.slot);
+    Err(unless_denied(error, &doing, || {
+        if let Some(grant) = grant {
+            return format!("let a superuser run `{grant}` in this database");
+        }
+        let role = ident(role);
+        format!(
+            "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
+             GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
+        )
+    }))
 }
 
 /// The server lets go of a slot a moment after its reader ended.

@@ -14,6 +14,7 @@ use crate::{
         publication::create_publication,
         quote::{ident, literal},
         schema,
+        server_settings::can_decode,
         setup::outbox_sql,
         slot::Names,
         sql,
@@ -26,6 +27,7 @@ const ASKED_WITHIN: Duration = Duration::from_secs(3);
 /// What the script needs to know of the server; empty where there is no connection yet.
 #[derive(Default)]
 pub struct Server {
+    /// Set only if it allows no logical decoding.
     wal_level: Option<String>,
     /// Of the outbox tables that are there.
     owners: Vec<String>,
@@ -35,7 +37,8 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
     let text = "SELECT pg_catalog.current_setting('wal_level'), (SELECT pg_catalog.array_agg(DISTINCT pg_catalog.pg_get_userbyid(c.relowner)::text)
         FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2)) AS w (schema, name)
           JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name)";
+          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name),
+        pg_catalog.current_setting('server_version_num')::int";
     let tables = names.tables.iter().map(|outbox| &outbox.table);
     let (schemas, tables): (Vec<_>, Vec<_>) = tables
         .map(|table| (table.schema.as_str(), table.name.as_str()))
@@ -47,8 +50,9 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
             (&tables as _, Type::TEXT_ARRAY),
         ];
         let row = client.query_typed_one(text, &values).await.ok()?;
+        let level: String = row.try_get(0).ok()?;
         Some(Server {
-            wal_level: row.try_get(0).ok(),
+            wal_level: (!can_decode(&level, row.try_get(2).ok()?)).then_some(level),
             owners: row.try_get::<_, Option<_>>(1).ok()?.unwrap_or_default(),
         })
     };
@@ -92,11 +96,7 @@ pub fn script(
     };
     let roles = fill(include_str!("../../../sql/roles.sql"));
     let mut parts = vec![(Who::Dba, format!("-- Role and schema.\n{roles}"))];
-    if let Some(level) = server
-        .wal_level
-        .as_ref()
-        .filter(|level| *level != "logical")
-    {
+    if let Some(level) = &server.wal_level {
         let text = format!(
             "-- wal_level is {level}. After this statement, restart the server:\nALTER SYSTEM SET wal_level = 'logical';"
         );
