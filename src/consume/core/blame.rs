@@ -1,9 +1,37 @@
-//! Whose fault a passing failure is: the event's, or that of whatever its handler needs.
+//! Whose fault a transient failure is: the event's, or that of whatever its handler needs.
+//!
+//! An event is blamed once it has had its tries while other events were answered. That alone
+//! would blame good events in a partial outage, so:
+//!
+//! - failures that a retry cured raise the number of tries;
+//! - while many recent events fail, none is blamed;
+//! - the same error of a function blames only a few events per `retry_limit`.
+//!
+//! When nothing has helped for `retry_limit`, one event is blamed whatever the others do.
 
 use std::time::{Duration, Instant};
 
+use crate::core::dead_letter::model::Fault;
+
 /// A lost lock or a full disk is seldom over before the second try.
 const TRIES: u32 = 3;
+
+/// Enough for a handler that fails nine calls of ten, and about five minutes of pauses.
+const MOST_EXTRA_TRIES: f32 = 60.0;
+
+/// What each answer leaves of the extra tries: they count the failures of the last 50 events or so.
+const DECAY: f32 = 0.98;
+
+/// So many failing events among the last 32 are an outage.
+const OUTAGE_EVENTS: u32 = 8;
+
+/// SQLSTATE classes that name something that the function needs: another server, a writable
+/// database, a table or a right, room.
+const RESOURCE_CLASSES: [&str; 4] = ["08", "25", "42", "53"];
+
+/// Events that one SQLSTATE may blame within `retry_limit`: one of these classes, and any other.
+const MOST_BLAMED_FOR_RESOURCE: usize = 1;
+const MOST_BLAMED: usize = 3;
 
 /// Whether the handler answers at all. Calls are numbered as they begin.
 #[derive(Debug, Default)]
@@ -15,6 +43,12 @@ pub struct Health {
     silence: u32,
     /// When the limit alone last blamed an event. It starts again for all others, or a long outage would blame them together.
     limit_used: Option<Instant>,
+    /// SQLSTATEs that blamed a record within the limit, and when.
+    blamed_for: Vec<(String, Instant)>,
+    /// Recent failures of events that succeeded later.
+    extra_tries: f32,
+    /// One bit for each of the last answers and first failures; 1 is a failure that no retry cured.
+    recent: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +58,8 @@ pub struct Call(u64);
 #[derive(Clone, Copy, Debug)]
 pub struct Suspect {
     tries: u32,
+    /// Calls that the handler asked to repeat later. They are no tries.
+    postponed: u32,
     /// The last call that had begun when it first failed: an answer to one of these may be older than the failure.
     last_before: u64,
     since: Instant,
@@ -40,6 +76,17 @@ impl Health {
     pub fn answers(&mut self, call: Call) {
         self.answered = self.answered.max(call.0);
         self.silence = 0;
+        self.extra_tries *= DECAY;
+        self.recent <<= 1;
+    }
+
+    /// Records that an event succeeded after it had failed: the failures were the handler's.
+    pub fn recovers(&mut self, suspect: &Suspect) {
+        if suspect.tries > 0 {
+            self.extra_tries = (self.extra_tries + suspect.tries as f32).min(MOST_EXTRA_TRIES);
+            // Clears one bit; only their number matters.
+            self.recent &= self.recent.wrapping_sub(1);
+        }
     }
 
     pub fn is_silent(&self) -> bool {
@@ -49,15 +96,54 @@ impl Health {
     /// A call gets no answer, or one that may be better later. Its event is blamed if it had its tries while others got answers, or
     /// if nothing helped for as long as `limit`.
     pub fn fails(&mut self, before: Option<&Suspect>, now: Instant, limit: Duration) -> Suspect {
+        self.judge(before, true, now, limit)
+    }
+
+    /// The same for a record that a function failed at. Events that the function passes over
+    /// succeed while its table is missing or locked, and prove nothing.
+    pub fn record_fails(
+        &mut self,
+        before: Option<&Suspect>,
+        fault: &Fault,
+        now: Instant,
+        limit: Duration,
+    ) -> Suspect {
+        let class = fault.code.get(..2).unwrap_or_default();
+        let most = if RESOURCE_CLASSES.contains(&class) {
+            MOST_BLAMED_FOR_RESOURCE
+        } else {
+            MOST_BLAMED
+        };
+        self.blamed_for
+            .retain(|(_, at)| now.saturating_duration_since(*at) < limit);
+        let same = |(code, _): &&(String, Instant)| *code == fault.code;
+        let may_compare = self.blamed_for.iter().filter(same).count() < most;
+        let suspect = self.judge(before, may_compare, now, limit);
+        if suspect.is_blamed && !before.is_some_and(Suspect::is_blamed) {
+            self.blamed_for.push((fault.code.clone(), now));
+        }
+        suspect
+    }
+
+    /// `may_compare`: whether answers to other events can blame this one.
+    fn judge(
+        &mut self,
+        before: Option<&Suspect>,
+        may_compare: bool,
+        now: Instant,
+        limit: Duration,
+    ) -> Suspect {
         self.silence += 1;
-        let mut suspect = before.copied().unwrap_or(Suspect {
-            tries: 0,
-            last_before: self.begun,
-            since: now,
-            is_blamed: false,
-        });
+        let mut suspect = before.copied().unwrap_or(Suspect::new(now));
+        if suspect.tries == 0 {
+            (suspect.last_before, suspect.since) = (self.begun, now);
+            self.recent = self.recent << 1 | 1;
+        }
         suspect.tries += 1;
-        suspect.is_blamed |= suspect.has_had_its_tries() && self.answered > suspect.last_before;
+        suspect.is_blamed |= may_compare
+            && self.answered > suspect.last_before
+            && suspect.tries >= TRIES + self.extra_tries.round() as u32
+            && self.recent.count_ones() < OUTAGE_EVENTS;
         let since = suspect.since.max(self.limit_used.unwrap_or(suspect.since));
         if !suspect.is_blamed && now.saturating_duration_since(since) >= limit {
             suspect.is_blamed = true;
@@ -68,6 +154,31 @@ impl Health {
 }
 
 impl Suspect {
+    fn new(now: Instant) -> Suspect {
+        Suspect {
+            tries: 0,
+            postponed: 0,
+            last_before: 0,
+            since: now,
+            is_blamed: false,
+        }
+    }
+
+    /// Counts a call that the handler asked to repeat later, which blames no event.
+    pub fn postponed(before: Option<&Suspect>, now: Instant) -> Suspect {
+        let mut suspect = before.copied().unwrap_or(Suspect::new(now));
+        suspect.postponed = suspect.postponed.saturating_add(1);
+        suspect
+    }
+
+    /// The same for a rate limit. The time under it does not count for `retry_limit`.
+    pub fn throttled(before: Option<&Suspect>, now: Instant) -> Suspect {
+        Suspect {
+            since: now,
+            ..Suspect::postponed(before, now)
+        }
+    }
+
     pub fn is_blamed(&self) -> bool {
         self.is_blamed
     }
@@ -76,7 +187,100 @@ impl Suspect {
         self.tries
     }
 
+    /// Calls that did not settle the event, for whatever reason.
+    pub fn calls(&self) -> u32 {
+        self.tries.saturating_add(self.postponed)
+    }
+
+    pub fn failing_for(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.since)
+    }
+
+    /// Whether it is time to find out if other events do better.
     pub fn has_had_its_tries(&self) -> bool {
         self.tries >= TRIES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+    use crate::core::Random;
+
+    const LIMIT: Duration = Duration::from_secs(3600);
+
+    /// Calls `events`, 16 at a time and each at most 100 times. Returns those that were blamed.
+    fn blamed(events: u32, mut fails: impl FnMut(u32) -> bool) -> Vec<u32> {
+        let (mut health, now) = (Health::default(), Instant::now());
+        let (mut new, mut blamed) = (0..events, Vec::new());
+        let mut queue: VecDeque<(u32, Option<Suspect>)> = VecDeque::new();
+        loop {
+            let room = 16 - queue.len();
+            queue.extend(new.by_ref().take(room).map(|event| (event, None)));
+            let Some((event, before)) = queue.pop_front() else {
+                return blamed;
+            };
+            let call = health.begin();
+            if !fails(event) {
+                health.answers(call);
+                before.inspect(|suspect| health.recovers(suspect));
+                continue;
+            }
+            match health.fails(before.as_ref(), now, LIMIT) {
+                suspect if suspect.is_blamed() => blamed.push(event),
+                suspect if suspect.tries() < 100 => queue.push_back((event, Some(suspect))),
+                _ => {}
+            }
+        }
+    }
+
+    #[test]
+    fn calls_that_fail_at_random_blame_hardly_any_event() {
+        for percent in [2, 10, 50, 80] {
+            let mut random = Random::new(percent);
+            let roll = |_| random.up_to(Duration::from_secs(100)).as_secs() < percent;
+            let blamed = blamed(5000, roll);
+            assert!(blamed.len() <= 2, "{percent}%: {blamed:?}");
+        }
+    }
+
+    #[test]
+    fn a_few_events_that_always_fail_are_blamed_and_every_second_one_is_an_outage() {
+        assert_eq!(blamed(100, |event| event % 20 == 0), [0, 20, 40, 60, 80]);
+        assert_eq!(blamed(30, |event| event % 2 == 0), [0u32; 0]);
+    }
+
+    #[test]
+    fn a_missing_table_blames_one_event_per_limit_and_a_lock_three() {
+        let start = Instant::now();
+        let is_blamed = |health: &mut Health, code: &str, after| {
+            let fault = Fault {
+                class: "event",
+                code: code.into(),
+                text: String::new(),
+            };
+            let mut suspect = None;
+            for _ in 0..5 {
+                health.begin();
+                suspect = Some(health.record_fails(suspect.as_ref(), &fault, start + after, LIMIT));
+                let other = health.begin();
+                health.answers(other);
+            }
+            suspect.is_some_and(|suspect| suspect.is_blamed())
+        };
+        let mut health = Health::default();
+        for (code, after, expected) in [
+            ("42P01", Duration::ZERO, true),
+            ("42P01", LIMIT / 2, false),
+            ("55P03", LIMIT / 2, true),
+            ("55P03", LIMIT / 2, true),
+            ("55P03", LIMIT / 2, true),
+            ("55P03", LIMIT / 2, false),
+            ("42P01", LIMIT * 2, true),
+        ] {
+            assert_eq!(is_blamed(&mut health, code, after), expected, "{code}");
+        }
     }
 }
