@@ -1,16 +1,17 @@
 //! What the handler `http` calls: one POST for each event, over connections that are kept.
 
+mod request;
+mod throttle;
+
 use std::{
-    collections::BTreeMap,
-    path::PathBuf,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
 use axum::http::{
-    HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri,
-    header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER},
+    HeaderMap, HeaderValue, Request, StatusCode, Uri,
+    header::{LOCATION, RETRY_AFTER},
 };
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
@@ -20,79 +21,64 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use jiff::{Timestamp, fmt::rfc2822};
 use openssl::ssl::{SslConnector, SslMethod};
-use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_openssl::SslStream;
+use tokio_util::sync::CancellationToken;
 
+use self::{
+    request::{MOST_HEADERS, Requests},
+    throttle::Throttle,
+};
 use super::core::{Answer, Record};
-use crate::{config, core::dead_letter::model::Fault};
+use crate::{config, core::dead_letter::model::Fault, shutdown::until};
 
 /// Of an answer's body, in bytes: an error's text. A longer one ends the connection.
 const LONGEST_ANSWER: usize = 64 << 10;
 
-/// The library for HTTP panics at some more.
-const MOST_HEADERS: usize = 10_000;
-
 /// Of that text, in characters, in a dead letter.
 const LONGEST_TEXT: usize = 1000;
 
-/// What a header's value or name cannot have, and the sign itself.
-const UNSAFE: &AsciiSet = &CONTROLS.add(b'%');
-const NOT_IN_NAME: &AsciiSet = &UNSAFE
-    .add(b' ')
-    .add(b'"')
-    .add(b'(')
-    .add(b')')
-    .add(b',')
-    .add(b'/')
-    .add(b':')
-    .add(b';')
-    .add(b'<')
-    .add(b'=')
-    .add(b'>')
-    .add(b'?')
-    .add(b'@')
-    .add(b'[')
-    .add(b'\\')
-    .add(b']')
-    .add(b'{')
-    .add(b'}');
+/// A call waits so long for the rate limit. Then its event is looked up again, as the partition may
+/// have another owner by now.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 type Connection = SendRequest<Full<Bytes>>;
 
 pub struct Receiver {
     url: Uri,
     timeout: Duration,
-    headers: HeaderMap,
-    /// Headers whose values are in files, read for each call.
-    header_files: BTreeMap<String, PathBuf>,
+    requests: Requests,
+    throttle: Throttle,
     idle: Mutex<Vec<Connection>>,
 }
 
-/// An answer, and how long the receiver wants to be left alone.
-pub type Answered = (Answer, Option<Duration>);
+/// What became of a call.
+#[derive(Debug)]
+pub enum Outcome {
+    /// With the pause that the receiver asks for.
+    Answered(Answer, Option<Duration>),
+    /// The receiver limits its rate, which says nothing about the event.
+    Throttled(Fault),
+    /// The rate limit gave the call no turn.
+    NotSent,
+}
+
+/// A response, with the beginning of its body.
+struct Response {
+    status: StatusCode,
+    headers: HeaderMap,
+    text: String,
+}
 
 impl Receiver {
     pub fn new(one: &config::Consumer) -> anyhow::Result<Receiver> {
-        let mut headers = HeaderMap::new();
-        for (name, value) in &one.headers {
-            let what = || format!("consumer.headers.{name}");
-            let value = HeaderValue::from_str(value).with_context(what)?;
-            headers.insert(
-                HeaderName::from_bytes(name.as_bytes()).with_context(what)?,
-                value,
-            );
-        }
-        for name in one.header_files.keys() {
-            let name = HeaderName::from_bytes(name.as_bytes());
-            name.context("consumer.header_files")?;
-        }
+        // The error leaves the URL out: it may contain a secret.
+        let url = url(&one.url).context("consumer.url")?;
         Ok(Receiver {
-            // The error leaves the URL out: it may contain a secret.
-            url: url(&one.url).context("consumer.url")?,
+            requests: Requests::new(url.clone(), one)?,
+            url,
             timeout: one.timeout,
-            headers,
-            header_files: one.header_files.clone(),
+            throttle: Throttle::default(),
             idle: Mutex::default(),
         })
     }
@@ -121,54 +107,65 @@ impl Receiver {
         )
     }
 
-    /// Never fails: no answer is an answer, too.
-    pub async fn call(&self, record: &Record) -> Answered {
-        let passing = |code: &str, text: String| {
-            let fault = Fault {
-                class: "event",
-                code: code.into(),
-                text,
-            };
-            (Answer::Passing(fault), None)
+    /// Never fails: no answer is an answer, too. After `finishing` no request begins.
+    pub async fn call(&self, record: &Record, finishing: &CancellationToken) -> Outcome {
+        let fault = |code: &str, text| Fault {
+            class: "event",
+            code: code.into(),
+            text,
         };
-        if record.headers.len() > MOST_HEADERS {
-            let fault = Fault {
-                class: "event",
-                code: "too_many_headers".into(),
-                text: format!(
-                    "{} headers, more than a request can have",
-                    record.headers.len()
-                ),
-            };
-            return (Answer::Refused(fault), None);
+        let count = record.headers.len();
+        if count > MOST_HEADERS {
+            let text = format!("{count} headers, more than a request can have");
+            return Outcome::Answered(Answer::Refused(fault("too_many_headers", text)), None);
         }
-        match timeout(self.timeout, self.ask(record)).await {
-            Ok(Ok(answered)) => answered,
-            Ok(Err(error)) => passing("no_answer", format!("{error:#}")),
+        let turn = until(finishing, timeout(LONGEST_WAIT, self.throttle.turn())).await;
+        let Some(Ok(turn)) = turn else {
+            return Outcome::NotSent;
+        };
+        let fault = match timeout(self.timeout, self.ask(record)).await {
+            Ok(Ok(response)) => {
+                let outcome = response.outcome();
+                match outcome {
+                    Outcome::Throttled(_) => self.throttle.slow_down(turn, response.pause()),
+                    _ => self.throttle.speed_up(turn),
+                }
+                return outcome;
+            }
+            Ok(Err(error)) => fault("no_answer", format!("{error:#}")),
             Err(_) => {
                 let seconds = self.timeout.as_secs_f64();
-                passing("timeout", format!("no answer within {seconds} s"))
+                fault("timeout", format!("no answer within {seconds} s"))
             }
-        }
+        };
+        Outcome::Answered(Answer::Passing(fault), None)
     }
 
-    async fn ask(&self, record: &Record) -> anyhow::Result<Answered> {
-        let kept = || {
-            self.idle
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .pop()
-        };
-        while let Some(mut connection) = kept() {
-            // The receiver may have closed it meanwhile. Then the request was not sent, or is repeated with the same key.
-            if connection.ready().await.is_ok()
-                && let Ok(answered) = self.ask_over(connection, record).await
-            {
-                return Ok(answered);
-            }
+    async fn ask(&self, record: &Record) -> anyhow::Result<Response> {
+        let request = self.requests.of(record)?;
+        // The receiver may be closing a kept connection at this moment. The one more try is on a
+        // new connection: an event that ends each connection must not use up all kept ones.
+        if let Some(connection) = self.kept().await
+            && let Ok(response) = self.ask_over(connection, request.clone()).await
+        {
+            return Ok(response);
         }
         let connection = self.connect().await?;
-        self.ask_over(connection, record).await
+        self.ask_over(connection, request).await
+    }
+
+    /// An idle connection that is not known to be closed.
+    async fn kept(&self) -> Option<Connection> {
+        let pop = || {
+            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            idle.pop()
+        };
+        loop {
+            let mut connection = pop()?;
+            if connection.ready().await.is_ok() {
+                return Some(connection);
+            }
+        }
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
@@ -190,13 +187,13 @@ impl Receiver {
         open(stream).await
     }
 
-    async fn ask_over(&self, mut to: Connection, record: &Record) -> anyhow::Result<Answered> {
-        let response = to.send_request(self.request(record)?).await?;
-        let status = response.status();
-        let pause = response.headers().get(RETRY_AFTER).and_then(pause);
-        let body = Limited::new(response.into_body(), LONGEST_ANSWER)
-            .collect()
-            .await;
+    async fn ask_over(
+        &self,
+        mut to: Connection,
+        request: Request<Full<Bytes>>,
+    ) -> anyhow::Result<Response> {
+        let (head, body) = to.send_request(request).await?.into_parts();
+        let body = Limited::new(body, LONGEST_ANSWER).collect().await;
         // What is left of a longer one would be taken for the next answer.
         let text = match body {
             Ok(body) => {
@@ -208,58 +205,11 @@ impl Receiver {
             }
             Err(_) => String::new(),
         };
-        Ok((answer(status, &text), pause))
-    }
-
-    fn request(&self, record: &Record) -> anyhow::Result<Request<Full<Bytes>>> {
-        let path = self.url.path_and_query().map_or("/", |path| path.as_str());
-        let mut request = Request::post(path).body(Full::new(Bytes::new()))?;
-        let headers = request.headers_mut();
-        for (name, value) in &record.headers {
-            let value = safe(value.as_deref().unwrap_or_default())?;
-            match name.to_ascii_lowercase().as_str() {
-                "content-type" => headers.insert(CONTENT_TYPE, value),
-                "traceparent" => headers.insert("traceparent", value),
-                "tracestate" => headers.insert("tracestate", value),
-                // None of them poses as one that the receiver trusts.
-                other => {
-                    let other = percent_encode(other.as_bytes(), NOT_IN_NAME);
-                    let name = format!("walpost-header-{other}");
-                    headers.insert(HeaderName::from_bytes(name.as_bytes())?, value)
-                }
-            };
-        }
-        headers
-            .entry(CONTENT_TYPE)
-            .or_insert(HeaderValue::from_static("application/json"));
-        headers.insert("idempotency-key", safe(record.event_id.as_bytes())?);
-        if let Some(key) = &record.key {
-            headers.insert("walpost-key", safe(key)?);
-        }
-        if let Some(event_type) = &record.event_type {
-            headers.insert("walpost-event-type", safe(event_type.as_bytes())?);
-        }
-        let position = format!("{}/{}", record.partition, record.offset);
-        headers.insert("walpost-position", position.parse()?);
-        let host = self.url.authority().context("no host in the URL")?;
-        headers.insert(HOST, host.as_str().parse()?);
-        headers.extend(self.headers.clone());
-        for (name, file) in &self.header_files {
-            let text = std::fs::read_to_string(file).with_context(|| {
-                format!("read consumer.header_files.{name} from {}", file.display())
-            })?;
-            let mut value = HeaderValue::from_str(text.trim_end_matches(['\r', '\n']))?;
-            value.set_sensitive(true);
-            headers.insert(HeaderName::from_bytes(name.as_bytes())?, value);
-        }
-        match &record.value {
-            Some(value) => *request.body_mut() = Full::new(Bytes::from(value.clone())),
-            None => {
-                headers.insert("walpost-tombstone", HeaderValue::from_static("true"));
-                headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
-            }
-        }
-        Ok(request)
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            text,
+        })
     }
 }
 
@@ -273,33 +223,55 @@ where
     Ok(sender)
 }
 
-fn safe(bytes: &[u8]) -> anyhow::Result<HeaderValue> {
-    Ok(percent_encode(bytes, UNSAFE).to_string().parse()?)
+impl Response {
+    fn pause(&self) -> Option<Duration> {
+        self.headers.get(RETRY_AFTER).and_then(pause)
+    }
+
+    /// What the status says of the event.
+    fn outcome(&self) -> Outcome {
+        let answer = match self.status.as_u16() {
+            200..=299 => Answer::Done,
+            429 => return Outcome::Throttled(self.fault()),
+            503 if self.headers.contains_key(RETRY_AFTER) => {
+                return Outcome::Throttled(self.fault());
+            }
+            // Credentials, the address or a deployment may be wrong for a while: that is no event's fault.
+            300..=399 | 401 | 403 | 404 | 405 | 408 | 425 | 500.. => Answer::Passing(self.fault()),
+            _ => Answer::Refused(self.fault()),
+        };
+        Outcome::Answered(answer, self.pause())
+    }
+
+    fn fault(&self) -> Fault {
+        let reason = self.status.canonical_reason().unwrap_or("no text");
+        let location = self.headers.get(LOCATION);
+        let text = match location.filter(|_| self.status.is_redirection()) {
+            Some(location) => format!(
+                "{reason} to {}, which is not followed: correct consumer.url",
+                shown_location(&String::from_utf8_lossy(location.as_bytes()))
+            ),
+            None if self.text.trim().is_empty() => reason.to_owned(),
+            None => self.text.trim().to_owned(),
+        };
+        let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
+        Fault {
+            class: "event",
+            code: self.status.as_u16().to_string(),
+            text: text.collect(),
+        }
+    }
 }
 
-/// What a status says of the event.
-fn answer(status: StatusCode, text: &str) -> Answer {
-    if status.is_success() {
-        return Answer::Done;
-    }
-    let text: String = text
-        .chars()
-        .filter(|c| *c != '\0')
-        .take(LONGEST_TEXT)
-        .collect();
-    let fault = Fault {
-        class: "event",
-        code: status.as_u16().to_string(),
-        text: match text.trim() {
-            "" => status.canonical_reason().unwrap_or("no text").to_owned(),
-            text => text.to_owned(),
-        },
+/// Without what may be a secret: user, password, query and fragment.
+fn shown_location(location: &str) -> String {
+    let location = location.split(['?', '#']).next().unwrap_or_default();
+    let Some((scheme, rest)) = location.split_once("//") else {
+        return location.to_owned();
     };
-    // Credentials, a path or a deployment may be wrong for a while: that is no event's fault.
-    match status.as_u16() {
-        401 | 403 | 404 | 408 | 425 | 429 | 500.. => Answer::Passing(fault),
-        _ => Answer::Refused(fault),
-    }
+    let authority = rest.split('/').next().unwrap_or_default();
+    let host = authority.rfind('@').map_or(0, |at| at + 1);
+    format!("{scheme}//{}", &rest[host..])
 }
 
 /// `Retry-After`: seconds, or a date.
@@ -337,60 +309,51 @@ pub fn url(text: &str) -> anyhow::Result<Uri> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_status_means_applied_try_again_or_dead_letter() {
-        let class = |status| match answer(StatusCode::from_u16(status).unwrap(), "") {
-            Answer::Done => "done",
-            Answer::Passing(_) => "passing",
-            Answer::Refused(_) => "refused",
-        };
-        for (expected, statuses) in [
-            ("done", &[200, 202, 204, 299][..]),
-            ("passing", &[401, 403, 404, 408, 425, 429, 500, 503, 599]),
-            ("refused", &[301, 304, 307, 400, 405, 409, 410, 422, 499]),
-        ] {
-            for status in statuses {
-                assert_eq!(class(*status), expected, "{status}");
-            }
+    fn response(status: u16, headers: &[(&'static str, &str)]) -> Response {
+        let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+        Response {
+            status: StatusCode::from_u16(status).unwrap(),
+            headers: headers.iter().map(header).collect(),
+            text: String::new(),
         }
     }
 
     #[test]
-    fn a_request_has_the_records_headers_encoded_and_none_poses_as_another() {
-        let receiver = Receiver {
-            url: url("http://localhost:8080/events").unwrap(),
-            timeout: Duration::ZERO,
-            headers: HeaderMap::new(),
-            header_files: BTreeMap::new(),
-            idle: Mutex::default(),
+    fn a_status_means_applied_slow_down_try_again_or_dead_letter() {
+        let class = |status, headers| match response(status, headers).outcome() {
+            Outcome::Answered(Answer::Done, _) => "done",
+            Outcome::Answered(Answer::Passing(_), _) => "passing",
+            Outcome::Answered(Answer::Refused(_), _) => "refused",
+            Outcome::Throttled(_) => "throttled",
+            Outcome::NotSent => "not sent",
         };
-        let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let headers = [
-            ("Content-Type", "application/avro"),
-            ("traceparent", trace),
-            ("Authorization", "Bearer forged"),
-            ("a b:", "one\r\ntwo"),
-        ];
-        let record = Record {
-            event_id: "é".into(),
-            key: Some(b"50% \xff\0".to_vec()),
-            headers: headers
-                .map(|(name, value)| (name.into(), Some(value.into())))
-                .into(),
-            ..Record::default()
-        };
-        let request = receiver.request(&record).unwrap();
-        for (name, value) in [
-            ("host", "localhost:8080"),
-            ("content-type", "application/avro"),
-            ("traceparent", trace),
-            ("idempotency-key", "%C3%A9"),
-            ("walpost-key", "50%25 %FF%00"),
-            ("walpost-header-authorization", "Bearer forged"),
-            ("walpost-header-a%20b%3a", "one%0D%0Atwo"),
+        for (expected, statuses) in [
+            ("done", &[200, 202, 204, 299][..]),
+            ("passing", &[301, 307, 308, 401, 403, 404, 405, 408, 425]),
+            ("passing", &[500, 503, 599]),
+            ("throttled", &[429]),
+            ("refused", &[400, 409, 410, 422, 499]),
         ] {
-            assert_eq!(request.headers()[name], value, "{name}");
+            for status in statuses {
+                assert_eq!(class(*status, &[]), expected, "{status}");
+            }
         }
-        assert!(!request.headers().contains_key("authorization"));
+        assert_eq!(class(503, &[("retry-after", "1")]), "throttled");
+        assert_eq!(class(500, &[("retry-after", "1")]), "passing");
+    }
+
+    #[test]
+    fn a_redirect_names_its_location_without_secrets() {
+        for (location, shown) in [
+            ("/hooks/orders/?token=secret", "/hooks/orders/"),
+            (
+                "https://me:secret@example.com/a@b",
+                "https://example.com/a@b",
+            ),
+        ] {
+            let text = response(307, &[("location", location)]).fault().text;
+            let expected = format!("Temporary Redirect to {shown}, which");
+            assert!(text.starts_with(&expected), "{text}");
+        }
     }
 }

@@ -24,6 +24,12 @@ use crate::{
 /// Records that a lookup asks about, for each call that may be under way.
 const LOOKED_AT: usize = 8;
 
+/// How long an event is tried again in place while the receiver answers 409. By the draft of
+/// `Idempotency-Key` that means that an earlier request is still at work, which is likely only after
+/// a call that failed. A conflict that lasts longer is the event's.
+const CONFLICT_WAIT: Duration = Duration::from_secs(5);
+const CONFLICT_WAIT_AFTER_FAILURE: Duration = Duration::from_secs(300);
+
 /// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum For {
@@ -87,6 +93,14 @@ struct Running {
     call: Call,
     attempts: u32,
     end: Option<DeadLetterEnd>,
+}
+
+/// What follows from an answer.
+enum Verdict {
+    Applied,
+    Failed(Fault),
+    /// The event is tried again in place.
+    Again(Suspect),
 }
 
 impl Entry {
@@ -200,9 +214,26 @@ impl Lane {
             self.until = None;
             self.backoff.reset();
         }
+        if let Some((call, before)) = self.call_of(of) {
+            let verdict = self.judge(call, before.as_ref(), answer, now);
+            self.settle(of, verdict, pause, now);
+        }
+    }
+
+    /// The receiver limits its rate, which is no try of the event. The event has a pause of its
+    /// own, so that others get their turn if the limit is only for some events.
+    pub fn throttled(&mut self, of: For, now: Instant) {
+        if let Some((_, before)) = self.call_of(of) {
+            let suspect = Suspect::throttled(before.as_ref(), now);
+            self.settle(of, Verdict::Again(suspect), None, now);
+        }
+    }
+
+    /// The call was not made. Its event is looked up again.
+    pub fn not_sent(&mut self, of: For) {
         match of {
-            For::Offset(offset) => self.record_answers(offset, answer, pause, now),
-            For::DeadLetter(id) => self.letter_answers(id, answer, pause, now),
+            For::Offset(offset) => self.entry(offset).state = State::New(None),
+            For::DeadLetter(id) => drop(self.letters.remove(&id)),
         }
     }
 
@@ -365,92 +396,127 @@ impl Lane {
             return Ok(Step::Idle);
         };
         self.owned.token = session.commit(&self.owned, &[]).await?;
+        let fault = letter.record.fault.clone();
         let running = Running {
             call: self.health.begin(),
             attempts: letter.attempts,
-            end: None,
+            end: fault.map(|fault| DeadLetterEnd::Failed(fault, None)),
         };
         self.letters.insert(letter.id, running);
+        if letter.record.fault.is_some() {
+            // No handler can take it. The next step writes that.
+            self.turns.ends(letter.id);
+            return Ok(Step::Worked(Done::default()));
+        }
         Ok(Step::Calls(vec![(
             For::DeadLetter(letter.id),
             letter.record,
         )]))
     }
 
-    fn record_answers(
-        &mut self,
-        offset: i64,
-        answer: Answer,
-        pause: Option<Duration>,
-        now: Instant,
-    ) {
+    fn entry(&mut self, offset: i64) -> &mut Entry {
         let at = self
             .queue
             .binary_search_by_key(&offset, |entry| entry.record.offset);
-        let entry = &mut self.queue[at.expect("records that are called stay in the queue")];
-        let State::Calling(call) = entry.state else {
-            return;
-        };
-        entry.state = match answer {
-            Answer::Done => {
-                self.health.answers(call);
-                State::Applied
-            }
-            Answer::Refused(fault) => {
-                self.health.answers(call);
-                State::Failed(fault)
-            }
-            Answer::Passing(fault) => {
-                let limit = self.settings.retry_limit;
-                let suspect = self.health.fails(entry.suspect.as_ref(), now, limit);
-                entry.suspect = Some(suspect);
-                match suspect.is_blamed() {
-                    true => State::Failed(fault),
-                    false => State::New(Some(now + wait(&suspect, pause, &mut self.random))),
-                }
-            }
-        };
+        &mut self.queue[at.expect("records that are called stay in the queue")]
     }
 
-    fn letter_answers(&mut self, id: i64, answer: Answer, pause: Option<Duration>, now: Instant) {
-        let Some(letter) = self.letters.get_mut(&id) else {
-            return;
-        };
-        let fault = match answer {
+    /// The call that is in flight, and the earlier failures of its event.
+    fn call_of(&mut self, of: For) -> Option<(Call, Option<Suspect>)> {
+        match of {
+            For::Offset(offset) => match *self.entry(offset) {
+                Entry {
+                    state: State::Calling(call),
+                    suspect,
+                    ..
+                } => Some((call, suspect)),
+                _ => None,
+            },
+            For::DeadLetter(id) => {
+                Some((self.letters.get(&id)?.call, self.turns.suspect(id).copied()))
+            }
+        }
+    }
+
+    fn judge(
+        &mut self,
+        call: Call,
+        before: Option<&Suspect>,
+        answer: Answer,
+        now: Instant,
+    ) -> Verdict {
+        let limit = self.settings.retry_limit;
+        match answer {
             Answer::Done => {
-                self.health.answers(letter.call);
-                letter.end = Some(DeadLetterEnd::Resolved);
-                self.turns.ends(id);
-                return;
+                self.health.answers(call);
+                if let Some(suspect) = before {
+                    self.health.recovers(suspect);
+                }
+                Verdict::Applied
+            }
+            Answer::Refused(fault) if fault.code == "409" && may_wait(before, now, limit) => {
+                Verdict::Again(Suspect::postponed(before, now))
             }
             Answer::Refused(fault) => {
-                self.health.answers(letter.call);
-                fault
+                self.health.answers(call);
+                Verdict::Failed(fault)
             }
-            Answer::Passing(fault) => {
-                let limit = self.settings.retry_limit;
-                let suspect = self.health.fails(self.turns.suspect(id), now, limit);
-                if !suspect.is_blamed() {
-                    // An operator may ignore it meanwhile, so its status is read again before the next try.
-                    self.letters.remove(&id);
-                    let until = now + wait(&suspect, pause, &mut self.random);
-                    self.turns.fails(id, suspect, until);
-                    return;
-                }
-                fault
-            }
-        };
-        self.turns.ends(id);
-        let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
-        letter.end = Some(DeadLetterEnd::Failed(fault, pause));
+            Answer::Passing(fault) => match self.health.fails(before, now, limit) {
+                suspect if suspect.is_blamed() => Verdict::Failed(fault),
+                suspect => Verdict::Again(suspect),
+            },
+        }
     }
+
+    fn settle(&mut self, of: For, verdict: Verdict, pause: Option<Duration>, now: Instant) {
+        match (of, verdict) {
+            (For::Offset(offset), Verdict::Applied) => self.entry(offset).state = State::Applied,
+            (For::Offset(offset), Verdict::Failed(fault)) => {
+                self.entry(offset).state = State::Failed(fault);
+            }
+            (For::Offset(offset), Verdict::Again(suspect)) => {
+                let until = now + wait(&suspect, pause, &mut self.random);
+                let entry = self.entry(offset);
+                (entry.state, entry.suspect) = (State::New(Some(until)), Some(suspect));
+            }
+            (For::DeadLetter(id), Verdict::Applied) => self.end_letter(id, None),
+            (For::DeadLetter(id), Verdict::Failed(fault)) => self.end_letter(id, Some(fault)),
+            (For::DeadLetter(id), Verdict::Again(suspect)) => {
+                // An operator may ignore it meanwhile, so its status is read again before the next try.
+                self.letters.remove(&id);
+                let until = now + wait(&suspect, pause, &mut self.random);
+                self.turns.fails(id, suspect, until);
+            }
+        }
+    }
+
+    fn end_letter(&mut self, id: i64, fault: Option<Fault>) {
+        self.turns.ends(id);
+        if let Some(letter) = self.letters.get_mut(&id) {
+            letter.end = Some(fault.map_or(DeadLetterEnd::Resolved, |fault| {
+                let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
+                DeadLetterEnd::Failed(fault, pause)
+            }));
+        }
+    }
+}
+
+/// Whether an event that got 409 is tried again in place.
+fn may_wait(before: Option<&Suspect>, now: Instant, limit: Duration) -> bool {
+    before.is_none_or(|suspect| {
+        let longest = match suspect.tries() {
+            0 => CONFLICT_WAIT,
+            _ => CONFLICT_WAIT_AFTER_FAILURE,
+        };
+        suspect.failing_for(now) < longest.min(limit)
+    })
 }
 
 /// Until the next try, and at least as long as the handler asks for.
 fn wait(suspect: &Suspect, asked: Option<Duration>, random: &mut Random) -> Duration {
     let longest = PAUSE
         .0
-        .saturating_mul(1 << suspect.tries().min(20))
+        .saturating_mul(1 << suspect.calls().min(20))
         .min(PAUSE.1);
     random.up_to(longest).max(asked.unwrap_or_default())
 }
@@ -471,5 +537,53 @@ impl Busy {
     fn add(&mut self, record: &Record) {
         self.keys.extend(record.key.clone());
         self.events.insert(record.event_id.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consume::core::Token;
+
+    fn fault(code: &str) -> Fault {
+        Fault {
+            class: "event",
+            code: code.into(),
+            text: String::new(),
+        }
+    }
+
+    /// The seconds after which 409 makes a dead letter, if the first call gets `first`.
+    fn conflict_lasts(first: Answer) -> Option<u64> {
+        let owned = Owned {
+            partition: 0,
+            token: Token(0),
+            position: 0,
+            gaps_accepted: 0,
+        };
+        let settings = Settings {
+            batch_rows: 1,
+            retry_limit: Duration::from_secs(3600),
+            transaction: Duration::ZERO,
+            retry_after: Vec::new(),
+        };
+        let (mut lane, start) = (Lane::new(owned, settings, 1, 0), Instant::now());
+        lane.push(Record::default());
+        let mut first = Some(first);
+        (0..1000).find(|second| {
+            lane.queue[0].state = State::Calling(lane.health.begin());
+            let other = lane.health.begin();
+            lane.health.answers(other);
+            let answer = first.take().unwrap_or(Answer::Refused(fault("409")));
+            let now = start + Duration::from_secs(*second);
+            lane.answers(For::Offset(0), answer, None, now);
+            lane.has_answers()
+        })
+    }
+
+    #[test]
+    fn a_conflict_is_waited_for_briefly_and_for_minutes_after_a_timeout() {
+        assert_eq!(conflict_lasts(Answer::Refused(fault("409"))), Some(5));
+        assert_eq!(conflict_lasts(Answer::Passing(fault("timeout"))), Some(300));
     }
 }

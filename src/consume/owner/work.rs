@@ -6,12 +6,13 @@ use std::{
 };
 
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::consume::{
     consumer::{Consumer, Handler},
     core::{Answer, Done, Owned, Record, http, sql},
     database::{Connection, Lost},
-    receiver::{Answered, Receiver},
+    receiver::{Outcome, Receiver},
 };
 
 pub enum Work {
@@ -23,7 +24,9 @@ pub enum Work {
 pub struct Calls {
     lane: http::Lane,
     receiver: Arc<Receiver>,
-    under_way: JoinSet<(http::For, Answered)>,
+    under_way: JoinSet<(http::For, Outcome)>,
+    /// Ends the calls that wait for the receiver's rate limit.
+    finishing: CancellationToken,
     /// Why the last one got no answer.
     silence: Option<String>,
     /// A call ended without a word: its record waits for it.
@@ -53,6 +56,7 @@ impl Work {
                 lane: http::Lane::new(owned, settings, *concurrency, seed),
                 receiver: receiver.clone(),
                 under_way: JoinSet::new(),
+                finishing: CancellationToken::new(),
                 silence: None,
                 is_broken: false,
             })),
@@ -127,6 +131,7 @@ impl Work {
         let Work::Http(calls) = self else {
             return false;
         };
+        calls.finishing.cancel();
         while !calls.under_way.is_empty() {
             calls.hear().await;
         }
@@ -144,8 +149,8 @@ impl Calls {
             http::Step::Worked(done) => Next::Again(done),
             http::Step::Calls(calls) => {
                 for (of, record) in calls {
-                    let receiver = self.receiver.clone();
-                    let call = async move { (of, receiver.call(&record).await) };
+                    let (receiver, finishing) = (self.receiver.clone(), self.finishing.clone());
+                    let call = async move { (of, receiver.call(&record, &finishing).await) };
                     self.under_way.spawn(call);
                 }
                 Next::Again(Done::default())
@@ -162,7 +167,13 @@ impl Calls {
         let mut next = self.under_way.join_next().await;
         while let Some(ended) = next {
             match ended {
-                Ok((of, (answer, pause))) => {
+                Ok((of, Outcome::Throttled(fault))) => {
+                    let why = format!("{} ({}): calls are slowed down", fault.text, fault.code);
+                    self.silence = Some(why);
+                    self.lane.throttled(of, Instant::now());
+                }
+                Ok((of, Outcome::NotSent)) => self.lane.not_sent(of),
+                Ok((of, Outcome::Answered(answer, pause))) => {
                     if let Answer::Passing(fault) = &answer {
                         self.silence = Some(format!("{} ({})", fault.text, fault.code));
                     }

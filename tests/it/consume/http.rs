@@ -23,6 +23,9 @@ use futures_util::future::join_all;
 /// A request: its headers in lower case, and its body.
 type Request = (HashMap<String, String>, String);
 
+/// In place of a status: the receiver ends the connection, as a handler that throws.
+const HANGS_UP: u16 = 0;
+
 /// Keeps what it is sent, and answers with the status that is set for an event, or for all.
 #[derive(Clone, Default)]
 struct Receiver {
@@ -30,6 +33,7 @@ struct Receiver {
     statuses: Arc<Mutex<HashMap<String, u16>>>,
     /// When it answered 429, which asks for a pause of a second.
     throttled: Arc<Mutex<Vec<Instant>>>,
+    hung_up: Arc<Mutex<usize>>,
     /// Answers wait while a test holds it.
     gate: Arc<RwLock<()>>,
 }
@@ -71,6 +75,10 @@ impl Receiver {
             let statuses = self.statuses.lock().unwrap().clone();
             let status = statuses.get(&id).or(statuses.get("all")).copied();
             let status = status.unwrap_or(204);
+            if status == HANGS_UP {
+                *self.hung_up.lock().unwrap() += 1;
+                return;
+            }
             if status == 204 {
                 self.seen.lock().unwrap().push((headers, body));
             }
@@ -250,20 +258,54 @@ fn requests_have_their_headers_and_pauses_and_a_failure_that_is_over_leaves_it_r
     ] {
         assert_eq!(headers[name], value, "{name}");
     }
-    shop.wait_letters(&["1 pending"]);
-    let calls = receiver.throttled.lock().unwrap().clone();
+    let wait_throttled = |count| {
+        until(format_args!("{count} calls are throttled"), 60, || {
+            let calls = receiver.throttled.lock().unwrap().clone();
+            (calls.len() >= count).then_some(calls)
+        })
+    };
+    let calls = wait_throttled(4);
     assert!(calls[1] - calls[0] >= Duration::from_secs(1));
+    assert!(shop.letters().is_empty(), "a rate limit blames no event");
+    receiver.set("1", 422);
+    shop.wait_letters(&["1 pending"]);
     shop.walpost.wait_ready();
+    receiver.set("1", 429);
     shop.scene.sql.run("SELECT walpost.consumer_replay(1)");
     until("it isn't ready", 60, || {
         (shop.walpost.ready() == Some(503)).then_some(())
     });
+    assert_eq!(shop.letters(), ["1 replaying"]);
     // No later event comes whose success would clear the failure.
     shop.scene
         .sql
         .run("UPDATE walpost.consumer_dead_letter SET replaying_since = '2000-01-01'");
     shop.scene.sql.run("SELECT walpost.consumer_ignore(1, 'x')");
     shop.walpost.wait_ready();
+    run.stop(0);
+}
+
+#[test]
+fn an_event_that_ends_its_connection_is_not_sent_over_every_kept_one() {
+    let (receiver, url) = Receiver::start();
+    receiver.set("bad", HANGS_UP);
+    let handler = format!("handler = \"http\"\nurl = \"{url}\"\nretry_limit = \"0s\"");
+    let shop = Shop::with(1, &handler);
+    let ids: Vec<_> = (0..8).map(|n| n.to_string()).collect();
+    block_on(join_all(ids.iter().map(|id| shop.sent(id, id, "{}"))));
+    let unanswered = receiver.gate.write().unwrap();
+    let mut run = shop.consume();
+    until("each has a connection", 60, || {
+        (receiver.events().len() == 8).then_some(())
+    });
+    drop(unanswered);
+    until("all is written", 60, || {
+        let text = "SELECT 1 FROM walpost.consumer_position WHERE next_offset = 8";
+        shop.scene.sql.value(text)
+    });
+    shop.send("bad", "a", "{}");
+    shop.wait_letters(&["bad pending"]);
+    assert_eq!(*receiver.hung_up.lock().unwrap(), 2);
     run.stop(0);
 }
 
@@ -320,21 +362,23 @@ fn is_here(program: &str) -> bool {
         .is_ok()
 }
 
-/// Two events, and then both again.
+/// Two events and a tombstone, and then all again.
 fn send_twice(shop: &Shop, run: &mut Run) {
     let is_written = || {
         until("all is written", 60, || {
-            let text = "SELECT 1 FROM walpost.consumer_position WHERE next_offset = 2";
+            let text = "SELECT 1 FROM walpost.consumer_position WHERE next_offset = 3";
             shop.scene.sql.value(text)
         });
     };
     for event in ["1", "2"] {
         shop.send(event, "a", r#"{"article": "tea"}"#);
     }
+    shop.send_to(0, "tombstone", None);
     is_written();
     // As if the answers had been lost.
     shop.scene.sql.run("BEGIN; DELETE FROM walpost.inbox; UPDATE walpost.consumer_position SET next_offset = 0, token = 0; COMMIT");
     is_written();
+    assert!(shop.letters().is_empty());
     run.stop(0);
 }
 

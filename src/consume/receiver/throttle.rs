@@ -1,0 +1,186 @@
+//! The pace of all calls of a process while the receiver limits its rate.
+//!
+//! A refusal pauses all calls and doubles the gap between two of them. Answers shrink the gap until
+//! it is gone. Lowering the concurrency would not do: a single caller outruns most limits, and
+//! would spend its time in pauses.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tokio::time::sleep_until;
+
+use crate::backoff::Backoff;
+
+/// The gap after the first refusal, and the longest one. Below a call a second the pauses set the pace.
+const FIRST_GAP: Duration = Duration::from_millis(2);
+const LONGEST_GAP: Duration = Duration::from_secs(1);
+
+/// A shorter gap is no limit.
+const SHORTEST_GAP: Duration = Duration::from_micros(100);
+
+/// What a second of answers leaves of the gap: it halves in about five.
+const SHRINK: f64 = 0.87;
+
+/// Timers are late by some milliseconds. Calls make up for that much.
+const SLACK: Duration = Duration::from_millis(5);
+
+/// Pauses of a receiver that names none.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+
+#[derive(Default)]
+pub struct Throttle {
+    /// Fair, so that all partitions get their turn.
+    queue: tokio::sync::Mutex<()>,
+    pace: Mutex<Pace>,
+}
+
+/// The permission for one call: the number of slowdowns before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Turn(u64);
+
+impl Throttle {
+    /// Waits until a call may begin.
+    pub async fn turn(&self) -> Turn {
+        let _first = self.queue.lock().await;
+        loop {
+            let turn = self.pace().turn(Instant::now());
+            match turn {
+                Ok(turn) => return turn,
+                Err(at) => sleep_until(at.into()).await,
+            }
+        }
+    }
+
+    /// The receiver refused the call for its rate. `pause`: its `Retry-After`.
+    pub fn slow_down(&self, turn: Turn, pause: Option<Duration>) {
+        self.pace().slow_down(turn, pause, Instant::now());
+    }
+
+    /// The receiver gave any other answer.
+    pub fn speed_up(&self, turn: Turn) {
+        self.pace().speed_up(turn, Instant::now());
+    }
+
+    fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Default)]
+struct Pace {
+    slowdowns: u64,
+    limit: Option<Limit>,
+}
+
+struct Limit {
+    gap: Duration,
+    /// No call begins before this.
+    next: Instant,
+    /// When the gap last shrank, or the last pause ends.
+    shrunk_at: Instant,
+    pauses: Backoff,
+}
+
+impl Pace {
+    /// A turn, or when to ask again.
+    fn turn(&mut self, now: Instant) -> Result<Turn, Instant> {
+        if let Some(limit) = &mut self.limit {
+            if now < limit.next {
+                return Err(limit.next);
+            }
+            limit.next = now + limit.gap - (now - limit.next).min(SLACK);
+        }
+        Ok(Turn(self.slowdowns))
+    }
+
+    fn slow_down(&mut self, turn: Turn, pause: Option<Duration>, now: Instant) {
+        let limit = self.limit.get_or_insert(Limit {
+            gap: Duration::ZERO,
+            next: now,
+            shrunk_at: now,
+            pauses: PAUSES,
+        });
+        let mut pause = pause.unwrap_or_default();
+        // Calls that were in flight together slow down once.
+        if turn == Turn(self.slowdowns) {
+            self.slowdowns += 1;
+            limit.gap = (limit.gap * 2).clamp(FIRST_GAP, LONGEST_GAP);
+            pause = pause.max(limit.pauses.longest());
+        }
+        limit.next = limit.next.max(now + pause);
+        limit.shrunk_at = limit.next;
+    }
+
+    fn speed_up(&mut self, turn: Turn, now: Instant) {
+        // The answer to a call from before the last slowdown says nothing about the present pace.
+        let (Some(limit), true) = (&mut self.limit, turn == Turn(self.slowdowns)) else {
+            return;
+        };
+        let seconds = now.saturating_duration_since(limit.shrunk_at).as_secs_f64();
+        limit.gap = limit.gap.mul_f64(SHRINK.powf(seconds));
+        limit.shrunk_at = limit.shrunk_at.max(now);
+        limit.pauses.reset();
+        if limit.gap < SHORTEST_GAP {
+            self.limit = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Calls for `seconds`, as fast as allowed, a receiver that takes `rate` a second in bursts of
+    /// five. Returns how many calls it took and refused.
+    fn call(pace: &mut Pace, now: &mut Instant, seconds: u32, rate: f64) -> (f64, f64) {
+        let (end, mut filled_at) = (*now + SECOND * seconds, *now);
+        let (mut left, mut taken, mut refused) = (5.0, 0.0, 0.0);
+        while *now < end {
+            *now += Duration::from_micros(200);
+            let Ok(turn) = pace.turn(*now).map_err(|at| *now = at) else {
+                continue;
+            };
+            left = f64::min(5.0, left + (*now - filled_at).as_secs_f64() * rate);
+            filled_at = *now;
+            if left >= 1.0 {
+                (left, taken) = (left - 1.0, taken + 1.0);
+                pace.speed_up(turn, *now);
+            } else {
+                refused += 1.0;
+                pace.slow_down(turn, Some(SECOND), *now);
+            }
+        }
+        (taken, refused)
+    }
+
+    #[test]
+    fn calls_come_near_the_receivers_rate_and_speed_up_when_the_limit_is_gone() {
+        for rate in [2.0, 50.0, 1000.0] {
+            let (mut pace, mut now) = (Pace::default(), Instant::now());
+            let (taken, refused) = call(&mut pace, &mut now, 120, rate);
+            assert!(
+                taken > 60.0 * rate && refused < 40.0,
+                "{rate}: {taken}, {refused}"
+            );
+            call(&mut pace, &mut now, 90, 1e9);
+            assert!(pace.limit.is_none(), "{rate}");
+        }
+    }
+
+    #[test]
+    fn a_pause_holds_whatever_calls_in_flight_are_answered() {
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        let turn = pace.turn(now).unwrap();
+        for _ in 0..48 {
+            pace.slow_down(turn, Some(SECOND), now);
+            pace.speed_up(turn, now);
+        }
+        assert_eq!(pace.turn(now), Err(now + SECOND));
+        assert!(pace.turn(now + SECOND).is_ok());
+        assert_eq!(pace.turn(now + SECOND), Err(now + SECOND + FIRST_GAP));
+    }
+}
