@@ -3,7 +3,7 @@
 //! Counters are kept here as they happen. Gauges are read from the publisher's state at the moment
 //! of a scrape, so what is not known is left out and never stale or zero.
 
-mod process;
+pub(crate) mod process;
 
 use std::time::Duration;
 
@@ -219,7 +219,7 @@ impl Metrics {
         );
         r.register(
             "cleanup_last_success_timestamp_seconds",
-            "When the last pass of clean-up ended, in seconds since 1970",
+            "When the last successful pass of clean-up ended, in seconds since 1970",
             self.cleaned_at.clone(),
         );
         r.register(
@@ -312,8 +312,14 @@ impl Metrics {
             outbox: outbox.to_owned(),
         };
         self.cleaned_rows.get_or_create_owned(&outbox).inc_by(rows);
-        let now = jiff::Timestamp::now().as_second();
-        self.cleaned_at.get_or_create_owned(&outbox).set(now);
+    }
+
+    /// Sets the time of the last successful pass, by whichever process, in seconds since 1970.
+    pub fn set_cleanup_success(&self, outbox: &str, at: i64) {
+        let outbox = Outbox {
+            outbox: outbox.to_owned(),
+        };
+        self.cleaned_at.get_or_create_owned(&outbox).set(at);
     }
 
     pub fn table_size(&self, outbox: &str, size: Size) {
