@@ -59,6 +59,11 @@ pub fn print(line: &str) -> anyhow::Result<()> {
     writeln!(io::stdout(), "{}", shown(line)).context(TO_STDOUT)
 }
 
+/// Formats a number with its noun, which takes a plain `s`: `1 row`, `2 rows`.
+pub fn quantity(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Asks for confirmation: the user types a word. Without a terminal this is an error.
 pub fn agreed(question: &str, what: &str, word: &str, unasked: &str) -> anyhow::Result<bool> {
     let input = io::stdin();

@@ -14,7 +14,10 @@ use self::topics::{Topic, Topics};
 use super::recover::gap_report::{GapReport, named};
 use crate::{
     cli,
-    commands::{output::Out, progress::Progress},
+    commands::{
+        output::{Out, quantity},
+        progress::Progress,
+    },
     config::{Config, Outbox, kafka::producer_settings, mappings},
     core::{dead_letter::model::Owner, position::Lsn, record::mapping::OnPoison, table::TableRow},
     dead_letters::store::{self, Refused},
@@ -297,15 +300,15 @@ impl Printer<'_> {
         }
         let name = table(&self.outbox.table);
         self.out.print_line(&format!(
-            "`walpost replay` would publish {would} of {} rows found in {name}{}",
-            summary.rows,
+            "`walpost replay` would publish {would} of {} found in {name}{}",
+            quantity(summary.rows, "row"),
             self.left_out(&summary)
         ))?;
         let topics = topics.query(config).await;
         for topic in &topics {
             self.out.print_line(&topic.to_string())?;
         }
-        self.print_gaps()?;
+        self.print_gaps(&summary)?;
         self.out.print_line("nothing was published")?;
         self.print("would_publish", &summary, None, Some(topics))?;
         Ok(Exit::Done)
@@ -314,12 +317,12 @@ impl Printer<'_> {
     fn done(self, summary: Summary) -> anyhow::Result<Exit> {
         let name = table(&self.outbox.table);
         self.out.print_line(&format!(
-            "published {} of {} rows found in {name}{}",
+            "published {} of {} found in {name}{}",
             summary.published,
-            summary.rows,
+            quantity(summary.rows, "row"),
             self.left_out(&summary)
         ))?;
-        self.print_gaps()?;
+        self.print_gaps(&summary)?;
         for Row {
             event_id,
             topic,
@@ -338,7 +341,8 @@ impl Printer<'_> {
             0 => Ok(Exit::Done),
             failed => Err(stop!(
                 Exit::Error,
-                "{failed} rows of {name} could not be published; all others were. Repair the cause, then replay them"
+                "{} of {name} could not be published; all others were. Repair the cause, then replay what failed",
+                quantity(failed, "row")
             )
             .into()),
         }
@@ -347,18 +351,19 @@ impl Printer<'_> {
     fn left_out(&self, summary: &Summary) -> String {
         let Nulls { columns, rows } = &self.nulls;
         [
-            (summary.held, "of held keys are left out".to_owned()),
-            (summary.letters, "that are dead letters are left out".into()),
-            (*rows, format!("with NULL in column {columns} are left out")),
+            (summary.held, "of held keys".to_owned()),
+            (summary.letters, "with dead letters".into()),
+            (*rows, format!("with NULL in column {columns}")),
         ]
         .iter()
         .filter(|(rows, _)| *rows > 0)
-        .map(|(rows, why)| format!("; {rows} {why}"))
+        .map(|(rows, why)| format!("; left out: {rows} {why}"))
         .collect()
     }
 
-    fn print_gaps(&self) -> anyhow::Result<()> {
+    fn print_gaps(&self, summary: &Summary) -> anyhow::Result<()> {
         self.out.print_line(&match &self.gaps {
+            Err(_) if summary.rows == 0 => "no row is in this range; deleted rows cannot be counted".into(),
             Err(why) => format!("deleted rows cannot be counted: {why}"),
             Ok(SequenceGaps { column, from, to, missing: 0, .. }) => format!(
                 "deleted rows: none, every number of column {column} from {from} to {to} has a row"

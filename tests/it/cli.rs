@@ -105,6 +105,16 @@ fn unknown_and_bad_settings_are_named_with_their_place_and_the_nearest() {
             1.into(),
             &["no.such.property"],
         ),
+        (
+            "kafka.brokers",
+            "SASL_SSL://localhost:1".into(),
+            &["security.protocol"],
+        ),
+        (
+            "kafka.properties.max.request.size",
+            5000.into(),
+            &["message.max.bytes"],
+        ),
         // These come later; until then they are refused.
         ("claim_check.url", "s3://bucket".into(), &["claim_check"]),
         ("delivery.guarantee", "exactly-once".into(), &["guarantee"]),

@@ -191,6 +191,11 @@ fn a_list_has_the_tables_columns_and_hides_the_applications_data() {
         (&["--topic", &scene.topic("order")], vec![a, c]),
         (&["--code", "headers_not_an_object"], vec![b]),
         (&["--status", "dead,held"], vec![b, c]),
+        (
+            &["--status", "DEAD", "--code", "Headers_Not_An_Object"],
+            vec![b],
+        ),
+        (&["--until", "2026-01-02 03:04:06"], vec![c]),
         (&["--status", "resolved"], vec![]),
         (&["--since", "2026-01-15"], vec![b]),
         (&["--until", "2026-01-02T03:04:06Z"], vec![c]),

@@ -200,6 +200,15 @@ fn rows_of_a_time_come_again_and_those_of_another_do_not() {
         "the row without a time is told"
     );
     assert_eq!(replayed(&scene), ids[2..4]);
+    let typed = ["--from", "2026-01-02 10:15", "--to", "2026-01-02 12:00+01"];
+    let command = ["replay", "--table", "outbox", "--dry-run"];
+    walpost.command(&[&command[..], &typed].concat()).expect(
+        0,
+        &[
+            "at or after 2026-01-02 10:15:00 UTC and before 2026-01-02 11:00:00 UTC",
+            "1 of 1 row found",
+        ],
+    );
     assert_eq!(
         replay(&walpost, 0, &["--to", "2026-01-02"])["published"],
         json!(1)
@@ -256,7 +265,7 @@ fn a_row_that_fails_is_named_and_the_others_go_on() {
             &[
                 &large,
                 "too large",
-                "1 rows of public.outbox could not be published",
+                "1 row of public.outbox could not be published",
             ],
         );
     let again = replayed(&scene);

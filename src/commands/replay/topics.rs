@@ -6,7 +6,7 @@ use serde::Serialize;
 use tracing::warn;
 
 use crate::{
-    commands::check::missing_topics,
+    commands::{check::missing_topics, output::quantity},
     config::Config,
     core::{
         pgoutput::Tuple,
@@ -73,7 +73,7 @@ impl Topics {
 
 impl std::fmt::Display for Topic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "topic {}: {} rows", self.topic, self.rows)?;
+        write!(f, "topic {}: {}", self.topic, quantity(self.rows, "row"))?;
         match &self.create {
             None => Ok(()),
             Some(create) => write!(
