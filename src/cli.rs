@@ -158,7 +158,7 @@ pub enum Command {
     Cleanup(Cleanup),
     /// Skip one transaction that the server cannot decode or that does not fit into memory, and record it
     Skip(Skip),
-    /// Show what is not published, then drop the slot and the publication
+    /// Show what is not published, then drop the slot, and the publication if `walpost init` created it
     Uninstall(Uninstall),
     /// Print a page of the manual; without a name, the list of pages
     Docs {
