@@ -93,7 +93,7 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
             typing_error("check the database in postgres.url")
         }
         c if login && *c == SqlState::PROTOCOL_VIOLATION => typing_error(
-            "connect to PostgreSQL itself, not to a connection pooler: replication needs its own session",
+            "connect to PostgreSQL itself, not to a connection pooler: walpost needs sessions of its own",
         ),
         c if *c == SqlState::INSUFFICIENT_PRIVILEGE => {
             let advice = match during {
