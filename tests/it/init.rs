@@ -53,7 +53,7 @@ fn init_makes_table_publication_schema_and_slot_on_every_version() {
 
     let slot = scene.slot().expect("a slot");
     assert_eq!(slot.plugin, "pgoutput");
-    let known = scene.sql.rows("SELECT slot, state, system_identifier, database, plugin, consistent_point FROM walpost.slot");
+    let known = scene.sql.rows("SELECT slot, state, system_identifier, database, plugin, consistent_point - '0/0' FROM walpost.slot");
     let known: Vec<_> = known
         .into_iter()
         .map(|row| {
@@ -74,7 +74,7 @@ fn init_makes_table_publication_schema_and_slot_on_every_version() {
             identity,
             scene.tag.clone(),
             "pgoutput".into(),
-            slot.confirmed.to_string()
+            slot.confirmed.bytes().to_string()
         ]]
     );
     assert!(scene.sql.number("SELECT version FROM walpost.meta") > 0);
