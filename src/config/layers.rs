@@ -118,6 +118,13 @@ pub(super) struct Source<'s> {
 }
 
 impl Source<'_> {
+    /// Returns the line that has this offset.
+    fn line(&self, offset: usize) -> &str {
+        let before = self.text.get(..offset).unwrap_or(self.text);
+        let start = before.rfind('\n').map_or(0, |end| end + 1);
+        text_file::first_line(&self.text[start..])
+    }
+
     /// `file:line:column`; both count from 1, columns in characters.
     pub fn place(&self, offset: usize) -> String {
         let before = self.text.get(..offset).unwrap_or(self.text);
@@ -136,7 +143,14 @@ impl Source<'_> {
 fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
     let mut file = DeTable::parse(source.text).map_err(|error| {
         let offset = error.span().map_or(source.text.len(), |span| span.start);
-        stop!(Exit::Usage, "{}: {}", source.place(offset), error.message())
+        let hint = spelling::look_alike(source.line(offset));
+        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        stop!(
+            Exit::Usage,
+            "{}: {}{hint}",
+            source.place(offset),
+            error.message()
+        )
     })?;
     check_headers(file.get_ref(), source)?;
     let folder = Path::new(&source.name).parent().unwrap_or(Path::new(""));

@@ -1,5 +1,7 @@
-//! Values that serde refuses although their meaning is certain: `"RAW"`, `"True"`. They are
-//! corrected by serde's own message, so the rule covers every key without code of its own.
+//! Values that serde refuses although their meaning is certain: `"RAW"`, `"True"`, `"500"`.
+//! They are corrected by serde's own message, so the rule covers every key without code of its own.
+
+use std::borrow::Cow;
 
 use toml::de::{DeTable, DeValue};
 
@@ -11,15 +13,15 @@ pub fn correct(root: &mut DeTable, path: &[String], message: &str) -> bool {
     let Some(value) = find(root, path) else {
         return false;
     };
-    let Some(meant) = value.as_str().and_then(|text| meant(text, message)) else {
+    let Some(meant) = meant(value, message) else {
         return false;
     };
     *value = meant;
     true
 }
 
-fn meant(text: &str, message: &str) -> Option<DeValue<'static>> {
-    let word = text.trim();
+fn meant<'i>(value: &DeValue<'i>, message: &str) -> Option<DeValue<'i>> {
+    let word = value.as_str()?.trim();
     if message.starts_with("unknown variant ") {
         let mut variants = candidates(message);
         let variant = variants.find(|name| name.eq_ignore_ascii_case(word))?;
@@ -31,7 +33,26 @@ fn meant(text: &str, message: &str) -> Option<DeValue<'static>> {
     if expected == "a boolean" {
         return word.to_ascii_lowercase().parse().ok().map(DeValue::Boolean);
     }
-    None
+    // TOML's numbers borrow their digits, so a text with escapes stays a text.
+    let DeValue::String(Cow::Borrowed(text)) = value else {
+        return None;
+    };
+    let number = DeValue::parse(text.trim()).ok()?.into_inner();
+    (number.is_integer() && ["usize", "u64", "u32"].contains(&expected)).then_some(number)
+}
+
+/// Names a character of this line that looks like TOML's syntax and is not, as in text that was
+/// pasted from a web page.
+pub fn look_alike(line: &str) -> Option<&'static str> {
+    line.chars().find_map(|c| match c {
+        '“' | '”' | '„' | '‘' | '’' => {
+            Some("the line has typographic quotes: replace them by \"")
+        }
+        c if c.is_whitespace() && !c.is_ascii() => {
+            Some("the line has a non-breaking or other special space: replace it by a blank")
+        }
+        _ => None,
+    })
 }
 
 fn find<'t, 'i>(root: &'t mut DeTable<'i>, path: &[String]) -> Option<&'t mut DeValue<'i>> {

@@ -751,6 +751,23 @@ fn brokers_are_a_text_or_an_array_and_hold_no_login() {
 }
 
 #[test]
+fn a_number_may_have_quotes() {
+    let text = "[delivery]\nin_flight_rows = \"7\"\n[cleanup]\nbatch_rows = \"8\"";
+    let config = good(text, &[]);
+    assert_eq!(
+        (config.delivery.in_flight_rows, config.cleanup.batch_rows),
+        (7, 8)
+    );
+    assert!(bad("[delivery]\nin_flight_rows = \"-7\"", &[]).starts_with("walpost.toml:2:18: "));
+}
+
+#[test]
+fn characters_that_only_look_like_syntax_are_named() {
+    assert!(bad("[postgres]\nslot\u{a0}= \"a\"", &[]).contains("non-breaking"));
+    assert!(bad("[postgres]\nslot = “a”", &[]).contains("typographic quotes"));
+}
+
+#[test]
 fn wrong_brackets_are_named() {
     assert_eq!(
         bad("[outbox]\ntable = \"t\"", &[]),
