@@ -17,6 +17,7 @@ use crate::{
     postgres::{
         cleanup::{
             Cleaner, Go, Kept, Limits, Pass, Passed, Which,
+            hold::Hold,
             vacuum::{self, Advice},
         },
         conninfo::ConnInfo,
@@ -109,10 +110,11 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         }
         let rows = kept.map(|kept| match which {
             Which::Published => kept.removable,
-            Which::BeforeSlot => kept.before_slot,
+            Which::BeforeSlot => kept.before_slot_passed,
         });
         if options.dry_run {
             pass.removed = rows.unwrap_or_default();
+            pass.hold = cleaner.hold(&names.slot).await?;
         } else {
             if let Some(rows) = rows {
                 let question = format!(
@@ -131,11 +133,12 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
                 ))?;
                 continue;
             }
-            pass = cleaner.pass(which, &go).await?;
+            pass = cleaner.pass(which, &names.slot, &go).await?;
             kept = cleaner.count(Some(COUNT_WITHIN)).await?;
         }
         let dead_rows = cleaner.size().await?.dead_rows;
         let advice = vacuum::advice(&client, &name, dead_rows).await?;
+        let kept = kept.map(|kept| Stays::of(kept, which, &pass, options.dry_run));
         let one = Cleaned::of(
             outbox,
             pass,
@@ -177,23 +180,49 @@ struct Cleaned {
     horizon: Option<SlotHorizon>,
     /// The slot that keeps rows from being removed, or the slowest of several.
     held_back_by: Option<String>,
+    /// What keeps published rows in the table beyond `keep`, and the fix.
+    held_back: Option<String>,
     /// Rows are left that could go.
     more: bool,
     dead_rows: u64,
     fix: Option<String>,
     #[serde(skip)]
     advice: Option<Advice>,
+    #[serde(skip)]
+    hold: Option<Hold>,
     /// Events without a row are mapped like its rows.
     #[serde(skip)]
     has_messages: bool,
 }
 
+/// Each row that is left is counted once.
 #[derive(Serialize)]
 struct Stays {
     with_letter: u64,
     not_old_enough: u64,
     before_slot: u64,
     locked: u64,
+    /// They may go, but the pass ended early, was of the other kind, or a trigger kept them.
+    removable: u64,
+}
+
+impl Stays {
+    /// `kept` was counted after the pass, or in its place in a dry run.
+    fn of(mut kept: Kept, which: Which, pass: &Pass, is_dry_run: bool) -> Stays {
+        let meant = match which {
+            Which::Published => &mut kept.removable,
+            Which::BeforeSlot => &mut kept.before_slot,
+        };
+        let locked = pass.locked.min(*meant);
+        *meant -= if is_dry_run { pass.removed } else { locked };
+        Stays {
+            with_letter: kept.with_letter,
+            not_old_enough: kept.not_old_enough,
+            before_slot: kept.before_slot,
+            locked,
+            removable: kept.removable,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -206,7 +235,7 @@ impl Cleaned {
     fn of(
         outbox: &Outbox,
         pass: Pass,
-        kept: Option<Kept>,
+        kept: Option<Stays>,
         horizon: &[Passed],
         dead_rows: u64,
         advice: Option<Advice>,
@@ -217,20 +246,17 @@ impl Cleaned {
             outbox: outbox.table.to_string(),
             mode: "delete",
             removed_rows: pass.removed,
-            kept: kept.map(|kept| Stays {
-                with_letter: kept.with_letter,
-                not_old_enough: kept.not_old_enough,
-                before_slot: kept.before_slot,
-                locked: pass.locked,
-            }),
+            kept,
             horizon: slowest
                 .and_then(|slot| slot.at)
                 .map(|(lsn, at)| SlotHorizon { lsn, at }),
             held_back_by: held_back.map(|slot| slot.slot.clone()),
+            held_back: pass.hold.as_ref().map(Hold::to_string),
             more: pass.more,
             dead_rows,
             fix: advice.as_ref().map(|advice| advice.fix.clone()),
             advice,
+            hold: pass.hold,
             has_messages: outbox.messages,
         }
     }
@@ -249,6 +275,7 @@ impl Cleaned {
                     "from before the slot (`walpost cleanup --before-slot` removes them)",
                 ),
                 (kept.locked, "locked by others"),
+                (kept.removable, "that the next pass may remove"),
             ]
             .into_iter()
             .filter(|(rows, _)| *rows > 0)
@@ -268,7 +295,16 @@ impl Cleaned {
             "{}: {verb} {} rows; {kept}",
             self.outbox, self.removed_rows
         ))?;
-        if self.horizon.is_none() && has_rows {
+        let is_unfinished = options.before_slot
+            && (self.kept.as_ref()).is_some_and(|kept| kept.before_slot > 0 && !self.more);
+        if is_unfinished {
+            out.print_line(
+                "rows from before the slot go only after every slot has passed them: let `walpost run` catch up, then run this again",
+            )?;
+        }
+        if let Some(hold) = self.hold.as_ref().filter(|_| has_rows) {
+            out.print_line(&hold.to_string())?;
+        } else if self.horizon.is_none() && has_rows && !options.before_slot {
             out.print_line(&match &self.held_back_by {
                 Some(slot) => format!("slot {slot} holds them back: it has no position that is old enough, or is about to publish rows of the table again"),
                 None => "no slot publishes this table".into(),
@@ -281,5 +317,32 @@ impl Cleaned {
             ))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_row_that_is_left_is_counted_once() {
+        let kept = Kept {
+            removable: 5,
+            before_slot: 3,
+            ..Kept::default()
+        };
+        let left = |which, removed, locked, is_dry_run| {
+            let pass = Pass {
+                removed,
+                locked,
+                ..Pass::default()
+            };
+            let stays = Stays::of(kept, which, &pass, is_dry_run);
+            (stays.removable, stays.before_slot, stays.locked)
+        };
+        assert_eq!(left(Which::Published, 5, 0, true), (0, 3, 0));
+        assert_eq!(left(Which::BeforeSlot, 2, 0, true), (5, 1, 0));
+        assert_eq!(left(Which::Published, 9, 2, false), (3, 3, 2));
+        assert_eq!(left(Which::BeforeSlot, 9, 4, false), (5, 0, 3));
     }
 }

@@ -1,36 +1,37 @@
 //! Which rows of an outbox table may be removed, as they were published long enough ago; [`batches`] removes them.
 //!
-//! The proof is part of each DELETE (`walpost.published`): whoever runs it, whenever and however often, it removes
+//! The proof is part of each DELETE (`walpost.verdict`): whoever runs it, whenever and however often, it removes
 //! no row that a slot has yet to bring, and none of an event that has an open dead letter.
 
 mod batches;
+mod coverage;
+pub mod hold;
 pub mod vacuum;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio_postgres::{Client, error::SqlState, types::Type};
+use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
-pub use self::batches::{Go, Pass};
+use self::hold::Hold;
+pub use self::{
+    batches::{Go, Pass},
+    coverage::note_before,
+};
 use super::{
-    conninfo::ConnInfo,
-    letter_status::OPEN,
     quote::{ident, literal, table},
     reading,
-    setup::explain,
+    setup::{explain, no_table},
     table::{Order, Reader},
 };
-use crate::{
-    core::{position::Lsn, record::relation::Mapping},
-    error::Exit,
-    stop,
-};
-
-/// Types of numbers and times. Those of random values don't tell which rows came first.
-const RISING: [u32; 6] = [20, 21, 23, 1114, 1184, 1700];
+use crate::{core::position::Lsn, error::Exit, stop};
 
 /// What takes longer is given up; a batch is then tried in smaller parts.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// True of a row `o` that every slot has passed, as SQL. A row from before the slot may still be
+/// due: by a backfill, or because the publication was accepted under a backlog.
+const IS_PASSED: &str = "walpost.writer(o.xmin) < p.published_xid::text::pg_catalog.xid8";
 
 pub struct Limits {
     pub keep: Duration,
@@ -55,6 +56,8 @@ pub struct Kept {
     pub with_letter: u64,
     pub not_old_enough: u64,
     pub before_slot: u64,
+    /// The part of `before_slot` that every slot has passed, so that an operator may remove it.
+    pub before_slot_passed: u64,
 }
 
 /// Where a slot of the table stood `keep` ago.
@@ -76,17 +79,10 @@ pub struct Size {
 pub struct Cleaner {
     reader: Reader,
     limits: Limits,
-    /// True of rows that an open dead letter is of, as SQL.
-    has_letter: String,
-}
-
-/// Rows of a table that may have been there before its slot.
-enum Before {
-    None,
-    /// Up to this value of `order_by`.
-    UpTo(String),
-    /// They cannot be told from others.
-    Unknown,
+    /// The table's OID. Unlike its name, it needs no right on the schema.
+    oid: u32,
+    /// The result of `walpost.verdict` for row `o` with proof `p`, as SQL.
+    verdict: String,
 }
 
 impl Cleaner {
@@ -98,34 +94,33 @@ impl Cleaner {
     ) -> anyhow::Result<Cleaner> {
         let settings = format!(
             // Rows that come back after a crash are removed again.
-            "SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off",
+            "SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off; SET jit = off",
             limits.lock_timeout.as_millis(),
             STATEMENT_TIMEOUT.as_millis()
         );
         let client = reader.client();
         client.batch_execute(&settings).await.map_err(explain)?;
-        // As view walpost.open_event has it; this session may read no views. OFFSET has each row looked up in the index.
-        let outbox = literal(&reader.name.to_string());
-        let order_by = (reader.order != Order::None).then_some(reader.order_by.as_str());
-        let columns = [("event_id", event_id), ("order_by", order_by)];
-        let letters: Vec<_> = columns
-            .into_iter()
-            .filter_map(|(of_letter, column)| {
-                let column = ident(column?);
-                Some(format!(
-                    "EXISTS (SELECT FROM walpost.dead_letter d WHERE d.{of_letter} = pg_catalog.format('%s', o.{column}) AND d.outbox IN ({outbox}, '')
-                       AND d.{OPEN} OFFSET 0)"
-                ))
-            })
-            .collect();
-        let has_letter = match letters.is_empty() {
-            true => "false".into(),
-            false => format!("({})", letters.join(" OR ")),
+        let text = "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname = $1 AND c.relname = $2";
+        let values = [&reader.name.schema, &reader.name.name].map(|name| (name as _, Type::TEXT));
+        let rows = client.query_typed(text, &values).await.map_err(explain)?;
+        let row = rows.first().ok_or_else(|| no_table(&reader.name))?;
+        // As the stream has them, which for some types is not what a cast to text gives.
+        let as_text = |column: Option<&str>| match column.map(ident) {
+            Some(column) => format!("nullif(pg_catalog.format('%s', o.{column}), '')"),
+            None => "NULL".into(),
         };
+        let order_by = (reader.order != Order::None).then_some(reader.order_by.as_str());
+        let verdict = format!(
+            "walpost.verdict(p, o.xmin, {}, {})",
+            as_text(order_by),
+            as_text(event_id)
+        );
         Ok(Cleaner {
+            oid: row.try_get(0)?,
             reader,
             limits,
-            has_letter,
+            verdict,
         })
     }
 
@@ -137,95 +132,65 @@ impl Cleaner {
         table(&self.reader.name)
     }
 
-    /// One row of two transaction numbers: rows in between may go. No row: none may.
-    fn proof(&self, which: Which) -> String {
-        match which {
-            Which::Published => format!(
-                "walpost.published({}, interval '{} milliseconds')",
-                literal(&self.name()),
-                self.limits.keep.as_millis()
-            ),
-            // Some of them may be about to be published: by request, or because the publication was accepted under a backlog.
-            Which::BeforeSlot => format!(
-                "(SELECT '0'::pg_catalog.xid8, least(p.before, {}) FROM walpost.published({}) AS p)",
-                self.since(),
-                literal(&self.name())
-            ),
-        }
+    /// The table's name in schema `walpost`, as an SQL literal.
+    fn outbox(&self) -> String {
+        literal(&self.reader.name.to_string())
     }
 
-    /// Rows of older transactions may have been there before every slot, as SQL.
-    fn since(&self) -> String {
+    /// The name of column `order_by`, as an SQL literal.
+    fn order_by(&self) -> String {
+        literal(&self.reader.order_by)
+    }
+
+    /// One row `p` for each partition, as SQL.
+    fn proof(&self) -> String {
         format!(
-            "(SELECT since_xid FROM walpost.covered WHERE outbox = {} ORDER BY since_xid LIMIT 1)",
-            literal(&self.reader.name.to_string())
+            "walpost.proof({}, interval '{} milliseconds', {}) AS p",
+            self.oid,
+            self.limits.keep.as_millis(),
+            self.order_by()
         )
     }
 
-    /// Notes, if that is not done yet, which rows may have been there before the slot: an UPDATE or ALTER TABLE gives a
-    /// row another transaction, but not another number.
-    async fn before(&self) -> anyhow::Result<Before> {
-        let outbox = self.reader.name.to_string();
-        let values = [(&outbox as _, Type::TEXT)];
-        // Any of several slots may have brought a row.
-        let known = "SELECT since_xid = '0', above FROM walpost.covered WHERE outbox = $1 ORDER BY since_xid LIMIT 1";
-        let rows = self.client().query_typed(known, &values).await;
-        let rows = rows.map_err(|error| self.explain(error))?;
-        let Some(row) = rows.first() else {
-            return Ok(Before::Unknown);
-        };
-        let (is_none, above): (bool, Option<String>) = (row.try_get(0)?, row.try_get(1)?);
-        match above {
-            _ if is_none => return Ok(Before::None),
-            Some(above) if above.is_empty() => return Ok(Before::None),
-            Some(above) => return Ok(Before::UpTo(above)),
-            None => {}
+    /// True of a row `o` that may be removed, as SQL.
+    fn may_remove(&self, which: Which) -> String {
+        match which {
+            Which::Published => format!("{} = 'removable'", self.verdict),
+            Which::BeforeSlot => format!("{} = 'before_slot' AND {IS_PASSED}", self.verdict),
         }
-        let (source, rises) = (
-            self.reader.source(),
-            RISING.contains(&self.reader.order_type),
-        );
-        let highest = match rises {
-            true => {
-                let n = ident(&self.reader.order_by);
-                format!(
-                    "(SELECT {n}::text FROM {source} AS r WHERE r.{n} IS NOT NULL ORDER BY r.{n} DESC LIMIT 1)"
-                )
-            }
-            false => "NULL::text".into(),
-        };
-        self.reader.begin().await?;
-        let text = format!("SELECT {highest}, EXISTS (SELECT FROM {source})");
-        let row = self.client().query_typed_one(&text, &[]).await;
-        let row = row.map_err(|error| self.explain(error))?;
-        self.reader.end().await?;
-        let (highest, has_rows): (Option<String>, bool) = (row.try_get(0)?, row.try_get(1)?);
-        let highest = if has_rows {
-            highest
-        } else {
-            Some(String::new())
-        };
-        let text = "UPDATE walpost.covered SET above = $2 WHERE outbox = $1 AND above IS NULL";
-        let values = [(&outbox as _, Type::TEXT), (&highest as _, Type::TEXT)];
-        let noted = self.client().query_typed(text, &values).await;
-        noted.map_err(|error| self.explain(error))?;
-        Ok(match highest {
-            _ if !has_rows => Before::None,
-            Some(highest) => Before::UpTo(highest),
-            None => Before::Unknown,
-        })
     }
 
-    /// True of rows that cannot have been there before the slot, as SQL.
-    fn later(&self, before: &Before) -> String {
-        match before {
-            Before::None => "true".into(),
-            Before::UpTo(above) => {
-                let n = ident(&self.reader.order_by);
-                format!("o.{n} > {}", literal(above))
-            }
-            Before::Unknown => "false".into(),
-        }
+    async fn query(&self, text: &str) -> anyhow::Result<Vec<Row>> {
+        let rows = self.client().query_typed(text, &[]).await;
+        rows.map_err(|error| self.explain(error))
+    }
+
+    /// Whether the table's owner can act as this role anyway, so that reading needs no consent.
+    pub async fn is_owned_by_us(&self) -> bool {
+        let (client, name) = (self.client(), &self.reader.name);
+        reading::may_read(client, name).await
+            && matches!(reading::is_owned_by_us(client, name).await, Ok(true))
+    }
+
+    /// What keeps published rows in the table beyond `keep`. `slot` is the caller's own.
+    pub async fn hold(&self, slot: &str) -> anyhow::Result<Option<Hold>> {
+        let (name, order_by) = (&self.reader.name, &self.reader.order_by);
+        let hold = hold::find(self.client(), name, order_by, self.limits.keep, slot).await;
+        hold.map_err(|error| self.explain(error))
+    }
+
+    /// When the last successful pass ended, in seconds since 1970. The first call starts the clock.
+    pub async fn last_success(&self) -> anyhow::Result<i64> {
+        let outbox = self.outbox();
+        let insert = format!(
+            "INSERT INTO walpost.cleanup (outbox) VALUES ({outbox}) ON CONFLICT DO NOTHING"
+        );
+        self.query(&insert).await?;
+        let text = format!(
+            "SELECT pg_catalog.floor(extract(epoch FROM succeeded_at))::int8 FROM walpost.cleanup WHERE outbox = {outbox}"
+        );
+        let row = self.client().query_typed_one(&text, &[]).await;
+        Ok(row.map_err(|error| self.explain(error))?.try_get(0)?)
     }
 
     /// Only one at a time cleans a table. `false`: somebody does. The server takes the lock from a process that falls silent.
@@ -251,17 +216,16 @@ impl Cleaner {
 
     /// What would go, and what stays. Reads the whole table; `None`: that took longer than `within`.
     pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<Kept>> {
+        self.record_coverage(true).await?;
+        // OFFSET has the verdict computed once for a row.
         let text = format!(
-            "SELECT count(*) FILTER (WHERE is_old AND is_later AND NOT has_letter), count(*) FILTER (WHERE is_old AND is_later AND has_letter),
-               count(*) FILTER (WHERE NOT is_old AND is_later), count(*) FILTER (WHERE NOT is_later)
-             FROM (SELECT coalesce(writer < (SELECT before FROM {published} AS p (after, before)), false) AS is_old,
-                 coalesce(writer >= {since}, false) AND is_later AS is_later, has_letter
-               FROM (SELECT walpost.writer(o.xmin) AS writer, {later} AS is_later, {has_letter} AS has_letter FROM {source} AS o OFFSET 0) AS o) AS r",
-            published = self.proof(Which::Published),
-            since = self.since(),
-            later = self.later(&self.before().await?),
-            has_letter = self.has_letter,
+            "SELECT count(*) FILTER (WHERE verdict = 'removable'), count(*) FILTER (WHERE verdict = 'with_letter'),
+               count(*) FILTER (WHERE verdict = 'not_old_enough'), count(*) FILTER (WHERE verdict = 'before_slot'),
+               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(xmin) < published_xid::text::pg_catalog.xid8)
+             FROM (SELECT {verdict} AS verdict, o.xmin, p.published_xid FROM {source} AS o LEFT JOIN {proof} ON p.partition = o.tableoid OFFSET 0) AS r",
+            verdict = self.verdict,
             source = self.reader.source(),
+            proof = self.proof(),
         );
         let client = self.client();
         let limit = |limit: Duration| format!("SET statement_timeout = {}", limit.as_millis());
@@ -280,6 +244,7 @@ impl Cleaner {
             with_letter: count(1)?,
             not_old_enough: count(2)?,
             before_slot: count(3)?,
+            before_slot_passed: count(4)?,
         }))
     }
 
@@ -340,8 +305,8 @@ impl Cleaner {
             true => "it has row-level security, which would hide rows: let its owner clean up, or a role with BYPASSRLS".to_owned(),
             false => format!(
                 "let its owner run `GRANT SELECT, DELETE ON {name} TO` the role that cleans up, and the owner of schema walpost `GRANT EXECUTE ON \
-                 ALL FUNCTIONS IN SCHEMA walpost`, `GRANT SELECT ON ALL TABLES IN SCHEMA walpost` and `GRANT INSERT, UPDATE ON walpost.cleanup, \
-                 walpost.covered`"
+                 ALL FUNCTIONS IN SCHEMA walpost`, `GRANT SELECT ON ALL TABLES IN SCHEMA walpost` and `GRANT INSERT, UPDATE, DELETE ON walpost.cleanup, \
+                 walpost.covered, walpost.covered_partition`"
             ),
         };
         stop!(
@@ -351,27 +316,6 @@ impl Cleaner {
         )
         .into()
     }
-}
-
-/// Notes which rows may have been there before the slot, as soon as they can be looked at.
-pub async fn note_before(
-    info: &ConnInfo,
-    mappings: &[Arc<Mapping>],
-    application: &str,
-) -> anyhow::Result<()> {
-    for mapping in mappings {
-        let reader = Reader::describe(info, mapping, application).await?;
-        // Clean-up is optional, so the role may lack the right.
-        if reading::may_read(reader.client(), &mapping.table).await {
-            let limits = Limits {
-                keep: Duration::ZERO,
-                batch_rows: 1,
-                lock_timeout: Duration::from_secs(1),
-            };
-            Cleaner::new(reader, None, limits).await?.before().await?;
-        }
-    }
-    Ok(())
 }
 
 /// A foreign key that refers to the table: the server would change the other table, too, with the rights of its

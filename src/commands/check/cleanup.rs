@@ -7,6 +7,7 @@ use crate::{
     config::{Config, Outbox},
     postgres::{
         cleanup::{
+            hold::{self, Hold},
             referring,
             vacuum::{self, Advice},
         },
@@ -69,6 +70,42 @@ impl Cleaned<'_> {
             );
             let fix = "set `dead_letters.keep_resolved` to at least `cleanup.keep`";
             findings.warn("cleanup.keep", name, message, fix);
+        }
+        self.check_hold(client, config, findings).await;
+        self.check_sequence(client, findings).await;
+    }
+
+    async fn check_hold(&self, client: &Client, config: &Config, findings: &mut Findings) {
+        let Outbox {
+            table, order_by, ..
+        } = self.outbox;
+        let keep = config.keep(self.outbox);
+        // Other findings cover a missing schema and the state of our own slot. The first pass
+        // records the coverage where order_by rises.
+        match hold::find(client, table, order_by, keep, &config.postgres.slot).await {
+            Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(_) | Hold::Unrecorded(_))) => {}
+            Ok(Some(hold)) => {
+                let message = format!("table {}: {}", self.name, hold.cause());
+                findings.warn("cleanup.held_back", self.name, message, &hold.fix());
+            }
+        }
+    }
+
+    /// Marks record the sequence's value, which gives the age of rows after a rewrite.
+    async fn check_sequence(&self, client: &Client, findings: &mut Findings) {
+        let (name, column) = (self.name, &self.outbox.order_by);
+        let text = "SELECT s FROM pg_catalog.pg_get_serial_sequence($1, $2) AS s WHERE NOT pg_catalog.has_sequence_privilege(s, 'SELECT, USAGE')";
+        let values = [(&name as _, Type::TEXT), (column as _, Type::TEXT)];
+        if self.order != Order::None
+            && let Ok(rows) = client.query_typed(text, &values).await
+            && let Some(row) = rows.first()
+        {
+            let (sequence, role): (&str, _) = (row.get(0), ident(self.role));
+            let message = format!(
+                "table {name}: role {role} may not read sequence {sequence}, so each rewrite of the table, as by pg_repack, starts `keep` again"
+            );
+            let fix = format!("`GRANT SELECT ON SEQUENCE {sequence} TO {role}`");
+            findings.warn("cleanup.sequence", name, message, &fix);
         }
     }
 }

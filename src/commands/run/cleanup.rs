@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use crate::{
@@ -14,13 +14,13 @@ use crate::{
         snapshot::{Role, Snapshot, State},
     },
     postgres::{
-        cleanup::{Cleaner, Go, Which},
+        cleanup::{Cleaner, Go, Which, hold::Hold},
         conninfo::ConnInfo,
         table::Reader,
     },
 };
 
-/// Sizes of the tables are looked at this often, whoever removes their rows.
+/// Sizes and new partitions of the tables are looked at this often, whoever removes their rows.
 const POLL_EVERY: Duration = Duration::from_secs(600);
 
 /// Between two looks of a standby whether it is the publisher.
@@ -46,42 +46,48 @@ impl Cleanup {
             .cleanup
             .every
             .filter(|_| self.config.cleanup.mode == Mode::Delete);
-        let mut ticks = interval(every.unwrap_or(POLL_EVERY).min(POLL_EVERY));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut logged = None;
+        let mut schedule = Schedule::new(every, Instant::now());
+        let mut logged = vec![None; self.mappings.len()];
         loop {
-            ticks.tick().await;
+            sleep_until(schedule.next()).await;
             // A standby leaves it to the publisher.
             while self.state.lock().role != Role::Publisher {
                 self.metrics.forget_tables();
                 sleep(STANDBY).await;
             }
-            for (outbox, mapping) in self.config.outbox.iter().zip(&self.mappings) {
-                match self.clean(outbox, mapping, every.is_some()).await {
-                    Ok(()) => {}
-                    Err(error) => {
-                        let error = format!("{error:#}");
-                        match logged.as_ref() == Some(&error) {
-                            true => debug!("cleanup: {error}"),
-                            false => warn!("cleanup: {error}"),
-                        }
-                        logged = Some(error);
-                    }
+            let removes = schedule.begin_round(Instant::now());
+            let tables = self.config.outbox.iter().zip(&self.mappings);
+            for ((outbox, mapping), logged) in tables.zip(&mut logged) {
+                let visited = self.visit(outbox, mapping, removes).await;
+                if self.config.cleanup.mode == Mode::Delete {
+                    // Starts the metrics also where the database could not be read.
+                    self.metrics.cleans(&outbox.table.to_string());
                 }
+                let trouble = match visited {
+                    // The publisher reports the state of its own slot.
+                    Ok(Some(Hold::OwnSlot(_))) => None,
+                    Ok(Some(hold)) => Some(format!("{}: {hold}", outbox.table)),
+                    Ok(None) => None,
+                    Err(error) => Some(format!("{error:#}")),
+                };
+                match &trouble {
+                    Some(text) if trouble == *logged => debug!("cleanup: {text}"),
+                    Some(text) => warn!("cleanup: {text}"),
+                    None => {}
+                }
+                *logged = trouble;
             }
         }
     }
 
-    async fn clean(
+    /// Updates a table's metrics and coverage, and makes a pass if it `removes`.
+    async fn visit(
         &self,
         outbox: &Outbox,
         mapping: &Arc<Mapping>,
         removes: bool,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<Hold>> {
         let name = outbox.table.to_string();
-        if removes {
-            self.metrics.cleans(&name);
-        }
         let reader = Reader::describe(&self.info, mapping, "walpost:cleanup").await?;
         let cleaner = Cleaner::new(
             reader,
@@ -89,24 +95,51 @@ impl Cleanup {
             limits(&self.config, outbox),
         )
         .await?;
-        if removes {
-            cleaner.check().await?;
-            if !cleaner.lock().await? {
-                debug!("{name} is being cleaned up by another walpost");
-                return Ok(());
-            }
-            let pass = cleaner.pass(Which::Published, &|| self.may_go()).await?;
-            self.metrics.cleaned(&name, pass.removed);
-            if pass.removed > 0 {
-                info!(
-                    rows = pass.removed,
-                    locked = pass.locked,
-                    "cleaned up {name}"
-                );
-            }
+        let is_on = self.config.cleanup.mode == Mode::Delete;
+        if is_on {
+            let at = cleaner.last_success().await?;
+            self.metrics.set_cleanup_success(&name, at);
+            self.metrics.cleans(&name);
         }
+        let hold = if removes {
+            self.pass(&cleaner, &name).await?
+        } else {
+            // Jobs of the operator need the coverage too. Reading a table can run code of its
+            // owner, which the operator accepts by letting the publisher clean up.
+            let cleans = is_on && self.config.cleanup.every.is_some();
+            let may_read = cleans || cleaner.is_owned_by_us().await;
+            if let Err(error) = cleaner.record_coverage(may_read).await {
+                debug!("the coverage of {name} is not recorded yet: {error:#}");
+            }
+            if is_on {
+                cleaner.hold(&self.config.postgres.slot).await?
+            } else {
+                None
+            }
+        };
         self.metrics.table_size(&name, cleaner.size().await?);
-        Ok(())
+        Ok(hold)
+    }
+
+    async fn pass(&self, cleaner: &Cleaner, name: &str) -> anyhow::Result<Option<Hold>> {
+        cleaner.check().await?;
+        if !cleaner.lock().await? {
+            debug!("{name} is being cleaned up by another walpost");
+            return Ok(None);
+        }
+        let (slot, go) = (&self.config.postgres.slot, || self.may_go());
+        let pass = cleaner.pass(Which::Published, slot, &go).await?;
+        self.metrics.cleaned(name, pass.removed);
+        if pass.removed > 0 {
+            info!(
+                rows = pass.removed,
+                locked = pass.locked,
+                "cleaned up {name}"
+            );
+        }
+        let at = cleaner.last_success().await?;
+        self.metrics.set_cleanup_success(name, at);
+        Ok(pass.hold)
     }
 
     fn may_go(&self) -> Go {
@@ -116,6 +149,37 @@ impl Cleanup {
             Role::Publisher => Go::Now,
             _ => Go::Never,
         }
+    }
+}
+
+/// When the tables are visited: for each pass, and at least every [`POLL_EVERY`].
+struct Schedule {
+    every: Option<Duration>,
+    next_pass: Option<Instant>,
+    next_poll: Instant,
+}
+
+impl Schedule {
+    fn new(every: Option<Duration>, now: Instant) -> Schedule {
+        Schedule {
+            every,
+            next_pass: every.map(|_| now),
+            next_poll: now,
+        }
+    }
+
+    fn next(&self) -> Instant {
+        self.next_poll.min(self.next_pass.unwrap_or(self.next_poll))
+    }
+
+    /// Returns whether this round makes a pass.
+    fn begin_round(&mut self, now: Instant) -> bool {
+        self.next_poll = now + POLL_EVERY;
+        let is_due = self.next_pass.is_some_and(|at| at <= now);
+        if is_due {
+            self.next_pass = self.every.and_then(|every| now.checked_add(every));
+        }
+        is_due
     }
 }
 
@@ -136,4 +200,30 @@ fn is_behind(state: &Snapshot, config: &Config) -> bool {
         || state
             .oldest_unpublished()
             .is_none_or(|age| age > LAG.as_secs_f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The minutes of the first rounds, and whether each makes a pass.
+    fn rounds(every_minutes: Option<u64>) -> [(u64, bool); 5] {
+        let start = Instant::now();
+        let every = every_minutes.map(|minutes| Duration::from_secs(60 * minutes));
+        let mut schedule = Schedule::new(every, start);
+        std::array::from_fn(|_| {
+            let now = schedule.next();
+            ((now - start).as_secs() / 60, schedule.begin_round(now))
+        })
+    }
+
+    #[test]
+    fn passes_keep_their_distance_while_sizes_are_polled() {
+        assert_eq!(
+            rounds(Some(25)),
+            [(0, true), (10, false), (20, false), (25, true), (35, false)]
+        );
+        assert_eq!(rounds(Some(1)), [0, 1, 2, 3, 4].map(|at| (at, true)));
+        assert_eq!(rounds(None), [0, 10, 20, 30, 40].map(|at| (at, false)));
+    }
 }

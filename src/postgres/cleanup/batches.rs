@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::debug;
 
-use super::{Before, Cleaner, Which};
+use super::{Cleaner, Which, hold::Hold};
 use crate::{
     error::Exit,
     postgres::{
@@ -35,6 +35,15 @@ const GIVEN_UP: u32 = 3;
 /// The pages of the first batch; the next ones have as many as fit the rows.
 const PAGES: u64 = 64;
 
+/// The `search_path` that the role has without walpost's start-up options, as SQL. The value in
+/// `postgresql.conf` is not visible behind them, so the built-in default takes its place.
+const ROLE_PATH: &str = "coalesce((SELECT pg_catalog.substr(c, pg_catalog.length('search_path=') + 1)
+      FROM pg_catalog.pg_db_role_setting s, pg_catalog.unnest(s.setconfig) AS c
+      WHERE pg_catalog.starts_with(c, 'search_path=')
+        AND s.setrole IN (0, (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = session_user))
+        AND s.setdatabase IN (0, (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))
+      ORDER BY s.setrole DESC, s.setdatabase DESC LIMIT 1), '\"$user\", public')";
+
 /// Whether the next batch may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Go {
@@ -46,95 +55,99 @@ pub enum Go {
 }
 
 /// What a pass did.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pass {
     pub removed: u64,
     /// Old rows of batches that were given up, as others had rows locked.
     pub locked: u64,
     /// It ended before all was done.
     pub more: bool,
+    /// What kept published rows in the table.
+    pub hold: Option<Hold>,
 }
 
 impl Cleaner {
-    /// Removes batch after batch. `go` is asked before each one.
+    /// Removes batch after batch. `go` is asked before each one. `slot` is the caller's own.
     pub async fn pass(
         &self,
         which: Which,
+        slot: &str,
         go: &(dyn Fn() -> Go + Send + Sync),
     ) -> anyhow::Result<Pass> {
-        let name = self.reader.name.to_string();
-        // A table that was renamed has no beginning: of its rows, only later ones are known to be published.
-        let begin = "WITH begun AS (INSERT INTO walpost.covered SELECT slot, $1, pg_catalog.pg_current_xact_id() FROM walpost.horizon($2::pg_catalog.regclass)
-              WHERE NOT EXISTS (SELECT FROM walpost.covered WHERE outbox = $1) ON CONFLICT DO NOTHING)
-            INSERT INTO walpost.cleanup (outbox) VALUES ($1) ON CONFLICT DO NOTHING";
-        let values = [(&name as _, Type::TEXT), (&self.name() as _, Type::TEXT)];
-        let begun = self.client().query_typed(begin, &values).await;
-        begun.map_err(|error| self.explain(error))?;
-        let text = format!(
-            "SELECT low, coalesce(swept_at < pg_catalog.now() - interval '{SWEEP_EVERY}', true) FROM walpost.cleanup WHERE outbox = $1"
-        );
-        let row = self.client().query_typed_one(&text, &values[..1]).await;
-        let row = row.map_err(explain)?;
-        let (low, is_due): (Option<String>, bool) = (row.try_get(0)?, row.try_get(1)?);
-        let before = self.before().await?;
-        let is_decided = match &before {
-            Before::Unknown => which == Which::BeforeSlot,
-            _ => true,
-        };
-        if !is_decided {
-            return Ok(Pass::default());
-        }
-        let later = match which {
-            Which::Published => self.later(&before),
-            Which::BeforeSlot => "true".into(),
-        };
-        let low = match before {
-            Before::UpTo(above) => Some(low.unwrap_or(above)),
-            _ => low,
-        };
+        self.record_coverage(true).await?;
         let mut batches = Batches {
             cleaner: self,
-            later,
             which,
             pass: Pass::default(),
             given_up: 0,
             batch_rows: u64::from(self.limits.batch_rows),
         };
-        let sweeps = is_due || which == Which::BeforeSlot || self.reader.order != Order::Indexed;
-        let noted = match sweeps {
-            true => batches
-                .sweep(go)
-                .await?
-                .then(|| "swept_at = pg_catalog.now()".to_owned()),
-            false => batches
-                .ascend(low, go)
-                .await?
-                .map(|low| format!("low = {}", literal(&low))),
-        };
-        let pass = batches.pass;
-        if which == Which::BeforeSlot && noted.is_some() {
-            // An operator gave them up. Once the slots have passed all of them, what is left was published.
-            let text = "UPDATE walpost.covered SET since_xid = '0', above = NULL
-                WHERE outbox = $1 AND since_xid <= (SELECT before FROM walpost.published($2::pg_catalog.regclass))";
-            let settled = self.client().query_typed(text, &values).await;
-            settled.map_err(|error| self.explain(error))?;
+        let (low, is_due) = self.cursor().await?;
+        if which == Which::BeforeSlot {
+            if let Some(published) = self.published_xid("true").await?
+                && batches.sweep(go).await?
+            {
+                self.give_up_earlier_rows(published).await?;
+            }
+            return Ok(batches.pass);
         }
-        if let Some(noted) = noted.filter(|_| which == Which::Published) {
-            let text = format!(
-                "UPDATE walpost.cleanup SET {noted} WHERE outbox = {}",
-                literal(&name)
-            );
-            self.client().batch_execute(&text).await.map_err(explain)?;
+        // Spares reading a table of which no row can go.
+        let has_old_rows = "p.above IS DISTINCT FROM 'Infinity' AND (p.old_xid IS NOT NULL OR p.old_number IS NOT NULL)";
+        let mut changes = Vec::new();
+        if self.published_xid(has_old_rows).await?.is_some() {
+            if is_due || self.reader.order != Order::Indexed {
+                if batches.sweep(go).await? {
+                    changes.push("swept_at = pg_catalog.now()".to_owned());
+                }
+            } else if let Some(low) = batches.ascend(low, go).await? {
+                changes.push(format!("low = {}", literal(&low)));
+            }
         }
-        Ok(pass)
+        let hold = self.hold(slot).await?;
+        if hold.is_none() && !batches.pass.more {
+            changes.push("succeeded_at = pg_catalog.now()".to_owned());
+        }
+        if !changes.is_empty() {
+            let (changes, outbox) = (changes.join(", "), self.outbox());
+            let text = format!("UPDATE walpost.cleanup SET {changes} WHERE outbox = {outbox}");
+            self.query(&text).await?;
+        }
+        Ok(Pass {
+            hold,
+            ..batches.pass
+        })
+    }
+
+    /// The value of `order_by` above which a pass begins, and whether a sweep is due. Resets what
+    /// was stored for another `order_by`.
+    async fn cursor(&self) -> anyhow::Result<(Option<String>, bool)> {
+        let (outbox, order_by) = (self.outbox(), self.order_by());
+        self.query(&format!(
+            "INSERT INTO walpost.cleanup AS c (outbox, order_by) VALUES ({outbox}, {order_by})
+             ON CONFLICT (outbox) DO UPDATE SET order_by = excluded.order_by, low = NULL, removed_to = CASE WHEN c.order_by IS NULL THEN c.removed_to END
+             WHERE c.order_by IS DISTINCT FROM excluded.order_by"
+        ))
+        .await?;
+        let text = format!(
+            "SELECT low, coalesce(swept_at < pg_catalog.now() - interval '{SWEEP_EVERY}', true) FROM walpost.cleanup WHERE outbox = {outbox}"
+        );
+        let row = self.client().query_typed_one(&text, &[]).await;
+        let row = row.map_err(|error| self.explain(error))?;
+        Ok((row.try_get(0)?, row.try_get(1)?))
+    }
+
+    /// The transaction below which rows are published. `None`: no row may go, or the proof `p` of
+    /// no partition meets the condition.
+    async fn published_xid(&self, condition: &str) -> anyhow::Result<Option<i64>> {
+        let proof = self.proof();
+        let text = format!("SELECT min(p.published_xid) FROM {proof} WHERE {condition}");
+        Ok(self.query(&text).await?[0].try_get(0)?)
     }
 }
 
 /// A pass under way.
 struct Batches<'a> {
     cleaner: &'a Cleaner,
-    /// True of rows that may be meant at all, as SQL.
-    later: String,
     which: Which,
     pass: Pass,
     /// Batches in a row that were given up.
@@ -144,8 +157,12 @@ struct Batches<'a> {
 
 /// What is in a part of the table.
 struct Part {
+    /// Rows that this kind of pass removes now or later.
     rows: u64,
-    old: u64,
+    /// Those of them that only need more time.
+    young: u64,
+    /// Those of them that may go now.
+    removable: u64,
     /// The highest `order_by`, where it was asked for.
     high: Option<String>,
 }
@@ -181,9 +198,7 @@ impl Batches<'_> {
             }
             let began = Instant::now();
             let within = format!("o.ctid >= '({at},0)' AND o.ctid < '({},0)'", at + pages);
-            let Some(part) = self.query(&within, None).await? else {
-                return Ok(false);
-            };
+            let part = self.query(&within, None).await?;
             if part.rows > self.batch_rows && pages > 1 {
                 pages = (pages * self.batch_rows / part.rows).max(1);
                 continue;
@@ -217,13 +232,12 @@ impl Batches<'_> {
                 Some(low) => format!("{n} > {}", literal(low)),
                 None => format!("{n} IS NOT NULL"),
             };
-            let Some(part) = self.query(&above, Some(&n)).await? else {
-                break;
-            };
+            let part = self.query(&above, Some(&n)).await?;
             let Some(high) = &part.high else { break };
             let within = format!("{above} AND {n} <= {}", literal(high));
             let removed = self.remove(&within, &part).await?;
-            young = if part.old == 0 { young + 1 } else { 0 };
+            let is_young = part.young > 0 && part.young == part.rows;
+            young = if is_young { young + 1 } else { 0 };
             is_bare &= removed >= part.rows;
             low.clone_from(&part.high);
             if is_bare {
@@ -234,60 +248,61 @@ impl Batches<'_> {
         Ok(left)
     }
 
-    /// Counts the rows of a part, or of the next batch in an order. `None`: no row may go at all.
-    async fn query(&self, within: &str, order: Option<&str>) -> anyhow::Result<Option<Part>> {
-        let source = self.cleaner.reader.source();
+    /// Counts the rows of a part, or of the next batch in an order.
+    async fn query(&self, within: &str, order: Option<&str>) -> anyhow::Result<Part> {
         let (value, next) = match order {
             Some(n) => (n, format!("ORDER BY {n} LIMIT {}", self.batch_rows)),
             None => ("0", String::new()),
         };
+        let (counts, removable) = match self.which {
+            Which::Published => ("<>", "verdict = 'removable'"),
+            Which::BeforeSlot => ("=", "verdict = 'before_slot'"),
+        };
         let text = format!(
-            "WITH p (after, before) AS (SELECT * FROM {proof} AS q),
-               r AS (SELECT {value} AS n, o.xmin AS writer FROM {source} AS o WHERE {within} {next})
-             SELECT count(*) FILTER (WHERE walpost.writer(writer) >= (SELECT after FROM p)), count(*) FILTER (WHERE walpost.writer(writer) >= (SELECT after FROM p) AND walpost.writer(writer) < (SELECT before FROM p)),
-               (SELECT n::text FROM r ORDER BY n DESC LIMIT 1), EXISTS (SELECT FROM p) FROM r",
-            proof = self.cleaner.proof(self.which),
+            "WITH r AS MATERIALIZED (SELECT {value} AS n, {verdict} AS verdict
+               FROM (SELECT o.tableoid, o.xmin, o.* FROM {source} AS o WHERE {within} {next}) AS o LEFT JOIN {proof} ON p.partition = o.tableoid)
+             SELECT count(*) FILTER (WHERE verdict {counts} 'before_slot'), count(*) FILTER (WHERE verdict = 'not_old_enough'),
+               count(*) FILTER (WHERE {removable}), (SELECT r.n::text FROM r ORDER BY r.n DESC LIMIT 1) FROM r",
+            verdict = self.cleaner.verdict,
+            source = self.cleaner.reader.source(),
+            proof = self.cleaner.proof(),
         );
-        let rows = self.cleaner.client().query_typed(&text, &[]).await;
-        let rows = rows.map_err(|error| self.cleaner.explain(error))?;
-        let row = &rows[0];
-        let may_go: bool = row.try_get(3)?;
-        Ok(may_go.then_some(Part {
-            rows: row.try_get::<_, i64>(0)?.try_into()?,
-            old: row.try_get::<_, i64>(1)?.try_into()?,
-            high: row.try_get(2)?,
-        }))
+        let row = &self.cleaner.query(&text).await?[0];
+        let count = |n| -> anyhow::Result<u64> { Ok(row.try_get::<_, i64>(n)?.try_into()?) };
+        Ok(Part {
+            rows: count(0)?,
+            young: count(1)?,
+            removable: count(2)?,
+            high: row.try_get(3)?,
+        })
     }
 
     /// Removes what may go of a part. One that others have locked is left to the next pass.
     async fn remove(&mut self, within: &str, part: &Part) -> anyhow::Result<u64> {
-        if part.old == 0 {
+        if part.removable == 0 {
             return Ok(0);
         }
-        let Cleaner {
-            reader, has_letter, ..
-        } = self.cleaner;
+        let reader = &self.cleaner.reader;
         // Only a number tells later which rows are missing.
         let highest = match [20, 21, 23].contains(&reader.order_type) {
             true => format!("o.{}::int8", ident(&reader.order_by)),
             false => "NULL::int8".into(),
         };
+        // Triggers may name tables without a schema. The path is set while the statement runs, so
+        // the statement's own names are resolved without it.
         let text = format!(
-            "WITH gone AS (DELETE FROM {source} AS o USING {proof} AS p (after, before)
-               WHERE {within} AND {later} {attached} AND walpost.writer(o.xmin) >= p.after AND walpost.writer(o.xmin) < p.before AND NOT {has_letter}
+            "WITH gone AS (DELETE FROM {source} AS o USING {proof}
+               WHERE {within} AND p.partition = o.tableoid AND {may_remove}
+                 AND (SELECT pg_catalog.set_config('search_path', {first_schemas} || {ROLE_PATH}, true)) IS NOT NULL
                RETURNING {highest} AS n),
                noted AS (UPDATE walpost.cleanup SET last_at = pg_catalog.now(), removed_rows = removed_rows + (SELECT count(*) FROM gone),
                  removed_to = greatest(removed_to, (SELECT max(n) FROM gone)) WHERE outbox = {outbox} AND EXISTS (SELECT FROM gone))
              SELECT count(*) FROM gone",
             source = reader.source(),
-            later = self.later,
-            // What a partition held before it was attached was not published.
-            attached = match reader.is_partitioned() && self.which == Which::Published {
-                true => "AND coalesce(walpost.writer(o.xmin) >= walpost.attached(o.tableoid), true)",
-                false => "",
-            },
-            proof = self.cleaner.proof(self.which),
-            outbox = literal(&reader.name.to_string()),
+            proof = self.cleaner.proof(),
+            may_remove = self.cleaner.may_remove(self.which),
+            first_schemas = literal(&format!("pg_catalog, {}, ", ident(&reader.name.schema))),
+            outbox = self.cleaner.outbox(),
         );
         let began = Instant::now();
         let error = match self.cleaner.client().query_typed(&text, &[]).await {
@@ -322,7 +337,7 @@ impl Batches<'_> {
             return Err(self.cleaner.explain(error));
         }
         debug!("a batch of {} was given up: {error}", self.cleaner.name());
-        self.pass.locked += part.old;
+        self.pass.locked += part.removable;
         self.pass.more = true;
         self.given_up += 1;
         if self.given_up == GIVEN_UP {

@@ -1,0 +1,79 @@
+//! A pass that is held back is no success, and the log, `check` and the command name the cause.
+
+use super::{clean, cleaning, publish, rows};
+use crate::harness::{Scene, Walpost, until};
+
+const AGE: &str = "UPDATE walpost.cleanup SET succeeded_at = '2020-01-01 00:00:00+00'";
+const AGED: f64 = 1_577_836_800.0;
+
+fn last_success(walpost: &Walpost) -> f64 {
+    let name = "walpost_cleanup_last_success_timestamp_seconds";
+    until("the metric is there", 60, || {
+        walpost.metric(name, "outbox=\"public.outbox\"")
+    })
+}
+
+#[test]
+fn rows_that_cannot_be_told_from_earlier_ones_hold_every_pass_back() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.insert("before", 1);
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = scene.walpost();
+    let topic = scene.topic("order");
+    walpost
+        .set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "100ms")
+        .outbox(format!(
+            "[[outbox]]\ntable = \"public.outbox\"\norder_by = \"\"\ntopic = \"{topic}\"\n"
+        ));
+    walpost.init();
+    scene.insert("a", 5);
+    publish(&scene, &walpost);
+    let cause = [
+        "published rows of public.outbox stay",
+        "walpost cleanup --before-slot",
+    ];
+    walpost.command(&["cleanup"]).expect(0, &cause);
+    walpost.command(&["check"]).expect(0, &cause);
+    scene.sql.run(AGE);
+    let mut run = scene.started(&walpost);
+    run.wait_says(cause[0], 60);
+    assert_eq!((last_success(&walpost), rows(&scene)), (AGED, 6));
+    run.stop(0);
+    walpost
+        .command(&["cleanup", "--before-slot", "--yes"])
+        .expect(0, &["removed 6 rows"]);
+    let _run = scene.started(&walpost);
+    until("a pass succeeds", 60, || {
+        (last_success(&walpost) > AGED).then_some(())
+    });
+}
+
+#[test]
+fn a_forgotten_slot_holds_back_the_passes_of_cron_too() {
+    let scene = Scene::new();
+    let walpost = cleaning(&scene);
+    let mut other = scene.walpost();
+    let slot = format!("{}_other", scene.tag);
+    other.set("postgres.slot", slot.as_str());
+    other.init();
+    scene.sql.run(&format!(
+        "UPDATE walpost.slot SET confirmed_lsn = consistent_point WHERE slot = '{slot}'"
+    ));
+    clean(&walpost);
+    scene.sql.run(AGE);
+    scene.insert("a", 3);
+    let mut run = scene.started(&walpost);
+    assert_eq!(last_success(&walpost), AGED);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    let cause = format!("slot {slot} holds published rows back");
+    walpost.command(&["cleanup"]).expect(0, &[&cause]);
+    let is_stale = "SELECT count(*) FROM walpost.cleanup WHERE succeeded_at < '2021-01-01'";
+    assert_eq!(scene.sql.number(is_stale), 1);
+    other.command(&["uninstall", "--yes"]);
+    assert!(clean(&walpost)["held_back"].is_null());
+    assert_eq!(scene.sql.number(is_stale), 0);
+}
