@@ -67,9 +67,17 @@ fn the_printed_scripts_are_all_the_rights_that_are_needed_on_every_version() {
     let scene = without_rights(&cluster.server);
     let walpost = scene.walpost();
     let password = scene.server.publisher_password();
-    // The script of the dba makes the role itself.
+    // The script of the dba makes the role itself, from 16 on also without a superuser.
     scene.sql.run("DROP ROLE walpost");
-    scene.sql.run(&script(&walpost, "dba"));
+    let power = match scene.sql.number("SHOW server_version_num") {
+        160_000.. => "CREATEROLE REPLICATION",
+        _ => "SUPERUSER",
+    };
+    scene.sql.run(&format!(
+        "CREATE ROLE dba {power}; GRANT CREATE ON DATABASE {} TO dba; SET ROLE dba; {}\nRESET ROLE",
+        scene.tag,
+        script(&walpost, "dba")
+    ));
     scene
         .sql
         .run(&format!("ALTER ROLE walpost PASSWORD '{password}'"));
@@ -81,7 +89,9 @@ fn the_printed_scripts_are_all_the_rights_that_are_needed_on_every_version() {
     role.run(&script(&walpost, "walpost"));
     walpost.command(&["init"]).expect(0, &["took over"]);
     let may_read = "SELECT has_table_privilege('walpost', 'public.outbox', 'SELECT')";
-    assert_eq!(scene.sql.value(may_read).as_deref(), Some("f"));
+    assert_eq!(scene.sql.value(may_read).as_deref(), Some("t"));
+    // Publishing does not need it.
+    scene.sql.run("REVOKE SELECT ON public.outbox FROM walpost");
     lives(&scene, &walpost);
     // What it says is left is all that keeps the role from being dropped.
     let gone = walpost.command(&["uninstall", "--json"]).expect(0, &[]);
@@ -164,13 +174,12 @@ fn each_part_of_the_sql_is_printed_for_the_one_who_may_run_it() {
     assert!(scene.slot().is_none());
 }
 
-/// A scene where the owner and the dba did their parts, with the optional rights on the table.
+/// A scene where the owner and the dba did their parts.
 fn with_rights(server: &Arc<Server>) -> (Scene, Walpost) {
     let scene = without_rights(server);
     let walpost = scene.walpost();
     scene.sql.run(&format!(
-        "CREATE SCHEMA walpost AUTHORIZATION walpost; SET ROLE app_owner; {};
-         GRANT USAGE ON SCHEMA public TO walpost; GRANT SELECT ON public.outbox TO walpost; RESET ROLE",
+        "CREATE SCHEMA walpost AUTHORIZATION walpost; SET ROLE app_owner; {}; RESET ROLE",
         script(&walpost, "owner")
     ));
     (scene, walpost)
