@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::{
-    gap::{Gap, since},
-    gap_report::{GapReport, counted},
+    gap::{Gap, count_planned, plans, since},
+    gap_report::{GapReport, counted, rows},
 };
 use crate::{
     cli,
@@ -24,9 +24,8 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        backfill::{self, Request},
+        backfill,
         conninfo::ConnInfo,
-        extent::count,
         horizon::Horizon,
         quote::table,
         record,
@@ -39,6 +38,9 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
     let names = Names::of(config)?;
     let conninfo = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
+    if let Some(cli::LostSince::Time(time)) = options.since {
+        out.print_time_range(Some(time), None)?;
+    }
     let init = Init::open(names, conninfo, options.timeout, "walpost recover", out).await?;
     let recovery = Recovery {
         init,
@@ -140,18 +142,22 @@ impl Recovery<'_> {
         let requests = self
             .requests(facts, gap, horizon.as_ref(), &readers)
             .await?;
+        let plans = plans(&readers, &requests).await?;
+        if let Some(horizon) = horizon.as_ref().filter(|_| self.options.since.is_none()) {
+            self.refuse_rewritten(facts, horizon, &readers, &plans)
+                .await?;
+        }
         let lost = gap
             .map(|gap| gap.position)
             .filter(|position| *position > Lsn::ZERO);
         if let Some(position) = lost {
             self.print_line(&format!(
-                "slot {slot}: what committed after {position} was not published, as far as is known"
+                "The last known position of slot {slot} is {position}."
             ))?;
         }
         if gap.is_some() && self.init.names.messages {
             tracing::warn!(
-                "events of walpost.emit that committed before the new slot and were not published are lost: they have no row. Let the \
-                 application emit them again"
+                "unpublished events of walpost.emit are lost, because they have no row. The application must emit them again"
             );
         }
         if self.options.all || self.options.since.is_some() {
@@ -170,11 +176,13 @@ impl Recovery<'_> {
         };
         let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
-            let rows = rows(&readers, &requests).await?;
+            let count = count_planned(&readers, &plans).await?;
+            let rows = rows(count);
             self.print_line(&format!(
-                "`walpost run` would publish {rows} rows again: {which}. Nothing was changed"
+                "`walpost run` would publish {rows} again: {which}."
             ))?;
-            (done.rows, done.outcome) = (Some(rows), Outcome::WouldPublish);
+            self.print_line("Nothing was changed.")?;
+            (done.rows, done.outcome) = (Some(count), Outcome::WouldPublish);
             return Ok(done);
         }
         if self.options.all {
@@ -194,11 +202,16 @@ impl Recovery<'_> {
         // Only now: rows were committed, and perhaps deleted, while the server waited to create the slot.
         let told = &done.numbers;
         done.numbers = self.count_gaps(gapped, horizon.as_ref(), told).await?;
-        let rows = rows(&readers, &requests).await?;
+        let count = count_planned(&readers, &plans).await?;
+        let rows = rows(count);
         self.print_line(&format!(
-            "`walpost run` publishes at most {rows} rows again, then what follows: {which}. Some of them arrive twice, in their order"
+            "`walpost run` publishes at most {rows} again: {which}."
         ))?;
-        done.rows = Some(rows);
+        self.print_line(match count {
+            0 => "It goes on with new events.",
+            _ => "Then it goes on with new events. Events that are already in Kafka arrive twice.",
+        })?;
+        done.rows = Some(count);
         Ok(done)
     }
 
@@ -214,30 +227,31 @@ impl Recovery<'_> {
             let readers = self.init.readers(self.config).await?;
             numbers = self.count_gaps(&readers, horizon.as_ref(), &[]).await?;
             let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
-            rows(&readers, &left_out.await?).await
+            count_planned(&readers, &plans(&readers, &left_out.await?).await?).await
         };
-        let rows = match counted.await {
-            Ok(rows) => Some(rows),
+        let count = match counted.await {
+            Ok(count) => Some(count),
             Err(error) => {
                 tracing::warn!("cannot count the rows that are not published: {error:#}");
                 None
             }
         };
-        let mut left = rows.map_or_else(String::new, |rows| {
-            format!(": at most {rows} rows of {}", self.init.names.listed())
+        let mut left = count.map_or_else(String::new, |count| {
+            format!(": at most {} of {}", rows(count), self.init.names.listed())
         });
         if numbers.iter().any(|numbers| numbers.without_row > 0) {
-            left += ", and those that were deleted";
+            left += ", and the deleted rows";
         }
         if self.init.names.messages {
-            left += ", and events of walpost.emit, which have no row";
+            left += ", and events of walpost.emit";
         }
+        self.print_line(&format!("The gap stays unpublished{left}."))?;
         self.print_line(&format!(
-            "accepted the gap: what committed up to {at} and was not published stays unpublished{left}. `walpost run` goes on after {at}"
+            "`walpost run` goes on with events after WAL position {at}."
         ))?;
         Ok(Recovered {
             lost_lsn: Some(gap.position).filter(|position| *position > Lsn::ZERO),
-            rows,
+            rows: count,
             numbers,
             consistent_point: Some(at),
             ..Recovered::of(slot, Outcome::GapAccepted)
@@ -254,16 +268,17 @@ impl Recovery<'_> {
         let mut reports = Vec::new();
         for reader in readers {
             let outbox = table(&reader.shape.mapping.table);
-            let lost = format!(
-                "rows that were deleted from the table {outbox} before they were published cannot be recovered"
-            );
             match reader.gaps_since(since).await? {
-                Err(why) => self.print_line(&format!("{lost}, and cannot be counted: {why}"))?,
+                Err(why) => {
+                    self.print_line(&format!("Cannot check {outbox} for deleted rows: {why}."))?
+                }
                 Ok(gaps) => {
                     let is_same =
                         |told: &GapReport| told.table == outbox && told.without_row == gaps.missing;
                     if !told.iter().any(is_same) {
-                        self.print_line(&format!("{lost}: {}", counted(&gaps)))?;
+                        counted(&outbox, &gaps)
+                            .lines()
+                            .try_for_each(|line| self.print_line(line))?;
                     }
                     reports.push(GapReport::of(outbox, gaps));
                 }
@@ -271,13 +286,4 @@ impl Recovery<'_> {
         }
         Ok(reports)
     }
-}
-
-/// How many rows were requested, as of now.
-async fn rows(readers: &[Reader], requests: &[Request]) -> anyhow::Result<u64> {
-    let mut rows = 0;
-    for (reader, request) in readers.iter().zip(requests) {
-        rows += count(std::slice::from_ref(reader), request.since).await?;
-    }
-    Ok(rows)
 }

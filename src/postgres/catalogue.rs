@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::{Client, types::Type};
 
-use super::table::{RISES, UNIQUE, known_types};
+use super::{
+    column::SEQUENCE,
+    table::{RISES, UNIQUE, known_types},
+};
 use crate::{
     core::record::column_types::{Form, UUID},
     table_name::TableName,
@@ -18,6 +21,8 @@ pub struct Described {
     pub is_uuid: bool,
     /// An identity, or a default from a sequence: it rises with each row.
     pub rises: bool,
+    /// Its sequence has a cache or another increment than 1, so it may not rise after all.
+    pub is_pooled: bool,
     /// It is a primary key or has a unique index, alone.
     pub is_unique: bool,
     pub has_default: bool,
@@ -28,7 +33,8 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
     let text = format!("SELECT a.attname::text, a.atttypid::bigint,
           {RISES},
           {UNIQUE},
-          a.atthasdef
+          a.atthasdef,
+          EXISTS (SELECT FROM pg_catalog.pg_sequence q WHERE q.seqrelid = {SEQUENCE} AND (q.seqcache > 1 OR q.seqincrement <> 1))
         FROM pg_catalog.pg_attribute a
           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
@@ -44,8 +50,9 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
         columns.push(Described {
             name: row.try_get(0)?,
             form: types.form(type_oid),
-            is_uuid: type_oid == UUID,
+            is_uuid: types.base(type_oid) == UUID,
             rises: row.try_get(2)?,
+            is_pooled: row.try_get(5)?,
             is_unique: row.try_get(3)?,
             has_default: row.try_get(4)?,
         });

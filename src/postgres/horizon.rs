@@ -100,6 +100,12 @@ impl Horizon {
         is_recent(self.xid)
     }
 
+    /// The last number that the sequence with this OID had given out.
+    pub fn number(&self, sequence: u32) -> Option<i64> {
+        let numbers: serde_json::Value = serde_json::from_str(self.numbers.as_deref()?).ok()?;
+        numbers[sequence.to_string()].as_i64()
+    }
+
     /// How many numbers the table's sequence gave out since that no row has, but for those that clean-up removed;
     /// `None` where that is not known. The name is one in SQL.
     pub async fn numbers_without_row(
@@ -133,13 +139,18 @@ impl Horizon {
     }
 }
 
-/// True of a row that this transaction or a later one wrote, as SQL. A row has the last 32 bits of a
+/// The transaction in a row's `xmin` with all 64 bits, as SQL. A row has the last 32 bits of a
 /// number; none is newer than the server's next number. One that is 2^32 transactions old looks newer than
 /// it is, and is only sent once more.
-pub fn is_recent(xid: u64) -> String {
+pub fn writer(xmin: &str) -> String {
     let next =
         "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint)";
-    format!("{next} - (({next} - xmin::text::bigint) & 4294967295) >= {xid}")
+    format!("{next} - (({next} - {xmin}::text::bigint) & 4294967295)")
+}
+
+/// True of a row that this transaction or a later one wrote, as SQL.
+pub fn is_recent(xid: u64) -> String {
+    format!("{} >= {xid}", writer("xmin"))
 }
 
 /// The newest horizon at or below a position.
@@ -148,15 +159,20 @@ pub fn is_recent(xid: u64) -> String {
 /// transactions. After a dump and restore the rows of the table were written by another transaction, all
 /// of them by the same one.
 pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("lsn <= '{position}'")).await
+}
+
+/// The newest horizon that was written before this transaction wrote anything.
+pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("written_by < '{xid}'")).await
+}
+
+async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
     let text = format!(
         "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",
-        newest_at("$1::pg_catalog.pg_lsn")
+        newest_where(condition)
     );
-    let position = position.to_string();
-    let rows = client
-        .query_typed(&text, &[(&position, Type::TEXT)])
-        .await
-        .map_err(explain)?;
+    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
     let Some(row) = rows.first() else {
         return Ok(None);
     };
@@ -169,9 +185,9 @@ pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Hor
     }))
 }
 
-fn newest_at(position: &str) -> String {
+fn newest_where(condition: &str) -> String {
     format!(
-        "FROM walpost.mark m WHERE lsn <= {position} AND m.xmin = m.written_by::pg_catalog.xid
+        "FROM walpost.mark m WHERE {condition} AND m.xmin = m.written_by::pg_catalog.xid
            AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
          ORDER BY m.lsn DESC LIMIT 1"
     )
@@ -179,11 +195,10 @@ fn newest_at(position: &str) -> String {
 
 /// True of a row of the catalogue, by its `xmin`, that was written before a position was, as SQL.
 pub fn was_before(xmin: &str, position: Lsn) -> String {
-    let next =
-        "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint)";
-    let newest = newest_at(&format!("'{position}'"));
+    let newest = newest_where(&format!("lsn <= '{position}'"));
     format!(
-        "coalesce({next} - (({next} - {xmin}::text::bigint) & 4294967295) < (SELECT m.xid::text::bigint {newest}), false)"
+        "coalesce({} < (SELECT m.xid::text::bigint {newest}), false)",
+        writer(xmin)
     )
 }
 

@@ -102,10 +102,12 @@ impl fmt::Display for Counted {
                     "at least {rows} rows of table {outbox}, published ones included"
                 );
             }
+            1 => write!(f, "at most 1 row of table {outbox}")?,
             _ => write!(f, "at most {rows} rows of table {outbox}")?,
         }
         match without_row.unwrap_or(0) {
             ..=0 => Ok(()),
+            1 => write!(f, ", at most 1 row that was deleted from it"),
             deleted => write!(f, ", at most {deleted} rows that were deleted from it"),
         }
     }

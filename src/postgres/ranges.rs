@@ -209,11 +209,10 @@ impl Reader {
     }
 
     /// The column's time, as SQL.
-    fn time(&self, column: &str) -> Result<String, String> {
-        let found = self.columns.iter().find(|found| found.name == column);
+    pub(super) fn time(&self, column: &str) -> Result<String, String> {
         let name = ident(column);
         // Without a time zone it is read as UTC, as in records.
-        match found.map(|found| found.type_oid) {
+        match self.base_type(column) {
             Some(TIMESTAMPTZ) => Ok(name),
             Some(TIMESTAMP) => Ok(format!("({name} AT TIME ZONE 'UTC')")),
             Some(DATE) => Ok(format!("({name}::timestamp AT TIME ZONE 'UTC')")),

@@ -52,6 +52,17 @@ pub async fn may_read(client: &Client, outbox: &TableName) -> bool {
     allowed.is_ok_and(|rows| rows[0].get(0))
 }
 
+/// Stands for the role in a message whose writer does not know its name.
+pub const OUR_ROLE: &str = "<role of postgres.url>";
+
+/// Returns the repair if row security refused the statement. That error has the SQLSTATE of a
+/// missing right and its text may be translated, so the server's routine identifies it.
+pub fn row_security_fix(error: &Error, role: &str) -> Option<String> {
+    let routine = error.as_db_error()?.routine()?;
+    (routine == "check_enable_rls")
+        .then(|| format!("let a superuser run `ALTER ROLE {role} BYPASSRLS`"))
+}
+
 /// Whether the owner of the table, and of each of its partitions, can act as our role anyway.
 pub async fn is_owned_by_us(client: &Client, outbox: &TableName) -> anyhow::Result<bool> {
     let text = "SELECT pg_catalog.bool_and(pg_catalog.pg_has_role(c.relowner, current_user, 'MEMBER'))

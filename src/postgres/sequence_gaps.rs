@@ -2,17 +2,22 @@
 
 use tokio_postgres::types::Type;
 
+use crate::core::record::column_types::{INT2, INT4, INT8};
 use crate::postgres::{
+    column::Sequence,
     horizon::Horizon,
     quote::{ident, table},
     ranges::Start,
     setup::explain,
-    slices::Slice,
     table::Reader,
 };
 
 /// This many of the ranges are named.
 const NAMED: usize = 20;
+
+/// As SQL: the values in row `c` of our bookkeeping are of the column in `$2`, or of an unknown one.
+/// Version 1 of the schema does not record the column.
+pub(super) const OF_COLUMN: &str = "coalesce(pg_catalog.to_jsonb(c) ->> 'order_by', $2) = $2";
 
 /// Numbers without a row among those that were taken since a horizon. A deleted row leaves one, and so
 /// does a transaction that was rolled back: nothing tells the two apart.
@@ -33,34 +38,21 @@ pub struct SequenceGaps {
 }
 
 impl Reader {
-    /// The highest number that was handed out, of a sequence that may be read and counts by one.
-    async fn last_number(&self) -> anyhow::Result<Option<i64>> {
-        let text = "SELECT s.last_value FROM pg_catalog.pg_sequences s
-              JOIN pg_catalog.pg_namespace n ON n.nspname = s.schemaname
-              JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = s.sequencename
-            WHERE c.oid = pg_catalog.to_regclass(pg_catalog.pg_get_serial_sequence($1, $2)) AND s.increment_by = 1";
-        let name = table(&self.name);
-        let values = [(&name as _, Type::TEXT), (&self.order_by as _, Type::TEXT)];
-        let rows = self.client.query_typed(text, &values).await;
-        let rows = rows.map_err(explain)?;
-        Ok(rows
-            .first()
-            .map(|row| row.try_get(0))
-            .transpose()?
-            .flatten())
+    /// The sequence of `order_by`, if it counts by one.
+    async fn counter(&self) -> anyhow::Result<Option<Sequence>> {
+        let sequence = self.column_facts(&self.order_by).await?.sequence;
+        Ok(sequence.filter(|sequence| sequence.increment == 1))
     }
 
-    /// What the sequence had given out when the horizon was written.
-    async fn number_at(&self, horizon: &Horizon) -> anyhow::Result<Option<i64>> {
-        let text = "SELECT ($3::text::jsonb ->> pg_catalog.to_regclass(pg_catalog.pg_get_serial_sequence($1, $2))::oid::text)::int8";
-        let name = table(&self.name);
-        let values = [
-            (&name as _, Type::TEXT),
-            (&self.order_by as _, Type::TEXT),
-            (&horizon.numbers as _, Type::TEXT),
-        ];
-        let rows = self.client.query_typed(text, &values).await;
-        Ok(rows.map_err(explain)?[0].try_get(0)?)
+    /// The highest number that clean-up has removed.
+    pub(super) async fn removed_to(&self) -> anyhow::Result<Option<i64>> {
+        let text = format!(
+            "SELECT pg_catalog.max(removed_to) FROM walpost.cleanup c WHERE outbox = $1 AND {OF_COLUMN}"
+        );
+        let name = self.name.to_string();
+        let values = [(&name as _, Type::TEXT), (&self.order_by as _, Type::TEXT)];
+        let row = self.client.query_typed_one(&text, &values).await;
+        Ok(row.map_err(explain)?.try_get(0)?)
     }
 
     /// The error says why nothing can be counted.
@@ -70,41 +62,34 @@ impl Reader {
     ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
-            return Ok(Err(format!("column {column} is of type {other}")));
+            return Ok(Err(format!(
+                "column {column} has type {other}, not an integer type"
+            )));
         }
         // Before the rows: one that takes its number later is no gap.
-        let last = self.last_number().await?;
-        let (n, outbox) = (ident(column), table(&self.name));
-        let recent = since.map_or("true".into(), Horizon::is_recent);
-        let (mut before, mut lowest, mut highest) = (None::<i64>, None::<i64>, None::<i64>);
-        let mut slices = self.slices(self.from(&Start::First));
-        while let Some(Slice { rows, .. }) = slices.next().await? {
-            let text = format!(
-                "SELECT max(n) FILTER (WHERE NOT recent), min(n) FILTER (WHERE recent), max(n)
-                 FROM (SELECT {n}::int8 AS n, {recent} AS recent FROM {outbox} WHERE {rows}) AS r"
-            );
-            let row = self.client.query_typed_one(&text, &[]).await;
-            let row = row.map_err(explain)?;
-            before = before.max(row.try_get(0)?);
-            lowest = lowest.or(row.try_get(1)?);
-            highest = highest.max(row.try_get(2)?);
-        }
-        let at_horizon = match since {
-            Some(horizon) => self.number_at(horizon).await?,
-            None => None,
+        let sequence = self.counter().await?;
+        let last = sequence.as_ref().and_then(|sequence| sequence.last);
+        let lowest = match since {
+            Some(horizon) => self.extend_down(None, &horizon.is_recent()).await?,
+            None => Some(Start::First),
         };
+        let (n, outbox) = (ident(column), table(&self.name));
+        let recent = match lowest {
+            Some(Start::Nulls) | None => "false".into(),
+            Some(start) => self.from(&start),
+        };
+        let text = format!(
+            "SELECT (SELECT max({n}) FROM {outbox} WHERE NOT ({recent}))::int8, (SELECT min({n}) FROM {outbox} WHERE {recent})::int8,
+               (SELECT max({n}) FROM {outbox})::int8"
+        );
+        let row = self.read_one(&text).await?;
+        let (before, lowest, highest): (Option<i64>, Option<i64>, Option<i64>) =
+            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+        let at_horizon = since.zip(sequence).and_then(|(at, s)| at.number(s.oid));
         // Numbers may have begun again since.
         let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
         // What clean-up removed was published.
-        let text = "SELECT removed_to FROM walpost.cleanup WHERE outbox = $1";
-        let name = self.name.to_string();
-        let rows = self.client.query_typed(text, &[(&name, Type::TEXT)]).await;
-        let rows = rows.map_err(explain)?;
-        let removed_to: Option<i64> = rows
-            .first()
-            .map(|row| row.try_get(0))
-            .transpose()?
-            .flatten();
+        let removed_to = self.removed_to().await?;
         let removed_to = removed_to.filter(|number| last.is_none_or(|last| last >= *number));
         let first = at_horizon.map(|number| number + 1).or(before);
         let low = [first, lowest].into_iter().flatten().min();
@@ -134,25 +119,24 @@ impl Reader {
     ) -> anyhow::Result<Result<SequenceGaps, String>> {
         let column = &self.order_by;
         if let Some(other) = self.other_type().await? {
-            return Ok(Err(format!("column {column} is of type {other}")));
+            return Ok(Err(format!(
+                "column {column} has type {other}, not an integer type"
+            )));
         }
-        let last = self.last_number().await?;
+        let last = self.counter().await?.and_then(|sequence| sequence.last);
         let (n, outbox) = (ident(column), table(&self.name));
         let text = format!(
             "SELECT min({n})::int8, max({n})::int8, (SELECT max({n})::int8 FROM {outbox}) FROM {outbox} WHERE {}",
             self.within()
         );
-        self.begin().await?;
-        let row = self.client.query_typed_one(&text, &[]).await;
-        let row = row.map_err(explain)?;
-        self.end().await?;
+        let row = self.read_one(&text).await?;
         let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
         // A number that was not used yet is not a gap.
         let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
         let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
         let high = high.map(|high| high.min(i64::MAX - 1));
         let (Some(low), Some(high)) = (from.or(lowest), high) else {
-            return Ok(Err("there are no such rows".into()));
+            return Ok(Err("the range is empty".into()));
         };
         Ok(Ok(self.gaps(low, high).await?))
     }
@@ -194,13 +178,14 @@ impl Reader {
         })
     }
 
-    /// The type of `order_by`, if it is none of the integers.
+    /// The type of `order_by`, if it is none of the integers and no domain over one.
     pub async fn other_type(&self) -> anyhow::Result<Option<String>> {
-        let text = "SELECT pg_catalog.format_type(atttypid, NULL) FROM pg_catalog.pg_attribute
-            WHERE attrelid = $1::pg_catalog.regclass AND attname = $2
-              AND atttypid NOT IN ('int2'::pg_catalog.regtype, 'int4'::pg_catalog.regtype, 'int8'::pg_catalog.regtype)";
-        let name = table(&self.name);
-        let values = [(&name as _, Type::TEXT), (&self.order_by as _, Type::TEXT)];
+        let text = "SELECT pg_catalog.format_type($1, NULL) WHERE $1 <> ALL ($2)";
+        let integers: &[u32] = &[INT2, INT4, INT8];
+        let values = [
+            (&self.order_type as _, Type::OID),
+            (&integers as _, Type::OID_ARRAY),
+        ];
         let rows = self.client.query_typed(text, &values).await;
         let rows = rows.map_err(explain)?;
         Ok(rows.first().map(|row| row.try_get(0)).transpose()?)

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio_postgres::{Client, error::SqlState, types::Type};
+use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
 use crate::{
     core::{
@@ -57,9 +57,12 @@ pub struct Reader {
     pub(super) columns: Vec<Column>,
     /// As people read them.
     pub types: Vec<String>,
+    /// The same, with each domain replaced by the type that it is over.
+    pub base_types: Vec<String>,
+    known: Types,
     pub(super) order_by: String,
     pub order: Order,
-    /// The OID of that column's type.
+    /// The OID of that column's type, or of the type that its domain is over.
     pub(super) order_type: u32,
     /// No two rows have the same value in it, as far as the catalogue tells.
     pub(super) is_unique: bool,
@@ -162,10 +165,12 @@ impl Reader {
               c.relkind = 'r',
               {UNIQUE},
               {RISES}, NOT a.attnotnull,
-              EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey::int2[]))
+              EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey::int2[])),
+              pg_catalog.format_type(coalesce(b.under, a.atttypid), NULL)
             FROM pg_catalog.pg_attribute a
               JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-            WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum");
+              LEFT JOIN ({}) b ON b.oid = a.atttypid
+            WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum", types());
         let TableName { schema, name } = &mapping.table;
         let rows = client
             .query_typed(
@@ -187,7 +192,7 @@ impl Reader {
                 _ => explain(error),
             })?;
         let (mut columns, mut types, mut order) = (Vec::new(), Vec::new(), Order::None);
-        let (mut only, mut ties) = (false, Vec::new());
+        let (mut only, mut ties, mut base_types) = (false, Vec::new(), Vec::new());
         let (mut order_type, mut is_unique, mut is_key, mut has_nulls) = (0, false, false, true);
         for row in rows {
             only = row.try_get(5)?;
@@ -208,6 +213,7 @@ impl Reader {
                 let type_oid = u32::try_from(row.try_get::<_, i64>(1)?)?;
                 columns.push(Column { name, type_oid });
                 types.push(row.try_get(3)?);
+                base_types.push(row.try_get(10)?);
             }
         }
         if is_key && !has_nulls {
@@ -231,9 +237,11 @@ impl Reader {
             only,
             columns: relation.columns,
             types,
+            base_types,
             order_by: mapping.order_by.clone(),
             order,
-            order_type,
+            order_type: known.base(order_type),
+            known,
             is_unique,
             has_nulls,
             ties,
@@ -245,6 +253,12 @@ impl Reader {
 
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// The OID of a mapped column's type, or of the type that its domain is over.
+    pub(super) fn base_type(&self, column: &str) -> Option<u32> {
+        let found = self.columns.iter().find(|found| found.name == column)?;
+        Some(self.known.base(found.type_oid))
     }
 
     /// Rights are looked at even for no rows.
@@ -261,6 +275,14 @@ impl Reader {
         };
         let (outbox, schema) = (table(&self.name), ident(&self.name.schema));
         let role = ident(role);
+        if let Some(fix) = reading::row_security_fix(&error, &role) {
+            let cause = explain(error);
+            return Err(stop!(
+                Exit::Error,
+                "cannot read the rows of {outbox}: {cause:#}; {fix}"
+            )
+            .into());
+        }
         Err(match error.code() {
             Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
                 Exit::Error,
@@ -287,6 +309,14 @@ impl Reader {
     pub async fn end(&self) -> anyhow::Result<()> {
         let ended = self.client.batch_execute("ROLLBACK").await;
         ended.map_err(explain)
+    }
+
+    /// Runs a query of the table that returns one row, in a transaction of its own.
+    pub(super) async fn read_one(&self, query: &str) -> anyhow::Result<Row> {
+        self.begin().await?;
+        let row = self.client.query_typed_one(query, &[]).await;
+        self.end().await?;
+        row.map_err(explain)
     }
 
     fn select(&self) -> String {

@@ -1,6 +1,9 @@
 //! Rows of the table before the stream: `init --include-existing` and `recover` request them, and `run`
 //! publishes them.
 
+mod columns;
+mod rewritten;
+
 use std::thread;
 
 use walpost::{postgres::reading, table_name::TableName};
@@ -219,7 +222,7 @@ fn recover_makes_a_slot_and_run_publishes_the_gap_on_every_version() {
         .expect(0, &["publish 5 rows", "Nothing was changed"]);
     assert!(scene.slot().is_none() && scene.records().len() == 5);
     let told = walpost.command(&["recover", "--json"]);
-    let told = told.expect(0, &["probably none"]).json();
+    let told = told.expect(0, &["No deleted rows found"]).json();
     assert_eq!(
         (&told["outcome"], &told["rows"]),
         (&"requested".into(), &5.into())
@@ -380,10 +383,16 @@ fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them
     let transactions = statements.split(|statement| statement == "ROLLBACK");
     let slices = |statements: &[String]| {
         let has = |words| statements.iter().any(|text| text.contains(words));
-        (has("<= '20001'"), has("> '20001'"))
+        (has("FETCH FIRST"), has("seq > '20001'"))
     };
     let slices: Vec<_> = transactions.map(slices).collect();
-    assert!(slices.contains(&(true, false)) && !slices.contains(&(true, true)));
+    assert!(slices.contains(&(true, false)) && slices.contains(&(true, true)));
+    for statements in statements.split(|statement| statement == "ROLLBACK") {
+        let slices = statements
+            .iter()
+            .filter(|text| text.contains("FETCH FIRST"));
+        assert!(slices.count() <= 1, "{statements:#?}");
+    }
 
     walpost
         .command(&["recover", "--dry-run", "--since", "2001-06-01T00:00:00Z"])

@@ -249,7 +249,7 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     scene.drop_slot();
     walpost
         .command(&["recover", "--dry-run"])
-        .expect(0, &["would publish 1 rows"]);
+        .expect(0, &["would publish 1 row again"]);
     walpost
         .command(&["recover"])
         .expect(0, &["`walpost run` publishes at most"]);

@@ -256,8 +256,12 @@ pub fn propose(outbox: &Outbox, columns: &[Described]) -> Option<(String, Mappin
         },
     };
     let order = columns.iter().find(|column| column.name == outbox.order_by);
-    let order = order.or_else(|| columns.iter().find(|column| column.rises));
-    let order = order.map_or("", |column| &column.name);
+    let order = order.or_else(|| columns.iter().find(|c| c.rises && !c.is_pooled));
+    let pooled = columns.iter().find(|c| c.is_pooled && order.is_none());
+    let order = order.map(|column| column.name.as_str());
+    // The time is nearer to the order of writing than numbers from pools are.
+    let order = order.or(pooled.and(guess.roles[Role::OccurredAt as usize]));
+    let order = order.unwrap_or_default();
     // A JSON string is one of TOML too.
     let text = |value: &str| serde_json::Value::from(value).to_string();
     let mut toml = format!("table = {}\n", text(&quote::table(&outbox.table)));
@@ -293,6 +297,13 @@ pub fn propose(outbox: &Outbox, columns: &[Described]) -> Option<(String, Mappin
     if !unused.is_empty() {
         let _ = writeln!(toml, "# columns without a role: {}", unused.join(", "));
     }
+    if let Some(column) = pooled {
+        let name = column.name.escape_debug();
+        let _ = writeln!(
+            toml,
+            "# {name} can be order_by if its sequence has CACHE 1 and INCREMENT BY 1"
+        );
+    }
     if guess.roles[Role::AggregateId as usize].is_none() {
         toml += "# aggregate_id is the record's key: without it events have no order\n";
     }
@@ -318,7 +329,7 @@ mod tests {
         }
     }
 
-    /// `name type`, then `serial`, `unique` and `default` where they are so.
+    /// `name type`, then `serial`, `pooled`, `unique` and `default` where they are so.
     fn described(columns: &str) -> Vec<Described> {
         let one = |column: &str| {
             let words: Vec<_> = column.split_whitespace().collect();
@@ -334,6 +345,7 @@ mod tests {
                 },
                 is_uuid: words[1] == "uuid",
                 rises: words.contains(&"serial"),
+                is_pooled: words.contains(&"pooled"),
                 is_unique: words.contains(&"unique"),
                 has_default: words.contains(&"default") || words.contains(&"serial"),
             }
@@ -428,6 +440,14 @@ mod tests {
             "{text}"
         );
         assert_eq!(proposed("table = \"public.users\"", "n int serial"), "");
+    }
+
+    #[test]
+    fn numbers_from_pools_are_not_proposed_as_the_order() {
+        let columns = "id int serial pooled unique, payload jsonb, created_at timestamptz default";
+        let text = proposed("table = \"public.events\"", columns);
+        assert!(text.contains("order_by = \"created_at\""), "{text}");
+        assert!(text.contains("# id can be order_by if"), "{text}");
     }
 
     #[test]

@@ -44,6 +44,7 @@ impl Who {
             return Who::You;
         }
         match finding.id {
+            "table.rights" if fix.contains("BYPASSRLS") => Who::Superuser,
             "postgres.connect" | "postgres.primary" => Who::You,
             "schema.rights"
             | "slot.timeline"

@@ -1,6 +1,8 @@
 //! The outbox tables: their columns and types, whether they are published, and what the rows at hand
 //! become.
 
+mod event_ids;
+
 use std::{sync::Arc, time::Duration};
 
 use tokio_postgres::Client;
@@ -25,6 +27,7 @@ use crate::{
     postgres::{
         catalogue,
         conninfo::ConnInfo,
+        event_ids::Uniqueness,
         health::missing_table,
         publication::{columns_are_there, covers_table},
         quote::table,
@@ -54,6 +57,7 @@ pub async fn check(
 ) -> anyhow::Result<()> {
     let mappings = mappings(config)?;
     let tables = names.tables.iter().zip(&facts.tables);
+    let mut ids = Vec::new();
     for ((outbox, mapping), (names_of, found)) in config.outbox.iter().zip(&mappings).zip(tables) {
         let one = One {
             name: table(&outbox.table),
@@ -65,7 +69,8 @@ pub async fn check(
             is_new: is_to_be_made(facts),
         };
         if one.is_there(names_of, found, findings).await {
-            one.columns(names_of, found, at_hand, findings).await;
+            let uniqueness = one.columns(names_of, found, at_hand, findings).await;
+            ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
             if facts.publication.is_some() {
                 let covers = covers_table(facts, names, names_of, found);
                 findings.judge("table.published", &one.name, covers, |()| {
@@ -78,6 +83,7 @@ pub async fn check(
             }
         }
     }
+    event_ids::check(&ids, findings);
     Ok(())
 }
 
@@ -127,13 +133,14 @@ impl One<'_> {
         judged.is_some()
     }
 
+    /// Returns how far the table's event ids are unique, if it has any.
     async fn columns(
         &self,
         names: &slot::Outbox,
         found: &Found,
         at_hand: &mut AtHand,
         findings: &mut Findings,
-    ) {
+    ) -> Option<Uniqueness> {
         let name = &self.name;
         let columns = found
             .table
@@ -150,19 +157,20 @@ impl One<'_> {
                     message,
                     "repair the cause that the server reports",
                 );
-                return;
+                return None;
             }
         };
         let may_read = self.may_read(&reader, findings).await;
         if let Err(error) = columns {
             self.misfit(&error, may_read, at_hand, findings).await;
-            return;
+            return None;
         }
         let message = format!("table {name}: all mapped columns exist");
         findings.pass("table.columns", name, message);
         self.order(&reader, may_read, findings).await;
         self.types(&reader, findings).await;
         self.messages(findings);
+        let uniqueness = self.event_ids(&reader, may_read, findings).await;
         if self.config.cleanup.mode == Mode::Delete {
             let cleaned = cleanup::Cleaned {
                 name,
@@ -177,6 +185,24 @@ impl One<'_> {
             false => 0,
         };
         self.topics(self.mapping, may_read, rows, at_hand).await;
+        uniqueness
+    }
+
+    async fn event_ids(
+        &self,
+        reader: &Reader,
+        may_read: bool,
+        findings: &mut Findings,
+    ) -> Option<Uniqueness> {
+        within(reader.event_ids(may_read))
+            .await
+            .unwrap_or_else(|error| {
+                let name = &self.name;
+                let message = format!("table {name}: its event ids were not checked: {error:#}");
+                let fix = "repair the cause that the server reports";
+                findings.warn(event_ids::ID, name, message, fix);
+                None
+            })
     }
 
     async fn may_read(&self, reader: &Reader, findings: &mut Findings) -> bool {
@@ -299,11 +325,12 @@ impl One<'_> {
         let misfits = misfits(&reader.shape);
         let key = self.mapping.key.as_ref();
         let key = key.and_then(|key| reader.shape.columns.iter().position(|column| column == key));
+        let key = key.filter(|index| {
+            let base = reader.base_types[*index].rsplit('.').next();
+            reader.types[*index].contains(COLLATE)
+                || base.is_some_and(|base| SEVERAL_TEXTS.contains(&base))
+        });
         let key = key.map(|index| (&reader.shape.columns[index], &reader.types[index]));
-        let has_several = |is: &str| {
-            is.contains(COLLATE) || SEVERAL_TEXTS.contains(&is.rsplit('.').next().unwrap_or(is))
-        };
-        let key = key.filter(|(_, is)| has_several(is));
         if let Some((column, is)) = key {
             let message = format!(
                 "table {name}: column {column} of type {is} is the key, and equal values of this type may differ in their text, as 42 and 42.0 do, or a and A: \

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use super::Recovery;
+use super::{Recovery, gap_report::rows};
 use crate::{
     cli::LostSince,
     commands::init::{self, warn_all},
@@ -15,11 +15,14 @@ use crate::{
         horizon::{self, Horizon},
         lost_position::{is_recorded, lost_position},
         publication::{covers, wider},
+        quote::table,
+        ranges::Start,
         schema,
         slot::SlotFacts,
         table::Reader,
     },
     stop,
+    time::in_utc,
 };
 
 /// A slot that is of no use any more.
@@ -126,28 +129,124 @@ impl Recovery<'_> {
 
     /// Nothing tells which rows were published: the operator decides.
     async fn without_horizon(&self, facts: &SlotFacts, readers: &[Reader]) -> anyhow::Result<Stop> {
-        let all = count(readers, Since::ALL).await?;
+        let cause = format!(
+            "There is no mark for {} at or below the lost position, as after a restore from a dump",
+            self.init.names.listed()
+        );
         let last = facts.record.as_ref().and_then(|record| record.committed_at);
-        let mut since = match tell_time(readers, facts.now) {
-            Ok(()) => "the rows from a time on with `--since TIME`".to_owned(),
-            Err(_) => "none of them with `--accept-gap`".to_owned(),
-        };
-        // The time of a row that was published.
-        if let Some(last) = last
-            && let Ok(rows) = count(readers, Since::time(last)).await
-        {
-            since =
-                format!("{rows} rows with `--since {last}`, the time of the last known progress");
+        let last = last.map(|last| (last, "the time of the last known progress"));
+        self.question(&cause, readers, last, None).await
+    }
+
+    /// Refuses to begin at a row that only looks unpublished because it was written again. Such a
+    /// row can be one that `init` left out, and would become the last record of its key.
+    pub(super) async fn refuse_rewritten(
+        &self,
+        facts: &SlotFacts,
+        horizon: &Horizon,
+        readers: &[Reader],
+        plans: &[Plan],
+    ) -> anyhow::Result<()> {
+        for (reader, Plan { request, start }) in readers.iter().zip(plans) {
+            // The operator has already decided on an unfinished request.
+            let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
+            let Some(Start::At(first)) = start else {
+                continue;
+            };
+            if is_begun
+                || request.since != Since::transaction(horizon.xid)
+                || !reader
+                    .is_rewritten(&self.init.names.slot, first, horizon)
+                    .await?
+            {
+                continue;
+            }
+            let mapping = &reader.shape.mapping;
+            let cause = format!(
+                "Old rows of {} look new, from {} {first} on, as after pg_repack, ALTER COLUMN TYPE or an UPDATE",
+                table(&mapping.table),
+                mapping.order_by
+            );
+            // Rows of a transaction that was open at the horizon have an earlier time than it.
+            let earlier = horizon::written_before(&self.init.client, horizon.xid).await?;
+            let time = (
+                earlier.as_ref().unwrap_or(horizon).at,
+                "from before the slot was lost",
+            );
+            let question = self.question(&cause, readers, Some(time), Some(horizon.lsn));
+            return Err(question.await?.into());
+        }
+        Ok(())
+    }
+
+    /// Lists the commands that the operator can choose from, each with its number of rows.
+    async fn question(
+        &self,
+        cause: &str,
+        readers: &[Reader],
+        time: Option<(Timestamp, &str)>,
+        position: Option<Lsn>,
+    ) -> anyhow::Result<Stop> {
+        let mut choices = Vec::new();
+        let has_times = tell_time(readers, Timestamp::UNIX_EPOCH).is_ok();
+        match time {
+            Some((time, which)) if has_times => {
+                let rows = rows(count(readers, Since::time(time)).await?);
+                choices.push(format!(
+                    "`walpost recover --since {time}` for {rows} ({which})"
+                ));
+            }
+            None if has_times => {
+                choices
+                    .push("`walpost recover --since TIME` for the rows from that time on".into());
+            }
+            _ => {}
+        }
+        if let Some(position) = position {
+            choices.push(format!(
+                "`walpost recover --since {position}` for the old rows from there on too"
+            ));
+        }
+        choices.push(match count(readers, Since::ALL).await? {
+            1 => "`walpost recover --all` for the only row".into(),
+            all => format!("`walpost recover --all` for all {all} rows"),
+        });
+        if !has_times {
+            choices.push("`walpost recover --accept-gap` for none".into());
         }
         Ok(stop!(
             Exit::Usage,
-            "slot {}: it is not known which rows of {} were published, because there is no mark at or below the lost position (the database was \
-             restored from a dump, or never published from). Choose what `walpost run` publishes: all {all} rows with `walpost recover --all`, or \
-             {since}",
+            "cannot tell which rows slot {} has published. {cause}. Nothing was changed. Choose what to publish: {}",
             self.init.names.slot,
-            self.init.names.listed(),
+            choices.join(", or ")
         ))
     }
+}
+
+/// A request, and where its rows began when it was made.
+pub(super) struct Plan {
+    request: Request,
+    start: Option<Start>,
+}
+
+pub(super) async fn plans(readers: &[Reader], requests: &[Request]) -> anyhow::Result<Vec<Plan>> {
+    let mut plans = Vec::new();
+    for (reader, request) in readers.iter().zip(requests) {
+        plans.push(Plan {
+            request: request.clone(),
+            start: reader.find_start(request.since).await?,
+        });
+    }
+    Ok(plans)
+}
+
+/// Counts the planned rows as of now.
+pub(super) async fn count_planned(readers: &[Reader], plans: &[Plan]) -> anyhow::Result<u64> {
+    let mut rows = 0;
+    for (reader, Plan { request, start }) in readers.iter().zip(plans) {
+        rows += reader.count_from(start.clone(), request.since).await?;
+    }
+    Ok(rows)
 }
 
 /// The rows of each table can be compared with this time.
@@ -159,13 +258,16 @@ fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop> {
 /// For messages.
 pub(super) fn since(horizon: Option<&Horizon>, requests: &[Request]) -> String {
     let named = |since: &Since| match (since.time, since.transaction) {
-        (None, None) => "from the first one on".to_owned(),
-        (Some(time), None) => format!("from {time} on"),
+        (None, None) => "from its first row".to_owned(),
+        (Some(time), None) => format!("since {}", in_utc(time)),
         (Some(time), Some(_)) => {
-            format!("from {time} on, or from the first one that the slot still holds")
+            format!(
+                "since {}, and the rows that the slot still holds",
+                in_utc(time)
+            )
         }
         (None, Some(xid)) => match horizon.filter(|horizon| horizon.xid == xid) {
-            Some(Horizon { at, lsn, .. }) => format!("since {at} (WAL position {lsn})"),
+            Some(Horizon { at, lsn, .. }) => format!("since {} (WAL position {lsn})", in_utc(*at)),
             None => "from where the interrupted attempt began".into(),
         },
     };

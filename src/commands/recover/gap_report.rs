@@ -29,8 +29,13 @@ impl GapReport {
     }
 }
 
-/// How many, which ones, and how that is known.
-pub(super) fn counted(gaps: &SequenceGaps) -> String {
+/// A number of rows in words.
+pub(super) fn rows(count: u64) -> String {
+    format!("{count} row{}", if count == 1 { "" } else { "s" })
+}
+
+/// Says how many rows of the table may be gone, and what could not be checked.
+pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
     let SequenceGaps {
         column,
         from,
@@ -40,22 +45,23 @@ pub(super) fn counted(gaps: &SequenceGaps) -> String {
         ..
     } = gaps;
     let mut text = match missing {
-        0 if to < from => format!("none, as column {column} got no new number"),
-        0 => format!(
-            "probably none, as every number of column {column} from {from} to {to} has its row"
-        ),
+        0 if to < from => format!("No deleted rows found in {table}."),
+        0 if to == from => format!("No deleted rows found in {table} ({column} {from})."),
+        0 => format!("No deleted rows found in {table} ({column} {from} to {to})."),
         _ => format!(
-            "at most {missing}. {missing} numbers of column {column} from {from} to {to} have no row: {}. Transactions that were rolled \
-             back or are still open, a crash or promotion of the server (up to 32 numbers), and rows that were deleted after they were \
-             published leave the same gaps",
+            "Events may be lost: at most {} deleted from {table}, which has no row for {column} {}.\n  Rollbacks, crashes, failovers and \
+             rows deleted after publishing leave such gaps too.",
+            rows(*missing),
             named(ranges, *missing)
         ),
     };
     if gaps.is_open_below {
-        text += &format!("; no older row is left, so below {from} nothing is known");
+        text += &format!("\n  Not checked below {column} {from}: no older row is left.");
     }
     if gaps.is_open_above {
-        text += &format!("; the column's sequence cannot be read, so above {to} nothing is known");
+        text += &format!(
+            "\n  Not checked above {column} {to}: that needs SELECT on a sequence that counts by 1."
+        );
     }
     text
 }
@@ -92,13 +98,18 @@ mod tests {
             is_open_below: false,
             is_open_above: true,
         };
-        let text = counted(&gaps);
-        assert!(
-            text.starts_with("at most 3. ") && text.contains("from 4 to 12 have no row: 5-6, 9."),
-            "{text}"
-        );
-        assert!(text.ends_with("above 12 nothing is known"), "{text}");
+        let text = counted("t", &gaps);
+        let deleted = "at most 3 rows deleted from t, which has no row for seq 5-6, 9.";
+        assert!(text.contains(deleted), "{text}");
+        assert!(text.contains("Not checked above seq 12"), "{text}");
         gaps.missing = 40;
-        assert!(counted(&gaps).contains("5-6, 9, …"));
+        assert!(counted("t", &gaps).contains("5-6, 9, …"));
+        gaps.missing = 1;
+        assert!(counted("t", &gaps).contains("at most 1 row deleted"));
+        (gaps.missing, gaps.is_open_above) = (0, false);
+        assert_eq!(
+            counted("t", &gaps),
+            "No deleted rows found in t (seq 4 to 12)."
+        );
     }
 }

@@ -8,7 +8,7 @@ use tracing::info;
 use super::{HOLDS_LOCKS, Publisher};
 use crate::{
     core::{OwnDeadLetters, Start, dead_letter::model::Owner, position::Lsn, table::Requested},
-    driver::{self, Locks},
+    driver::{self, Locks, TimeLimit},
     error::{Exit, Failure},
     postgres::{
         backfill::Work,
@@ -141,9 +141,7 @@ impl Publisher {
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
-        let start = limit
-            .bound(begin(&mut reader, &work, &request.outbox))
-            .await;
+        let start = begin(&mut reader, &work, &request.outbox, limit).await;
         let start = start.map_err(failure)?;
         let owner = Owner {
             slot: slot.clone(),
@@ -160,7 +158,13 @@ impl Publisher {
 }
 
 /// Where reading begins. A new request also gets its end, and its rows are counted.
-async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<ranges::Start> {
+/// The limit applies to each slice, so a large table does not look like a silent server.
+async fn begin(
+    reader: &mut Reader,
+    work: &Work,
+    table: &str,
+    limit: &TimeLimit,
+) -> anyhow::Result<ranges::Start> {
     if let Some(place) = &work.reached {
         reader.only_until(work.last.as_deref());
         info!(
@@ -169,10 +173,12 @@ async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<
         );
         return Ok(ranges::Start::After(place.clone()));
     }
-    let last = reader.last().await?;
+    let last = limit.bound(reader.last()).await?;
     reader.only_until(last.as_deref());
+    let mut pass = reader.pass(work.since)?;
+    while limit.bound(pass.step()).await? {}
     // Nothing is there: an empty range tells.
-    let (start, rows) = match reader.extent(work.since).await? {
+    let (start, rows) = match pass.extent() {
         Some(extent) => (extent.start, extent.rows),
         None => (ranges::Start::Nulls, 0),
     };
@@ -180,7 +186,9 @@ async fn begin(reader: &mut Reader, work: &Work, table: &str) -> anyhow::Result<
         ranges::Start::At(first) => Some(first.as_str()),
         _ => None,
     };
-    work.starts(first, last.as_deref(), rows).await?;
+    limit
+        .bound(work.starts(first, last.as_deref(), rows))
+        .await?;
     info!(table, rows, first, "publishing rows of the table");
     Ok(start)
 }

@@ -40,7 +40,7 @@ pub struct Types {
 pub const BYTEA: u32 = 17;
 pub const BOOL: u32 = 16;
 pub const INT8: u32 = 20;
-const INT2: u32 = 21;
+pub const INT2: u32 = 21;
 pub const INT4: u32 = 23;
 pub const TEXT: u32 = 25;
 const OID: u32 = 26;
@@ -73,8 +73,13 @@ impl Types {
         types
     }
 
+    /// Returns the server's type that a domain is over, and any other type unchanged.
+    pub fn base(&self, oid: u32) -> u32 {
+        self.domains.get(&oid).copied().unwrap_or(oid)
+    }
+
     pub fn form(&self, oid: u32) -> Form {
-        match self.domains.get(&oid).copied().unwrap_or(oid) {
+        match self.base(oid) {
             JSON | JSONB => Form::Json,
             INT2 | INT4 | INT8 | OID => Form::Integer,
             FLOAT4 | FLOAT8 | NUMERIC => Form::Number,

@@ -90,11 +90,13 @@ impl Messages {
     }
 
     /// The table as it is today.
-    pub fn beside(&mut self, table: &Today) {
+    pub fn beside(&mut self, table: &Today, types: &Types) {
         let name = self.json.mapping.column(Role::AggregateId);
         let mut columns = table.columns.iter();
         self.has_uuids = name.is_some()
-            && columns.any(|column| column.name.as_deref() == name && column.type_oid == UUID);
+            && columns.any(|column| {
+                column.name.as_deref() == name && types.base(column.type_oid) == UUID
+            });
     }
 
     /// Why no message can be mapped: a mapped column that messages don't have.

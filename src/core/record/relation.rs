@@ -237,7 +237,7 @@ impl Relations {
             if ours.mapping.messages
                 && let Some(messages) = &mut self.messages
             {
-                messages.beside(&today);
+                messages.beside(&today, &types);
             }
             ours.today = today;
         }

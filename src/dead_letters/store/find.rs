@@ -134,7 +134,8 @@ fn ambiguous(letter: &DeadLetter, found: &[Found]) -> String {
 fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
     let advice = match error.code() == Some(&SqlState::QUERY_CANCELED) {
         true => format!("; it needs an index on {}", ident(id_column)),
-        false => String::new(),
+        false => reading::row_security_fix(error, reading::OUR_ROLE)
+            .map_or_else(String::new, |fix| format!("; {fix}")),
     };
     let outbox = &source.outbox;
     format!("table {outbox} cannot be read: {}{advice}", reason(error))

@@ -253,6 +253,11 @@ impl Keeper<'_> {
                 Some(0) => break,
                 // The server went away, or a grace ended: what it says is to run it again.
                 Some(1 | 6) if began.elapsed().as_secs() < 2 * COMMAND_ENDS_WITHIN => {}
+                // The table was rewritten. The advised position repeats the old rows, which the verdict allows.
+                Some(2) if advised_position(&said).is_some() => {
+                    let since = advised_position(&said).expect("a position");
+                    return self.command(&[arguments, &["--since", since]].concat(), 0, dice);
+                }
                 _ => {
                     let text = format!("`walpost {line}` ended with {code:?}: {said}");
                     self.history.found("walpost's exit code", None, text);
@@ -266,4 +271,11 @@ impl Keeper<'_> {
         }
         self.history.truce(false);
     }
+}
+
+/// The WAL position that `recover` offers when it asks about rewritten rows.
+fn advised_position(said: &str) -> Option<&str> {
+    let commands = said.split('`');
+    let mut values = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
+    values.find(|value| value.contains('/'))
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::core::record::{
+    column_types::Types,
     emitted::{self, Messages},
     today::{ColumnToday, Today},
 };
@@ -53,13 +54,15 @@ fn a_uuid_has_one_key_however_it_is_written() {
     let mut messages = Messages::new(&mapping);
     let column = ColumnToday {
         name: Some("aggregate_id".into()),
-        type_oid: 2950,
+        type_oid: 20_000,
         before: None,
     };
-    messages.beside(&Today {
+    let today = Today {
         columns: vec![column],
         ..Today::default()
-    });
+    };
+    // The column is of a domain over uuid.
+    messages.beside(&today, &Types::new([(20_000, 2950)].into_iter()));
     for id in [
         "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",
         "{A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A11}",
