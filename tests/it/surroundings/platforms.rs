@@ -32,7 +32,7 @@ fn partitioned() -> (Scene, Walpost) {
 fn a_publication_that_can_have_exceptions_is_refused_on_every_version() {
     let scene = Scene::new();
     scene.create_table("jsonb");
-    let (walpost, tag) = (scene.walpost(), &scene.tag);
+    let (mut walpost, tag) = (scene.walpost(), &scene.tag);
     scene
         .sql
         .run(&format!("CREATE PUBLICATION {tag} FOR ALL TABLES"));
@@ -55,6 +55,7 @@ fn a_publication_that_can_have_exceptions_is_refused_on_every_version() {
     scene.sql.run(&format!(
         "DROP PUBLICATION {tag}; CREATE PUBLICATION {tag} FOR ALL TABLES"
     ));
+    walpost.set("cleanup.mode", "delete");
     for command in [
         &["run"][..],
         &["cleanup"],
@@ -64,7 +65,6 @@ fn a_publication_that_can_have_exceptions_is_refused_on_every_version() {
     }
     scene.create_topic("order", 1, &[]);
     scene.insert("a", 2);
-    let mut walpost = walpost.twin();
     walpost.set("postgres.publication", "narrow");
     scene.sql.run("CREATE PUBLICATION narrow FOR TABLE outbox");
     walpost.command(&["recover", "--detach"]).expect(0, &[]);
@@ -165,8 +165,7 @@ fn a_rewrite_warns_a_running_publisher_and_stops_only_a_start() {
     scene.insert("a", 1);
     scene.wait_confirmed(60);
     assert!(run.says("rewrote public.old, public.present|rewrote public.present, public.old"));
-    // A deployment follows its migration at once.
-    rewrite("integer");
+    // It was recorded, so the next start does not stop.
     run.stop(0);
     let mut run = scene.started(&walpost);
     scene.insert("a", 1);
@@ -174,7 +173,7 @@ fn a_rewrite_warns_a_running_publisher_and_stops_only_a_start() {
     run.stop(0);
     scene.wait_no_walsender();
 
-    rewrite("bigint");
+    rewrite("integer");
     walpost
         .run_to_end()
         .expect(4, &["rewrote", "--accept-publication"]);
