@@ -38,7 +38,7 @@ def about(bench):
         "machine": machine(),
         "load_before": os.getloadavg()[0],
         "versions": {
-            "walpost": output(os.environ["BENCH_WALPOST"], "--version"),
+            "walpost": output(os.environ["BENCH_WALPOST"], "--version").split("\n")[0],
             "commit": output("git", "-C", os.environ["BENCH_ROOT"], "describe", "--always", "--dirty"),
             "postgresql": bench.postgres.one("SHOW server_version"),
             "kafka": os.environ["BENCH_KAFKA_VERSION"],

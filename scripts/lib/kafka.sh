@@ -44,6 +44,8 @@ kafka_start() {
   mkdir -p "$folder"
   [ ! -e "$folder/log" ] || mv "$folder/log" "$folder/log.old"
   settings=$(cat "$root"/scripts/kafka/{server,secured}.properties)
+  # What this broker alone has, such as the TLS listener of scripts/release.
+  [ ! -e "$dir/kafka.properties" ] || settings+=$'\n'$(cat "$dir/kafka.properties")
   settings=${settings//@PORT@/$(port_for kafka)}
   settings=${settings//@CONTROLLER_PORT@/$(port_for kafka-controller)}
   settings=${settings//@SASL_PORT@/$(port_for kafka-sasl)}
