@@ -72,7 +72,7 @@ use crate::{
             Enqueue, Report, Sender,
             lane::Answer,
             outcomes::{Settled, Source},
-            topic_settings::{Limit, Window},
+            topic_settings::TopicSettings,
         },
     },
     error::Failure,
@@ -146,7 +146,7 @@ pub enum Event<P> {
     /// The answer to [`Command::AskTopics`] without a topic: whether a broker gave one.
     Reached(bool),
     /// The answers to [`Command::AskLimits`].
-    Limits(Vec<(usize, Limit, Window)>),
+    Limits(Vec<(usize, TopicSettings)>),
     /// The result of [`Command::Convert`].
     Converted(Seq, Box<Converted>),
     /// A signal asks to stop.
@@ -178,7 +178,7 @@ pub enum Command<P> {
     },
     /// It has reported all that it took, or was replaced.
     EndProducer(Source, P),
-    /// Ask the brokers whether these topics exist.
+    /// Ask the brokers whether these topics exist, and about their partitions.
     AskTopics(Vec<TopicQuestion>),
     /// Ask the brokers for the settings of topics, by number and name.
     AskLimits(Vec<(usize, String)>),
@@ -293,7 +293,7 @@ impl<P: Enqueue> Core<P> {
             Event::Credentials => self.renew_clients(),
             Event::Topics(answers) => self.on_topics(now, answers),
             Event::Reached(reached) => self.on_reached(now, reached),
-            Event::Limits(answers) => self.on_limits(answers),
+            Event::Limits(answers) => self.on_limits(now, answers),
             Event::Converted(seq, converted) => self.ledger.set_converted(seq, *converted),
             Event::Stop => {
                 self.session.stop_requested.get_or_insert(now.instant);
@@ -369,6 +369,7 @@ impl<P: Enqueue> Core<P> {
         }
         self.renew_producers(now);
         self.ask_topics(now);
+        self.refresh_topics(now);
         self.ask_limits();
     }
 

@@ -12,6 +12,7 @@ mod pace;
 mod rate;
 mod replay;
 mod rows;
+mod stalls;
 mod table;
 mod time_limit;
 
@@ -39,7 +40,7 @@ use self::{
     rows::{Given, Rows},
 };
 use crate::{
-    config::{Config, kafka::PARTITIONER},
+    config::Config,
     core::{
         Checked, ClientReport, Command, Core, Event, Now, Settings, SlotNews, Start, TICK,
         Undecodable,
@@ -58,7 +59,9 @@ use crate::{
     error::{Exit, Failure, Stop},
     kafka::{
         clients::{Clients, discard},
+        contact::wait_for_answer,
         context::Deliveries,
+        log_line::{with_login_hint, with_origin},
         metadata::{Metadata, Response},
         producer::{Producer, Queue},
         settings,
@@ -101,6 +104,8 @@ pub struct Driver {
     ticks: Interval,
     /// What drops unsent records while there is no stream.
     dropping: JoinSet<()>,
+    /// What waits for the first answer of a broker, once it was started.
+    contact: JoinSet<()>,
     /// Of giant payloads: one, and those that earlier streams left.
     conversions: JoinSet<Event<Producer>>,
     observer: Observer,
@@ -138,7 +143,7 @@ impl Driver {
         let sender = Sender::new(
             make(Source::Main)?,
             make(Source::Probe)?,
-            Partitioner::named(property("partitioner").unwrap_or(PARTITIONER)),
+            Partitioner::configured(property),
             config.dead_letters.dead_letters(&config.delivery),
             clock(),
         );
@@ -180,11 +185,26 @@ impl Driver {
             copies,
             ticks,
             dropping: JoinSet::new(),
+            contact: JoinSet::new(),
             conversions: JoinSet::new(),
             observer: Observer::new(state, metrics, config.http.not_ready_after, tools),
             reports: Vec::new(),
             config,
         })
+    }
+
+    /// From the first call on, the process is neither ready nor a healthy standby until a broker has answered.
+    pub fn contact_brokers(&mut self) {
+        if self.contact.is_empty() {
+            let contact = self.observer.contact(&self.config.kafka.brokers);
+            let settings = self.clients.contact_settings();
+            let config = self.config.clone();
+            self.contact.spawn(async move {
+                let failed = |reason| contact.failed(&with_login_hint(reason, &config.kafka));
+                wait_for_answer(settings, failed).await;
+                contact.answered();
+            });
+        }
     }
 
     /// Publishes until the source fails, a stop is done, or a table is: then returns where the slot stands.
@@ -271,6 +291,7 @@ impl Driver {
         };
         if is_answered {
             self.deliveries.answered();
+            self.observer.kafka_answered();
         }
         self.handle(event)
     }
@@ -297,8 +318,11 @@ impl Driver {
             self.observer.reported(&self.core, settled, &report, now);
         }
         self.reports = reports;
-        for report in news {
-            if matches!(report, ClientReport::Down(_) | ClientReport::Refused(_)) {
+        for mut report in news {
+            if let ClientReport::Down(reason) | ClientReport::Refused(reason) = &mut report {
+                let kafka = &self.config.kafka;
+                *reason =
+                    with_login_hint(with_origin(std::mem::take(reason), &kafka.brokers), kafka);
                 self.clients.locked_out();
             }
             self.core.handle(now, Event::Client(report))?;

@@ -32,6 +32,10 @@ pub const NO_BYTE_BOUND: &str = "no-byte-bound";
 
 /// Several records go to a partition whose broker knows nothing of the producer.
 pub const TRUST_BROKERS: &str = "trust-brokers";
+/// A success without an offset settles its row.
+pub const TRUST_IMPLIED: &str = "trust-implied";
+/// A record is settled although an earlier one of its partition is sent again.
+pub const SETTLE_BEHIND_FAILURE: &str = "settle-behind-failure";
 /// Rows pass others that wait for their topic.
 pub const PASS_WAITING: &str = "pass-waiting";
 /// A record that could not be sent now is never sent.

@@ -8,7 +8,7 @@ use super::{Command, Core, Now};
 use crate::core::send::{
     Enqueue,
     lane::{Answer, Topic, TopicState},
-    topic_settings::{Limit, Window},
+    topic_settings::TopicSettings,
 };
 
 /// A topic that does not accept records is asked for again after something between these.
@@ -16,6 +16,9 @@ const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 
 /// Without an answer at all the next question comes sooner: the producer reconnects by itself.
 const UNANSWERED: Duration = Duration::from_millis(500);
+
+/// Time between two looks for open topics whose metadata is too old.
+const REFRESH_LOOK: Duration = Duration::from_secs(1);
 
 /// Topics that are asked about in one turn: a template may make any number of names that are no topics.
 const ASKED_AT_ONCE: usize = 200;
@@ -43,6 +46,9 @@ pub struct Questions {
     /// Where the next turn begins.
     turn: usize,
     next_at: Instant,
+    refresh_at: Instant,
+    /// The open question is about open topics, and does not delay the next one about others.
+    refreshes: bool,
 }
 
 impl Questions {
@@ -53,6 +59,8 @@ impl Questions {
             asked: 0,
             turn: 0,
             next_at: now,
+            refresh_at: now,
+            refreshes: false,
         }
     }
 }
@@ -96,11 +104,32 @@ impl<P: Enqueue> Core<P> {
         self.commands.push(Command::AskTopics(asks));
     }
 
+    /// Open topics may get more partitions, and their partitions may stop accepting records.
+    pub(super) fn refresh_topics(&mut self, now: Now) {
+        let questions = &mut self.questions;
+        let is_early = now.instant < questions.refresh_at;
+        if questions.asks_topics || is_early || self.sender.main().is_none() {
+            return;
+        }
+        questions.refresh_at = now.instant + REFRESH_LOOK;
+        let due = self.sender.topics.to_refresh(now.instant);
+        let question = |(number, topic): (usize, &Topic)| TopicQuestion {
+            number,
+            name: topic.name.clone(),
+            again: true,
+        };
+        let asks: Vec<_> = due.take(ASKED_AT_ONCE).map(question).collect();
+        if !asks.is_empty() {
+            (questions.asks_topics, questions.refreshes) = (true, true);
+            self.commands.push(Command::AskTopics(asks));
+        }
+    }
+
     pub(super) fn on_reached(&mut self, now: Now, reached: bool) {
         self.questions.asks_topics = false;
         self.questions.next_at = now.instant + AGAIN.0 + self.random.up_to(AGAIN.1 - AGAIN.0);
         if reached {
-            self.kafka_works();
+            self.kafka_answers();
         }
     }
 
@@ -111,14 +140,23 @@ impl<P: Enqueue> Core<P> {
             false => AGAIN.0 + self.random.up_to(AGAIN.1 - AGAIN.0),
         };
         self.questions.asks_topics = false;
-        self.questions.next_at = now.instant + pause;
+        if !std::mem::take(&mut self.questions.refreshes) {
+            self.questions.next_at = now.instant + pause;
+        }
+        self.sender.now = now;
+        let is_answered = answers.iter().any(|(_, answer)| answer.is_some());
         for (number, answer) in answers {
-            let Some(answer) = answer else { continue };
+            let Some(answer) = answer else {
+                self.sender.topics.asked(number, now.instant);
+                continue;
+            };
             if self.sender.answered(&mut self.ledger, number, answer) {
                 let topic = self.sender.topics.get(number);
                 debug!(topic = %topic.name, rows = topic.waiting.len(), state = ?topic.state, "topic metadata received");
             }
-            self.kafka_works();
+        }
+        if is_answered {
+            self.kafka_answers();
         }
     }
 
@@ -139,10 +177,10 @@ impl<P: Enqueue> Core<P> {
         }
     }
 
-    pub(super) fn on_limits(&mut self, answers: Vec<(usize, Limit, Window)>) {
+    pub(super) fn on_limits(&mut self, now: Now, answers: Vec<(usize, TopicSettings)>) {
         self.questions.asks_limits = false;
-        for (number, limit, window) in answers {
-            self.sender.topics.limited(number, limit, window);
+        for (number, settings) in answers {
+            self.sender.topics.limited(number, settings, now.instant);
         }
     }
 

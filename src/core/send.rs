@@ -6,6 +6,7 @@
 //! oldest open row, and rows that failed by their own or a batch-mate's fault (suspects) go alone.
 
 pub mod fault;
+pub mod health;
 pub mod lane;
 pub(super) mod lives;
 pub mod outcomes;
@@ -42,7 +43,7 @@ use crate::core::{
 pub use self::poison::{MAX_HELD_ROWS, Poison};
 use self::{
     lives::{Main, Second},
-    poison::{Refusal, partition_exists, refusal, setup_fault, unmappable},
+    poison::{Refusal, is_size, partition_exists, refusal, setup_fault, unmappable},
     suspicion::Suspicions,
     unavailable::unavailable,
 };
@@ -359,9 +360,6 @@ impl<P: Enqueue> Sender<P> {
         {
             return refused(refusal);
         }
-        let partition = self
-            .topics
-            .cold_partition(number, record.key, record.partition);
         // The second producer is to be replaced once it has told of all that it took.
         if way == Way::Alone && row.letter.is_some() && !topic.unavailable.is_empty() {
             let partition = self.topics.partition(number, record.key, record.partition);
@@ -369,9 +367,17 @@ impl<P: Enqueue> Sender<P> {
                 return refused(Refusal::Fault(Box::new(unavailable())));
             }
         }
+        let is_large = row.letter.is_some() && topic.limit.is_below(record.size());
+        let partition = self.topics.choose(number, &record, self.now.instant);
         let ends = way == Way::Alone && self.second.is_ending();
         if ends || (way == Way::Main && self.topics.is_blocked(number, partition)) {
             return refused(Refusal::Waits);
+        }
+        if is_large && self.topics.renews_limit(number, self.now.instant) {
+            return refused(Refusal::Waits);
+        }
+        if let Some(partition) = partition {
+            record.partition = Some(partition as i32);
         }
         let sizes = [record.key, record.payload].map(|part| part.map_or(0, <[u8]>::len));
         let producer = match way {
@@ -383,6 +389,9 @@ impl<P: Enqueue> Sender<P> {
             None => producer.enqueue(&record, seq),
         };
         if let Err(code) = enqueued {
+            if is_size(code) && self.topics.renews_limit(number, self.now.instant) {
+                return refused(Refusal::Waits);
+            }
             let refusal = refusal(
                 code,
                 &record,
@@ -400,11 +409,13 @@ impl<P: Enqueue> Sender<P> {
         }
         let state = if way == Way::Alone {
             self.second.records += 1;
-            self.topics.sent_alone(number, seq, self.now.instant);
+            self.topics
+                .sent_alone(number, partition, seq, self.now.instant);
             RowState::Alone
         } else {
             self.in_main += 1;
-            self.topics.enqueued(number, partition, seq);
+            self.topics
+                .enqueued(number, partition, seq, self.now.instant);
             RowState::Enqueued
         };
         let size = sizes.iter().sum::<usize>() as u64;
@@ -414,8 +425,13 @@ impl<P: Enqueue> Sender<P> {
     /// Takes what the brokers said of a topic; `true` when it is news. What denied us is believed
     /// to take records again only when one was delivered: a topic may be seen and not written to.
     pub fn answered(&mut self, ledger: &mut Ledger, number: usize, answer: Answer) -> bool {
-        let Answer { state, partitions } = answer;
-        self.topics.count(number, partitions, self.now.instant);
+        let (state, now) = (answer.state, self.now.instant);
+        self.topics
+            .describe(number, answer.partitions, answer.health, now);
+        // Only a record's failure closes an open topic: a broker that has just started may not know it yet.
+        if self.topics.get(number).state == TopicState::Open {
+            return false;
+        }
         self.topics.seen(number, state == TopicState::Open);
         if self.topics.get(number).state.refuses_records() && state == TopicState::Open {
             self.topics.try_again(number);

@@ -291,16 +291,13 @@ impl Run {
                     self.pending = Some(self.received);
                 }
                 Command::AskTopics(topics) => {
-                    let answer = Answer {
-                        state: self.topic.clone(),
-                        partitions: 1,
-                    };
+                    let answer = Answer::new(self.topic.clone(), 1);
                     let answer = |topic: TopicQuestion| (topic.number, Some(answer.clone()));
                     self.handle(Event::Topics(topics.into_iter().map(answer).collect()));
                 }
                 Command::Convert(seq, work) => self.conversions.push_back((seq, work)),
                 Command::AskLimits(topics) => {
-                    let answer = |(number, _)| (number, Limit::Unknown, Window::default());
+                    let answer = |(number, _)| (number, TopicSettings::unknown());
                     self.handle(Event::Limits(topics.into_iter().map(answer).collect()));
                 }
                 Command::MakeProducer { source, .. } => {
@@ -416,6 +413,25 @@ impl Run {
 pub fn idle() -> (Core<impl Enqueue>, Now) {
     let run = Run::new();
     (run.core, run.now)
+}
+
+/// An answer about metadata shows that a broker can be reached, not that records are accepted.
+#[test]
+fn trouble_with_rows_waiting_ends_with_an_acknowledgement() {
+    let (mut core, now) = idle();
+    let topic = core.sender.topics.number("t");
+    core.sender.topics.wait(topic, Seq(1), now);
+    let answer = |core: &mut Core<_>, state| {
+        core.on_topics(now, vec![(topic, Some(Answer::new(state, 1)))]);
+        core.kafka_trouble().is_some()
+    };
+    core.on_client(now, ClientReport::Down("all are down".into()));
+    assert!(!answer(&mut core, TopicState::Open));
+    core.on_client(now, ClientReport::Refused("wrong password".into()));
+    assert!(answer(&mut core, TopicState::Open));
+    // Then its rows wait for the topic.
+    core.sender.topics.close(topic, TopicState::Unasked);
+    assert!(!answer(&mut core, TopicState::Missing));
 }
 
 #[test]

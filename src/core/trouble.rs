@@ -39,8 +39,8 @@ pub struct Kafka {
     trouble: Option<(Trouble, String)>,
     /// Since when there is any.
     since: Option<Instant>,
-    /// It was warned of.
-    is_logged: bool,
+    /// What was last warned of, until its end is logged.
+    logged: Option<Trouble>,
     /// When a refused login was last warned of.
     refused_at: Option<Instant>,
 }
@@ -82,9 +82,9 @@ impl<P: Enqueue> Core<P> {
             && kafka
                 .refused_at
                 .is_some_and(|at| now.since(at) < REFUSED_AGAIN);
-        if before != Some(kind) && !repeated {
+        if before != Some(kind) && kafka.logged != Some(kind) && !repeated {
             warn!("kafka {text}; waiting");
-            kafka.is_logged = true;
+            kafka.logged = Some(kind);
             if kind == Trouble::Refused {
                 kafka.refused_at = Some(now.instant);
             }
@@ -94,13 +94,23 @@ impl<P: Enqueue> Core<P> {
         kafka.trouble = Some((kind, text));
     }
 
-    /// A record arrived, or the brokers answered.
+    /// A broker answered a question. While rows wait, that shows only that it can be reached.
+    pub(super) fn kafka_answers(&mut self) {
+        let topics = &self.sender.topics;
+        if !topics
+            .iter()
+            .any(|(_, topic)| topic.awaits_acknowledgement())
+        {
+            self.kafka_works();
+        } else if matches!(self.kafka.trouble, Some((Trouble::Down, _))) {
+            (self.kafka.trouble, self.kafka.since) = (None, None);
+        }
+    }
+
+    /// A record arrived, or the brokers answered and no row waits for them.
     pub(super) fn kafka_works(&mut self) {
-        self.kafka.since = None;
-        let Some((kind, _)) = self.kafka.trouble.take() else {
-            return;
-        };
-        if std::mem::take(&mut self.kafka.is_logged) {
+        (self.kafka.trouble, self.kafka.since) = (None, None);
+        if let Some(kind) = self.kafka.logged.take() {
             let brokers = &self.settings.brokers;
             match kind {
                 // Another one may still refuse the login.

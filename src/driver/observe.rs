@@ -8,7 +8,7 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::{notices::Notices, rate::Rate};
+use super::{notices::Notices, rate::Rate, stalls::Stalls};
 use crate::{
     core::{
         Core, Now,
@@ -26,7 +26,7 @@ use crate::{
     kafka::{producer::Producer, tools::Tools},
     observe::{
         metrics::{Metrics, TopicCounter},
-        snapshot::{State, Streaming, WaitingTopic},
+        snapshot::{State, Streaming, UNANSWERED, WaitingTopic},
     },
     postgres::server_error::ServerError,
 };
@@ -49,6 +49,36 @@ struct Warned {
 /// The commands that repair topics, for the cluster as it is now.
 pub type MakeTools = Box<dyn Fn() -> Tools + Send>;
 
+/// Shows how the first attempts to reach a broker end.
+pub struct Contact {
+    state: Arc<State>,
+    brokers: String,
+}
+
+impl Contact {
+    pub fn failed(&self, reason: &str) {
+        let mut state = self.state.lock();
+        // A publisher's own trouble has its line in the log.
+        let is_logged = state.kafka_trouble.is_some();
+        let Some(known) = &mut state.kafka_unanswered else {
+            return;
+        };
+        let text = format!("{}: {UNANSWERED}: {reason}", self.brokers);
+        let is_first = std::mem::replace(known, text.clone()) == UNANSWERED;
+        drop(state);
+        if is_first && !is_logged {
+            warn!("kafka {text}; waiting");
+        }
+    }
+
+    pub fn answered(&self) {
+        let known = self.state.lock().kafka_unanswered.take();
+        if known.is_some_and(|known| known != UNANSWERED) {
+            info!(brokers = self.brokers, "a broker has answered");
+        }
+    }
+}
+
 pub struct Observer {
     state: Arc<State>,
     metrics: Arc<Metrics>,
@@ -63,6 +93,7 @@ pub struct Observer {
     /// Topics that rows wait for, as they were warned of.
     warned: Vec<Warned>,
     notices: Notices,
+    stalls: Stalls,
     /// Seconds that the server's clock is ahead of ours.
     ahead: f64,
     /// It was said that nothing is published.
@@ -89,11 +120,24 @@ impl Observer {
             confirmed: None,
             warned: Vec::new(),
             notices: Notices::default(),
+            stalls: Stalls::default(),
             ahead: 0.0,
             stands: false,
             warned_ahead: false,
             warned_old: false,
         }
+    }
+
+    /// No broker has answered yet.
+    pub fn contact(&self, brokers: &str) -> Contact {
+        self.state.lock().kafka_unanswered = Some(UNANSWERED.into());
+        let (state, brokers) = (self.state.clone(), brokers.to_owned());
+        Contact { state, brokers }
+    }
+
+    /// A producer got an answer, perhaps sooner than the attempts of [`Contact`].
+    pub fn kafka_answered(&self) {
+        self.state.lock().kafka_unanswered = None;
     }
 
     /// A new stream: what the last one had in the producer, or had sent before an older row, is sent again.
@@ -205,7 +249,7 @@ impl Observer {
         };
         if stream.oldest.is_some() && stream.oldest != oldest {
             state.behind.progress(now);
-            stream.waits = None;
+            (stream.waits, stream.cause) = (None, None);
         }
         if let Some(settled_lsn) = ledger.settled_lsn() {
             state.behind.pass(settled_lsn, now);
@@ -239,6 +283,8 @@ impl Observer {
         if let Some(text) = self.notices.over(now.instant) {
             info!("the server's warning has ended: {text}");
         }
+        let is_down = core.kafka_trouble().is_some();
+        self.stalls.log(&core.sender.topics, is_down, now.instant);
         let mut state = self.state.lock();
         if let Some(stream) = &mut state.stream {
             stream.events_per_second = self.rate.per_second();
@@ -252,10 +298,13 @@ impl Observer {
             }
             return;
         }
-        if let Some(stream) = &mut state.stream
-            && stream.waits.is_none()
-        {
-            stream.waits = stream.oldest.and_then(|seq| core.named(seq));
+        if let Some(stream) = &mut state.stream {
+            if stream.waits.is_none() {
+                stream.waits = stream.oldest.and_then(|seq| core.named(seq));
+            }
+            let topic = stream.oldest.and_then(|seq| core.ledger.row(seq)?.topic);
+            let topic = topic.map(|number| core.sender.topics.get(number));
+            stream.cause = topic.and_then(|topic| topic.stall_reason(now.instant, Duration::ZERO));
         }
         if !std::mem::replace(&mut self.stands, true)
             && let Some(reason) = state.standstill(self.not_ready_after)

@@ -18,7 +18,7 @@ use crate::{
             lane::TopicState,
             outcomes::Outcome,
             tests::{shape_of, tuple},
-            topic_settings::{Limit, Window},
+            topic_settings::TopicSettings,
         },
     },
     env::{Env, Secret},
@@ -58,7 +58,7 @@ fn driver(config: Config) -> (Driver, Arc<State>) {
     for topic in [TOPIC, SICK] {
         let number = driver.core.sender.topics.number(topic);
         let topics = &mut driver.core.sender.topics;
-        topics.limited(number, Limit::Unknown, Window::default());
+        topics.limited(number, TopicSettings::unknown(), Instant::now());
     }
     (driver, state)
 }
@@ -377,6 +377,8 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
             "{reason}"
         );
         assert!(state.lock().settled_rows > 0);
+        let cause = "partition 0 of topic sick: it has no leader";
+        until(|| told(&state).0.filter(|reason| reason.contains(cause))).await;
         drop(server);
     };
     let run = driver.run(stream, start(0), &mut monitor, &shutdown);

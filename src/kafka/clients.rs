@@ -105,6 +105,20 @@ impl Clients {
         }
     }
 
+    /// What a client that only logs in is made of, read again for each.
+    pub fn contact_settings(
+        &self,
+    ) -> impl Fn() -> anyhow::Result<ClientConfig> + Clone + Send + use<> {
+        let recipe = self.recipe.clone();
+        move || {
+            let (properties, client_id) = (recipe.properties()?, recipe.client_id());
+            let mut settings = settings::probe_producer(recipe.brokers(), &properties, &client_id);
+            // It needs no producer id.
+            settings.set("enable.idempotence", "false");
+            Ok(settings)
+        }
+    }
+
     /// What a producer of copies of dead letters is made of, read again for each.
     pub fn copy_settings(
         &self,

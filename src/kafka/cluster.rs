@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::bail;
 use rdkafka::{
     ClientConfig, ClientContext,
     admin::{AdminClient, AdminOptions, OwnedResourceSpecifier, ResourceSpecifier},
@@ -13,7 +14,6 @@ use rdkafka::{
     config::RDKafkaLogLevel,
     error::{KafkaError, KafkaResult},
     message::DeliveryResult,
-    metadata::Metadata,
     producer::{BaseProducer, Producer as _, ProducerContext},
     types::RDKafkaErrorCode as Code,
 };
@@ -21,10 +21,10 @@ use tracing::debug;
 
 use super::{
     errors::no_producer,
-    log_line::{LogLine, failure},
-    producer::answer,
+    inquiry::{answer, reaches},
+    log_line::{LogLine, failure, with_origin},
 };
-use crate::core::send::lane::{Answer, TopicState};
+use crate::core::send::{health::Health, lane::TopicState};
 
 /// Keeps what the client library complains of.
 #[derive(Default)]
@@ -73,6 +73,8 @@ impl ProducerContext for Ear {
 pub struct Cluster {
     producer: BaseProducer<Ear>,
     admin: AdminClient<DefaultClientContext>,
+    /// The addresses of brokers in the configuration.
+    configured: String,
 }
 
 /// What there is of a topic.
@@ -80,8 +82,23 @@ pub struct Cluster {
 pub struct Found {
     pub state: TopicState,
     pub partitions: usize,
-    /// Copies of the partition that has the fewest.
-    pub replicas: usize,
+    /// Of each partition.
+    pub health: Vec<Health>,
+}
+
+impl Found {
+    /// Of the partition that has the fewest.
+    pub fn replicas(&self) -> usize {
+        let replicas = self.health.iter().map(|health| health.replicas);
+        replicas.min().unwrap_or(0)
+    }
+}
+
+/// A broker, as the cluster advertises it.
+pub struct Broker {
+    pub id: i32,
+    pub host: String,
+    pub port: u16,
 }
 
 /// A topic's settings in force, by name.
@@ -98,20 +115,33 @@ impl Cluster {
                 .create_with_context(Ear::default())
                 .map_err(no_producer)?,
             admin: settings.create().map_err(no_producer)?,
+            configured: configured(&settings).to_owned(),
         })
     }
 
-    /// How many brokers there are. An error is the client's own reason, where it has one.
-    pub fn brokers(&self, timeout: Duration) -> Result<usize, String> {
+    /// The cluster's brokers. An error is the client's own reason, where it has one.
+    pub fn brokers(&self, timeout: Duration) -> Result<Vec<Broker>, String> {
         let metadata = self.producer.client().fetch_metadata(None, timeout);
         self.hear();
         match metadata {
-            Ok(metadata) => Ok(metadata.brokers().len()),
+            Ok(metadata) => {
+                let brokers = metadata.brokers().iter().map(|broker| Broker {
+                    id: broker.id(),
+                    host: broker.host().to_owned(),
+                    port: u16::try_from(broker.port()).unwrap_or_default(),
+                });
+                Ok(brokers.collect())
+            }
             Err(error) => {
                 let failure = self.producer.context().lock().failure.clone();
                 Err(failure.unwrap_or(error.to_string()))
             }
         }
+    }
+
+    /// Whether a broker answers at its advertised address.
+    pub fn reach(&self, timeout: Duration) -> anyhow::Result<()> {
+        reach_with(&self.producer, &self.configured, timeout)
     }
 
     /// What the client library finds odd in the configuration.
@@ -123,11 +153,11 @@ impl Cluster {
     pub fn topic(&self, name: &str, timeout: Duration) -> KafkaResult<Found> {
         let client = self.producer.client();
         let metadata = client.fetch_metadata(Some(name), timeout)?;
-        let Answer { state, partitions } = answer(&metadata, name)?;
+        let answer = answer(&metadata, name, |_| None)?;
         Ok(Found {
-            state,
-            partitions,
-            replicas: replicas(&metadata, name),
+            state: answer.state,
+            partitions: answer.partitions,
+            health: answer.health,
         })
     }
 
@@ -158,17 +188,38 @@ impl Cluster {
         Some(text)
     }
 
-    /// Lets the client tell what it has to tell.
     fn hear(&self) {
-        for _ in 0..10 {
-            self.producer.poll(Duration::from_millis(5));
-        }
+        hear(&self.producer);
     }
 }
 
-fn replicas(metadata: &Metadata, name: &str) -> usize {
-    let topic = metadata.topics().iter().find(|t| t.name() == name);
-    let partitions = topic.map_or(&[][..], |topic| topic.partitions());
-    let copies = partitions.iter().map(|p| p.replicas().len());
-    copies.min().unwrap_or(0)
+/// Whether a client with these settings can log in at an advertised address.
+pub fn reach(settings: &ClientConfig, timeout: Duration) -> anyhow::Result<()> {
+    let producer = settings.create_with_context(Ear::default());
+    let producer = producer.map_err(no_producer)?;
+    reach_with(&producer, configured(settings), timeout)
+}
+
+fn reach_with(
+    producer: &BaseProducer<Ear>,
+    configured: &str,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    if reaches(producer.client(), timeout) {
+        return Ok(());
+    }
+    hear(producer);
+    match producer.context().lock().failure.take() {
+        Some(failure) => bail!(with_origin(failure, configured)),
+        None => bail!("no answer within {} s", timeout.as_secs()),
+    }
+}
+
+fn configured(settings: &ClientConfig) -> &str {
+    settings.get("bootstrap.servers").unwrap_or_default()
+}
+
+/// Lets the client tell what it has to tell.
+fn hear(producer: &BaseProducer<Ear>) {
+    producer.poll(Duration::from_millis(50));
 }

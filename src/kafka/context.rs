@@ -2,9 +2,10 @@
 //! driver collects both; nothing here waits, and nothing here panics.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     mem::discriminant,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -19,13 +20,19 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::log_line::{LogLine, failure};
+use super::log_line::{LogLine, failure, learned_broker};
 use crate::core::{
     ClientReport,
     ledger::Seq,
     record::GIANT,
-    send::outcomes::{Outcome, Settled, Source},
+    send::outcomes::{Outcome, Settled, Source, UNCONFIRMED},
 };
+
+/// librdkafka's `RD_KAFKA_OFFSET_INVALID`.
+const NO_OFFSET: i64 = -1001;
+
+/// The client library repeats a connection's failure after 30 s, or as long as an attempt takes beyond that.
+const FAILURE_HOLDS: Duration = Duration::from_secs(65);
 
 #[derive(Default)]
 struct Inbox {
@@ -35,6 +42,8 @@ struct Inbox {
     /// The newest connection error: the reason when no broker is left. None since a record or an
     /// answer arrived.
     last_error: Option<String>,
+    /// The newest connection error of each broker, by its number.
+    failures: HashMap<i32, (Instant, String)>,
     /// Warnings about the configuration, each told once: every new producer repeats them.
     warned: HashSet<String>,
 }
@@ -111,6 +120,13 @@ impl Context {
         }
     }
 
+    /// Why a recent connection to this broker failed.
+    pub fn failure_of(&self, broker: i32) -> Option<String> {
+        let inbox = self.deliveries.lock();
+        let (at, text) = inbox.failures.get(&broker)?;
+        (at.elapsed() < FAILURE_HOLDS).then(|| text.clone())
+    }
+
     /// Keeps the value until its record is reported, or the client is destroyed.
     pub fn lend(&self, value: &Bytes) {
         self.lent().push(value.clone());
@@ -161,7 +177,13 @@ impl ClientContext for Context {
                 ))
             }
             code => {
-                inbox.last_error = Some(failure(reason).into_owned());
+                let text = failure(reason).into_owned();
+                if let Some((_, broker)) = learned_broker(reason) {
+                    inbox
+                        .failures
+                        .insert(broker, (Instant::now(), text.clone()));
+                }
+                inbox.last_error = Some(text);
                 // A login that is refused is told at once: other brokers will refuse it too.
                 let refused = [
                     Code::Authentication,
@@ -186,6 +208,10 @@ impl ProducerContext<NoCustomPartitioner> for Context {
 
     fn delivery(&self, result: &DeliveryResult<'_>, seq: usize) {
         let (message, outcome) = match result {
+            // The library infers this success from that of a later batch (`rd_kafka_dr_implicit_ack`), which proves nothing
+            // if the broker did not know the producer. A broker's own word that it has a batch already
+            // (DUPLICATE_SEQUENCE_NUMBER) comes with offsets from -1 on, and counts.
+            Ok(message) if message.offset() == NO_OFFSET => (message, UNCONFIRMED),
             Ok(message) => (message, Outcome::Delivered),
             Err((error, message)) => {
                 let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
@@ -206,9 +232,12 @@ impl ProducerContext<NoCustomPartitioner> for Context {
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Read as _, net::TcpListener, time::Duration};
+    use std::{io::Read as _, net::TcpListener};
 
-    use rdkafka::mocking::MockCluster;
+    use rdkafka::{
+        mocking::MockCluster,
+        types::{RDKafkaApiKey, RDKafkaRespErr},
+    };
 
     use super::*;
     use crate::{
@@ -303,6 +332,55 @@ mod tests {
         }
         let purged = Outcome::Failed(crate::core::send::fault::Code::PurgeQueue);
         assert_eq!(settled[0].outcome, purged);
+    }
+
+    /// What the main producer reports of two batches in flight, if the broker answers the first with `error`.
+    async fn outcomes_after(error: RDKafkaRespErr) -> Vec<Outcome> {
+        let kafka = MockCluster::new(1).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        kafka
+            .broker_round_trip_time(1, Duration::from_millis(100))
+            .unwrap();
+        kafka.request_errors(RDKafkaApiKey::Produce, &[error]);
+        let deliveries = Arc::new(Deliveries::default());
+        let single = ("batch.num.messages".to_owned(), "1".to_owned());
+        let brokers = kafka.bootstrap_servers();
+        let settings = main_producer(&brokers, &[single], &Delivery::default(), "test");
+        let mut producer = Producer::new(&settings, Source::Main, &deliveries).unwrap();
+        let record = Record {
+            topic: "t",
+            key: None,
+            headers: &mut Headers::default(),
+            timestamp: 1,
+            partition: Some(0),
+            payload: None,
+        };
+        for seq in [Seq(1), Seq(2)] {
+            producer.enqueue(&record, seq).unwrap();
+        }
+        let mut outcomes = Vec::new();
+        while outcomes.len() < 2 {
+            deliveries.ready().await;
+            let mut settled = Vec::new();
+            deliveries.take(&mut settled);
+            outcomes.extend(settled.iter().map(|settled| settled.outcome));
+        }
+        outcomes
+    }
+
+    #[tokio::test]
+    async fn a_success_that_the_client_only_infers_is_no_delivery() {
+        let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS;
+        assert_eq!(
+            outcomes_after(refused).await,
+            [UNCONFIRMED, Outcome::Delivered]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_batch_that_the_broker_calls_a_duplicate_is_delivered() {
+        let duplicate = RDKafkaRespErr::RD_KAFKA_RESP_ERR_DUPLICATE_SEQUENCE_NUMBER;
+        assert_eq!(outcomes_after(duplicate).await, [Outcome::Delivered; 2]);
     }
 
     /// With the library's own words, so that an upgrade that changes them is noticed.

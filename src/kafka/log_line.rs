@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::config::{Kafka, kafka::login_hint};
+
 /// One line of librdkafka's log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LogLine<'a> {
@@ -60,6 +62,43 @@ pub fn failure(text: &str) -> Cow<'_, str> {
     text.into()
 }
 
+/// The address and number of the broker that a line is about, if the cluster gave that address. Configured addresses have
+/// `bootstrap` for a number.
+pub fn learned_broker(text: &str) -> Option<(&str, i32)> {
+    let (name, _) = text.split_once(": ")?;
+    let name = name.split_once("://").map_or(name, |(_, name)| name);
+    let (address, id) = name.split_once('/')?;
+    Some((address, id.parse().ok()?))
+}
+
+pub fn is_refused_login(text: &str) -> bool {
+    text.contains("SASL authentication error")
+}
+
+/// A refused login with its probable cause, if the configuration shows one. Reads the files of secrets.
+pub fn with_login_hint(text: String, kafka: &Kafka) -> String {
+    match is_refused_login(&text).then(|| login_hint(kafka)) {
+        Some(Some(hint)) => format!("{text}; {hint}"),
+        _ => text,
+    }
+}
+
+/// A failure at an address that is not among the `configured` ones says where that address comes from.
+pub fn with_origin(text: String, configured: &str) -> String {
+    let is_configured = |address: &str| {
+        let mut all = configured.split([',', ' ']);
+        all.any(|one| one.rsplit("://").next() == Some(address))
+    };
+    match learned_broker(&text) {
+        Some((address, _)) if !is_configured(address) && !is_refused_login(&text) => {
+            format!(
+                "{text}; the cluster gives {address} as this broker's address (advertised.listeners)"
+            )
+        }
+        _ => text,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -77,6 +116,22 @@ mod tests {
         let refused = "[thrd:a:1/bootstrap]: a:1/bootstrap: Connect to ipv4#1.2.3.4:1 failed: Connection refused (after 0ms in state CONNECT)";
         let text = "a:1/bootstrap: Connect to ipv4#1.2.3.4:1 failed: Connection refused (after 0ms in state CONNECT)";
         assert_eq!(LogLine::of("FAIL", refused), LogLine::Failure(text.into()));
+    }
+
+    #[test]
+    fn an_address_that_nobody_configured_is_explained() {
+        let explained = |text: &str| with_origin(text.into(), "SSL://a:1, b:1") != text;
+        assert!(explained(
+            "ssl://kafka:9092/1: Failed to resolve 'kafka:9092'"
+        ));
+        for text in [
+            "ssl://a:1/1: refused",
+            "b:1/2: refused",
+            "c:1/bootstrap: refused",
+            "1/1 brokers are down",
+        ] {
+            assert!(!explained(text), "{text}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::{
 use tokio::sync::mpsc;
 use tracing::debug;
 
-use super::producer::Inquiry;
+use super::inquiry::Inquiry;
 use crate::core::TopicQuestion;
 use crate::core::send::lane::{Answer, TopicState};
 use crate::shutdown::Vital;
@@ -66,7 +66,7 @@ impl Metadata {
             let mut answers = Answers::new();
             for topic in topics {
                 let mut answer = ask(&main, &topic.name);
-                // Both clients remember that a topic was missing or denied until they ask for it again.
+                // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
                 let is_open = answer.as_ref().is_some_and(|a| a.state == TopicState::Open);
                 if is_open && topic.again {
                     answer = ask(&probe, &topic.name);

@@ -4,9 +4,11 @@
 pub mod bootstrap;
 pub mod clients;
 pub mod cluster;
+pub mod contact;
 pub mod context;
 pub mod credential_files;
 pub mod errors;
+pub mod inquiry;
 pub mod log_line;
 pub mod metadata;
 mod poller;

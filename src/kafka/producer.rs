@@ -9,7 +9,6 @@ use std::{
     ffi::{CString, c_void},
     ptr,
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,11 +16,10 @@ use rdkafka::{
     ClientConfig,
     bindings::{
         RD_KAFKA_MSG_F_COPY, rd_kafka_header_add, rd_kafka_headers_destroy, rd_kafka_headers_new,
-        rd_kafka_metadata, rd_kafka_metadata_destroy, rd_kafka_producev, rd_kafka_topic_destroy,
-        rd_kafka_topic_new, rd_kafka_topic_t, rd_kafka_vtype_t as V,
+        rd_kafka_producev, rd_kafka_topic_destroy, rd_kafka_topic_new, rd_kafka_topic_t,
+        rd_kafka_vtype_t as V,
     },
-    error::{KafkaError, KafkaResult},
-    metadata::Metadata,
+    error::KafkaResult,
     producer::{BaseProducer, Producer as _, PurgeConfig},
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
@@ -29,6 +27,7 @@ use rdkafka::{
 use super::{
     bootstrap::Bootstrap,
     context::{Context, Deliveries},
+    inquiry::Inquiry,
     poller::Poller,
 };
 use crate::config::kafka::DEFAULT_MESSAGE_MAX_BYTES;
@@ -36,12 +35,7 @@ use crate::core::{
     Fatal,
     ledger::Seq,
     record::mapper::Record,
-    send::{
-        Enqueue,
-        fault::Code,
-        lane::{Answer, TopicState},
-        outcomes::Source,
-    },
+    send::{Enqueue, fault::Code, outcomes::Source},
 };
 
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.
@@ -66,6 +60,8 @@ pub struct Producer {
     /// Before the client, as the handles.
     poller: Poller,
     client: Arc<BaseProducer<Context>>,
+    /// As configured.
+    brokers: Arc<str>,
     /// In bytes.
     largest: usize,
 }
@@ -83,6 +79,7 @@ impl Producer {
             topics: HashMap::new(),
             poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
             client,
+            brokers: settings.get("bootstrap.servers").unwrap_or_default().into(),
             largest: settings
                 .get("message.max.bytes")
                 .and_then(|bytes| bytes.parse().ok())
@@ -213,7 +210,7 @@ impl Producer {
 
     /// What answers questions about topics: blocks, so it is used off the loop.
     pub fn inquiry(&self) -> Inquiry {
-        Inquiry(self.client.clone())
+        Inquiry::new(self.client.clone(), self.brokers.clone())
     }
 
     /// Why this producer can't go on, if it can't.
@@ -234,56 +231,4 @@ impl Queue {
     pub fn purge(&self) {
         self.0.purge(PurgeConfig::default().queue());
     }
-}
-
-/// Asks the brokers about topics.
-pub struct Inquiry(Arc<BaseProducer<Context>>);
-
-impl Inquiry {
-    /// What the brokers say of a topic, and how many brokers there are; blocks for at most `timeout`. An
-    /// error is no answer.
-    pub fn ask(&self, topic: &str, timeout: Duration) -> KafkaResult<(Answer, usize)> {
-        let metadata = self.0.client().fetch_metadata(Some(topic), timeout)?;
-        Ok((answer(&metadata, topic)?, metadata.brokers().len()))
-    }
-}
-
-impl Inquiry {
-    /// Whether a broker answers at all, within `timeout`, for which it blocks. No topic is asked about.
-    pub fn reaches(&self, timeout: Duration) -> bool {
-        let timeout = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
-        let mut metadata = ptr::null();
-        // SAFETY: the client is alive. No topic stands for those that the client knows.
-        let code = unsafe {
-            let client = self.0.client().native_ptr();
-            rd_kafka_metadata(client, 0, ptr::null_mut(), &raw mut metadata, timeout)
-        };
-        if !metadata.is_null() {
-            // SAFETY: librdkafka allocated it for this call, and no other pointer to it exists.
-            unsafe { rd_kafka_metadata_destroy(metadata) };
-        }
-        code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR
-    }
-}
-
-/// What the brokers say of a topic that they were asked for. An error is no answer.
-pub fn answer(metadata: &Metadata, topic: &str) -> KafkaResult<Answer> {
-    let found = metadata.topics().iter().find(|t| t.name() == topic);
-    let Some(found) = found else {
-        let (state, partitions) = (TopicState::Missing, 0);
-        return Ok(Answer { state, partitions });
-    };
-    let partitions = found.partitions().len();
-    let state = match found.error().map(Native::from) {
-        None if partitions == 0 => TopicState::Missing,
-        None => TopicState::Open,
-        Some(Native::TopicAuthorizationFailed) => TopicState::Denied,
-        Some(Native::UnknownTopicOrPartition | Native::UnknownTopic | Native::InvalidTopic) => {
-            TopicState::Missing
-        }
-        // A new topic has no leaders for a moment; the producer waits for them by itself.
-        Some(Native::LeaderNotAvailable) if partitions > 0 => TopicState::Open,
-        Some(code) => return Err(KafkaError::MetadataFetch(code)),
-    };
-    Ok(Answer { state, partitions })
 }

@@ -1,5 +1,5 @@
 //! Asks the brokers for the settings of topics, off the loop: before the first record of a topic, and
-//! again once one was too large.
+//! again once one was too large or a partition lacks replicas.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -12,7 +12,7 @@ use rdkafka::{
 };
 use tokio::sync::mpsc;
 
-use crate::core::send::topic_settings::{Limit, Window};
+use crate::core::send::topic_settings::{Limit, TopicSettings, Window};
 use crate::shutdown::Vital;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 3;
 
 /// What was said of the topics with these numbers.
-pub type Answers = Vec<(usize, Limit, Window)>;
+pub type Answers = Vec<(usize, TopicSettings)>;
 
 pub struct TopicLimits {
     answers: mpsc::Receiver<Answers>,
@@ -55,8 +55,7 @@ impl TopicLimits {
             }
             let answers = topics.into_iter().map(|(number, name)| {
                 let settings = settings.get(&name);
-                let limit = settings.and_then(limit).unwrap_or(Limit::Unknown);
-                (number, limit, settings.map(window).unwrap_or_default())
+                (number, settings.map_or_else(TopicSettings::unknown, read))
             });
             // No one receives it when the publisher is gone.
             let _ = answer.send(answers.collect()).await;
@@ -105,6 +104,11 @@ fn limit(settings: &ConfigResource) -> Option<Limit> {
     Some(Limit::Known { bytes, text })
 }
 
-fn window(settings: &ConfigResource) -> Window {
-    Window::of(|name| settings.get(name)?.value.as_deref())
+fn read(settings: &ConfigResource) -> TopicSettings {
+    let value = |name: &str| settings.get(name)?.value.as_deref();
+    TopicSettings {
+        limit: limit(settings).unwrap_or(Limit::Unknown),
+        window: Window::of(value),
+        min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),
+    }
 }

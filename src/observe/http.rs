@@ -116,8 +116,9 @@ impl Probed for Shared {
             .text(&self.state, &self.names.slot, self.not_ready_after)
     }
 
-    fn is_standby(&self) -> bool {
-        self.state.lock().role == Role::Standby
+    fn is_healthy_standby(&self) -> bool {
+        let state = self.state.lock();
+        state.role == Role::Standby && state.kafka_unanswered.is_none()
     }
 
     fn refused(&self, code: u16) {

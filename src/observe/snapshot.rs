@@ -31,6 +31,8 @@ const KAFKA_LIMIT: Duration = Duration::from_secs(15);
 /// A publisher that was paused, or has reconnected, sends again after the next check: that takes less.
 const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
 
+pub const UNANSWERED: &str = "no broker has answered yet";
+
 /// Who this process is at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -67,6 +69,8 @@ pub struct Snapshot {
     /// Why Kafka does not take records; cleared by the next delivery or answer.
     pub kafka_trouble: Option<String>,
     pub kafka_trouble_since: Option<Instant>,
+    /// Until a broker has answered this process for the first time: why none does.
+    pub kafka_unanswered: Option<String>,
     /// The last trouble and when it was, for `status`; stays when it is over.
     pub last_error: Option<(String, Timestamp)>,
     /// What the side connection last saw, and when; `None` while it sees nothing.
@@ -92,6 +96,8 @@ pub struct Streaming {
     pub oldest_commit: Option<PgTime>,
     /// The oldest row by its names, once it has waited for too long.
     pub waits: Option<String>,
+    /// Why its topic acknowledges no records.
+    pub cause: Option<String>,
     pub waiting_topics: Vec<WaitingTopic>,
     /// As last counted; `None` before that.
     pub dead_letters: Option<DeadLetterCounts>,
@@ -125,6 +131,7 @@ impl Streaming {
             oldest: None,
             oldest_commit: None,
             waits: None,
+            cause: None,
             waiting_topics: Vec::new(),
             dead_letters: None,
             held_keys: 0,
@@ -152,6 +159,7 @@ impl Default for State {
             stuck: None,
             kafka_trouble: None,
             kafka_trouble_since: None,
+            kafka_unanswered: None,
             last_error: None,
             slot: None,
             behind: Behind::default(),
@@ -233,6 +241,9 @@ impl Snapshot {
         if let Some(text) = &mut state.kafka_trouble {
             *text = short("does not accept records");
         }
+        if let Some(text) = &mut state.kafka_unanswered {
+            *text = short(UNANSWERED);
+        }
         if let Some((text, _)) = &mut state.last_error {
             *text = "the publisher's log has it".into();
         }
@@ -243,6 +254,10 @@ impl Snapshot {
         }
         if let Some(stream) = &mut state.stream {
             stream.server_warning = None;
+            stream.cause = stream
+                .cause
+                .take()
+                .map(|_| short("a partition acknowledges no records"));
             let trouble = stream.dead_letter_error.take();
             stream.dead_letter_error = trouble.map(|_| short("dead letters cannot be written"));
         }
@@ -256,7 +271,10 @@ impl Snapshot {
                 .trouble
                 .as_deref()
                 .unwrap_or("another publisher holds the slot");
-            return Some(format!("standby: {why}"));
+            return Some(match &self.kafka_unanswered {
+                Some(kafka) => format!("standby: {why}; kafka {kafka}"),
+                None => format!("standby: {why}"),
+            });
         }
         if let Some(trouble) = &self.trouble {
             return Some(trouble.clone());
@@ -315,8 +333,10 @@ impl Snapshot {
         }
         let since = self.kafka_trouble_since.map(|since| since.elapsed());
         let lasts = since.is_some_and(|since| since >= KAFKA_LIMIT);
-        let kafka = self.kafka_trouble.as_ref()?;
-        (lasts || stream.in_flight_rows > 0).then(|| format!("kafka {kafka}"))
+        let unanswered = self.kafka_unanswered.as_ref();
+        let kafka = self.kafka_trouble.as_ref().or(unanswered)?;
+        let counts = lasts || stream.in_flight_rows > 0 || unanswered.is_some();
+        counts.then(|| format!("kafka {kafka}"))
     }
 
     /// How far the table is that is published before the stream.
@@ -333,7 +353,10 @@ impl Snapshot {
             return None;
         }
         let what = match (&stream.waits, stream.in_flight_rows) {
-            (Some(row), count) => format!("{row}; in flight: {}", row_count(count)),
+            (Some(row), count) => match &stream.cause {
+                Some(cause) => format!("{row}; {cause}; in flight: {}", row_count(count)),
+                None => format!("{row}; in flight: {}", row_count(count)),
+            },
             (None, count @ 1..) => format!("in flight: {}", row_count(count)),
             (None, 0) => self.table_progress().unwrap_or_else(|| {
                 let passed = self.behind.passed();

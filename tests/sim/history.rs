@@ -82,6 +82,10 @@ pub enum What {
     AddPartition,
     /// A topic is deleted and created again.
     Recreate,
+    /// A topic's partitions answer one batch each with a transient error.
+    Transient,
+    /// A topic's partitions forget their producers.
+    Forget,
     /// A topic's size limit goes down or up.
     Limit,
     /// The brokers refuse all logins for a while, or are down.
@@ -106,7 +110,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 35] = [
+const FAULTS: [(What, u32); 37] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -133,6 +137,8 @@ const FAULTS: [(What, u32); 35] = [
     (What::Standby, 8),
     (What::AddPartition, 2),
     (What::Recreate, 2),
+    (What::Transient, 20),
+    (What::Forget, 6),
     (What::Limit, 4),
     (What::Login, 2),
     (What::Ruin, 1),
@@ -522,6 +528,8 @@ impl World {
             What::FailProducer => self.kafka.borrow_mut().fail_main(one),
             What::AddPartition => self.kafka.borrow_mut().add_partition(&mut self.dice),
             What::Recreate => self.kafka.borrow_mut().recreate(&mut self.dice),
+            What::Transient => self.kafka.borrow_mut().refuse_once(&mut self.dice),
+            What::Forget => self.kafka.borrow_mut().forget_producers(&mut self.dice),
             What::Limit => self.kafka.borrow_mut().change_limit(&mut self.dice),
             What::Login => self.kafka.borrow_mut().lock_out(&mut self.dice),
             What::Crash => {

@@ -2,6 +2,7 @@
 //! reports in the order of a partition, a fatal end after the first refusal where the order counts.
 
 mod login;
+mod retries;
 mod topics;
 
 use std::{
@@ -27,6 +28,7 @@ use walpost::core::{
 
 use self::{
     login::Outage,
+    retries::Transient,
     topics::{MOST_PARTITIONS, USUAL_LIMIT},
 };
 use crate::dice::Dice;
@@ -73,6 +75,8 @@ pub struct Arrival {
 pub struct Topic {
     pub state: TopicState,
     pub leaders: [bool; MOST_PARTITIONS],
+    /// The error with which each partition answers its next batch.
+    transient: [Option<Transient>; MOST_PARTITIONS],
     partitions: usize,
     /// The number of its partitions has changed.
     pub has_moved_keys: bool,
@@ -94,9 +98,17 @@ struct Sent {
     is_there: bool,
 }
 
+/// What a broker answers to a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    Final(Outcome),
+    /// An error after which the client sends the batch again.
+    Retry,
+}
+
 struct Request {
     records: Vec<Sent>,
-    outcome: Option<Outcome>,
+    reply: Option<Reply>,
 }
 
 /// Of one producer, to one partition.
@@ -112,9 +124,13 @@ struct Lane {
     /// A batch was refused: what comes behind it has the wrong sequence number.
     has_gap: bool,
     /// The broker does not know the producer, and the core cannot know that: a batch may overtake one that is refused.
-    is_unguarded: bool,
-    /// Its topic was deleted, perhaps with records whose answer is still to be lost.
-    was_deleted: bool,
+    was_forgotten: bool,
+    /// That has happened, and the requests behind that batch follow it.
+    overtakes: bool,
+    /// The log may lack a record that is sent again, and have later ones.
+    has_hole: bool,
+    /// The client has seen a transient error, and waits for its other requests.
+    is_draining: bool,
 }
 
 struct Producer {
@@ -142,7 +158,7 @@ pub struct Kafka {
     pub before_failover: usize,
     /// Events that must arrive, but whose order is not promised.
     pub unordered: BTreeSet<usize>,
-    /// The same for those that the publication left out. Later events follow them once more.
+    /// The same for those that the publication left out, or that overtook a refused batch. Later events follow them once more.
     pub overtaken: BTreeSet<usize>,
     /// Events that arrived, and whose repeat an operator may have ended half-way.
     pub cut_short: BTreeSet<usize>,
@@ -264,11 +280,13 @@ impl Kafka {
         let (topic, owner, term) = (expected.topic, self.owner, self.term);
         let (count, clock) = (self.topics[topic].partitions, self.clock);
         let count = self.producer(number).partitions(topic, count, clock);
-        let partition = self.partitioner.partition(key, count);
-        let partition = partition.unwrap_or(event % count);
+        let partition = self.partition(number, event, record, count);
         let producer = self.producer(number);
         if producer.fatal.is_some() {
             return Err(Code::FATAL);
+        }
+        if partition >= count {
+            return Err(Code::UnknownPartition);
         }
         if producer.queued >= producer.room {
             return Err(Code::QueueFull);
@@ -297,7 +315,7 @@ impl Kafka {
         producer.queued += 1;
         self.last_size = sent.size;
         if self.topics[topic].has_moved_keys {
-            self.notice_move(number, event, partition);
+            self.notice_move(event, partition);
         }
         let lane = self.producer(number).lane(topic, partition);
         lane.queue.push_back(sent);
@@ -313,7 +331,7 @@ impl Kafka {
     fn fail_queue(&mut self, number: usize, code: Code) {
         let producer = self.producer(number);
         for lane in &mut producer.lanes {
-            for sent in lane.queue.drain(..) {
+            for sent in lane.take_retried().into_iter().chain(lane.queue.drain(..)) {
                 producer.reports.push_back(Settled {
                     source: producer.source,
                     seq: sent.seq,
@@ -404,9 +422,10 @@ impl Kafka {
         let rests_until = lane.rests_until.max(self.outage.until);
         let is_free =
             has_leader && lane.requests.len() < MOST_REQUESTS && self.clock >= rests_until;
-        if producer.fatal.is_some() || !is_free || lane.queue.is_empty() {
+        if producer.fatal.is_some() || !is_free || lane.is_draining || lane.queue.is_empty() {
             return false;
         }
+        lane.overtakes &= !lane.requests.is_empty();
         let mut size = 0;
         let fit = lane.queue.iter().take(most).take_while(|sent| {
             size += sent.size;
@@ -416,7 +435,7 @@ impl Kafka {
         producer.queued -= count;
         lane.requests.push_back(Request {
             records: lane.queue.drain(..count).collect(),
-            outcome: None,
+            reply: None,
         });
         true
     }
@@ -428,9 +447,10 @@ impl Kafka {
         };
         let (process, is_main) = (producer.process, producer.source == Source::Main);
         let lane = &mut producer.lanes[lane];
-        let topic = &self.topics[lane.topic];
-        let goes_back = lane.was_deleted && lane.goes_back();
-        let next = lane.requests.iter_mut().find(|r| r.outcome.is_none());
+        let topic = &mut self.topics[lane.topic];
+        let goes_back = lane.has_hole && lane.goes_back();
+        let awaits_retry = lane.awaits_retry();
+        let next = lane.requests.iter_mut().find(|r| r.reply.is_none());
         let Some(request) = next.filter(|_| topic.leaders[lane.partition]) else {
             return false;
         };
@@ -449,19 +469,31 @@ impl Kafka {
                 .any(|sent| events[sent.event].harm == Harm::TooLarge && !sent.is_there)
                 .then_some(Code::MessageSizeTooLarge),
         };
+        let first = request.records[0].event;
         if let Some(code) = refusal {
             lane.has_gap |= is_main;
-            request.outcome = Some(Outcome::Failed(code));
-            let first = request.records[0].event;
+            request.reply = Some(Reply::Final(Outcome::Failed(code)));
             self.tell(|| format!("refuses a batch from event {first} on: {code:?}"));
             return true;
         }
+        let transient = topic.transient[lane.partition].take();
+        if transient == Some(Transient::BeforeAppend) || (awaits_retry && lane.is_known) {
+            request.reply = Some(Reply::Retry);
+            self.tell(|| format!("refuses a batch from event {first} on for the moment"));
+            return true;
+        }
+        // A broker that knows nothing of the producer accepts any sequence number.
+        let skips = std::mem::take(&mut lane.has_gap) || awaits_retry;
+        lane.has_hole |= skips;
+        lane.overtakes |= std::mem::take(&mut lane.was_forgotten) && skips;
         lane.is_known = true;
-        if std::mem::take(&mut lane.is_unguarded) && lane.has_gap {
+        if lane.overtakes {
             let events = request.records.iter().map(|sent| sent.event);
-            self.unordered.extend(events);
+            self.overtaken.extend(events);
             if let Some(told) = &mut self.told {
-                told.push("the next batch has no order: it overtakes a refused one".into());
+                told.push(
+                    "has forgotten the producer: the next batch overtakes a refused one".into(),
+                );
             }
         }
         let is_owner = self.owner == Some(process);
@@ -500,7 +532,10 @@ impl Kafka {
                 is_late,
             });
         }
-        request.outcome = Some(Outcome::Delivered);
+        request.reply = Some(match transient {
+            Some(_) => Reply::Retry,
+            None => Reply::Final(Outcome::Delivered),
+        });
         if let Some(told) = &mut self.told {
             let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
             told.push(format!("has events {events:?} of publisher {process}"));
@@ -509,13 +544,15 @@ impl Kafka {
     }
 
     /// The answer to the oldest request comes back.
-    fn respond(&mut self, number: usize, lane: usize) -> bool {
+    fn respond(&mut self, number: usize, place: usize) -> bool {
         let Some(producer) = &mut self.producers[number] else {
             return false;
         };
-        let lane = &mut producer.lanes[lane];
-        let Some(outcome) = lane.requests.front().and_then(|request| request.outcome) else {
-            return false;
+        let lane = &mut producer.lanes[place];
+        let outcome = match lane.requests.front().and_then(|request| request.reply) {
+            Some(Reply::Final(outcome)) => outcome,
+            Some(Reply::Retry) => return self.retry(number, place),
+            None => return false,
         };
         let request = lane.requests.pop_front().expect("seen above");
         for sent in request.records {
@@ -572,7 +609,7 @@ impl Kafka {
         for producer in self.producers.iter_mut().flatten().filter(|_| !has) {
             let of_it = |lane: &&mut Lane| (lane.topic, lane.partition) == (topic, partition);
             for lane in producer.lanes.iter_mut().filter(of_it) {
-                producer.queued += lane.take_back(clock, |request| request.outcome.is_none());
+                producer.queued += lane.take_back(clock, |request| request.reply.is_none());
             }
         }
         has
@@ -648,7 +685,12 @@ impl Kafka {
         };
         let open = topic.filter(|_| state == TopicState::Open);
         let partitions = open.map_or(0, |topic| self.topics[topic].partitions);
-        Answer { state, partitions }
+        let health = open.map_or(Vec::new(), |topic| self.topics[topic].health());
+        Answer {
+            state,
+            partitions,
+            health,
+        }
     }
 }
 
@@ -664,8 +706,10 @@ impl Producer {
                 rests_until: Duration::ZERO,
                 is_known: false,
                 has_gap: false,
-                is_unguarded: false,
-                was_deleted: false,
+                was_forgotten: false,
+                overtakes: false,
+                has_hole: false,
+                is_draining: false,
             });
             self.lanes.len() - 1
         });
@@ -685,6 +729,7 @@ impl Lane {
         if first < self.requests.len() {
             self.rests_until = clock + RETRY_BACKOFF;
         }
+        self.is_draining &= first > 0;
         let mut count = 0;
         for request in self.requests.drain(first..).rev() {
             count += request.records.len();

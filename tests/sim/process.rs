@@ -30,7 +30,7 @@ use walpost::{
             lane::TopicState,
             outcomes::{Settled, Source},
             partitioner::Partitioner,
-            topic_settings::{Limit, Window},
+            topic_settings::{Limit, TopicSettings},
         },
     },
     error::{Exit, Failure},
@@ -269,7 +269,9 @@ impl Process {
         let sender = Sender::new(
             make(Source::Main),
             make(Source::Probe),
-            Partitioner::named("murmur2_random"),
+            Partitioner::configured(|name| {
+                (name == "topic.metadata.refresh.interval.ms").then_some("5000")
+            }),
             dead_letters,
             now,
         );
@@ -736,7 +738,13 @@ impl Process {
                     true => kafka.limit(&name),
                     false => Limit::Unknown,
                 };
-                (number, limit, Window::default())
+                (
+                    number,
+                    TopicSettings {
+                        limit,
+                        ..TopicSettings::unknown()
+                    },
+                )
             };
             events.push(Event::Limits(limits.into_iter().map(answer).collect()));
         }

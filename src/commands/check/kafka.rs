@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
+use futures_util::future::join_all;
 use jiff::Timestamp;
 use rdkafka::ClientConfig;
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout};
 
 use super::{
     PATIENCE,
@@ -20,7 +21,8 @@ use crate::{
     },
     core::send::lane::TopicState,
     kafka::{
-        cluster::{Cluster, Found, Settings},
+        cluster::{Broker, Cluster, Found, Settings},
+        log_line::{is_refused_login, with_login_hint},
         settings::main_producer,
         tools::Tools,
     },
@@ -39,8 +41,8 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     let settings = match settings(config) {
         Ok(settings) => settings,
         Err(error) => {
-            let message = format!("brokers: {error:#}");
-            let fix = "correct `kafka.properties` and `kafka.property_files`";
+            let message = format!("{error:#}");
+            let fix = "correct `kafka.properties`, `kafka.property_files` or `kafka.brokers`, as the message says";
             findings.fail("kafka.client", "kafka.properties", message, fix);
             return;
         }
@@ -76,6 +78,14 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     }
     let tools = match &queried.brokers {
         Ok(count) => {
+            for (address, error) in &queried.unreachable {
+                let message = format!("brokers {brokers}: they answer, but {error}");
+                let fix = "correct `advertised.listeners` of that broker, or open the network to that address: records go there, not to `kafka.brokers`";
+                findings.fail("kafka.connect", address, message, fix);
+            }
+            if queried.unreachable.len() >= *count {
+                return;
+            }
             let message = format!("brokers {brokers}: connected, {count} in the cluster");
             findings.pass("kafka.connect", brokers, message);
             let tools = Tools::new(&config.kafka, *count);
@@ -87,6 +97,13 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
                 findings.warn("kafka.copies", brokers, message, fix);
             }
             tools
+        }
+        Err(error) if is_refused_login(error) => {
+            let error = with_login_hint(error.clone(), &config.kafka);
+            let message = format!("brokers {brokers}: the login was refused: {error}");
+            let fix = "correct sasl.username, sasl.password and sasl.mechanism in `kafka.properties` or `kafka.property_files`";
+            findings.fail("kafka.connect", brokers, message, fix);
+            return;
         }
         Err(error) => {
             let message = format!("brokers {brokers}: no answer: {error}");
@@ -104,9 +121,11 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     let error = queried.fatal.as_ref();
     if let Some(error) = error.filter(|_| !queried.topics.values().any(is_denied)) {
         let message = format!("brokers {brokers}: they reject an idempotent producer: {error}");
-        let allow = tools.allow_idempotence();
-        let fix =
-            format!("`{allow}`; from Kafka 3.0 on the operation Write on the topics is enough");
+        let fix = format!(
+            "`{}`; brokers before Kafka 3.0 also need `{}`",
+            tools.allow_all(config),
+            tools.allow_idempotence()
+        );
         findings.fail("kafka.idempotence", brokers, message, &fix);
     }
     if at_hand.more {
@@ -165,6 +184,13 @@ pub async fn missing_topics(
     let count = queried
         .brokers
         .map_err(|error| anyhow!("brokers {brokers}: {error}"))?;
+    if let Some((_, error)) = queried
+        .unreachable
+        .first()
+        .filter(|_| queried.unreachable.len() >= count)
+    {
+        bail!("brokers {brokers}: {error} (advertised.listeners)");
+    }
     let tools = Tools::new(&config.kafka, count);
     let mut missing = BTreeMap::new();
     for (name, found) in queried.topics {
@@ -210,6 +236,8 @@ struct Queried {
     /// About the configuration.
     warnings: Vec<String>,
     brokers: Result<usize, String>,
+    /// Advertised addresses that cannot be used, and why.
+    unreachable: Vec<(String, String)>,
     fatal: Option<String>,
     topics: BTreeMap<String, Result<Found, String>>,
     /// Of the topics whose settings may be asked for.
@@ -218,14 +246,24 @@ struct Queried {
 
 fn query(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Queried> {
     let cluster = Cluster::open(settings)?;
+    let advertised = cluster.brokers(PATIENCE);
+    let brokers = advertised.as_deref().unwrap_or_default();
+    let unreachable = Handle::current().block_on(unreachable(brokers));
+    let mut is_reached = unreachable.len() < brokers.len();
+    let mut brokers = advertised.map(|brokers| brokers.len());
+    // An advertised address may take connections and still fail, such as for the name in its certificate.
+    if is_reached && let Err(error) = cluster.reach(PATIENCE) {
+        (brokers, is_reached) = (Err(error.to_string()), false);
+    }
     let mut queried = Queried {
-        brokers: cluster.brokers(PATIENCE),
+        brokers,
+        unreachable,
         warnings: cluster.warnings(),
         fatal: None,
         topics: BTreeMap::new(),
         settings: BTreeMap::new(),
     };
-    if queried.brokers.is_ok() {
+    if is_reached {
         for name in names {
             let found = cluster.topic(name, TOPIC_PATIENCE);
             let silent = found.is_err();
@@ -250,4 +288,45 @@ fn query(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Queried> {
         queried.fatal = cluster.fatal();
     }
     Ok(queried)
+}
+
+/// The client library connects only to the brokers that it needs, so each address is tried here.
+async fn unreachable(brokers: &[Broker]) -> Vec<(String, String)> {
+    let attempts = brokers.iter().map(|Broker { id, host, port }| async move {
+        let connected = timeout(TOPIC_PATIENCE, TcpStream::connect((host.as_str(), *port)));
+        let error = match connected.await {
+            Ok(Ok(_)) => return None,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no connection within {} s", TOPIC_PATIENCE.as_secs()),
+        };
+        let address = format!("{host}:{port}");
+        let text = format!(
+            "broker {id} cannot be reached at {address}, the address that it advertises: {error}"
+        );
+        Some((address, text))
+    });
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_advertised_address_that_takes_no_connection_is_named() {
+        let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (open, closed) = (open.local_addr().unwrap(), closed.local_addr().unwrap());
+        let brokers = [(1, open), (2, closed)].map(|(id, address)| Broker {
+            id,
+            host: address.ip().to_string(),
+            port: address.port(),
+        });
+        let [(address, text)] = unreachable(&brokers).await.try_into().unwrap();
+        assert_eq!(address, closed.to_string());
+        assert!(text.starts_with("broker 2 cannot be reached at"), "{text}");
+    }
 }

@@ -49,6 +49,7 @@ impl Topic<'_> {
             }
         }
         self.partition(findings);
+        self.availability(findings);
         if let Some(settings) = self.settings {
             self.copies(settings, findings);
             self.keys(settings, findings);
@@ -93,10 +94,36 @@ impl Topic<'_> {
         findings.fail(id, name, message, &fix);
     }
 
+    /// The publisher waits for a partition that accepts no records.
+    fn availability(&self, findings: &mut Findings) {
+        let name = self.name;
+        let needed = self
+            .settings
+            .and_then(|settings| number(settings, "min.insync.replicas"));
+        let needed = needed.and_then(|needed| usize::try_from(needed).ok());
+        let partitions = self.found.health.iter().enumerate();
+        let mut unavailable =
+            partitions.filter_map(|(number, health)| Some((number, health.obstacle(needed)?)));
+        let Some((first, reason)) = unavailable.next() else {
+            return;
+        };
+        let others = match unavailable.count() {
+            0 => String::new(),
+            count => format!("; {count} more of its partitions accept none"),
+        };
+        let message =
+            format!("topic {name}: partition {first} accepts no records: {reason}{others}");
+        let fix = "start the brokers that are down, or wait until their replicas have caught up; its rows wait until then";
+        findings.fail("kafka.partition", name, message, fix);
+    }
+
     /// A record that one broker alone has is lost with it.
     fn copies(&self, settings: &Settings, findings: &mut Findings) {
-        let (name, replicas) = (self.name, self.found.replicas);
-        let least = number(settings, "min.insync.replicas").unwrap_or(1);
+        let (name, replicas) = (self.name, self.found.replicas());
+        // Redpanda has no such setting: a majority of the replicas acknowledges each record.
+        let Some(least) = number(settings, "min.insync.replicas") else {
+            return;
+        };
         let message =
             format!("topic {name}: replication factor {replicas}, min.insync.replicas {least}");
         // What a small cluster cannot do is said of the cluster.
@@ -184,5 +211,56 @@ fn length(millis: i64) -> String {
     match millis / 1000 {
         seconds if seconds >= 2 * DAY => format!("{} days", seconds / DAY),
         seconds => format!("{:#}", SignedDuration::from_secs(seconds)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        commands::check::finding::Level, config::Kafka, core::send::health::tests::health,
+    };
+
+    /// Warnings and failures of a topic with two replicas, of which so many are in sync in each partition.
+    fn complaints(in_sync: &[usize], needed: Option<&str>) -> Vec<String> {
+        let found = Found {
+            state: TopicState::Open,
+            partitions: in_sync.len(),
+            health: in_sync.iter().copied().map(health).collect(),
+        };
+        let needed = needed.map(|needed| ("min.insync.replicas".to_owned(), needed.to_owned()));
+        let topic = Topic {
+            name: "t",
+            seen: &Use::default(),
+            found: &found,
+            settings: Some(&needed.into_iter().collect()),
+            is_letters: false,
+            tools: &Tools::new(&Kafka::default(), 3),
+        };
+        let mut findings = Findings::new(true);
+        topic.judge(Timestamp::UNIX_EPOCH, &mut findings);
+        let wrong = findings
+            .found()
+            .iter()
+            .filter(|found| found.level != Level::Pass);
+        wrong.map(|found| found.message.clone()).collect()
+    }
+
+    #[test]
+    fn a_partition_that_accepts_no_records_is_named_with_its_reason() {
+        assert_eq!(complaints(&[2, 2], Some("2")), [""; 0]);
+        assert_eq!(
+            complaints(&[2, 1, 0], Some("2")),
+            [
+                "topic t: partition 1 accepts no records: 1 of 2 replicas in sync, and the topic needs 2 (min.insync.replicas); 1 more of \
+              its partitions accept none"
+            ]
+        );
+    }
+
+    #[test]
+    fn brokers_without_min_insync_replicas_get_no_warning_of_it() {
+        assert_eq!(complaints(&[2], None), [""; 0]);
+        assert_eq!(complaints(&[2], Some("1")).len(), 1);
     }
 }

@@ -42,6 +42,7 @@ impl Publisher {
         connection: &mut Replication<Stream>,
         mut table_oids: Vec<u32>,
     ) -> Result<(), Failure> {
+        self.driver.contact_brokers();
         let slot_key = lock::of_slot(&self.names.slot);
         self.take_lock(connection, &slot_key, Lock::Slot).await?;
         table_oids.sort_unstable();

@@ -31,6 +31,8 @@ pub enum Code {
     QueueFull,
     /// It was never sent.
     PurgeQueue,
+    /// Ours: a success for which no broker gave an offset, or one behind a failed record of its partition.
+    Unconfirmed,
     UnknownPartition,
     UnknownTopic,
     UnknownTopicOrPartition,
@@ -73,7 +75,7 @@ impl Code {
             // Events name their topics: this one can never exist.
             | Code::InvalidTopic => Class::Event,
             // Among them POLICY_VIOLATION, with which Azure Event Hubs throttles.
-            Code::QueueFull | Code::PurgeQueue | Code::Other(_) => Class::Passing,
+            Code::QueueFull | Code::PurgeQueue | Code::Unconfirmed | Code::Other(_) => Class::Passing,
         }
     }
 
@@ -86,9 +88,11 @@ impl Code {
     pub fn name(self) -> String {
         let is_own = match self {
             Code::Other(number) => return format!("CODE_{number}"),
-            Code::QueueFull | Code::PurgeQueue | Code::UnknownPartition | Code::UnknownTopic => {
-                true
-            }
+            Code::QueueFull
+            | Code::PurgeQueue
+            | Code::Unconfirmed
+            | Code::UnknownPartition
+            | Code::UnknownTopic => true,
             _ => false,
         };
         spelled(&format!("{self:?}"), is_own)
@@ -117,10 +121,13 @@ pub fn over_client_limit(size: usize, client: usize, topic: &Limit) -> String {
     let client = format!("kafka.properties \"message.max.bytes\" of {client}");
     let enough = size.next_multiple_of(1000);
     match topic {
-        Limit::Known { bytes, text } if size > *bytes as usize => format!(
-            "its record has {size} bytes, more than {client} and {text}: set both to {enough}"
+        Limit::Known { text, .. } if topic.is_below(size) => format!(
+            "its record has {size} bytes, more than {client} and {text}: set the topic's max.message.bytes and that property to {enough}, \
+             then restart walpost"
         ),
-        _ => format!("its record has {size} bytes, more than {client}: set that to {enough}"),
+        _ => format!(
+            "its record has {size} bytes, more than {client}: set that to {enough}, then restart walpost"
+        ),
     }
 }
 
@@ -152,8 +159,8 @@ mod tests {
         assert_eq!(
             text(1_920_311),
             "its record has 1920311 bytes, more than kafka.properties \"message.max.bytes\" of 1000000 and the topic's max.message.bytes of \
-             1048588: set both to 1921000"
+             1048588: set the topic's max.message.bytes and that property to 1921000, then restart walpost"
         );
-        assert!(text(1_000_100).ends_with("of 1000000: set that to 1001000"));
+        assert!(text(1_000_100).ends_with("of 1000000: set that to 1001000, then restart walpost"));
     }
 }

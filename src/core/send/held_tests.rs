@@ -34,7 +34,7 @@ use crate::{
         send::{
             lane::Answer,
             outcomes::{Outcome, Settled, Source},
-            topic_settings::{Limit, Window},
+            topic_settings::TopicSettings,
         },
     },
 };
@@ -311,7 +311,7 @@ impl Run {
         while let Some(number) = self.sender.topics.take_wanted_limit() {
             self.sender
                 .topics
-                .limited(number, Limit::Unknown, Window::default());
+                .limited(number, TopicSettings::unknown(), std::time::Instant::now());
             news = true;
         }
         let asked: Vec<_> = self
@@ -322,14 +322,8 @@ impl Run {
             .collect();
         for number in asked.iter().copied() {
             let answer = match self.world.borrow().is_missing {
-                true => Answer {
-                    state: TopicState::Missing,
-                    partitions: 0,
-                },
-                false => Answer {
-                    state: TopicState::Open,
-                    partitions: 1,
-                },
+                true => Answer::new(TopicState::Missing, 0),
+                false => Answer::new(TopicState::Open, 1),
             };
             self.sender.answered(&mut self.ledger, number, answer);
         }

@@ -20,9 +20,11 @@ use std::{
 };
 
 use crate::core::send::{
+    health::Health,
+    outcomes::Source,
     partitioner::Partitioner,
-    partitions::Partitions,
-    topic_settings::{Limit, Window},
+    partitions::{Partitions, STALLED_AFTER, Stall},
+    topic_settings::{Limit, TopicSettings, Window},
     unavailable::Unavailable,
 };
 use crate::core::{Now, ledger::Seq, record::mapper::Record};
@@ -33,6 +35,18 @@ pub struct Answer {
     pub state: TopicState,
     /// How many partitions it has; 0 when unknown.
     pub partitions: usize,
+    /// Of each of them, as far as known.
+    pub health: Vec<Health>,
+}
+
+impl Answer {
+    pub fn new(state: TopicState, partitions: usize) -> Self {
+        Answer {
+            state,
+            partitions,
+            health: Vec::new(),
+        }
+    }
 }
 
 /// What is known of a topic.
@@ -61,6 +75,12 @@ const SENDING: Window = Window { past: 0, future: 0 };
 
 /// How long a limit is believed without asking again: it may be changed.
 const LIMIT_HOLDS: Duration = Duration::from_secs(60);
+
+/// A limit that an error names is no older: an operator may just have raised it.
+const LIMIT_IS_FRESH: Duration = Duration::from_secs(1);
+
+/// Records without a key avoid partitions that accept none, so their topic is asked about this often.
+const HEALTH_HOLDS: Duration = Duration::from_secs(10);
 
 /// How long a topic is believed to lack a partition. Questions come no more often.
 const COUNT_HOLDS: Duration = Duration::from_secs(5);
@@ -113,6 +133,8 @@ pub struct Topic {
     partitions: Partitions,
     /// When the brokers last told how many partitions there are.
     counted: Option<Instant>,
+    /// When the last question about it ended, with or without an answer.
+    asked: Option<Instant>,
     /// The newest row of a batch that was refused for its size.
     oversized: Option<Seq>,
     /// Since when its rows wait for the topic itself.
@@ -131,6 +153,10 @@ pub struct Topic {
     pub window: Window,
     limit_question: Question,
     limit_asked: Option<Instant>,
+    limit_answered: Option<Instant>,
+    /// Its records wait for the next answer.
+    awaits_limit: bool,
+    min_in_sync: Option<usize>,
     /// The brokers showed it the last time they were asked.
     visible: bool,
 }
@@ -143,7 +169,43 @@ impl Topic {
 
     /// Its first answers are awaited: whether it is there, and its settings.
     pub fn is_unasked(&self) -> bool {
-        self.state == TopicState::Unasked || (self.is_open() && self.limit == Limit::Unasked)
+        let awaits_limit = self.awaits_limit || self.limit == Limit::Unasked;
+        self.state == TopicState::Unasked || (self.is_open() && awaits_limit)
+    }
+
+    /// The partition that has acknowledged none of its records for longest, if that is a while.
+    pub fn stall(&self, now: Instant) -> Option<Stall<'_>> {
+        let has_records = self.in_main > 0 || self.alone.is_some();
+        has_records.then(|| self.partitions.stall(now))?
+    }
+
+    /// Why a partition is stalled for `least`, once the brokers have answered since it began.
+    pub fn stall_reason(&self, now: Instant, least: Duration) -> Option<String> {
+        let stall = self.stall(now)?;
+        let is_known = self.counted > Some(stall.since);
+        let lasts = now.saturating_duration_since(stall.since) >= least;
+        let health = stall.health.filter(|_| is_known && lasts)?;
+        let (partition, reason) = (stall.partition, health.reason(self.min_in_sync));
+        Some(format!(
+            "partition {partition} of topic {}: {reason}",
+            self.name
+        ))
+    }
+
+    /// Its rows wait for an acknowledgement, or for their turn to get one.
+    pub fn awaits_acknowledgement(&self) -> bool {
+        !self.is_closed() && (self.in_main > 0 || self.alone.is_some() || !self.waiting.is_empty())
+    }
+
+    /// What is known of its partitions is too old. `refresh`: for how long their number is believed.
+    fn is_due(&self, now: Instant, refresh: Duration) -> bool {
+        let Some(asked) = self.asked.filter(|_| self.is_open()) else {
+            return false;
+        };
+        let age = now.saturating_duration_since(asked);
+        age >= refresh
+            || (age >= HEALTH_HOLDS && self.partitions.chosen_at() >= Some(asked))
+            || (age >= STALLED_AFTER && self.stall(now).is_some())
     }
 
     /// Missing, or it refuses our records.
@@ -242,6 +304,7 @@ impl Topics {
             trial: false,
             partitions: Partitions::default(),
             counted: None,
+            asked: None,
             oversized: None,
             since: None,
             closed_since: None,
@@ -252,6 +315,9 @@ impl Topics {
             window: Window::default(),
             limit_question: Question::Wanted,
             limit_asked: None,
+            limit_answered: None,
+            awaits_limit: false,
+            min_in_sync: None,
             visible: false,
         });
         self.numbers.insert(name, number);
@@ -292,26 +358,39 @@ impl Topics {
         self.topics[number].partitions.count()
     }
 
-    /// Notes how many partitions the brokers say that there are.
-    pub fn count(&mut self, number: usize, partitions: usize, now: Instant) {
-        if partitions > 0 {
-            self.topics[number].partitions.resize(partitions);
-            self.topics[number].counted = Some(now);
+    /// Notes what the brokers say of its partitions.
+    pub fn describe(
+        &mut self,
+        number: usize,
+        partitions: usize,
+        health: Vec<Health>,
+        now: Instant,
+    ) {
+        self.asked(number, now);
+        if partitions == 0 {
+            return;
+        }
+        let topic = &mut self.topics[number];
+        topic.partitions.describe(partitions, health);
+        topic.counted = Some(now);
+        let health = topic.stall(now).and_then(|stall| stall.health);
+        if health.is_some_and(Health::is_under_replicated) {
+            self.want_limit(number, now);
         }
     }
 
-    /// The partition of a row whose order counts while there are cold ones.
-    pub fn cold_partition(
-        &self,
-        number: usize,
-        key: Option<&[u8]>,
-        chosen: Option<i32>,
-    ) -> Option<usize> {
-        let partitions = &self.topics[number].partitions;
-        if partitions.are_warm() {
-            return None;
-        }
-        self.partition(number, key, chosen)
+    /// A question about it has ended, perhaps without an answer.
+    pub fn asked(&mut self, number: usize, now: Instant) {
+        self.topics[number].asked = Some(now);
+    }
+
+    /// The partition of a record that is sent now. `None`: the brokers have never shown the topic. Then the record tries
+    /// it alone, and the client library chooses by the same rule.
+    pub fn choose(&mut self, number: usize, record: &Record<'_>, now: Instant) -> Option<usize> {
+        self.topics[number].counted?;
+        let fixed = self.partition(number, record.key, record.partition);
+        let (topic, linger) = (&mut self.topics[number], self.partitioner.linger);
+        Some(fixed.unwrap_or_else(|| topic.partitions.choose(now, linger, topic.min_in_sync)))
     }
 
     /// Where a row goes, as far as that follows from its key or its own choice.
@@ -333,7 +412,7 @@ impl Topics {
             return false;
         }
         let partitions = &self.topics[number].partitions;
-        partition.is_some_and(|partition| !partitions.takes(partition))
+        partition.is_some_and(|partition| !partitions.accepts_more(partition))
     }
 
     /// Lets a row wait behind the others of its topic.
@@ -375,40 +454,51 @@ impl Topics {
     }
 
     /// A record went into the main producer.
-    pub fn enqueued(&mut self, number: usize, partition: Option<usize>, seq: Seq) {
+    pub fn enqueued(&mut self, number: usize, partition: Option<usize>, seq: Seq, now: Instant) {
         let topic = &mut self.topics[number];
         topic.in_main += 1;
         if let Some(partition) = partition {
+            topic.partitions.sent(partition, now);
             topic.partitions.enqueued(partition, seq);
         }
     }
 
     /// A record went into the second producer.
-    pub fn sent_alone(&mut self, number: usize, seq: Seq, now: Instant) {
+    pub fn sent_alone(&mut self, number: usize, partition: Option<usize>, seq: Seq, now: Instant) {
         let topic = &mut self.topics[number];
         topic.unavailable.begin(now);
         (topic.alone, topic.trial) = (Some(seq), false);
+        if let Some(partition) = partition {
+            topic.partitions.sent(partition, now);
+        }
     }
 
-    /// The main producer told what became of one of them.
-    pub fn reported(&mut self, number: usize) {
-        self.topics[number].in_main -= 1;
-    }
-
-    /// The second producer told what became of its record.
-    pub fn reported_alone(&mut self, number: usize) {
-        self.topics[number].alone = None;
+    /// A producer told what became of one of them.
+    pub fn reported(&mut self, number: usize, source: Source, partition: i32, now: Instant) {
+        let topic = &mut self.topics[number];
+        match source {
+            Source::Main => topic.in_main -= 1,
+            Source::Probe => topic.alone = None,
+        }
+        topic.partitions.reported(index(partition), now);
     }
 
     /// The main producer delivered one of them to this partition.
     pub fn delivered(&mut self, number: usize, partition: i32, seq: Seq) {
         let topic = &mut self.topics[number];
         topic.unavailable.accepts(partition);
-        let partition = usize::try_from(partition).unwrap_or_default();
-        if !topic.partitions.delivered(partition, seq) && topic.is_open() {
-            // Partitions were added: how many there are is asked for before the next row goes.
-            topic.state = TopicState::Unasked;
-        }
+        topic.partitions.delivered(index(partition), seq);
+    }
+
+    /// The main producer did not deliver an open row, and ends.
+    pub fn failed(&mut self, number: usize, partition: i32, seq: Seq) {
+        self.topics[number].partitions.failed(index(partition), seq);
+    }
+
+    /// An earlier record of this partition will be sent again.
+    pub fn is_behind_failure(&self, number: usize, partition: i32, seq: Seq) -> bool {
+        let partitions = &self.topics[number].partitions;
+        partitions.is_behind_failure(index(partition), seq)
     }
 
     /// The second producer delivered its record to this partition.
@@ -454,10 +544,10 @@ impl Topics {
         }
     }
 
-    /// No report will come for a partition's first record: a new producer or a new stream.
-    pub fn forget_trying(&mut self) {
+    /// No report will come for a row that is open now: a new producer or a new stream.
+    pub fn forget_rows(&mut self) {
         for topic in &mut self.topics {
-            topic.partitions.forget_trying();
+            topic.partitions.forget_rows();
         }
     }
 
@@ -546,7 +636,7 @@ impl Topics {
         self.topics[number].wanted = true;
     }
 
-    /// A record of it was too large.
+    /// A record of it was too large, or its settings may explain a stall.
     pub fn want_limit(&mut self, number: usize, now: Instant) {
         let topic = &mut self.topics[number];
         let is_old = |asked: Instant| now.saturating_duration_since(asked) >= LIMIT_HOLDS;
@@ -554,6 +644,19 @@ impl Topics {
             topic.limit_question = Question::Wanted;
             topic.limit_asked = Some(now);
         }
+    }
+
+    /// A record is too large for a limit that is known. `true`: it waits for a new answer, so that its error has today's
+    /// numbers.
+    pub fn renews_limit(&mut self, number: usize, now: Instant) -> bool {
+        let topic = &mut self.topics[number];
+        let is_old = |at: Instant| now.saturating_duration_since(at) > LIMIT_IS_FRESH;
+        let is_known = topic.is_open() && topic.limit.known().is_some();
+        topic.awaits_limit = is_known && topic.limit_answered.is_some_and(is_old);
+        if topic.awaits_limit && topic.limit_question == Question::None {
+            topic.limit_question = Question::Wanted;
+        }
+        topic.awaits_limit
     }
 
     /// The next topic to ask for its settings. One that isn't there has none.
@@ -564,17 +667,18 @@ impl Topics {
         Some(number)
     }
 
-    pub fn limited(&mut self, number: usize, limit: Limit, window: Window) {
+    pub fn limited(&mut self, number: usize, settings: TopicSettings, now: Instant) {
         let topic = &mut self.topics[number];
         topic.limit_question = Question::None;
+        (topic.limit_answered, topic.awaits_limit) = (Some(now), false);
         // A question without an answer takes back nothing that is known.
-        if limit == Limit::Unknown && topic.limit != Limit::Unasked {
+        if settings.limit == Limit::Unknown && topic.limit != Limit::Unasked {
             return;
         }
-        topic.limit = limit;
+        (topic.limit, topic.min_in_sync) = (settings.limit, settings.min_in_sync);
         // A topic that refused a record for its time would do so again.
         if topic.window != SENDING {
-            topic.window = window;
+            topic.window = settings.window;
         }
     }
 
@@ -648,12 +752,24 @@ impl Topics {
         }
     }
 
+    /// Open topics whose partitions are to be asked about again.
+    pub fn to_refresh(&self, now: Instant) -> impl Iterator<Item = (usize, &Topic)> {
+        let refresh = self.partitioner.refresh;
+        self.iter()
+            .filter(move |(_, topic)| topic.is_due(now, refresh))
+    }
+
     /// Topics whose rows wait for an answer, and missing ones: a letter may come due when they are there again.
     pub fn to_ask(&self) -> impl Iterator<Item = (usize, &Topic)> {
         self.iter()
             .filter(|(_, topic)| !topic.is_open() && !topic.name.is_empty())
             .filter(|(_, topic)| topic.is_needed() || topic.state == TopicState::Missing)
     }
+}
+
+/// Of a partition in a report. One that is unknown, -1, is none of the topic's.
+fn index(partition: i32) -> usize {
+    usize::try_from(partition).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -666,11 +782,11 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let mut topics = Topics::new(Partitioner::named("murmur2_random"));
         let topic = topics.number("t");
-        topics.count(topic, 2, at(100));
+        topics.describe(topic, 2, Vec::new(), at(100));
         assert_eq!(topics.has_partition(topic, 1, at(9000)), Some(true));
         assert_eq!(topics.has_partition(topic, 2, at(101)), Some(false));
         assert_eq!(topics.has_partition(topic, 2, at(9000)), None);
-        topics.count(topic, 3, at(9001));
+        topics.describe(topic, 3, Vec::new(), at(9001));
         assert_eq!(topics.has_partition(topic, 2, at(9001)), Some(true));
     }
 
@@ -678,17 +794,17 @@ mod tests {
     fn asking_for_settings_again_takes_back_nothing_that_is_known() {
         let mut topics = Topics::new(Partitioner::named("murmur2_random"));
         let topic = topics.number("t");
-        let known = |bytes| Limit::Known {
-            bytes,
-            text: String::new(),
-        };
         let day = Window { past: 1, future: 1 };
-        topics.limited(topic, known(1), day);
-        topics.limited(topic, Limit::Unknown, Window::default());
+        let known = |bytes| TopicSettings {
+            window: day,
+            ..TopicSettings::with_limit(bytes)
+        };
+        topics.limited(topic, known(1), Instant::now());
+        topics.limited(topic, TopicSettings::unknown(), Instant::now());
         assert_eq!(topics.get(topic).window, day);
         assert_eq!(topics.smallest_limit(), Some(1));
         topics.refuses_times(topic);
-        topics.limited(topic, known(2), day);
+        topics.limited(topic, known(2), Instant::now());
         assert_eq!(topics.get(topic).window, SENDING);
         assert_eq!(topics.smallest_limit(), Some(2));
     }
@@ -699,7 +815,7 @@ mod tests {
         let topic = topics.number("t");
         topics.answer(topic, TopicState::Open);
         assert_eq!(topics.take_wanted_limit(), Some(topic));
-        topics.limited(topic, Limit::Unknown, Window::default());
+        topics.limited(topic, TopicSettings::unknown(), Instant::now());
         assert_eq!(topics.take_wanted_limit(), None);
         topics.cool();
         assert_eq!(topics.take_wanted_limit(), Some(topic));

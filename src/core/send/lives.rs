@@ -137,7 +137,7 @@ impl<P: Enqueue> Sender<P> {
         );
         self.main.install(main);
         self.topics.cool();
-        self.topics.forget_trying();
+        self.topics.forget_rows();
         self.oversized_rows = 0;
         self.rewind();
     }
@@ -175,7 +175,7 @@ impl<P: Enqueue> Sender<P> {
         (self.poison, self.conversion) = (None, None);
         (self.oversized_rows, self.batches_too_large) = (0, false);
         self.topics.forget_sizes();
-        self.topics.forget_trying();
+        self.topics.forget_rows();
         self.forget_letters();
         self.rewind();
     }

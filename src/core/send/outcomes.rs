@@ -2,7 +2,7 @@
 
 use super::{
     Delivered, Enqueue, Poison, Report, Sender, map,
-    poison::{broker_text, closed_by, event_fault, is_size, setup_fault},
+    poison::{RAISE, broker_text, closed_by, event_fault, is_size, setup_fault},
     unavailable::unavailable,
 };
 use crate::core::{
@@ -12,6 +12,7 @@ use crate::core::{
         lane::TopicState,
     },
 };
+use crate::faults;
 
 /// Which producer reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +30,9 @@ pub enum Outcome {
     /// It isn't settled: refused, purged, or its fate is unknown.
     Failed(Code),
 }
+
+/// The client library reports a success that does not settle the row.
+pub const UNCONFIRMED: Outcome = Outcome::Failed(Code::Unconfirmed);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Settled {
@@ -59,14 +63,14 @@ impl<P: Enqueue> Sender<P> {
         *records -= 1;
         let topic = ledger.reported_topic(seq);
         if let Some(number) = topic {
-            match source {
-                Source::Main => self.topics.reported(number),
-                Source::Probe => self.topics.reported_alone(number),
-            }
+            self.topics
+                .reported(number, source, partition, self.now.instant);
         }
-        if crate::faults::is_on(crate::faults::DROP_OUTCOME)
-            && matches!(outcome, Outcome::Failed(_))
-        {
+        let outcome = match (source, topic) {
+            (Source::Main, Some(number)) => self.in_order(ledger, number, settled),
+            _ => outcome,
+        };
+        if faults::is_on(faults::DROP_OUTCOME) && matches!(outcome, Outcome::Failed(_)) {
             return self.arrived(ledger, seq);
         }
         match (outcome, topic) {
@@ -85,6 +89,26 @@ impl<P: Enqueue> Sender<P> {
             }
             (Outcome::Delivered, None) => Report::Stale,
         }
+    }
+
+    /// A record that arrived behind a failed one of its partition is sent again too. Otherwise the older event would be the
+    /// last of its key.
+    fn in_order(&mut self, ledger: &Ledger, number: usize, settled: Settled) -> Outcome {
+        let Settled { seq, partition, .. } = settled;
+        match settled.outcome {
+            UNCONFIRMED if faults::is_on(faults::TRUST_IMPLIED) => return Outcome::Delivered,
+            Outcome::Failed(_) if ledger.row(seq).is_some() => {
+                self.topics.failed(number, partition, seq);
+            }
+            Outcome::Delivered
+                if self.topics.is_behind_failure(number, partition, seq)
+                    && !faults::is_on(faults::SETTLE_BEHIND_FAILURE) =>
+            {
+                return UNCONFIRMED;
+            }
+            _ => {}
+        }
+        settled.outcome
     }
 
     /// A row is settled; a letter once that is written.
@@ -167,7 +191,7 @@ impl<P: Enqueue> Sender<P> {
                 ledger.set_state(seq, RowState::Suspect);
                 self.abandon_main();
             }
-            _ if crate::faults::is_on(crate::faults::FORGET_FAILED) => {}
+            _ if faults::is_on(faults::FORGET_FAILED) => {}
             _ => {
                 ledger.set_state(seq, RowState::Waiting);
                 self.abandon_main();
@@ -191,7 +215,7 @@ impl<P: Enqueue> Sender<P> {
     pub(super) fn refused_text(&self, topic: Option<usize>, code: Code) -> String {
         let limit = topic.and_then(|number| self.topics.get(number).limit.known());
         match limit {
-            Some(limit) if is_size(code) => format!("too large for {limit}"),
+            Some(limit) if is_size(code) => format!("too large for {limit}: {RAISE}"),
             _ => broker_text(code),
         }
     }

@@ -1,4 +1,8 @@
-//! Which partition a key goes to.
+//! Which partition a key goes to, by the client library's properties. The core chooses, so that it knows where each record is.
+
+use std::time::Duration;
+
+use crate::config::kafka::PARTITIONER;
 
 /// A key's number; modulo the count of partitions it is the key's partition.
 type Hash = fn(&[u8]) -> u32;
@@ -10,9 +14,28 @@ pub struct Partitioner {
     /// Records without a key, or with an empty one, go anywhere.
     null_anywhere: bool,
     empty_anywhere: bool,
+    /// Those that go anywhere go to one partition for so long.
+    pub linger: Duration,
+    /// The brokers are asked so often how many partitions a topic has.
+    pub refresh: Duration,
 }
 
 impl Partitioner {
+    /// By the user's properties, which librdkafka has accepted.
+    pub fn configured<'a>(property: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let mut partitioner = Partitioner::named(property("partitioner").unwrap_or(PARTITIONER));
+        let millis = |name| property(name)?.trim().parse::<i64>().ok();
+        if let Some(linger) = millis("sticky.partitioning.linger.ms") {
+            partitioner.linger = Duration::from_millis(linger.unsigned_abs());
+        }
+        match millis("topic.metadata.refresh.interval.ms") {
+            Some(refresh @ 1..) => partitioner.refresh = Duration::from_millis(refresh as u64),
+            Some(_) => partitioner.refresh = Duration::MAX,
+            None => {}
+        }
+        partitioner
+    }
+
     /// By the property's value; an unknown one is refused by librdkafka itself.
     pub fn named(name: &str) -> Self {
         let (hash, null_anywhere, empty_anywhere): (Option<Hash>, bool, bool) = match name {
@@ -28,6 +51,9 @@ impl Partitioner {
             hash,
             null_anywhere,
             empty_anywhere,
+            // librdkafka's defaults.
+            linger: Duration::from_millis(10),
+            refresh: Duration::from_secs(300),
         }
     }
 
@@ -79,17 +105,23 @@ fn fnv1a(key: &[u8]) -> u32 {
         .unsigned_abs()
 }
 
-/// Bit by bit: it is only needed until every partition of a topic knows the producer.
+/// As zlib has it.
 fn crc32(key: &[u8]) -> u32 {
-    let mut crc = u32::MAX;
-    for byte in key {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            let polynomial = if crc & 1 == 1 { 0xedb8_8320 } else { 0 };
-            crc = (crc >> 1) ^ polynomial;
+    static OF_BYTE: [u32; 256] = {
+        let (mut table, mut byte) = ([0; 256], 0);
+        while byte < 256 {
+            let (mut crc, mut bit) = (byte as u32, 0);
+            while bit < 8 {
+                crc = (crc >> 1) ^ ((crc & 1) * 0xedb8_8320);
+                bit += 1;
+            }
+            table[byte] = crc;
+            byte += 1;
         }
-    }
-    !crc
+        table
+    };
+    let mix = |crc: u32, byte: &u8| (crc >> 8) ^ OF_BYTE[usize::from(crc as u8 ^ byte)];
+    !key.iter().fold(u32::MAX, mix)
 }
 
 #[cfg(test)]
@@ -164,6 +196,18 @@ mod tests {
         // SAFETY: made above, and not used again.
         unsafe { rd_kafka_topic_destroy(topic) };
         result.unwrap();
+    }
+
+    #[test]
+    fn the_properties_of_the_client_apply() {
+        let configured = Partitioner::configured(|name| match name {
+            "partitioner" => Some("consistent"),
+            "sticky.partitioning.linger.ms" => Some("0"),
+            _ => Some("2000"),
+        });
+        assert_eq!(configured.partition(None, 8), Some(0));
+        assert_eq!(configured.linger, Duration::ZERO);
+        assert_eq!(configured.refresh, Duration::from_secs(2));
     }
 
     #[test]

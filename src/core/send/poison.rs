@@ -21,6 +21,9 @@ use crate::core::{
 /// The code of a row that stops the publisher because too many others are held.
 pub const MAX_HELD_ROWS: &str = "max_held_rows";
 
+/// The topic's own limit takes the place of the broker's.
+pub(super) const RAISE: &str = "raise the topic's max.message.bytes";
+
 /// A row that can never be delivered: all that an operator needs to find it.
 #[derive(Clone, Debug)]
 pub struct Poison {
@@ -159,7 +162,7 @@ pub(super) fn partition_exists(
 pub(super) fn broker_text(code: Code) -> String {
     match code {
         code if is_size(code) => {
-            "too large for the topic's max.message.bytes or the broker's message.max.bytes".into()
+            format!("too large for the topic's max.message.bytes or the broker's message.max.bytes: {RAISE}")
         }
         Code::InvalidTimestamp => {
             "the broker refuses its timestamp (message.timestamp.before.max.ms, after.max.ms)"

@@ -25,7 +25,7 @@ use crate::{
         record::relation::{Relations, Role, Shape, Table},
         send::{
             outcomes::{Outcome, Settled, Source},
-            topic_settings::{Limit, Window},
+            topic_settings::{TopicSettings, Window},
         },
     },
 };
@@ -50,10 +50,10 @@ struct Event {
 }
 
 impl Event {
-    /// Records without a key go where chance sends them.
+    /// Of one that has a key.
     fn partition(self) -> usize {
-        let chosen = partitioner().partition(KEYS[self.key].map(str::as_bytes), PARTITIONS);
-        chosen.unwrap_or(self.number as usize / 2 % PARTITIONS)
+        let key = KEYS[self.key].map(str::as_bytes);
+        partitioner().partition(key, PARTITIONS).expect("a key")
     }
 }
 
@@ -86,6 +86,8 @@ struct World {
     /// The client library refuses them before a broker can.
     client_rejects: bool,
     sent: HashMap<Seq, Event>,
+    /// Where each was sent to.
+    partitions: HashMap<Seq, usize>,
     /// Purged while they were in the second producer: every other one was on its way already.
     purged: HashSet<Seq>,
     /// The timestamp of the latest record.
@@ -153,6 +155,8 @@ impl Enqueue for Fake {
             return Err(code);
         }
         world.sent.insert(seq, event);
+        let partition = record.partition.expect("the core chooses");
+        world.partitions.insert(seq, partition as usize);
         world.time = record.timestamp;
         self.queue.borrow_mut().push_back(seq);
         Ok(())
@@ -239,7 +243,7 @@ impl Run {
 
     fn settle(&mut self, source: Source, seq: Seq, outcome: Outcome) {
         let event = self.world.borrow().sent[&seq];
-        let (topic, partition) = (event.topic, event.partition());
+        let (topic, partition) = (event.topic, self.world.borrow().partitions[&seq]);
         if outcome == Outcome::Delivered {
             let mut world = self.world.borrow_mut();
             world.arrived.push(event);
@@ -262,7 +266,7 @@ impl Run {
     fn take_batch(&self, of: Option<(usize, usize)>, size: usize) -> Vec<Seq> {
         let mut queue = self.main.0.borrow_mut();
         let world = self.world.borrow();
-        let place = |seq: &Seq| (world.sent[seq].topic, world.sent[seq].partition());
+        let place = |seq: &Seq| (world.sent[seq].topic, world.partitions[seq]);
         let Some(of) = of.or_else(|| queue.front().map(place)) else {
             return Vec::new();
         };
@@ -300,7 +304,7 @@ impl Run {
         let batch = self.take_batch(None, size);
         let Some(first) = batch.first() else { return };
         let event = self.world.borrow().sent[first];
-        let place = (event.topic, event.partition());
+        let place = (event.topic, self.world.borrow().partitions[first]);
         let behind = pipelined.then(|| self.take_batch(Some(place), size));
         for batch in [Some(batch), behind].into_iter().flatten() {
             let gap = *dead.borrow() && self.world.borrow().known.contains(&place);
@@ -341,7 +345,7 @@ impl Run {
         while let Some(number) = self.sender.topics.take_wanted_limit() {
             self.sender
                 .topics
-                .limited(number, Limit::Unknown, Window::default());
+                .limited(number, TopicSettings::unknown(), std::time::Instant::now());
         }
         let ask: Vec<_> = self
             .sender
@@ -357,7 +361,7 @@ impl Run {
                 state => state,
             };
             let partitions = PARTITIONS;
-            let answer = Answer { state, partitions };
+            let answer = Answer::new(state, partitions);
             self.sender.answered(&mut self.ledger, number, answer);
         }
     }
@@ -489,10 +493,7 @@ fn records_wait_for_their_topics_settings_and_old_ones_get_the_time_of_sending()
         run.open(0, 0, false);
         run.sender.pump(&mut run.ledger, at(now), true);
         assert_eq!(run.sender.topics.take_wanted_limit(), None, "is it there?");
-        let answer = Answer {
-            state: TopicState::Open,
-            partitions: PARTITIONS,
-        };
+        let answer = Answer::new(TopicState::Open, PARTITIONS);
         run.sender.answered(&mut run.ledger, 0, answer);
         run.sender.pump(&mut run.ledger, at(now), true);
         assert_eq!(run.ledger.enqueued(), 0, "its retention is not known");
@@ -501,7 +502,11 @@ fn records_wait_for_their_topics_settings_and_old_ones_get_the_time_of_sending()
             past: 1000,
             future: 0,
         };
-        run.sender.topics.limited(0, Limit::Unknown, window);
+        let settings = TopicSettings {
+            window,
+            ..TopicSettings::unknown()
+        };
+        run.sender.topics.limited(0, settings, at(now).instant);
         run.sender.pump(&mut run.ledger, at(now), true);
         assert_eq!(run.ledger.enqueued(), 1);
         assert_eq!(run.world.borrow().time, expected, "sent after {age} ms");
@@ -687,10 +692,7 @@ fn a_template_that_names_one_missing_topic_after_another_stops_at_the_guard() {
     run.pump();
     for topic in 0..3 {
         let number = run.sender.topics.number(&format!("t{topic}"));
-        let missing = Answer {
-            state: TopicState::Missing,
-            partitions: 0,
-        };
+        let missing = Answer::new(TopicState::Missing, 0);
         run.sender.answered(&mut run.ledger, number, missing);
         run.sender.give_up(&mut run.ledger, number, None);
         assert_eq!(run.sender.poison().is_some(), topic == 2);
@@ -951,4 +953,5 @@ proptest! {
     }
 }
 
+mod partitions;
 mod refusing;

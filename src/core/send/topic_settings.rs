@@ -1,6 +1,34 @@
 //! What a topic's settings ask of its records: the largest batch, and the times that brokers accept
 //! and keep. They are asked for before the first record of a topic.
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicSettings {
+    pub limit: Limit,
+    pub window: Window,
+    /// `min.insync.replicas`.
+    pub min_in_sync: Option<usize>,
+}
+
+impl TopicSettings {
+    /// They cannot be read.
+    pub fn unknown() -> Self {
+        TopicSettings {
+            limit: Limit::Unknown,
+            window: Window::default(),
+            min_in_sync: None,
+        }
+    }
+
+    #[cfg(test)]
+    pub fn with_limit(bytes: u32) -> Self {
+        let text = format!("the topic's max.message.bytes of {bytes}");
+        TopicSettings {
+            limit: Limit::Known { bytes, text },
+            ..TopicSettings::unknown()
+        }
+    }
+}
+
 /// The largest batch that a topic takes, and whose setting that is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Limit {
@@ -16,6 +44,11 @@ pub enum Limit {
 }
 
 impl Limit {
+    /// It is known, and less than `size` bytes.
+    pub fn is_below(&self, size: usize) -> bool {
+        matches!(self, Limit::Known { bytes, .. } if size > *bytes as usize)
+    }
+
     pub fn known(&self) -> Option<&str> {
         match self {
             Limit::Known { text, .. } => Some(text),

@@ -69,10 +69,7 @@ async fn a_letter_that_is_sent_makes_neither_latency_nor_an_old_event() {
     let ledger = &mut core.ledger;
     let seq = ledger.open_letter(Origin::DeadLetter, long_ago, content, letter, state);
     let topic = core.sender.topics.number("order");
-    let answer = Answer {
-        state: TopicState::Open,
-        partitions: 1,
-    };
+    let answer = Answer::new(TopicState::Open, 1);
     core.sender.answered(ledger, topic, answer);
     core.sender.pump(ledger, clock(), true);
     observer.turn(core, clock());

@@ -29,7 +29,8 @@ pub trait Probed: Clone + Send + Sync + 'static {
 
     fn metrics_text(&self) -> String;
 
-    fn is_standby(&self) -> bool {
+    /// It waits for another process, and could take its place.
+    fn is_healthy_standby(&self) -> bool {
         false
     }
 
@@ -80,7 +81,7 @@ async fn live<P: Probed>(State(process): State<P>) -> (StatusCode, &'static str)
 /// The query of `/ready`.
 #[derive(Deserialize)]
 pub(super) struct Wanted {
-    /// `ok`: a standby counts as ready, so that a rolling update can replace the publisher.
+    /// `ok`: a healthy standby counts as ready, so that a rolling update can replace the publisher.
     pub standby: Option<String>,
 }
 
@@ -90,7 +91,7 @@ pub(super) async fn ready<P: Probed>(
     Query(wanted): Query<Wanted>,
     headers: HeaderMap,
 ) -> impl IntoResponse {
-    let is_fine = wanted.standby.as_deref() == Some("ok") && process.is_standby();
+    let is_fine = wanted.standby.as_deref() == Some("ok") && process.is_healthy_standby();
     let reason = process.not_ready(process.shows_errors(&headers, &client));
     let reason = reason.filter(|_| !is_fine);
     let code = match reason {

@@ -108,7 +108,15 @@ async fn readiness_says_why_not() {
     assert!(head.starts_with("HTTP/1.0 503"), "{head}");
     let (head, _) = get(address, "/ready?standby=ok").await;
     assert!(head.starts_with("HTTP/1.0 200"), "{head}");
-    shared.state.lock().role = Role::Publisher;
+    // The old one is not stopped for a process that cannot log in to Kafka, and such a publisher is not ready.
+    shared.state.lock().kafka_unanswered = Some("wrong password".into());
+    for role in [Role::Standby, Role::Publisher] {
+        shared.state.lock().role = role;
+        let (head, body) = get(address, "/ready?standby=ok").await;
+        assert!(head.starts_with("HTTP/1.0 503"), "{head}");
+        assert!(body.contains("kafka wrong password"), "{body}");
+    }
+    shared.state.lock().kafka_unanswered = None;
     assert!(get(address, "/live").await.0.starts_with("HTTP/1.0 200"));
     assert!(get(address, "/").await.0.starts_with("HTTP/1.0 404"));
     let (head, body) = get(address, "/metrics").await;

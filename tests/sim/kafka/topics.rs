@@ -1,6 +1,9 @@
 //! Topics change under their producers: partitions are added, a topic is deleted and created again, its limit moves.
 
-use walpost::core::send::topic_settings::Limit;
+use walpost::core::send::{
+    health::{Health, Leader},
+    topic_settings::Limit,
+};
 
 use super::*;
 
@@ -21,11 +24,24 @@ impl Topic {
         Topic {
             state: TopicState::Open,
             leaders: [true; MOST_PARTITIONS],
+            transient: [None; MOST_PARTITIONS],
             partitions: PARTITIONS,
             has_moved_keys: false,
             limit: USUAL_LIMIT,
             described: [PARTITIONS; 3],
         }
+    }
+
+    pub(super) fn health(&self) -> Vec<Health> {
+        let health = |has_leader: &bool| Health {
+            leader: has_leader.then(|| Leader {
+                address: String::new(),
+                failure: None,
+            }),
+            replicas: 1,
+            in_sync: 1,
+        };
+        self.leaders[..self.partitions].iter().map(health).collect()
     }
 }
 
@@ -69,8 +85,8 @@ impl Kafka {
         let producers = self.producers.iter_mut().flatten();
         let lanes = producers.flat_map(|producer| &mut producer.lanes);
         for lane in lanes.filter(|lane| lane.topic == topic) {
-            lane.is_unguarded |= std::mem::take(&mut lane.is_known);
-            lane.was_deleted = true;
+            lane.forget();
+            lane.has_hole = true;
             let sent = lane.requests.iter_mut().flat_map(|r| &mut r.records);
             sent.chain(&mut lane.queue)
                 .for_each(|sent| sent.is_there = false);
@@ -136,13 +152,38 @@ impl Kafka {
         }
     }
 
-    /// A record of a topic whose keys have moved is about to be enqueued. The README promises no order in two cases.
-    pub(super) fn notice_move(&mut self, number: usize, event: usize, partition: usize) {
-        let Event { topic, key, .. } = self.events[event];
-        let Some(name) = key.map(|key| KEYS[key].as_bytes()) else {
-            return;
+    /// Where a record goes. `count`: the topic's partitions, as its producer knows them.
+    pub(super) fn partition(
+        &mut self,
+        number: usize,
+        event: usize,
+        record: &Record<'_>,
+        count: usize,
+    ) -> usize {
+        let Producer {
+            process, source, ..
+        } = *self.producer(number);
+        let described = self.topics[self.events[event].topic].described[process];
+        let chosen = record.partition.map(|partition| partition as usize);
+        let is_right = match (chosen, self.partitioner.partition(record.key, described)) {
+            (None, _) => source == Source::Probe,
+            (Some(chosen), Some(by_key)) => chosen == by_key,
+            (Some(chosen), None) => chosen < described,
         };
-        // Records of its key are on their way to another partition.
+        if !is_right {
+            let text = format!("partition: event {event} is sent to {chosen:?} of {described}");
+            self.fault.get_or_insert(text);
+        }
+        let by_client = || self.partitioner.partition(record.key, count);
+        chosen.or_else(by_client).unwrap_or(event % count)
+    }
+
+    /// A record of a topic whose keys have moved is about to be enqueued. The README promises no order while its key is in two partitions.
+    pub(super) fn notice_move(&mut self, event: usize, partition: usize) {
+        let Event { topic, key, .. } = self.events[event];
+        if key.is_none() {
+            return;
+        }
         let lanes = self.producers.iter().flatten().flat_map(|p| &p.lanes);
         let others = lanes.filter(|lane| lane.topic == topic && lane.partition != partition);
         let mut sent = others.flat_map(|lane| {
@@ -153,20 +194,13 @@ impl Kafka {
             self.unordered.insert(event);
             self.tell(|| format!("event {event} has no order: its key is in two partitions"));
         }
-        // The core expects it elsewhere, so it may not go alone to a partition that does not know the producer.
-        let process = self.producer(number).process;
-        let described = self.topics[topic].described[process];
-        if self.partitioner.partition(Some(name), described) != Some(partition) {
-            let lane = self.producer(number).lane(topic, partition);
-            lane.is_unguarded |= !lane.is_known;
-        }
     }
 }
 
 impl Lane {
-    /// The next record went with the old topic, and the new one has later ones: its sequence number is too low.
+    /// The log lacks the next record and has later ones: its sequence number is too low.
     pub(super) fn goes_back(&self) -> bool {
-        let open = self.requests.iter().filter(|r| r.outcome.is_none());
+        let open = self.requests.iter().filter(|r| r.reply.is_none());
         let mut records = open.flat_map(|r| &r.records).chain(&self.queue);
         records.next().is_some_and(|next| !next.is_there) && records.any(|sent| sent.is_there)
     }

@@ -189,7 +189,7 @@ fn letters_are_due_each_time_that_their_topic_can_be_seen_again() {
     run.sender.topics.set_letters(0, 1);
     let mut is_due_after = |state| {
         let partitions = PARTITIONS;
-        (run.sender).answered(&mut run.ledger, 0, Answer { state, partitions });
+        (run.sender).answered(&mut run.ledger, 0, Answer::new(state, partitions));
         run.sender.topics.take_opened().is_some()
     };
     for _ in 0..2 {
