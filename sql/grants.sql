@@ -5,5 +5,5 @@ GRANT CONNECT ON DATABASE {database} TO {role};
 -- By the table's owner. `run` reads the WAL alone; `recover`, `replay`, `dead-letters resend`, `init --include-existing` and `check` read the table:
 GRANT USAGE ON SCHEMA {schema} TO {role};
 GRANT SELECT ON {table} TO {role};
--- Optional, by the table's owner. For clean-up (`cleanup.mode = "delete"`):
+-- Optional, by the table's owner. For clean-up (`cleanup.mode = "delete"`); `walpost check` then also names the sequence to grant:
 -- GRANT DELETE ON {table} TO {role};
