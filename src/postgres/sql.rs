@@ -12,15 +12,19 @@ use tracing::debug;
 use super::{
     conninfo::ConnInfo,
     failure::Refused,
-    open::{Opened, open},
+    open::{Attempt, Opened, open},
     pieces::Pieces,
     socket::Reading,
     tls::Done,
 };
-use crate::error::Failure;
+use crate::error::{Exit, Failure, Stop};
 
 /// Besides what every connection pins: a paused publisher must not hold row locks for ever.
 const IDLE_IN_TRANSACTION: &str = "-c idle_in_transaction_session_timeout=5s";
+/// Whether that option has reached the server. A pooler that drops it also shares the session, so
+/// what we set there would stay for the application's clients.
+const HAS_OPTIONS: &str = "SELECT FROM pg_catalog.pg_settings \
+    WHERE name = 'idle_in_transaction_session_timeout' AND source = 'client'";
 /// What lets a position pass must be on disk before it passes. Stronger settings stay.
 const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', false) \
     WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
@@ -124,6 +128,11 @@ async fn log_in(
             tokio::task::coop::consume_budget().await;
         }
     });
+    let has_options = client.query_typed(HAS_OPTIONS, &[]).await;
+    let has_options = has_options.map_err(|error| attempt.sql_refused(error))?;
+    if has_options.is_empty() {
+        return Err(behind_pooler(&attempt));
+    }
     let settings = match info.calls_functions() {
         true => DURABLE.to_owned(),
         false => format!("{DURABLE}; {NO_VIEWS}"),
@@ -133,4 +142,22 @@ async fn log_in(
         .await
         .map_err(|error| attempt.sql_refused(error))?;
     Ok((client, task.abort_handle()))
+}
+
+/// Like a refused login, this ends only a process that has never been connected.
+fn behind_pooler(attempt: &Attempt) -> Refused {
+    let error = anyhow::anyhow!(
+        "{}: the session's start-up options did not reach the server; connect to PostgreSQL itself, \
+        not to a connection pooler such as PgBouncer: walpost needs sessions of its own",
+        attempt.who()
+    );
+    let failure = if attempt.info.is_first() {
+        Failure::Stop(Stop::new(Exit::Error, error))
+    } else {
+        Failure::Passing(error)
+    };
+    Refused {
+        failure,
+        other_way: false,
+    }
 }
