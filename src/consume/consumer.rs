@@ -12,7 +12,7 @@ use crate::{
         kafka::{consumer_settings, read_property_files},
     },
     error::{Exit, Stop},
-    kafka::settings::member,
+    kafka::{errors::check_properties, settings::member},
     postgres::quote::table,
     stop,
     table_name::TableName,
@@ -124,5 +124,7 @@ impl Consumer {
 pub fn reader(config: &Config, consumer: &Consumer) -> anyhow::Result<ClientConfig> {
     let mut properties = consumer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
-    Ok(member(&config.kafka.brokers, &properties, &consumer.name))
+    let settings = member(&config.kafka.brokers, &properties, &consumer.name);
+    check_properties(&settings)?;
+    Ok(settings)
 }
