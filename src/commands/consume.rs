@@ -19,6 +19,7 @@ use crate::{
         cleanup::Cleanup,
         consumer::{Consumer, reader},
         driver::{Driver, Ended},
+        guard::persist,
         http::routes,
         progress::{Progress, Source},
         start::{self, agree, check, connect},
@@ -101,7 +102,7 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
         match driver.run(&shutdown, &mut renewed).await {
             Ok(Ended::Outdated(settings)) => kafka = *settings,
             Ok(Ended::Signal) => break Ok(()),
-            Err(stop) => break Err(stop),
+            Err(stop) => break Err(persist(stop, &info, &consumer).await),
         }
     };
     service.end().await?;

@@ -16,11 +16,12 @@
 //! | an owner with nothing to do needs it, too, from time to time: a database put back to a backup has forgotten letters | [`Session::rest`] |
 //! | an event whose id is in the inbox is a duplicate, also the second of two in a batch | [`Session::claim`] |
 //! | claims, effects, letters and position are committed together | [`Session::commit`] |
-//! | what the inbox has forgotten is read after the claim; an older event is not applied | [`Known::decide`] |
+//! | what the inbox has forgotten is read after the claim; an older event, or a repeat of unknown age, is not applied | [`Known::decide`] |
 //! | an event is remembered until the time at which it claims to occur, should that be later | `FORGET` in `cleanup.rs` |
 //! | later events of a key with an open letter become letters | [`Known::decide`] |
 //! | a letter claims its event's id | [`Session::commit`] |
 //! | only the first open letter of a key is run, locked and with its status read again | [`Session::letter`] |
+//! | the next ones join it only up to the first that waits for its time or an operator | [`Session::followers`] |
 //! | a passing failure makes a letter only if others got an answer meanwhile, or after a long time | [`Health`](blame::Health) |
 
 pub mod batch;

@@ -1,5 +1,6 @@
 //! The consumer's database: statements of the handler `sql`, and the tables that keep what is settled.
 
+mod function;
 pub mod statements;
 
 use std::{
@@ -13,13 +14,14 @@ use std::{
 
 use anyhow::Context as _;
 use futures_util::future::{join, join_all, join3};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::{task::AbortHandle, time::timeout};
 use tokio_postgres::{
     Client, Row,
-    error::{Severity, SqlState},
+    error::SqlState,
     types::{ToSql, Type},
 };
+use tracing::{info, warn};
 
 use super::{
     consumer::{Consumer, Handler},
@@ -27,13 +29,12 @@ use super::{
         Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
         Session, Token,
     },
+    deadlocks::Deadlocks,
+    records::{LONGEST_ID, reread},
     start,
 };
 use crate::{
-    core::dead_letter::{
-        model::Fault,
-        stored::{headers_from_json, headers_to_json},
-    },
+    core::dead_letter::stored::{headers_from_json, headers_to_json},
     error::{Exit, Failure},
     postgres::{conninfo::ConnInfo, setup::explain},
     stop,
@@ -44,6 +45,12 @@ const SETTINGS: &str = "-c idle_in_transaction_session_timeout=10s";
 
 /// Beyond `statement_timeout`: a server that says nothing for longer is not there any more, whatever becomes of the connection.
 const SILENCE: Duration = Duration::from_secs(5);
+
+/// Dead letters whose ids are looked at in one statement.
+const PAGE: i64 = 1000;
+
+/// Bytes of dead letters that follow another in its call, at most. More than a batch of records has, so that a key catches up.
+const FOLLOWER_BYTES: i64 = 1 << 20;
 
 /// With its type, so that no statement has to be prepared.
 type Typed<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -64,8 +71,7 @@ pub struct Connection {
     consumer: Arc<Consumer>,
     /// The partition of the transaction that is open.
     open: Option<i32>,
-    /// A call of this transaction made constraints immediate.
-    has_called: bool,
+    deadlocks: Arc<Deadlocks>,
     /// Owns the socket. It is aborted with the connection, so that the server ends a statement whose caller is gone.
     task: AbortHandle,
     /// A statement got no answer.
@@ -73,7 +79,11 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub async fn open(info: &ConnInfo, consumer: Arc<Consumer>) -> Result<Self, Failure> {
+    pub(super) async fn open(
+        info: &ConnInfo,
+        consumer: Arc<Consumer>,
+        deadlocks: Arc<Deadlocks>,
+    ) -> Result<Self, Failure> {
         let settings = format!(
             "{SETTINGS} -c statement_timeout={}",
             consumer.timeout.as_millis().max(1)
@@ -90,7 +100,7 @@ impl Connection {
             client,
             consumer,
             open: None,
-            has_called: false,
+            deadlocks,
             task,
             hangs: AtomicBool::new(false),
         })
@@ -158,6 +168,7 @@ impl Connection {
         let code = fault.as_ref().map(|fault| &fault.code);
         let text = fault.as_ref().map(|fault| &fault.text);
         let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
+        let status = letter.status().name();
         self.query(
             statements::insert_letter(),
             &[
@@ -175,64 +186,136 @@ impl Connection {
                 (&code, Type::TEXT),
                 (&text, Type::TEXT),
                 (&retry_after, Type::FLOAT8),
+                (&status, Type::TEXT),
             ],
         )
         .await
         .map(drop)
     }
-}
 
-/// Names and values as the function of a handler has them.
-fn headers(record: &Record) -> Value {
-    let Value::Array(entries) = headers_to_json(&record.headers) else {
-        return Value::Null;
-    };
-    let entry = |entry: Value| match entry {
-        Value::Array(pair) => match <[Value; 2]>::try_from(pair) {
-            Ok([Value::String(name), value]) => Some((name, value)),
-            _ => None,
-        },
-        _ => None,
-    };
-    Value::Object(entries.into_iter().filter_map(entry).collect::<Map<_, _>>())
-}
-
-/// What a failed call means.
-fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
-    // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
-    let code = error.code().ok_or(())?;
-    let db = error.as_db_error().ok_or(())?;
-    // A function may raise the codes of a lost connection, too: of another server that it asks.
-    if db.parsed_severity() != Some(Severity::Error) {
-        return Err(());
+    /// A row with the columns that a call needs of a dead letter.
+    fn dead_letter(&self, row: &Row) -> Result<DeadLetter, Lost> {
+        let headers: Value = row.try_get("headers")?;
+        let attempts: i32 = row.try_get("attempts")?;
+        let record = Record {
+            partition: self.open.unwrap_or_default(),
+            offset: row.try_get("offset")?,
+            event_id: row.try_get("event_id")?,
+            event_type: row.try_get("event_type")?,
+            key: row.try_get("key")?,
+            at: row.try_get("at")?,
+            headers: headers_from_json(&headers).map_err(|e| Lost(anyhow::anyhow!(e)))?,
+            value: row.try_get("value")?,
+            ..Record::default()
+        };
+        Ok(DeadLetter {
+            id: row.try_get("id")?,
+            attempts: attempts.unsigned_abs(),
+            record: reread(record, &self.consumer.event_id, &self.consumer.event_type),
+        })
     }
-    let mut text = db.message().to_owned();
-    if let Some(detail) = db.detail() {
-        text = format!("{text}: {detail}");
-    }
-    let fault = Fault {
-        class: "event",
-        code: code.code().to_owned(),
-        text,
-    };
-    Ok(match is_passing(code) {
-        true => Answer::Passing(fault),
-        false => Answer::Refused(fault),
-    })
-}
 
-/// Whether the same call may succeed later.
-fn is_passing(code: &SqlState) -> bool {
-    let class = &code.code()[..2];
-    matches!(class, "08" | "42" | "53" | "57")
-        || [
-            SqlState::T_R_SERIALIZATION_FAILURE,
-            SqlState::T_R_DEADLOCK_DETECTED,
-            SqlState::LOCK_NOT_AVAILABLE,
-            SqlState::QUERY_CANCELED,
-            SqlState::READ_ONLY_SQL_TRANSACTION,
-        ]
-        .contains(code)
+    /// Gives open dead letters the ids in the header that `consumer.event_id` names today. It
+    /// happens before any record is read, so that a repeat of such an event finds its claim.
+    async fn update_ids(&mut self, owned: &Owned) -> Result<(), Lost> {
+        let mut after = 0_i64;
+        loop {
+            let values: [Typed<'_>; 5] = [
+                (&self.consumer.name, Type::TEXT),
+                (&owned.partition, Type::INT4),
+                (&self.consumer.event_id, Type::TEXT),
+                (&after, Type::INT8),
+                (&PAGE, Type::INT8),
+            ];
+            let page = self.query(statements::letter_ids(), &values).await?;
+            let mut changed = Vec::new();
+            for row in &page {
+                after = row.try_get(0)?;
+                let (stored, today): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+                let today =
+                    today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
+                changed.extend(today.map(|event_id| (after, event_id)));
+            }
+            if !changed.is_empty() {
+                self.rename(owned, &changed).await?;
+            }
+            if (page.len() as i64) < PAGE {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Gives dead letters these event ids, in order. One whose event is known already is a repeat, and is resolved.
+    async fn rename(&mut self, owned: &Owned, letters: &[(i64, &str)]) -> Result<(), Lost> {
+        if !self.begin(owned).await? {
+            return Ok(());
+        }
+        let mut repeats = 0;
+        for (id, event_id) in letters {
+            let values: [Typed<'_>; 2] = [(id, Type::INT8), (event_id, Type::TEXT)];
+            if self.query(statements::RENAME, &values).await?.is_empty() {
+                self.resolve_all(&[*id]).await?;
+                self.query(statements::RELEASE, &values[..1]).await?;
+                repeats += 1;
+            }
+        }
+        self.run("COMMIT").await?;
+        self.open = None;
+        let (count, header) = (letters.len(), &self.consumer.event_id);
+        info!(
+            partition = owned.partition,
+            "{count} dead letters have their ids in header {header}; {repeats} of them are repeats, and are resolved"
+        );
+        Ok(())
+    }
+
+    async fn resolve_all(&self, ids: &[i64]) -> Result<(), Lost> {
+        let values: [Typed<'_>; 1] = [(&ids, Type::INT8_ARRAY)];
+        self.query(statements::resolve_all(), &values)
+            .await
+            .map(drop)
+    }
+
+    /// Warns of duplicates that are probably other events: a repeat has the key of its first record.
+    async fn compare_keys(&self, records: &[&Record], known: &Known) -> Result<(), Lost> {
+        let is_keyed_duplicate =
+            |r: &&&Record| r.key.is_some() && known.duplicates.contains(&r.offset);
+        let records: Vec<_> = records.iter().filter(is_keyed_duplicate).collect();
+        let Some(partition) = records.first().map(|record| record.partition) else {
+            return Ok(());
+        };
+        let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
+        let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
+        let keys: Vec<_> = records.iter().map(|record| key_hash(record)).collect();
+        let values: [Typed<'_>; 4] = [
+            (&self.consumer.name, Type::TEXT),
+            (&ids, Type::TEXT_ARRAY),
+            (&offsets, Type::INT8_ARRAY),
+            (&keys, Type::INT4_ARRAY),
+        ];
+        let rows = self.query(statements::OTHER_KEY, &values).await?;
+        let Some(row) = rows.first() else {
+            return Ok(());
+        };
+        let (event_id, offset): (&str, i64) = (row.try_get(0)?, row.try_get(1)?);
+        let (first_partition, first_offset): (i32, i64) = (row.try_get(2)?, row.try_get(3)?);
+        warn!(
+            event_id,
+            records = rows.len(),
+            "record {partition}/{offset} has the event id of record {first_partition}/{first_offset}, but another key, \
+            and is not applied: event ids must be unique in the topic; consumer.event_id names their header"
+        );
+        Ok(())
+    }
+
+    /// Whether PostgreSQL refuses the record's value as `jsonb`. It leaves savepoint `walpost` to be rolled back to.
+    async fn refuses_value(&self, record: &Record) -> Result<bool, Lost> {
+        self.run("ROLLBACK TO SAVEPOINT walpost").await?;
+        let values: [Typed<'_>; 1] = [(&record.value, Type::BYTEA)];
+        let converted = self.client.query_typed(statements::PAYLOAD, &values);
+        let error = self.answer(1, converted).await?.err();
+        Ok(error.is_some_and(|error| matches!(function::answer(&error), Ok(Answer::Refused(_)))))
+    }
 }
 
 impl Drop for Connection {
@@ -271,25 +354,33 @@ impl Session for Connection {
             let why = format!("partition {partition}{}", start::REFUSED);
             return Err(Lost(start::missing(&self.consumer, &why, start::GO_ON)));
         }
-        Ok(Owned {
+        let owned = Owned {
             partition,
             token: Token(token),
             position: row.try_get(0)?,
             gaps_accepted: row.try_get(2)?,
-        })
+        };
+        self.update_ids(&owned).await?;
+        Ok(owned)
     }
 
     async fn begin(&mut self, owned: &Owned) -> Result<bool, Lost> {
         self.open = Some(owned.partition);
-        self.has_called = false;
         let values: [Typed<'_>; 3] = [
             (&self.consumer.name, Type::TEXT),
             (&owned.partition, Type::INT4),
             (&owned.token.0, Type::INT8),
         ];
         let begun = self.run("BEGIN");
-        let (begun, locked) = join(begun, self.query(statements::LOCK, &values)).await;
-        begun?;
+        let turn = async {
+            if self.deadlocks.is_recent() {
+                self.query(statements::TAKE_TURN, &values[..1]).await?;
+            }
+            Ok::<(), Lost>(())
+        };
+        let locked = self.query(statements::LOCK, &values);
+        let (begun, turn, locked) = join3(begun, turn, locked).await;
+        begun.and(turn)?;
         let is_ours = !locked?.is_empty();
         if !is_ours {
             self.rollback().await?;
@@ -312,12 +403,14 @@ impl Session for Connection {
         let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
         let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
         let times: Vec<_> = records.iter().map(|record| record.at).collect();
-        let values: [Typed<'_>; 5] = [
+        let keys: Vec<_> = records.iter().map(|record| key_hash(record)).collect();
+        let values: [Typed<'_>; 6] = [
             (&self.consumer.name, Type::TEXT),
             (&partition, Type::INT4),
             (&ids, Type::TEXT_ARRAY),
             (&offsets, Type::INT8_ARRAY),
             (&times, Type::INT8_ARRAY),
+            (&keys, Type::INT4_ARRAY),
         ];
         // One after the other on the server: what is known is read after the claim.
         let claimed = self.query(statements::CLAIM, &values);
@@ -327,6 +420,7 @@ impl Session for Connection {
         for row in claimed {
             known.duplicates.remove(&row.try_get(0)?);
         }
+        self.compare_keys(records, &known).await?;
         Ok(known)
     }
 
@@ -339,16 +433,20 @@ impl Session for Connection {
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
         let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
         let types: Vec<_> = records.iter().map(|record| &record.event_type).collect();
-        let keys: Vec<_> = records.iter().map(|record| &record.key).collect();
+        let keys = records.iter().map(|record| record.key.as_deref());
+        let keys: Vec<_> = keys.map(|key| key.map(function::key)).collect();
         let times: Vec<_> = records.iter().map(|record| record.at).collect();
-        let headers: Vec<_> = records.iter().map(|record| headers(record)).collect();
+        let headers: Vec<_> = records
+            .iter()
+            .map(|record| function::headers(record))
+            .collect();
         let payloads: Vec<_> = records.iter().map(|record| &record.value).collect();
         let partitions: Vec<_> = records.iter().map(|record| record.partition).collect();
         let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
         let values: [Typed<'_>; 8] = [
             (&ids, Type::TEXT_ARRAY),
             (&types, Type::TEXT_ARRAY),
-            (&keys, Type::BYTEA_ARRAY),
+            (&keys, Type::TEXT_ARRAY),
             (&times, Type::INT8_ARRAY),
             (&headers, Type::JSONB_ARRAY),
             (&payloads, Type::BYTEA_ARRAY),
@@ -358,18 +456,10 @@ impl Session for Connection {
         let Handler::Sql { call, .. } = &self.consumer.handler else {
             return Err(Lost(anyhow::anyhow!("the handler http calls by itself")));
         };
-        // The last call left them immediate.
-        let savepoint = match self.has_called {
-            true => "SET CONSTRAINTS ALL DEFERRED; SAVEPOINT walpost",
-            false => "SAVEPOINT walpost",
-        };
-        self.has_called = true;
         let asked = join3(
-            self.client.batch_execute(savepoint),
+            self.client.batch_execute("SAVEPOINT walpost"),
             self.client.query_typed(call, &values),
-            // A deferred constraint would fail at the commit, which does not tell which event broke it.
-            self.client
-                .batch_execute("SET CONSTRAINTS ALL IMMEDIATE; RELEASE SAVEPOINT walpost"),
+            self.client.batch_execute(statements::CHECK_CONSTRAINTS),
         );
         let (saved, called, checked) = self.answer(2, asked).await?;
         saved?;
@@ -378,9 +468,20 @@ impl Session for Connection {
         let Some(error) = failed else {
             return Ok(Answer::Done);
         };
-        let Ok(answer) = answer(&error) else {
+        let Ok(mut answer) = function::answer(&error) else {
             return Err(error.into());
         };
+        if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
+            self.deadlocks.record();
+        }
+        // A data exception or an exceeded limit may have come before the function was called.
+        if let (Answer::Refused(fault), [record]) = (&mut answer, records)
+            && matches!(&fault.code[..2], "22" | "54")
+            && self.refuses_value(record).await?
+        {
+            let what = "the record's value cannot become the jsonb of (walpost.event).payload";
+            fault.text = format!("{what}: {}", fault.text);
+        }
         self.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
             .await?;
         Ok(answer)
@@ -393,27 +494,31 @@ impl Session for Connection {
             (&partition, Type::INT4),
             (&except, Type::INT8_ARRAY),
         ];
-        let Some(row) = self.query(statements::letter(), &values).await?.pop() else {
-            return Ok(None);
-        };
-        let headers: Value = row.try_get("headers")?;
-        let attempts: i32 = row.try_get("attempts")?;
-        Ok(Some(DeadLetter {
-            id: row.try_get("id")?,
-            attempts: attempts.unsigned_abs(),
-            record: Record {
-                partition,
-                offset: row.try_get("offset")?,
-                event_id: row.try_get("event_id")?,
-                event_type: row.try_get("event_type")?,
-                key: row.try_get("key")?,
-                at: row.try_get("at")?,
-                is_replay: false,
-                headers: headers_from_json(&headers).map_err(|e| Lost(anyhow::anyhow!(e)))?,
-                value: row.try_get("value")?,
-                fault: None,
-            },
-        }))
+        let row = self.query(statements::letter(), &values).await?.pop();
+        row.map(|row| self.dead_letter(&row)).transpose()
+    }
+
+    async fn followers(
+        &mut self,
+        letter: &DeadLetter,
+        most: usize,
+    ) -> Result<Vec<DeadLetter>, Lost> {
+        let most = most as i64;
+        let values: [Typed<'_>; 6] = [
+            (&self.consumer.name, Type::TEXT),
+            (&letter.record.partition, Type::INT4),
+            (&letter.record.key, Type::BYTEA),
+            (&letter.id, Type::INT8),
+            (&most, Type::INT8),
+            (&FOLLOWER_BYTES, Type::INT8),
+        ];
+        let rows = self.query(statements::followers(), &values).await?;
+        rows.iter().map(|row| self.dead_letter(row)).collect()
+    }
+
+    async fn resolve(&mut self, followers: &[DeadLetter]) -> Result<(), Lost> {
+        let ids: Vec<_> = followers.iter().map(|letter| letter.id).collect();
+        self.resolve_all(&ids).await
     }
 
     async fn end_letter(&mut self, id: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
@@ -483,11 +588,19 @@ impl Lookup for Connection {
         let there: HashSet<&str> = row.try_get::<_, Vec<&str>>(4)?.into_iter().collect();
         let there = |record: &&&Record| there.contains(record.event_id.as_str());
         let duplicates = records.iter().filter(there).map(|record| record.offset);
-        Ok(Some(Known {
+        let known = Known {
             duplicates: duplicates.collect(),
             ..known(row)?
-        }))
+        };
+        self.compare_keys(records, &known).await?;
+        Ok(Some(known))
     }
+}
+
+/// Column `key_hash` of the inbox.
+fn key_hash(record: &Record) -> Option<i32> {
+    let [a, b, c, d, ..] = openssl::sha::sha256(record.key.as_deref()?);
+    Some(i32::from_be_bytes([a, b, c, d]))
 }
 
 /// Event ids, and each key once.
@@ -508,21 +621,4 @@ fn known(row: &Row) -> Result<Known, Lost> {
         held: row.try_get::<_, Vec<Vec<u8>>>(3)?.into_iter().collect(),
         ..Known::default()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn locks_resources_and_missing_migrations_pass_and_other_errors_are_the_events() {
-        let passing =
-            "40001 40P01 55P03 57014 53100 53200 53300 25006 42P01 42703 42501 08006 57P03";
-        let permanent = "P0001 23505 23514 22P02 22P05 22012 40002 55000 25001 54000 XX000 AB123";
-        for (codes, expected) in [(passing, true), (permanent, false)] {
-            for code in codes.split(' ') {
-                assert_eq!(is_passing(&SqlState::from_code(code)), expected, "{code}");
-            }
-        }
-    }
 }

@@ -7,13 +7,14 @@ use std::{
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{consumer::Consumer, database::Connection};
+use super::{consumer::Consumer, database::Connection, deadlocks::Deadlocks};
 use crate::{error::Failure, postgres::conninfo::ConnInfo};
 
 pub struct Pool {
     info: ConnInfo,
     consumer: Arc<Consumer>,
     turns: Semaphore,
+    deadlocks: Arc<Deadlocks>,
     free: Mutex<Vec<Connection>>,
 }
 
@@ -29,6 +30,7 @@ impl Pool {
         Pool {
             info: info.calling_functions(),
             turns: Semaphore::new(consumer.workers),
+            deadlocks: Arc::default(),
             free: Mutex::default(),
             consumer,
         }
@@ -39,11 +41,17 @@ impl Pool {
     }
 
     pub async fn borrow(&self) -> Result<Borrowed<'_>, Failure> {
-        let turn = self.turns.acquire().await.expect("it is never closed");
+        // Waiting here, and not at the advisory lock, does not count for `statement_timeout`.
+        let is_alone = self.deadlocks.is_recent();
+        let permits = if is_alone { self.consumer.workers } else { 1 };
+        let turn = self.turns.acquire_many(permits as u32).await;
+        let turn = turn.expect("it is never closed");
         let free = self.free().pop().filter(Connection::is_free);
         let connection = match free {
             Some(connection) => connection,
-            None => Connection::open(&self.info, self.consumer.clone()).await?,
+            None => {
+                Connection::open(&self.info, self.consumer.clone(), self.deadlocks.clone()).await?
+            }
         };
         Ok(Borrowed {
             connection: Some(connection),

@@ -22,10 +22,13 @@ use super::{
     core::Record,
     group::{Context, Member},
 };
-use crate::core::dead_letter::model::Fault;
+use crate::core::{
+    dead_letter::model::Fault,
+    record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
+};
 
 /// An id must fit into an index entry, and a little more.
-const LONGEST_ID: usize = 1000;
+pub const LONGEST_ID: usize = 1000;
 
 /// PostgreSQL knows later times, and people don't: 9999-12-31, in milliseconds.
 const LAST_TIME: i64 = 253_402_300_799_999;
@@ -99,38 +102,116 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
             }
         }
     }
-    let value = |name: &str| {
-        let header = headers.iter().find(|(found, _)| found == name);
-        let value = header.and_then(|(_, value)| value.as_deref())?;
-        let text = std::str::from_utf8(value).ok()?;
-        (!text.is_empty() && !text.contains('\0')).then(|| text.to_owned())
-    };
-    let event_id = value(&consumer.event_id).filter(|id| id.len() <= LONGEST_ID);
-    let occurred_at = value("occurred_at").and_then(|text| text.parse::<Timestamp>().ok());
     let sent_at = message.timestamp().to_millis().filter(|at| *at >= 0);
     let now = || {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         now.map_or(0, |now| now.as_millis() as i64)
     };
-    let fault = event_id.is_none().then(|| Fault {
+    let record = Record {
+        partition,
+        offset,
+        key: message.key().map(<[u8]>::to_vec),
+        at: sent_at.unwrap_or_else(now),
+        headers,
+        value: message.payload().map(<[u8]>::to_vec),
+        ..Record::default()
+    };
+    read_headers(record, &consumer.event_id, &consumer.event_type)
+}
+
+/// Fills in id, type and time of a record's event. Without an id it is known by its place.
+fn read_headers(record: Record, id_header: &str, type_header: &str) -> Record {
+    let event_id = record.header(id_header).filter(|id| id.len() <= LONGEST_ID);
+    let place = || format!("{}/{}", record.partition, record.offset);
+    let occurred_at = record.header(OCCURRED_AT);
+    let occurred_at = occurred_at.and_then(|text| text.parse::<Timestamp>().ok());
+    let at = occurred_at.map_or(record.at, |at| at.as_millisecond());
+    Record {
+        event_id: event_id.map_or_else(place, str::to_owned),
+        event_type: record.header(type_header).map(str::to_owned),
+        at: at.clamp(0, LAST_TIME),
+        is_undated: record.header("walpost_time") == Some("unknown"),
+        is_replay: record.header(WALPOST_REPLAY).is_some(),
+        fault: event_id.is_none().then(|| no_event_id(id_header)),
+        ..record
+    }
+}
+
+/// Reads the record of a dead letter by today's configuration. Its id was brought up to date when
+/// the partition was taken over. Where today's headers are missing, id and type stay as they were.
+pub fn reread(record: Record, id_header: &str, type_header: &str) -> Record {
+    let lacks_id = is_place(&record) && record.header(id_header) != Some(&record.event_id);
+    let event_type = record.header(type_header).map(str::to_owned);
+    Record {
+        event_type: event_type.or(record.event_type),
+        fault: lacks_id.then(|| no_event_id(id_header)),
+        ..record
+    }
+}
+
+/// Whether the id is `PARTITION/OFFSET`. `--accept-gap` may have appended `@…`, and moved the dead
+/// letter to another partition.
+fn is_place(record: &Record) -> bool {
+    let place = record.event_id.split('@').next().unwrap_or_default();
+    place.split_once('/').is_some_and(|(partition, offset)| {
+        partition.parse::<u32>().is_ok() && offset.parse() == Ok(record.offset)
+    })
+}
+
+fn no_event_id(header: &str) -> Fault {
+    Fault {
         class: "event",
         code: "no_event_id".into(),
         text: format!(
-            "header {} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the header",
-            consumer.event_id
+            "header {header} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the header"
         ),
-    });
-    let at = occurred_at.map(|at| at.as_millisecond()).or(sent_at);
-    Record {
-        partition,
-        offset,
-        event_id: event_id.unwrap_or_else(|| format!("{partition}/{offset}")),
-        event_type: value(&consumer.event_type),
-        key: message.key().map(<[u8]>::to_vec),
-        at: at.unwrap_or_else(now).clamp(0, LAST_TIME),
-        is_replay: value("walpost_replay").as_deref() == Some("replay"),
-        headers,
-        value: message.payload().map(<[u8]>::to_vec),
-        fault,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(headers: &[(&str, &str)]) -> Record {
+        let header = |(name, value): &(&str, &str)| (name.to_string(), Some((*value).into()));
+        Record {
+            partition: 2,
+            offset: 7,
+            headers: headers.iter().map(header).collect(),
+            ..Record::default()
+        }
+    }
+
+    #[test]
+    fn the_last_of_two_headers_counts() {
+        let record = with(&[
+            ("id", "cause"),
+            ("type", "Placed"),
+            ("occurred_at", "1970-01-01T00:00:01Z"),
+            ("id", "own"),
+            ("type", "Paid"),
+            ("occurred_at", "1970-01-01T00:00:02Z"),
+        ]);
+        let record = read_headers(record, "id", "type");
+        let event = (&*record.event_id, record.event_type.as_deref(), record.at);
+        assert_eq!(event, ("own", Some("Paid"), 2000));
+    }
+
+    #[test]
+    fn a_dead_letter_is_never_applied_under_its_place() {
+        for (event_id, is_refused) in [
+            ("2/7", true),
+            ("5/7@1f", true),
+            ("2/8", false),
+            ("a", false),
+        ] {
+            let letter = Record {
+                event_id: event_id.into(),
+                ..with(&[("kind", "Paid")])
+            };
+            let letter = reread(letter, "id", "kind");
+            assert_eq!(letter.fault.is_some(), is_refused, "{event_id}");
+            assert_eq!(letter.event_type.as_deref(), Some("Paid"));
+        }
     }
 }

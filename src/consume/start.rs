@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use super::{
     consumer::{Consumer, Handler},
+    guard,
     progress::Progress,
 };
 use crate::{
@@ -123,7 +124,7 @@ fn is_missing(error: &tokio_postgres::Error) -> bool {
     code == Some(&SqlState::UNDEFINED_TABLE) || code == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
 }
 
-/// The schema is ours, and the function is one that can be called.
+/// The schema is ours, the guard has not stopped the consumer, and the function is one that can be called.
 pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<()> {
     let database = &info.database;
     let version = match client.query_typed(&schema::version(), &[]).await {
@@ -149,6 +150,7 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         )
         .into());
     }
+    guard::check(client, consumer).await?;
     let Handler::Sql { function, .. } = &consumer.handler else {
         return Ok(());
     };

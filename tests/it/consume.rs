@@ -1,7 +1,10 @@
 //! `walpost consume`: the effect of each event happens once, in order, whatever is killed.
 
 mod crashes;
+mod function;
 mod http;
+mod ids;
+mod pooler;
 mod reports;
 mod stops;
 
@@ -123,6 +126,22 @@ impl Shop {
     async fn sent(&self, event: &str, key: &str, payload: &str) {
         let topic = self.scene.topic("order");
         send(&self.producer, &topic, event, key, payload).await;
+    }
+
+    /// Any key and headers.
+    fn send_raw(&self, key: &[u8], headers: &[(&str, &str)]) {
+        let topic = self.scene.topic("order");
+        let headers = headers
+            .iter()
+            .fold(OwnedHeaders::new(), |all, (key, value)| {
+                let value = Some(*value);
+                all.insert(Header { key, value })
+            });
+        let record = FutureRecord::to(&topic).key(key).payload("{}");
+        let sent = self
+            .producer
+            .send(record.headers(headers), Duration::from_secs(60));
+        block_on(sent).expect("an acknowledgement");
     }
 
     /// To this partition, with its id as its key. Without a payload it is a tombstone.
@@ -627,12 +646,10 @@ fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every
     let warnings = run.log().matches("cannot clean up the inbox").count();
     assert!((1..3).contains(&warnings), "{}", run.log());
     send("0", 1, future);
-    // An operator's repeat is a duplicate: neither an effect nor a letter.
-    send("replayed", 1, Some(("walpost_replay", "replay")));
     send("1", 1, None);
     shop.send("2", "b", "{}");
     shop.wait_effects(&["0", "1", "2"]);
-    assert_eq!(shop.letters(), ["1 pending"]);
+    assert_eq!(shop.letters(), ["1 dead"]);
     let text = "SELECT error_code FROM walpost.consumer_dead_letter WHERE next_retry_at IS NULL";
     assert_eq!(shop.scene.sql.column(text), ["older_than_inbox"]);
     run.stop(0);

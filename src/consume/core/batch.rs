@@ -1,9 +1,9 @@
 //! What a transaction settles, and by which limits.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use super::{
-    decision::{Cause, Decision, Known, NewDeadLetter},
+    decision::{Cause, Decision, Known, NewDeadLetter, Wait},
     record::Record,
 };
 use crate::core::{
@@ -40,8 +40,11 @@ pub struct Done {
     pub applied: u64,
     pub duplicates: u64,
     pub held: u64,
-    /// Events that became letters other than held ones, and why. The guard counts them.
+    /// Events that became letters other than held ones, and why.
     pub failed: Vec<(String, Fault)>,
+    /// Ids of those of `failed` that were replayed and are older than the inbox. That is no sign of a
+    /// fault, so the guard does not count them.
+    pub old_replays: HashSet<String>,
 }
 
 /// What a transaction settles.
@@ -65,6 +68,9 @@ impl<'a> Batch<'a> {
                 match wait.fault() {
                     Some(fault) => self.done.failed.push((record.event_id.clone(), fault)),
                     None => self.done.held += 1,
+                }
+                if wait == Wait::OlderThanInbox && record.is_replay {
+                    self.done.old_replays.insert(record.event_id.clone());
                 }
                 known.hold(record);
                 self.letters.push(NewDeadLetter {

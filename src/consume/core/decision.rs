@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::record::Record;
-use crate::core::dead_letter::{model::Fault, rule};
+use crate::core::dead_letter::{model::Fault, rule, state::Status};
 
 /// What the database knows of some records, in one partition.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub struct Known {
 pub enum Decision {
     /// Its event is in the inbox.
     Duplicate,
-    /// The inbox has forgotten whether it had its event, but an operator repeats it, or it has a letter. It must leave no claim:
+    /// The inbox has forgotten whether it had its event, but that has a letter. It must leave no claim:
     /// without a key, the record that it repeats may still be to come in another partition.
     Repeated,
     /// It becomes a letter without a call.
@@ -46,7 +46,7 @@ pub enum Wait {
 impl Wait {
     /// What the letter reports. A held one has no fault of its own.
     pub fn fault(self) -> Option<Fault> {
-        let text = "the event occurred before the oldest one in walpost.inbox, so whether it was applied is not known: \
+        let text = "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
             replay it if it was not, else ignore it";
         (self == Wait::OlderThanInbox).then(|| Fault {
             class: "event",
@@ -71,6 +71,16 @@ pub struct NewDeadLetter<'a> {
     pub retry_after: Option<std::time::Duration>,
 }
 
+impl NewDeadLetter<'_> {
+    /// One that is not tried again by itself is dead at once, so that an alert finds it.
+    pub fn status(&self) -> Status {
+        if self.cause == Cause::Waits(Wait::Held) {
+            return rule::first_status(true);
+        }
+        rule::after_failure(self.retry_after).target()
+    }
+}
+
 impl Known {
     pub fn decide(&self, record: &Record) -> Decision {
         if self.duplicates.contains(&record.offset) {
@@ -81,9 +91,9 @@ impl Known {
             Some(_) => self.forgotten,
             None => self.forgotten_anywhere,
         };
-        if forgotten.is_some_and(|forgotten| record.at <= forgotten) {
+        if forgotten.is_some_and(|forgotten| record.is_undated || record.at <= forgotten) {
             // An event has one letter, ever.
-            return match record.is_replay || self.with_letter.contains(&record.event_id) {
+            return match self.with_letter.contains(&record.event_id) {
                 true => Decision::Repeated,
                 false => Decision::Keep(Wait::OlderThanInbox),
             };

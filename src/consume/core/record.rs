@@ -13,10 +13,22 @@ pub struct Record {
     pub key: Option<Vec<u8>>,
     /// When the event occurred, in milliseconds since 1970.
     pub at: i64,
-    /// An operator sends it again: it may be as old as it likes.
+    /// `at` is only when it was sent again: the event may be of any age.
+    pub is_undated: bool,
+    /// The publisher sends it from the table or from a dead letter, so it is expected to be old.
     pub is_replay: bool,
     pub headers: Vec<Header>,
     pub value: Option<Vec<u8>>,
     /// Why no handler can take it.
     pub fault: Option<Fault>,
+}
+
+impl Record {
+    /// Returns the text of a header. Of several with one name the last counts, as in Kafka's Java
+    /// client: a service may copy the headers of an event's cause and append its own.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let (_, value) = self.headers.iter().rfind(|(found, _)| found == name)?;
+        let text = std::str::from_utf8(value.as_deref()?).ok()?;
+        (!text.is_empty() && !text.contains('\0')).then_some(text)
+    }
 }

@@ -96,7 +96,8 @@ pub trait Session {
     /// may have got through.
     type Lost;
 
-    /// Waits for the transaction of the last owner, and leaves a token of ours.
+    /// Waits for the transaction of the last owner, and leaves a token of ours. The partition's open letters then have, and
+    /// claim, the event ids that today's configuration gives them.
     async fn take_over(&mut self, partition: i32) -> Result<Owned, Self::Lost>;
 
     /// Begins a transaction that locks the partition's row. `false`: the partition is not as its owner left it, and no
@@ -119,6 +120,17 @@ pub trait Session {
     /// Locks a letter of the partition that is due or was asked for, if it is the first open one of its key, and makes it
     /// `replaying`. Not one of `except`.
     async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Self::Lost>;
+
+    /// Locks up to `most` open letters that come next in the key of this one, in order. They end before the first that
+    /// waits for its time or an operator, or that is of another partition.
+    async fn followers(
+        &mut self,
+        letter: &DeadLetter,
+        most: usize,
+    ) -> Result<Vec<DeadLetter>, Self::Lost>;
+
+    /// Resolves followers. The end of the letter that they follow must come after this: it releases the next one.
+    async fn resolve(&mut self, followers: &[DeadLetter]) -> Result<(), Self::Lost>;
 
     /// What became of a letter, if it is still `replaying`.
     async fn end_letter(&mut self, id: i64, end: &DeadLetterEnd) -> Result<(), Self::Lost>;

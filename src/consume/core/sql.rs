@@ -56,6 +56,8 @@ pub struct Lane {
     after_letter: bool,
     letters: Turns,
     letter_backoff: Backoff,
+    /// Letters of its key that are called together with the next letter, at most. It grows while they succeed.
+    followers: usize,
 }
 
 impl Lane {
@@ -75,6 +77,7 @@ impl Lane {
             probe_from: 0,
             letters: Turns::default(),
             letter_backoff: backoff,
+            followers: 0,
         }
     }
 
@@ -105,7 +108,7 @@ impl Lane {
         self.queue.push_back(record);
     }
 
-    /// One transaction: a letter that is due, or the next records. With neither it looks whether the partition is still
+    /// One transaction: a letter that is due with those behind it, or the next records. With neither it looks whether the partition is still
     /// as it was left. If the future is dropped, so must be lane and transaction.
     pub async fn step<S: Session>(
         &mut self,
@@ -304,20 +307,39 @@ impl Lane {
         letter: DeadLetter,
         now: Instant,
     ) -> Result<Step, S::Lost> {
+        if let Some(fault) = letter.record.fault.clone() {
+            let end = DeadLetterEnd::Failed(fault, None);
+            return self.end(session, &letter, end, 0).await;
+        }
+        let mut followers = Vec::new();
+        if self.followers > 0 && letter.record.key.is_some() {
+            followers = session.followers(&letter, self.followers).await?;
+        }
+        let callable = followers.iter().take_while(|it| it.record.fault.is_none());
+        let followers = &followers[..callable.count()];
+        let records = [&letter].into_iter().chain(followers);
+        let records: Vec<_> = records.map(|it| &it.record).collect();
         let call = self.health.begin();
-        let mut done = Done::default();
-        let end = match session.call(&[&letter.record]).await? {
+        let fault = match session.call(&records).await? {
             Answer::Done => {
                 self.health.answers(call);
-                done.applied = 1;
-                DeadLetterEnd::Resolved
+                if !followers.is_empty() {
+                    session.resolve(followers).await?;
+                }
+                let most = self.settings.batch_rows - 1;
+                self.followers = self.followers.max(2 * records.len()).min(most);
+                let (end, applied) = (DeadLetterEnd::Resolved, records.len() as u64);
+                return self.end(session, &letter, end, applied).await;
+            }
+            // Any of them may be the cause: the first goes alone next.
+            _ if !followers.is_empty() => {
+                self.followers = 0;
+                session.rollback().await?;
+                return Ok(Step::Worked(Done::default()));
             }
             Answer::Refused(fault) => {
                 self.health.answers(call);
-                DeadLetterEnd::Failed(
-                    fault,
-                    self.settings.pause(letter.attempts + 1, &mut self.random),
-                )
+                fault
             }
             Answer::Passing(fault) => {
                 let before = self.letters.suspect(letter.id);
@@ -328,17 +350,30 @@ impl Lane {
                     session.rollback().await?;
                     return Ok(Step::Worked(Done::default()));
                 }
-                DeadLetterEnd::Failed(
-                    fault,
-                    self.settings.pause(letter.attempts + 1, &mut self.random),
-                )
+                fault
             }
         };
+        let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
+        let end = DeadLetterEnd::Failed(fault, pause);
+        self.end(session, &letter, end, 0).await
+    }
+
+    /// Commits what became of a letter.
+    async fn end<S: Session>(
+        &mut self,
+        session: &mut S,
+        letter: &DeadLetter,
+        end: DeadLetterEnd,
+        applied: u64,
+    ) -> Result<Step, S::Lost> {
         session.end_letter(letter.id, &end).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
         end.log(letter.id);
         self.letters.ends(letter.id);
         self.letter_backoff.reset();
-        Ok(Step::Worked(done))
+        Ok(Step::Worked(Done {
+            applied,
+            ..Done::default()
+        }))
     }
 }

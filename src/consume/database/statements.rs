@@ -3,7 +3,9 @@
 
 use crate::{
     core::dead_letter::{rule::first_status, state::Change},
-    postgres::letter_status::{OPEN, REPLAYING, SCHEDULED, allows, quoted, statement, target},
+    postgres::letter_status::{
+        MAY_RUN, OPEN, REPLAYING, SCHEDULED, allows, quoted, statement, target,
+    },
 };
 
 /// Partitions that were added to the topic later begin at their first record. There is no row if the consumer has no position at all.
@@ -20,6 +22,9 @@ pub const REFUSED: &str = "UPDATE walpost.consumer_position SET has_gap = true
 
 pub const LOCK: &str = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $3 FOR UPDATE";
 
+/// Waits for the transactions of the consumer's other processes that take turns, too.
+pub const TAKE_TURN: &str = "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('walpost.consume'), pg_catalog.hashtext($1))";
+
 /// One that has to wait for others of its key counts, too: [`letter`] leaves it.
 pub fn rest() -> &'static str {
     statement!(
@@ -30,11 +35,17 @@ pub fn rest() -> &'static str {
 }
 
 /// In the same order everywhere: events without a key may be claimed in several partitions at once.
-pub const CLAIM: &str = r#"INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at)
-    SELECT $1, e.id, $2, e."offset", pg_catalog.to_timestamp(e.at / 1000.0)
-    FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4), pg_catalog.unnest($5)) AS e (id, "offset", at)
+pub const CLAIM: &str = r#"INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at, key_hash)
+    SELECT $1, e.id, $2, e."offset", pg_catalog.to_timestamp(e.at / 1000.0), e.key_hash
+    FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4), pg_catalog.unnest($5), pg_catalog.unnest($6)) AS e (id, "offset", at, key_hash)
     ORDER BY e.id, e."offset"
     ON CONFLICT DO NOTHING RETURNING "offset""#;
+
+/// Records whose ids were claimed with another key, each with the place of that claim.
+pub const OTHER_KEY: &str = r#"SELECT e.id, e."offset", i.partition, i."offset"
+    FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4)) AS e (id, "offset", key_hash)
+      JOIN walpost.inbox i ON i.consumer = $1 AND i.event_id = e.id
+    WHERE i.key_hash <> e.key_hash ORDER BY 2"#;
 
 pub const UNCLAIM: &str = "DELETE FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($2)";
 
@@ -69,7 +80,7 @@ pub fn insert_letter() -> &'static str {
           (consumer, event_id, event_type, partition, "offset", key, headers, value, record_at, status, replaying_since, held_behind,
            error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at)
         SELECT $1, $2, $3, $4, $5, $6, $7, $8, pg_catalog.to_timestamp($9 / 1000.0),
-          CASE WHEN NOT $10 THEN {failed} WHEN first.id IS NULL THEN {released} ELSE {held} END, pg_catalog.clock_timestamp(),
+          CASE WHEN NOT $10 THEN $15 WHEN first.id IS NULL THEN {released} ELSE {held} END, pg_catalog.clock_timestamp(),
           CASE WHEN $10 THEN first.id END,
           $11, $12, $13, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END,
           pg_catalog.clock_timestamp() + $14 * interval '1 second'
@@ -77,16 +88,19 @@ pub fn insert_letter() -> &'static str {
           WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($6) AND key = $6
             AND {OPEN} ORDER BY id LIMIT 1 FOR SHARE) AS id) AS first
         ON CONFLICT (consumer, event_id) DO NOTHING"#,
-        failed = quoted(first_status(false)),
         released = target(Change::Release),
         held = quoted(first_status(true))
     )
 }
 
+/// What a call needs of letter `d`.
+const LETTER: &str = r#"d.id, d.attempts, d.event_id, d.event_type, d."offset", d.key, d.headers, d.value,
+    (extract(epoch FROM d.record_at) * 1000)::bigint AS at"#;
+
 /// A held one becomes `replaying` when the one before it is closed.
 pub fn letter() -> &'static str {
     statement!(
-        r#"UPDATE walpost.consumer_dead_letter SET status = {to},
+        "UPDATE walpost.consumer_dead_letter AS d SET status = {to},
           replaying_since = CASE WHEN {REPLAYING} THEN replaying_since ELSE pg_catalog.clock_timestamp() END
         WHERE id = (
           SELECT d.id FROM walpost.consumer_dead_letter d
@@ -96,8 +110,33 @@ pub fn letter() -> &'static str {
               WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
                 AND o.{OPEN} AND o.id < d.id)
           ORDER BY d.id LIMIT 1 FOR UPDATE SKIP LOCKED)
-        RETURNING id, attempts, event_id, event_type, "offset", key, headers, value, (extract(epoch FROM record_at) * 1000)::bigint AS at"#,
+        RETURNING {LETTER}",
         to = target(Change::Due)
+    )
+}
+
+/// Up to `$5` letters of key `$3` behind letter `$4`, with up to `$6` bytes.
+pub fn followers() -> &'static str {
+    statement!(
+        "SELECT {LETTER} FROM walpost.consumer_dead_letter d WHERE d.{MAY_RUN} AND d.id = ANY (ARRAY(
+          SELECT id FROM (
+            SELECT id, pg_catalog.bool_and({MAY_RUN} AND partition = $2) OVER so_far AS may_run, pg_catalog.sum(bytes) OVER so_far AS bytes
+            FROM (SELECT id, status, partition, coalesce(pg_catalog.octet_length(value), 0) + pg_catalog.pg_column_size(headers) AS bytes
+              FROM walpost.consumer_dead_letter
+              WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($3) AND key = $3 AND {OPEN} AND id > $4
+              ORDER BY id LIMIT $5) AS behind
+            WINDOW so_far AS (ORDER BY id)) AS summed
+          WHERE may_run AND bytes <= $6))
+        ORDER BY d.id FOR UPDATE"
+    )
+}
+
+/// Closes letters without the step to `replaying`, which no other session would see.
+pub fn resolve_all() -> &'static str {
+    statement!(
+        "UPDATE walpost.consumer_dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL
+        WHERE id = ANY ($1) AND {OPEN}",
+        to = target(Change::Resolve)
     )
 }
 
@@ -124,15 +163,48 @@ pub fn fail() -> &'static str {
     )
 }
 
+/// A page of the partition's open letters after id `$4`: their event ids, and the text of their last header `$3`.
+pub fn letter_ids() -> &'static str {
+    statement!(
+        "SELECT id, event_id, CASE WHEN pg_catalog.jsonb_typeof(header) = 'string' THEN header #>> '{{}}' END
+        FROM (SELECT id, event_id, headers FROM walpost.consumer_dead_letter
+            WHERE consumer = $1 AND partition = $2 AND {OPEN} AND id > $4 ORDER BY id LIMIT $5) AS page
+          LEFT JOIN LATERAL (SELECT pair -> 1 AS header FROM pg_catalog.jsonb_array_elements(headers) WITH ORDINALITY AS h (pair, n)
+            WHERE pair ->> 0 = $3 ORDER BY n DESC LIMIT 1) AS last ON true
+        ORDER BY id"
+    )
+}
+
+/// Moves letter `$1` and its claim to event id `$2`. Returns no row if that event is in the inbox or has a letter.
+pub const RENAME: &str = r#"WITH letter AS MATERIALIZED (
+      SELECT consumer, event_id, partition, "offset", record_at FROM walpost.consumer_dead_letter WHERE id = $1
+    ), claimed AS (
+      INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at)
+      SELECT l.consumer, $2, l.partition, l."offset", l.record_at FROM letter l
+      WHERE NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o WHERE o.consumer = l.consumer AND o.event_id = $2)
+      ON CONFLICT DO NOTHING RETURNING 1
+    ), unclaimed AS (
+      DELETE FROM walpost.inbox i USING letter l, claimed WHERE i.consumer = l.consumer AND i.event_id = l.event_id
+    )
+    UPDATE walpost.consumer_dead_letter SET event_id = $2 FROM claimed WHERE id = $1 RETURNING id"#;
+
 pub const MOVE: &str = "UPDATE walpost.consumer_position SET next_offset = $3, token = $4, updated_at = pg_catalog.clock_timestamp()
     WHERE consumer = $1 AND partition = $2";
 
 /// Calls `function` for each record, in order.
 pub fn call(function: &str) -> String {
     format!(
-        r#"SELECT {function}(ROW(e.id, e.type, pg_catalog.convert_from(e.key, 'UTF8'), pg_catalog.to_timestamp(e.at / 1000.0), e.headers,
+        r#"SELECT {function}(ROW(e.id, e.type, e.key, pg_catalog.to_timestamp(e.at / 1000.0), e.headers,
       pg_catalog.convert_from(e.value, 'UTF8')::pg_catalog.jsonb, e.partition, e."offset")::walpost.event)
     FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4), pg_catalog.unnest($5),
       pg_catalog.unnest($6), pg_catalog.unnest($7), pg_catalog.unnest($8)) AS e (id, type, key, at, headers, value, partition, "offset")"#
     )
 }
+
+/// What [`call`] does to a value.
+pub const PAYLOAD: &str = "SELECT pg_catalog.convert_from($1, 'UTF8')::pg_catalog.jsonb IS NULL";
+
+/// A deferred constraint would fail at the commit, which does not tell which event broke it. The check is rolled back: only
+/// that gives each constraint its own mode again for the next event.
+pub const CHECK_CONSTRAINTS: &str = "SAVEPOINT walpost_check; SET CONSTRAINTS ALL IMMEDIATE;
+    ROLLBACK TO SAVEPOINT walpost_check; RELEASE SAVEPOINT walpost";

@@ -33,6 +33,8 @@ pub struct Transaction {
     letters: Vec<(usize, world::DeadLetter)>,
     /// A letter that is locked.
     letter: Option<usize>,
+    /// Locked ones behind it.
+    followers: Vec<usize>,
     ended: Vec<(usize, DeadLetterEnd)>,
     effects: Vec<usize>,
     next: Option<(i64, i64)>,
@@ -70,7 +72,9 @@ impl World {
     }
 
     pub fn is_letter_locked(&self, event: usize) -> bool {
-        self.open.values().any(|open| open.letter == Some(event))
+        let locks =
+            |open: &Transaction| open.letter == Some(event) || open.followers.contains(&event);
+        self.open.values().any(locks)
     }
 
     /// The connection is gone. A commit that the server has gets through, or doesn't.
@@ -500,6 +504,46 @@ impl Session for Connection {
         .await
     }
 
+    async fn followers(
+        &mut self,
+        letter: &DeadLetter,
+        most: usize,
+    ) -> Result<Vec<DeadLetter>, Lost> {
+        let (id, first) = (self.id, letter.id as usize);
+        self.statement(|world| {
+            let head = &world.disk.letters[&first];
+            let mut behind: Vec<_> = world.disk.letters.iter().collect();
+            behind.retain(|(event, it)| {
+                let is_of_key = world.events[**event].key == world.events[first].key;
+                is_of_key && it.status.is_open() && it.number > head.number
+            });
+            behind.sort_by_key(|(_, it)| it.number);
+            let may_follow =
+                |it: &world::DeadLetter| rule::may_run(it.status) && it.part == head.part;
+            if !world.has(Rule::FollowInOrder) {
+                behind.retain(|(_, it)| may_follow(it));
+            }
+            let behind = behind.into_iter().take_while(|(_, it)| may_follow(it));
+            let followers = behind.take(most).map(|(event, it)| DeadLetter {
+                id: *event as i64,
+                attempts: it.attempts,
+                record: world.record(it.part, it.offset, *event, false),
+            });
+            let followers: Vec<_> = followers.collect();
+            let open = world.open.get_mut(&id).expect("a transaction");
+            open.followers = followers.iter().map(|it| it.id as usize).collect();
+            Some(followers)
+        })
+        .await
+    }
+
+    async fn resolve(&mut self, followers: &[DeadLetter]) -> Result<(), Lost> {
+        for letter in followers {
+            self.end_letter(letter.id, &DeadLetterEnd::Resolved).await?;
+        }
+        Ok(())
+    }
+
     async fn end_letter(&mut self, letter: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
         let id = self.id;
         self.statement(|world| {
@@ -595,7 +639,10 @@ impl World {
         if is_old && it.key.is_some() && self.applied.contains(&(part, letter.record.offset)) {
             self.fail("a record that was read again was taken for an old one");
         }
-        let status = rule::first_status(letter.cause == Cause::Waits(Wait::Held));
+        let status = letter.status();
+        if status == Status::Pending && letter.retry_after.is_none() {
+            self.fail("a letter is pending without a retry");
+        }
         let row = world::DeadLetter {
             number: 0,
             part,

@@ -78,7 +78,8 @@ fn often(rule: Option<Rule>) -> &'static [Fault] {
         Some(Rule::MovedKeys | Rule::MovedBetweenOld) => {
             &[Fault::Grow, Fault::CleanUp, Fault::Repeat]
         }
-        Some(Rule::BoundAfterClaim) => &[Fault::CleanUp, Fault::Repeat],
+        Some(Rule::FollowInOrder) => &[Fault::CleanUp, Fault::ReleaseLate],
+        Some(Rule::BoundAfterClaim | Rule::UndatedIsOld) => &[Fault::CleanUp, Fault::Repeat],
         _ => &[],
     }
 }
@@ -399,7 +400,7 @@ pub fn run(seed: u64, without: Option<Rule>, with_trace: bool) -> Result<(), Str
     }
     let is_http = match without {
         Some(Rule::LookWithToken | Rule::KeepAbovePosition | Rule::WriteFirst) => true,
-        Some(Rule::BoundAfterClaim | Rule::Recheck) => false,
+        Some(Rule::BoundAfterClaim | Rule::Recheck | Rule::FollowInOrder) => false,
         _ => world.dice.one_in(2),
     };
     world.http = is_http.then(|| Application {

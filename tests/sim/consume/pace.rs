@@ -147,6 +147,15 @@ impl Session for Bench {
         }))
     }
 
+    /// Each record has a key of its own.
+    async fn followers(&mut self, _: &DeadLetter, _: usize) -> Result<Vec<DeadLetter>, ()> {
+        Ok(Vec::new())
+    }
+
+    async fn resolve(&mut self, _: &[DeadLetter]) -> Result<(), ()> {
+        unreachable!("there are no followers")
+    }
+
     async fn end_letter(&mut self, id: i64, _: &DeadLetterEnd) -> Result<(), ()> {
         self.due.retain(|due| *due != id);
         Ok(())

@@ -179,12 +179,14 @@ impl World {
 
     pub fn record(&self, part: usize, offset: i64, event: usize, is_replay: bool) -> Record {
         let Event { key, at, .. } = self.events[event];
+        let is_undated = is_replay && self.is_undated;
         Record {
             partition: part as i32,
             offset,
             event_id: event.to_string(),
             key: key.map(|key| key.as_bytes().to_vec()),
-            at,
+            at: if is_undated { at.max(self.now) } else { at },
+            is_undated: is_undated && self.has(Rule::UndatedIsOld),
             is_replay,
             ..Record::default()
         }

@@ -6,11 +6,12 @@ use super::world::{Status, World};
 
 impl World {
     pub fn is_settled(&self, part: usize, offset: i64) -> bool {
-        let event = self.log[part][offset as usize].0;
+        let (event, is_replay) = self.log[part][offset as usize];
         let disk = &self.disk;
         if disk.inbox.contains_key(&event)
             || disk.letters.contains_key(&event)
-            || self.skipped.contains(&event)
+            // An operator replays an event that was lost in order to get it back.
+            || self.skipped.contains(&event) && !is_replay
             || self.effects().contains(&event)
         {
             return true;

@@ -44,6 +44,8 @@ rules! {
     Recheck
     ResolveWithEffect
     OlderThanInbox
+    UndatedIsOld
+    FollowInOrder
     ForgetAtOnce
     KeepUntilItOccurs
     BoundAfterClaim
@@ -119,6 +121,8 @@ pub struct World {
     pub events: Vec<Event>,
     /// Not published yet: their dead letters at the publisher are released later.
     pub late: VecDeque<usize>,
+    /// The table has no time column, so a replayed record has the time of sending.
+    pub is_undated: bool,
     /// One in so many events has a fault of its own.
     pub health: usize,
     pub most: usize,
@@ -173,6 +177,7 @@ impl World {
             copied: vec![0; parts],
             events: Vec::new(),
             late: VecDeque::new(),
+            is_undated: dice.one_in(3),
             health: dice.pick(&[2, 4, 9, 21]),
             most: dice.pick(&[3, 6, 12, 24]),
             disk: {

@@ -1,0 +1,100 @@
+//! `dead_letters.guard` of a consumer. Its stop is stored, or a supervisor's restarts would turn
+//! the whole topic into dead letters. The newest dead letter carries it, so the operator's replay
+//! or ignore, which follows the repair anyway, also lifts the stop.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use tokio::time::timeout;
+use tokio_postgres::{Client, types::Type};
+use tracing::warn;
+
+use super::{consumer::Consumer, core::Done, start::connect};
+use crate::{
+    core::dead_letter::circuit_breaker::Guard,
+    error::{Exit, Stop},
+    postgres::{
+        conninfo::ConnInfo,
+        letter_status::{OPEN, statement},
+        setup::explain,
+    },
+    stop,
+};
+
+/// How long a process that ends tries to store why.
+const STORE_WITHIN: Duration = Duration::from_secs(15);
+
+/// Too many events failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Tripped(String);
+
+/// Logs and counts the events that became dead letters. Too many end the process.
+pub fn count(guard: &mut Guard, done: &Done) -> Result<(), Stop> {
+    for (event, fault) in &done.failed {
+        let (code, text) = (&fault.code, &fault.text);
+        warn!(event_id = event, code, "event became a dead letter: {text}");
+        let what = || format!("event {event}: {text} ({code})");
+        if !done.old_replays.contains(event) && guard.fails(Instant::now(), what) {
+            return Err(Stop::new(Exit::Policy, Tripped(guard.text())));
+        }
+    }
+    Ok(())
+}
+
+/// Stores a stop that came from [`count`], and adds the way on to it. Returns any other as it is.
+pub async fn persist(stop: Stop, info: &ConnInfo, consumer: &Consumer) -> Stop {
+    let Some(Tripped(reason)) = stop.cause.downcast_ref() else {
+        return stop;
+    };
+    let stored = timeout(STORE_WITHIN, store(reason, info, consumer)).await;
+    match stored.context("PostgreSQL does not answer").flatten() {
+        Ok(Some(letter)) => halted(consumer, letter, reason),
+        // An operator has acted on all of them already.
+        Ok(None) => stop,
+        Err(error) => {
+            warn!("cannot store the stop, so the next start goes on: {error:#}");
+            stop
+        }
+    }
+}
+
+/// Returns the id of the dead letter that carries it.
+async fn store(reason: &str, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Option<i64>> {
+    let text = statement!(
+        "UPDATE walpost.consumer_dead_letter SET halt_reason = $2
+        WHERE id = (SELECT pg_catalog.max(id) FROM walpost.consumer_dead_letter
+          WHERE consumer = $1 AND {OPEN} AND error_code IS NOT NULL AND acted_at IS NULL)
+        RETURNING id"
+    );
+    let values = [
+        (&consumer.name as _, Type::TEXT),
+        (&reason as _, Type::TEXT),
+    ];
+    let client = connect(info, consumer).await?;
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+}
+
+/// Fails while the consumer is stopped.
+pub async fn check(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let text = statement!(
+        "SELECT id, halt_reason FROM walpost.consumer_dead_letter
+        WHERE consumer = $1 AND {OPEN} AND halt_reason IS NOT NULL AND acted_at IS NULL ORDER BY id LIMIT 1"
+    );
+    let values = [(&consumer.name as _, Type::TEXT)];
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
+    match rows.first() {
+        Some(row) => Err(halted(consumer, row.try_get(0)?, row.try_get(1)?).into()),
+        None => Ok(()),
+    }
+}
+
+fn halted(consumer: &Consumer, letter: i64, reason: &str) -> Stop {
+    let name = &consumer.name;
+    stop!(
+        Exit::Policy,
+        "{reason}. Consumer {name} stays stopped until dead letter {letter} is replayed or ignored: repair the cause, \
+        run `walpost dead-letters --consumer {name} replay --all`, and start it again"
+    )
+}

@@ -1,0 +1,132 @@
+//! What the function of a handler gets, and what its errors do to other events.
+
+use futures_util::future::join_all;
+
+use super::{FUNCTION, Shop};
+use crate::harness::{block_on, until};
+
+impl Shop {
+    /// Replaces the function by one that runs `body`, and then writes the event down.
+    fn handle_with(&self, body: &str) {
+        self.scene.sql.run(&format!(
+            "CREATE OR REPLACE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+              {body} INSERT INTO effect (event, key) VALUES ((e).id, (e).key);
+            END $$"
+        ));
+    }
+}
+
+#[test]
+fn a_binary_key_is_applied_and_a_bad_event_changes_no_constraint_on_every_version() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    sql.run(
+        "CREATE TABLE taken (n integer UNIQUE DEFERRABLE INITIALLY IMMEDIATE);
+        CREATE TABLE article (id text PRIMARY KEY);
+        CREATE TABLE line (article text REFERENCES article DEFERRABLE INITIALLY DEFERRED);
+        GRANT ALL ON taken, article, line TO PUBLIC",
+    );
+    shop.handle_with(
+        "BEGIN INSERT INTO taken VALUES (1); EXCEPTION WHEN unique_violation THEN NULL; END;
+        INSERT INTO line VALUES ((e).id); INSERT INTO article VALUES ((e).id);
+        PERFORM ((e).payload->>'n')::integer;",
+    );
+    shop.send("1", "a", "{}");
+    shop.send("value", "b", "no JSON");
+    shop.send("own", "c", r#"{"n": "x"}"#);
+    shop.send_raw(&42_i64.to_be_bytes(), &[("event_id", "2")]);
+    shop.send("3", "d", "{}");
+    let mut run = shop.consume();
+    shop.wait_effects(&["1", "2", "3"]);
+    let key = "SELECT encode(key::bytea, 'hex') FROM effect WHERE event = '2'";
+    assert_eq!(sql.column(key), ["000000000000002a"]);
+    let letters =
+        "SELECT concat_ws(' ', event_id, error_code, error_text LIKE 'the record''s value %')
+        FROM walpost.consumer_dead_letter ORDER BY id";
+    assert_eq!(sql.column(letters), ["value 22P02 t", "own 22P02 f"]);
+    run.stop(0);
+}
+
+#[test]
+fn partitions_take_turns_after_a_deadlock() {
+    let shop = Shop::new(2);
+    let sql = &shop.scene.sql;
+    // The first call reports a deadlock. Later calls find the lock taken if they run side by side.
+    sql.run("CREATE SEQUENCE calls; GRANT USAGE ON calls TO PUBLIC");
+    shop.handle_with(
+        "IF (e).id = 'first' THEN
+          IF nextval('calls') = 1 THEN RAISE deadlock_detected; END IF;
+        ELSIF pg_try_advisory_xact_lock(1) THEN PERFORM pg_sleep(0.5);
+        ELSE RAISE 'side by side';
+        END IF;",
+    );
+    shop.send_to(0, "first", Some("{}"));
+    let mut run = shop.consume();
+    run.wait_says("partitions take turns", 60);
+    shop.wait_effects(&["first"]);
+    shop.send_to(0, "a", Some("{}"));
+    shop.send_to(1, "b", Some("{}"));
+    until("both are settled", 60, || {
+        (shop.effects().len() + shop.letters().len() == 3).then_some(())
+    });
+    assert!(shop.letters().is_empty(), "{:?}", shop.letters());
+    run.stop(0);
+}
+
+#[test]
+fn held_events_follow_in_batches_up_to_one_that_fails_on_every_version() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    sql.run("ALTER TABLE effect ADD writer xid8 DEFAULT pg_current_xact_id()");
+    let events: Vec<_> = (0..120).map(|number| number.to_string()).collect();
+    let payload = |id: &str| match id {
+        "0" | "100" => r#"{"fails": "P0001"}"#,
+        _ => "{}",
+    };
+    block_on(join_all(
+        events.iter().map(|id| shop.sent(id, "a", payload(id))),
+    ));
+    let mut run = shop.consume();
+    until("all are dead letters", 60, || {
+        (shop.letters().len() == events.len()).then_some(())
+    });
+    sql.run("SELECT walpost.consumer_ignore(1, 'bad')");
+    until("the second bad one has failed", 60, || {
+        (shop.letters()[100] == "100 pending").then_some(())
+    });
+    assert_eq!(shop.effects(), events[1..100]);
+    assert_eq!(shop.letters()[101], "101 held");
+    let transactions = sql.number("SELECT count(DISTINCT writer) FROM effect");
+    assert!(transactions < 20, "{transactions} transactions");
+    run.stop(0);
+}
+
+#[test]
+fn the_guard_keeps_it_stopped_until_an_operator_acts() {
+    let guard = "[dead_letters.guard]\ncount = 1\nwithin = \"1h\"";
+    let shop = Shop::with(1, &format!("{FUNCTION}\n{guard}"));
+    shop.send("1", "a", r#"{"fails": "P0001"}"#);
+    shop.send("2", "b", r#"{"fails": "P0001"}"#);
+    let words = ["dead_letters.guard", "until dead letter 2 is replayed"];
+    shop.walpost.command(&["consume"]).expect(5, &words);
+    shop.send("3", "c", "{}");
+    shop.walpost.command(&["consume"]).expect(5, &words);
+    shop.walpost
+        .command(&["check"])
+        .expect(3, &["stays stopped"]);
+    assert!(shop.effects().is_empty());
+    shop.scene.sql.run("INSERT INTO mended VALUES ('1'), ('2')");
+    let replay = [
+        "dead-letters",
+        "--consumer",
+        &shop.scene.tag,
+        "replay",
+        "--all",
+    ];
+    shop.walpost.command(&replay).expect(0, &["replaying"]);
+    let mut run = shop.consume();
+    until("all are applied", 60, || {
+        (shop.effects().len() == 3).then_some(())
+    });
+    run.stop(0);
+}

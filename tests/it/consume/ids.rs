@@ -1,0 +1,64 @@
+//! Which records are repeats, and under which id a dead letter is applied.
+
+use super::{FUNCTION, Shop};
+
+#[test]
+fn dead_letters_get_the_ids_of_the_corrected_configuration_on_every_version() {
+    let mut shop = Shop::new(1);
+    for id in ["1", "2", "2"] {
+        shop.send_raw(b"a", &[("id", id)]);
+    }
+    shop.send("3", "a", "{}");
+    let mut run = shop.consume();
+    shop.wait_letters(&["0/0 dead", "0/1 dead", "0/2 dead", "3 held"]);
+    let tag = shop.scene.tag.clone();
+    let first = ["dead-letters", "--consumer", &tag, "replay", "1"];
+    let refused = shop.walpost.command(&first);
+    refused.expect(1, &["consumer.event_id names the header"]);
+    run.stop(0);
+
+    shop.walpost.outbox(format!(
+        "[[consumer]]\nname = \"{tag}\"\ntopic = \"{}\"\nfrom = \"earliest\"\n{FUNCTION}\nevent_id = \"id\"\n",
+        shop.scene.topic("order")
+    ));
+    shop.send_raw(b"a", &[("id", "1")]);
+    shop.send_raw(b"b", &[("id", "4")]);
+    let mut run = shop.consume();
+    shop.wait_effects(&["4"]);
+    shop.wait_letters(&["1 dead", "2 dead", "0/2 resolved", "3 held"]);
+    let replay = ["dead-letters", "--consumer", &tag, "replay", "--all"];
+    shop.walpost.command(&replay).expect(0, &["applied"]);
+    shop.wait_effects(&["4", "1", "2", "3"]);
+    run.stop(0);
+}
+
+#[test]
+fn replayed_events_that_the_inbox_may_have_forgotten_are_kept_and_do_not_count_for_the_guard() {
+    let guard = "[dead_letters.guard]\ncount = 1\nwithin = \"1h\"";
+    let shop = Shop::with(1, &format!("{FUNCTION}\n{guard}"));
+    shop.send("first", "a", "{}");
+    let mut run = shop.consume();
+    shop.wait_effects(&["first"]);
+    let forget = "UPDATE walpost.consumer_position SET forgotten = now() - interval '1 day'";
+    shop.scene.sql.run(forget);
+    let undated = ("walpost_time", "unknown");
+    for (id, key, more) in [
+        ("first", "a", undated),
+        ("old", "b", ("occurred_at", "2020-01-01T00:00:00Z")),
+        ("undated", "c", undated),
+        ("young", "d", ("event_type", "OrderPlaced")),
+    ] {
+        let headers = [("event_id", id), ("walpost_replay", "replay"), more];
+        shop.send_raw(key.as_bytes(), &headers);
+    }
+    shop.wait_effects(&["first", "young"]);
+    assert_eq!(shop.letters(), ["old dead", "undated dead"]);
+    assert!(!run.says("another key"), "{}", run.log());
+
+    shop.send("first", "another", "{}");
+    run.wait_says(
+        "record 0/5 has the event id of record 0/0, but another key",
+        60,
+    );
+    run.stop(0);
+}
