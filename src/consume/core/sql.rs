@@ -217,7 +217,7 @@ impl Lane {
                 Answer::Passing(_) if doubted.is_some() => continue,
                 Answer::Passing(fault) => {
                     let before = self.suspects.get(&record.offset);
-                    let suspect = self.health.fails(before, now(), limit);
+                    let suspect = self.health.record_fails(before, &fault, now(), limit);
                     self.suspects.insert(record.offset, suspect);
                     if !suspect.is_blamed() {
                         if index > 0 {
@@ -292,7 +292,11 @@ impl Lane {
         }
         let token = session.commit(&owned, &batch.letters).await?;
         self.owned = Owned { token, ..owned };
-        self.suspects.retain(|offset, _| *offset >= position);
+        for (_, suspect) in self.suspects.extract_if(|offset, _| *offset < position) {
+            if !suspect.is_blamed() {
+                self.health.recovers(&suspect);
+            }
+        }
         self.backoff.reset();
         self.cut = None;
         if !batch.done.failed.is_empty() || self.singly_to.is_some_and(|to| to < position) {
@@ -323,6 +327,9 @@ impl Lane {
         let fault = match session.call(&records).await? {
             Answer::Done => {
                 self.health.answers(call);
+                if let Some(suspect) = self.letters.suspect(letter.id) {
+                    self.health.recovers(suspect);
+                }
                 if !followers.is_empty() {
                     session.resolve(followers).await?;
                 }

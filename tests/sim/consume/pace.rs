@@ -49,6 +49,9 @@ fn record(offset: i64) -> Record {
 struct Bench {
     clock: Rc<Cell<Instant>>,
     fails_below: i64,
+    /// The function fails with this SQLSTATE, and passes over events at odd offsets.
+    lacks: Option<&'static str>,
+    calls: usize,
     due: Vec<i64>,
     new_letters: Vec<i64>,
 }
@@ -58,6 +61,8 @@ impl Bench {
         Bench {
             clock: Rc::new(Cell::new(Instant::now())),
             fails_below,
+            lacks: None,
+            calls: 0,
             due: due.to_vec(),
             new_letters: Vec::new(),
         }
@@ -83,7 +88,11 @@ impl Bench {
         let end = clock.get() + Duration::from_secs(seconds);
         while clock.get() < end {
             let step = lane.step(self, || clock.get());
-            step.now_or_never().unwrap().unwrap();
+            if let sql::Step::Wait(pause, _) = step.now_or_never().unwrap().unwrap()
+                && self.lacks.is_some()
+            {
+                self.pass(pause);
+            }
             self.pass(TICK);
         }
     }
@@ -131,6 +140,16 @@ impl Session for Bench {
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, ()> {
+        self.calls += 1;
+        if let Some(code) = self.lacks
+            && records.iter().any(|record| record.offset % 2 == 0)
+        {
+            return Ok(Answer::Passing(Fault {
+                class: "event",
+                code: code.into(),
+                text: String::new(),
+            }));
+        }
         let answer = self.answer(records[0]);
         if answer != Answer::Done {
             self.pass(TIMEOUT + TICK);
@@ -187,6 +206,22 @@ fn slow_events_become_letters_long_before_the_limit() {
         bench.run_sql(&mut lane, 900);
         assert_eq!(bench.new_letters, Vec::from_iter(0..slow));
         assert_eq!(lane.position(), 5);
+    }
+}
+
+#[test]
+fn the_same_error_of_several_events_is_an_outage_although_others_succeed() {
+    for (code, letters) in [("42P01", 1), ("55P03", 3)] {
+        let mut bench = Bench::new(0, &[]);
+        bench.lacks = Some(code);
+        let mut lane = sql::Lane::new(OWNED, settings(), 0);
+        (0..200).for_each(|offset| lane.push(record(offset)));
+        bench.run_sql(&mut lane, 1800);
+        assert_eq!(bench.new_letters.len(), letters, "{code}");
+        assert!(bench.calls < 1800, "{code}: {} calls", bench.calls);
+        bench.lacks = None;
+        bench.run_sql(&mut lane, 15);
+        assert_eq!((lane.position(), bench.new_letters.len()), (200, letters));
     }
 }
 
