@@ -149,6 +149,12 @@ impl Mapper {
             Some(_) => time(shape.timestamp, "timestamp_column")?,
             None => occurred_at,
         };
+        // A consumer would take the time of reading for the event's, and a late repeat for a new event.
+        let is_repeat = matches!(origin, Origin::Table(Reread::Replay | Reread::Resend));
+        if is_repeat && timestamp.is_none_or(|at| at.as_millisecond() <= 0) {
+            let unknown = |to: &mut Vec<u8>| to.extend(b"unknown");
+            self.headers.insert_built_in("walpost_time", unknown);
+        }
         let timestamp = millis(timestamp, committed_at);
         let key = key(row, &mut self.key)?;
         let payload = payload(&mut self.payload, &mut self.pruner)?;

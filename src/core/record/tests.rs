@@ -207,6 +207,22 @@ fn a_row_of_the_table_tells_why_it_was_read_instead_of_a_position() {
 }
 
 #[test]
+fn a_repeated_row_without_a_time_says_so() {
+    let config = "columns = { occurred_at = false }";
+    for (config, origin, expected) in [
+        (config, Origin::Table(Reread::Replay), true),
+        (config, Origin::Table(Reread::Resend), true),
+        (config, Origin::Table(Reread::Recover), false),
+        (config, Origin::Stream, false),
+        ("", Origin::Table(Reread::Replay), false),
+    ] {
+        let told = told(config, &row(&[]), origin).unwrap();
+        let says = told.headers.contains(&pair("walpost_time", "unknown"));
+        assert_eq!(says, expected, "{config} {origin:?}");
+    }
+}
+
+#[test]
 fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_headers() {
     let names = |record: &Record<'_>| {
         let names = record.headers.iter().map(|(name, _)| name.to_vec());
