@@ -10,6 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_postgres::NoTls;
 use walpost::{
     config::Postgres,
@@ -261,6 +262,7 @@ async fn connections() {
     ways_to_log_in(&server).await;
     hosts(&server).await;
     sessions_are_pinned(&server).await;
+    the_stream_is_pinned_behind_a_proxy_that_forwards_only_options(&server).await;
     refusals(&server).await;
     servers_that_do_not_answer(&server).await;
 }
@@ -535,6 +537,60 @@ async fn hosts(server: &Server) {
     server
         .sql("ALTER ROLE walpost RESET default_transaction_read_only")
         .await;
+}
+
+/// Forwards one connection with the start-up parameters that Neon's proxy forwards.
+async fn forward_filtered(listener: tokio::net::TcpListener, port: u16) {
+    const FORWARDED: [&str; 5] = [
+        "user",
+        "database",
+        "application_name",
+        "replication",
+        "options",
+    ];
+    let (mut client, _) = listener.accept().await.unwrap();
+    let mut packet = vec![0; client.read_u32().await.unwrap() as usize - 4];
+    client.read_exact(&mut packet).await.unwrap();
+    let (version, parameters) = packet.split_at(4);
+    let words: Vec<_> = str::from_utf8(parameters)
+        .unwrap()
+        .split_inclusive('\0')
+        .collect();
+    let kept = words
+        .chunks(2)
+        .filter(|pair| FORWARDED.contains(&pair[0].trim_end_matches('\0')));
+    let kept: String = kept.flatten().copied().collect();
+    let packet = [version, kept.as_bytes(), &[0]].concat();
+    let mut server = tokio::net::TcpStream::connect(("127.0.0.1", port))
+        .await
+        .unwrap();
+    server.write_u32(packet.len() as u32 + 4).await.unwrap();
+    server.write_all(&packet).await.unwrap();
+    // The client may end with a reset.
+    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+}
+
+async fn the_stream_is_pinned_behind_a_proxy_that_forwards_only_options(server: &Server) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let query = format!(
+        "sslmode=disable&port={}",
+        listener.local_addr().unwrap().port()
+    );
+    tokio::spawn(forward_filtered(listener, server.port));
+    let info = server.resolve(&server.url("walpost", &query)).unwrap();
+    let mut replication = replication::connect(&info, "walpost:slot").await.unwrap();
+    for (name, value) in [
+        ("client_encoding", "UTF8"),
+        ("TimeZone", "UTC"),
+        ("extra_float_digits", "3"),
+        ("search_path", "pg_catalog"),
+    ] {
+        let rows = replication
+            .simple_query(&format!("SHOW {name}"))
+            .await
+            .unwrap();
+        assert_eq!(rows[0][0].as_deref(), Some(value), "{name}");
+    }
 }
 
 async fn sessions_are_pinned(server: &Server) {
