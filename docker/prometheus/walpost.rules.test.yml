@@ -21,6 +21,43 @@ tests:
               description: "If it is the only process of its slot, no event reaches Kafka, and PostgreSQL keeps WAL until it runs again."
               command: walpost status
               runbook: docs/operations.md#start-and-stop
+  - name: WalpostAbsent
+    interval: 1m
+    input_series:
+      - series: 'up{job="walpost-gone",instance="a:9464"}'
+        values: 1x5 stale
+      - series: 'up{job="walpost-fine",instance="b:9464"}'
+        values: 1x5 stale
+      - series: 'up{job="walpost-fine",instance="c:9464"}'
+        values: 1x20
+    alert_rule_test:
+      - alertname: WalpostAbsent
+        eval_time: 5m
+        exp_alerts: []
+      - alertname: WalpostAbsent
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: walpost-gone, severity: critical}
+            exp_annotations:
+              summary: "Prometheus has no target of walpost-gone"
+              description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
+              command: walpost status
+              runbook: docs/operations.md#start-and-stop
+  - name: WalpostAbsent without any job
+    interval: 1m
+    input_series:
+      - series: 'up{job="other",instance="a:9100"}'
+        values: 1x10
+    alert_rule_test:
+      - alertname: WalpostAbsent
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "Prometheus has no target of walpost"
+              description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
+              command: walpost status
+              runbook: docs/operations.md#start-and-stop
   - name: WalpostNoPublisher
     interval: 1m
     input_series:
@@ -267,14 +304,14 @@ tests:
         values: 0+60x3000
     alert_rule_test:
       - alertname: WalpostCleanupStale
-        eval_time: 2880m
+        eval_time: 1560m
         exp_alerts:
           - exp_labels: {job: walpost, instance: "a:9464", outbox: public.outbox, severity: warning}
             exp_annotations:
-              summary: "Table public.outbox was last cleaned up 2d 0h 0m 0s ago"
+              summary: "Table public.outbox was last cleaned up 1d 2h 0m 0s ago"
               description: "Published rows stay, and the table grows."
               command: walpost cleanup --dry-run
-              runbook: docs/cleanup.md#what-to-know
+              runbook: docs/cleanup.md#when-nothing-goes
   - name: WalpostCatalogXminOld
     interval: 1m
     input_series:
@@ -292,6 +329,93 @@ tests:
               description: "PostgreSQL stops accepting writes after about 2,000 million."
               command: walpost status
               runbook: docs/incidents.md#the-slot-fills-up
+  - name: WalpostConsumerNotReady
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_ready{job="walpost-consumers",instance="a:9464",consumer="inventory"}'
+        values: 0x10
+      - series: 'walpost_consumer_ready{job="walpost-consumers",instance="b:9464",consumer="inventory"}'
+        values: 1x10
+    alert_rule_test:
+      - alertname: WalpostConsumerNotReady
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: critical, instance: "a:9464"}
+            exp_annotations:
+              summary: "Consumer inventory at a:9464 is not ready"
+              description: "Events of some or all partitions are not applied. The first line of the command says why."
+              command: walpost status
+              runbook: docs/consume.md#watch-it
+  - name: WalpostConsumerBehind
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost-consumers",instance="a:9464",consumer="inventory"}'
+        values: 600x20
+      - series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost-consumers",instance="a:9464",consumer="fine"}'
+        values: 200x20
+    alert_rule_test:
+      - alertname: WalpostConsumerBehind
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
+            exp_annotations:
+              summary: "Consumer inventory is 10m 0s behind"
+              description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
+              command: walpost status
+              runbook: docs/consume.md#watch-it
+  - name: WalpostConsumerDeadLetters
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="inventory",status="dead"}'
+        values: 2x10
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="b:9464",consumer="inventory",status="dead"}'
+        values: 2x10
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="fine",status="pending"}'
+        values: 2x10
+    alert_rule_test:
+      - alertname: WalpostConsumerDeadLetters
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
+            exp_annotations:
+              summary: "2 events of consumer inventory wait for an operator"
+              description: "They are not applied until they are replayed, and later events of their keys wait behind them."
+              command: walpost dead-letters --consumer NAME list --status dead
+              runbook: docs/consume.md#when-an-event-fails
+  - name: WalpostConsumerDeadLettersGrow
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_events_total{job="walpost-consumers",instance="a:9464",consumer="inventory",result="dead_letter"}'
+        values: 0+2x40
+      - series: 'walpost_consumer_events_total{job="walpost-consumers",instance="a:9464",consumer="fine",result="applied"}'
+        values: 0+2x40
+    alert_rule_test:
+      - alertname: WalpostConsumerDeadLettersGrow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
+            exp_annotations:
+              summary: "30 events of consumer inventory failed within 15 minutes"
+              description: "So many have a common cause: a change of the handler, or of the events."
+              command: walpost dead-letters --consumer NAME list --since 15m
+              runbook: docs/consume.md#when-an-event-fails
+  - name: WalpostConsumerKeysHeld
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="inventory",status="held"}'
+        values: 7x70
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="fine",status="held"}'
+        values: 7x30 0x40
+    alert_rule_test:
+      - alertname: WalpostConsumerKeysHeld
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
+            exp_annotations:
+              summary: "7 events of consumer inventory wait behind dead letters of their keys"
+              description: "They follow in order once those are applied or ignored. More than dead_letters.max_held_rows stop the consumer."
+              command: walpost dead-letters --consumer NAME list
+              runbook: docs/consume.md#when-an-event-fails
   - name: WalpostSlotUnwatched
     interval: 1m
     input_series:
@@ -299,13 +423,17 @@ tests:
         values: 0x10
       - series: 'pg_replication_slots_slot_is_active{job="postgres",slot_name="walpost_billing",slot_type="logical"}'
         values: 1x10
+      - series: 'pg_replication_slots_slot_is_active{job="postgres",instance="standby",slot_name="walpost_billing",slot_type="logical"}'
+        values: 0x10
+      - series: 'pg_replication_slots_slot_is_active{job="postgres",cluster="other",slot_name="walpost",slot_type="logical"}'
+        values: 1x10
       - series: 'pg_replication_slots_slot_is_active{job="postgres",slot_name="other",slot_type="logical"}'
         values: 0x10
     alert_rule_test:
       - alertname: WalpostSlotUnwatched
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: postgres, slot_name: walpost, slot_type: logical, severity: critical}
+          - exp_labels: {job: postgres, slot_name: walpost, severity: critical}
             exp_annotations:
               summary: "Nothing reads slot walpost, or it is about to be lost"
               description: "PostgreSQL keeps WAL for it. A publisher reads it once it has published the requested rows of its table. If none runs, start one; if none will, remove the slot with walpost uninstall."

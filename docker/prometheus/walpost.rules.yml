@@ -14,6 +14,16 @@ groups:
           command: walpost status
           runbook: docs/operations.md#start-and-stop
 
+      - alert: WalpostAbsent
+        expr: (group by (job) (max_over_time(up{job=~"walpost.*"}[1d])) unless group by (job) (up{job=~"walpost.*"})) or on () absent(up{job=~"walpost.*"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no target of {{ or $labels.job \"walpost\" }}"
+          description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
+          command: walpost status
+          runbook: docs/operations.md#start-and-stop
+
       - alert: WalpostNoPublisher
         expr: sum by (job) (walpost_role{role="publisher"}) == 0
         for: 2m
@@ -143,12 +153,13 @@ groups:
 
       - alert: WalpostCleanupStale
         expr: time() - walpost_cleanup_last_success_timestamp_seconds > 86400
+        for: 1h
         labels: {severity: warning}
         annotations:
           summary: "Table {{ $labels.outbox }} was last cleaned up {{ $value | humanizeDuration }} ago"
           description: "Published rows stay, and the table grows."
           command: walpost cleanup --dry-run
-          runbook: docs/cleanup.md#what-to-know
+          runbook: docs/cleanup.md#when-nothing-goes
 
       - alert: WalpostCatalogXminOld
         expr: walpost_slot_catalog_xmin_age > 500e6
@@ -160,12 +171,65 @@ groups:
           command: walpost status
           runbook: docs/incidents.md#the-slot-fills-up
 
+  # Of `walpost consume`. WalpostDown and WalpostAbsent watch its processes too.
+  - name: walpost-consumers
+    rules:
+      - alert: WalpostConsumerNotReady
+        expr: walpost_consumer_ready == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} at {{ $labels.instance }} is not ready"
+          description: "Events of some or all partitions are not applied. The first line of the command says why."
+          command: walpost status
+          runbook: docs/consume.md#watch-it
+
+      - alert: WalpostConsumerBehind
+        expr: max by (job, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} is {{ $value | humanizeDuration }} behind"
+          description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
+          command: walpost status
+          runbook: docs/consume.md#watch-it
+
+      - alert: WalpostConsumerDeadLetters
+        expr: max by (job, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait for an operator"
+          description: "They are not applied until they are replayed, and later events of their keys wait behind them."
+          command: walpost dead-letters --consumer NAME list --status dead
+          runbook: docs/consume.md#when-an-event-fails
+
+      - alert: WalpostConsumerDeadLettersGrow
+        expr: sum by (job, consumer) (increase(walpost_consumer_events_total{result="dead_letter"}[15m])) > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} events of consumer {{ $labels.consumer }} failed within 15 minutes"
+          description: "So many have a common cause: a change of the handler, or of the events."
+          command: walpost dead-letters --consumer NAME list --since 15m
+          runbook: docs/consume.md#when-an-event-fails
+
+      - alert: WalpostConsumerKeysHeld
+        expr: max by (job, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait behind dead letters of their keys"
+          description: "They follow in order once those are applied or ignored. More than dead_letters.max_held_rows stop the consumer."
+          command: walpost dead-letters --consumer NAME list
+          runbook: docs/consume.md#when-an-event-fails
+
   # From outside, for the day on which no walpost runs. Needs postgres_exporter 0.20 or newer, which renamed these metrics, and slots whose
-  # names begin with "walpost".
+  # names begin with "walpost". A standby's copy of a failover slot is never active, so a slot counts as read if any server of its cluster
+  # says so. If one job has several clusters, give their targets a label `cluster`.
   - name: walpost-postgres-exporter
     rules:
       - alert: WalpostSlotUnwatched
-        expr: pg_replication_slots_slot_is_active{slot_name=~"walpost.*"} == 0 or pg_replication_slots_wal_status{slot_name=~"walpost.*",wal_status=~"unreserved|lost"} == 1
+        expr: max by (job, cluster, slot_name) (pg_replication_slots_slot_is_active{slot_name=~"walpost.*"}) == 0 or max by (job, cluster, slot_name) (pg_replication_slots_wal_status{slot_name=~"walpost.*",wal_status=~"unreserved|lost"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:

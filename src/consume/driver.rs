@@ -1,21 +1,25 @@
 //! The loop of a member of the group. Each partition has an owner, and the loop never waits for one of them: the group would
 //! take this process for dead.
 
+mod comparison;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rdkafka::{
     ClientConfig, Message as _, Offset, TopicPartitionList,
     consumer::{CommitMode, Consumer as _},
     error::KafkaError,
+    types::RDKafkaErrorCode as Code,
 };
 use tokio::{
     sync::mpsc::{Receiver, UnboundedReceiver, UnboundedSender, unbounded_channel},
     task::{JoinHandle, JoinSet, block_in_place},
-    time::{Instant, interval, sleep, timeout},
+    time::{Instant, interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use self::comparison::Comparison;
 use super::{
     consumer::Consumer,
     core::Done,
@@ -24,11 +28,10 @@ use super::{
     pool::Pool,
     progress::{Progress, Source},
     records::{Records, is_final, is_gap},
-    start,
 };
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
-    error::{Exit, Failure, Stop},
+    error::{Exit, Stop},
     kafka::bootstrap::Bootstrap,
     postgres::conninfo::ConnInfo,
     shutdown::Shutdown,
@@ -41,12 +44,8 @@ const COPY_EVERY: Duration = Duration::from_secs(5);
 /// How long Kafka may take to read from another offset.
 const SEEK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A topic that is recreated while its events are read may look like the old one: it is asked for its id. The client learns
-/// the ends of partitions only by fetching, so this also shows that records wait which it cannot fetch.
-const COMPARE_EVERY: Duration = Duration::from_secs(60);
-
-/// After a comparison that failed, because the process isn't ready until one succeeds.
-const COMPARE_AGAIN: Duration = Duration::from_secs(5);
+/// A join that takes longer is reported.
+const LONG_JOIN: Duration = Duration::from_secs(10);
 
 /// How long it may take to leave the group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -97,6 +96,8 @@ struct Run<'a> {
     revoking: JoinSet<Vec<i32>>,
     /// Comparisons with the topic. One that returns ends the run.
     comparing: JoinSet<Stop>,
+    /// Since when the member waits for an assignment: from its start, and after each revocation.
+    joining_since: Option<Instant>,
 }
 
 impl Driver<'_> {
@@ -125,6 +126,7 @@ impl Driver<'_> {
             news,
             revoking: JoinSet::new(),
             comparing: JoinSet::new(),
+            joining_since: Some(Instant::now()),
         };
         let mut bootstrap = Bootstrap::new(&run.driver.kafka);
         let mut copy = interval(COPY_EVERY);
@@ -144,6 +146,7 @@ impl Driver<'_> {
                 _ = copy.tick() => {
                     copy_positions(&member, &run.driver.consumer, &run.driver.progress, CommitMode::Async);
                     bootstrap.tend(member.client(), Instant::now().into_std());
+                    run.watches_join();
                     run.counts_held()
                 }
                 Some(Ok(stop)) = run.comparing.join_next() => Err(stop),
@@ -175,7 +178,8 @@ impl Run<'_> {
     fn changes(&mut self, change: Change) -> Result<(), Stop> {
         match change {
             Change::Assign(partitions) => {
-                self.driver.progress.lock().has_joined = true;
+                self.joining_since = None;
+                self.driver.progress.joins();
                 for partition in &partitions {
                     self.begin(*partition)?;
                 }
@@ -251,6 +255,7 @@ impl Run<'_> {
 
     fn gives_back(&mut self, partitions: &[i32]) -> Result<(), Stop> {
         self.driver.progress.keeps(|one| !partitions.contains(one));
+        self.joining_since.get_or_insert_with(Instant::now);
         self.member
             .incremental_unassign(&self.list(partitions, Offset::Invalid)?)
             .map_err(|error| broken(&error))
@@ -296,56 +301,80 @@ impl Run<'_> {
             self.compares(true);
             return Ok(());
         }
-        self.driver.progress.fails(Source::Kafka, error.to_string());
-        debug!(%error, "the client library goes on by itself");
+        // The client's context has recorded it for `/ready`, with the cause.
+        let code = error.rdkafka_error_code();
+        if matches!(code, Some(Code::BrokerTransportFailure | Code::Resolve)) {
+            debug!(%error, "the client library goes on by itself");
+            return Ok(());
+        }
+        let (name, topic) = (&self.driver.consumer.name, &self.driver.consumer.topic);
+        let denied = |what| {
+            format!(
+                "Kafka denies this login the right Read on {what}; `walpost check` prints the command that grants it"
+            )
+        };
+        let why = match code {
+            Some(Code::GroupAuthorizationFailed) => denied(format!("group {name}")),
+            Some(Code::TopicAuthorizationFailed) => denied(format!("topic {topic}")),
+            Some(Code::AllBrokersDown) => self.with_last_failure("no Kafka broker answers"),
+            Some(Code::Authentication) => self.with_last_failure("Kafka refuses the login"),
+            Some(code) => format!("Kafka reports {code}"),
+            None => error.to_string(),
+        };
+        let progress = &self.driver.progress;
+        if progress.kafka_reports(&why) {
+            warn!("{why}; trying again");
+        }
+        // The client reports most errors once, so the cause is kept until the group is joined.
+        let is_joining = self.joining_since.is_some();
+        if is_joining && code != Some(Code::AllBrokersDown) {
+            progress.fails(Source::Group, format!("cannot join group {name}: {why}"));
+        } else {
+            progress.fails(Source::Kafka, why);
+        }
         Ok(())
+    }
+
+    fn with_last_failure(&self, text: &str) -> String {
+        match self.member.context().last_failure() {
+            Some(failure) => format!("{text}: {failure}"),
+            None => text.to_owned(),
+        }
+    }
+
+    /// Reports a join that takes long without an error.
+    fn watches_join(&self) {
+        let (progress, name) = (&self.driver.progress, &self.driver.consumer.name);
+        let is_long = |since: Instant| since.elapsed() >= LONG_JOIN;
+        if !self.joining_since.is_some_and(is_long) || progress.is_failing(Source::Group) {
+            return;
+        }
+        let mut why = format!(
+            "waiting for partitions from the group: {name} waits up to session.timeout.ms for a member that was killed, \
+             or its coordinator does not answer"
+        );
+        let reported = progress.lock().kafka_error.clone();
+        if let Some(error) = reported.or_else(|| self.member.context().last_failure()) {
+            why = format!("{why} (last error: {error})");
+        }
+        warn!("{why}");
+        progress.fails(Source::Group, why);
     }
 
     /// Whether the topic still has what comes next. `is_refused`: Kafka has said that it doesn't, and no longer reads a partition.
     /// Otherwise it is compared regularly.
     fn compares(&mut self, is_refused: bool) {
         let driver = &self.driver;
-        let (info, kafka) = (driver.info.clone(), driver.kafka.clone());
-        let (consumer, progress) = (driver.consumer.clone(), driver.progress.clone());
-        let every = driver.not_ready_after.clamp(COMPARE_AGAIN, COMPARE_EVERY);
-        let mut pause = if is_refused { Duration::ZERO } else { every };
-        self.comparing.spawn(async move {
-            loop {
-                sleep(pause).await;
-                let compared = async {
-                    let client = start::connect(&info, &consumer).await?;
-                    let compared = start::compare(&client, &kafka, &consumer).await?;
-                    compared.store(&client, &consumer).await?;
-                    for ends in &compared.topic.partitions {
-                        progress.sees_end(ends.partition, ends.end);
-                    }
-                    match is_refused || compared.is_final(&progress) {
-                        true => compared.check(&consumer),
-                        false => Ok(()),
-                    }
-                };
-                let compared = timeout(start::PATIENCE, compared).await;
-                let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
-                pause = match compared.map_err(start::sorted) {
-                    Err(Failure::Stop(stop)) => return stop,
-                    Ok(()) if is_refused => {
-                        let why = "Kafka refused an offset that the consumer has passed";
-                        return stop!(Exit::Error, "{why}: start again");
-                    }
-                    Ok(()) => {
-                        progress.works(Source::Comparison);
-                        every
-                    }
-                    Err(Failure::Passing(error)) => {
-                        let why = format!("cannot compare the positions with the topic: {error:#}");
-                        if progress.fails(Source::Comparison, why.clone()) {
-                            warn!("{why}; trying again");
-                        }
-                        COMPARE_AGAIN
-                    }
-                };
-            }
-        });
+        let comparison = Comparison {
+            info: driver.info.clone(),
+            kafka: driver.kafka.clone(),
+            consumer: driver.consumer.clone(),
+            progress: driver.progress.clone(),
+            member: Arc::downgrade(&self.member),
+            not_ready_after: driver.not_ready_after,
+            is_refused,
+        };
+        self.comparing.spawn(comparison.work());
     }
 
     fn counts_held(&self) -> Result<(), Stop> {

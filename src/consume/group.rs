@@ -1,5 +1,7 @@
 //! The consumer as a member of its group in Kafka: what it is given and what it must give up.
 
+pub mod offsets;
+
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
@@ -35,9 +37,56 @@ pub struct Context {
     progress: Arc<Progress>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
-    /// Why no broker answers.
-    last_failure: Mutex<Option<String>>,
+    last_failure: LastFailure,
 }
+
+impl Context {
+    pub fn last_failure(&self) -> Option<String> {
+        self.last_failure.get()
+    }
+}
+
+/// Why a connection to a broker last failed. The client library says that only in its log.
+#[derive(Default)]
+pub struct LastFailure(Mutex<Option<String>>);
+
+impl LastFailure {
+    fn get(&self) -> Option<String> {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.clone()
+    }
+
+    /// Adds the cause to an error of a client that is not polled otherwise. Blocks briefly.
+    pub fn explain(client: &BaseConsumer<Self>, error: KafkaError) -> anyhow::Error {
+        let end = Instant::now() + Duration::from_millis(200);
+        while Instant::now() < end {
+            client.poll(Duration::from_millis(20));
+        }
+        match client.context().get() {
+            Some(cause) => anyhow::anyhow!("{error}: {cause}"),
+            None => error.into(),
+        }
+    }
+}
+
+impl ClientContext for LastFailure {
+    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
+        debug!(facility, "{message}");
+        if let LogLine::Failure(text) = LogLine::of(facility, message) {
+            // With its times each repetition would be news to the log.
+            let text = text.split(" (after ").next().map(str::to_owned);
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        debug!(%error, "{reason}");
+    }
+
+    fn stats_raw(&self, _: &[u8]) {}
+}
+
+impl ConsumerContext for LastFailure {}
 
 pub type Member = StreamConsumer<Context>;
 
@@ -51,7 +100,7 @@ pub fn join(
         changes,
         progress,
         is_closing: AtomicBool::new(false),
-        last_failure: Mutex::default(),
+        last_failure: LastFailure::default(),
     };
     let member: Member = settings.create_with_context(context)?;
     member.subscribe(&[topic])?;
@@ -74,24 +123,14 @@ pub fn leave(member: Arc<Member>) {
 }
 
 impl ClientContext for Context {
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        debug!(facility, "{message}");
-        if let LogLine::Failure(text) = LogLine::of(facility, message) {
-            let mut last = self
-                .last_failure
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            *last = Some(text.into_owned());
-        }
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        self.last_failure.log(level, facility, message);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
         debug!(%error, "{reason}");
-        let last = self
-            .last_failure
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let reason = last.clone().unwrap_or_else(|| failure(reason).into_owned());
+        let last = self.last_failure();
+        let reason = last.unwrap_or_else(|| failure(reason).into_owned());
         self.progress.fails(Source::Kafka, reason);
     }
 

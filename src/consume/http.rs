@@ -2,13 +2,14 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use axum::{Extension, Json, Router, extract::State, http::HeaderMap, routing::get};
+use jiff::Timestamp;
 use prometheus_client::{
-    encoding::{EncodeLabelSet, prometheus_text},
-    metrics::{counter::ConstCounter, family::Family, gauge::Gauge},
+    encoding::prometheus_text,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
 use serde_json::{Value, json};
@@ -17,7 +18,10 @@ use super::{
     consumer::Consumer,
     progress::{Progress, Seen},
 };
-use crate::observe::http::{Client, Guard, OperatorSession, Probed, letter_routes, probes};
+use crate::observe::{
+    http::{Client, Guard, OperatorSession, Probed, letter_routes, probes},
+    metrics::process,
+};
 
 #[derive(Clone)]
 struct Shared {
@@ -25,6 +29,7 @@ struct Shared {
     progress: Arc<Progress>,
     guard: Arc<Guard>,
     not_ready_after: Duration,
+    started_at: Timestamp,
 }
 
 pub fn routes(
@@ -39,6 +44,7 @@ pub fn routes(
         progress,
         guard: Arc::new(guard),
         not_ready_after,
+        started_at: Timestamp::now(),
     };
     probes()
         .route("/api/status", get(status))
@@ -65,7 +71,17 @@ impl Probed for Shared {
 
     fn metrics_text(&self) -> String {
         let seen = self.progress.lock().clone();
-        text(&self.consumer.name, &seen)
+        let is_ready = seen.trouble(self.not_ready_after).is_none();
+        let registries = [
+            registry(&self.consumer.name, &seen, is_ready),
+            process::registry(self.started_at),
+        ];
+        let mut text = String::new();
+        for registry in &registries {
+            // Writing to a String does not fail.
+            let _ = prometheus_text::encode(&mut text, registry);
+        }
+        text
     }
 }
 
@@ -75,7 +91,7 @@ async fn status(
     headers: HeaderMap,
 ) -> Json<Value> {
     let seen = shared.progress.lock().clone();
-    let partitions = seen.partitions.iter().map(|(partition, seen)| {
+    let partitions = seen.reported().into_iter().map(|(partition, seen)| {
         json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
     });
     let reason = shared.not_ready(shared.shows_errors(&headers, &client));
@@ -89,91 +105,71 @@ async fn status(
     }))
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfPartition {
-    consumer: String,
-    partition: i32,
-}
+type Labels = Vec<(&'static str, String)>;
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct WithStatus {
-    consumer: String,
-    status: &'static str,
-}
-
-fn text(name: &str, seen: &Seen) -> String {
-    let mut registry = Registry::default();
-    let consumer = || name.to_owned();
-    let lag = Family::<OfPartition, Gauge>::default();
-    for (partition, seen) in &seen.partitions {
-        if let Some(records) = seen.lag() {
-            let labels = OfPartition {
-                consumer: consumer(),
-                partition: *partition,
-            };
-            lag.get_or_create(&labels).set(records);
-        }
+fn gauges(samples: impl IntoIterator<Item = (Labels, i64)>) -> Family<Labels, Gauge> {
+    let family = Family::<Labels, Gauge>::default();
+    for (labels, value) in samples {
+        family.get_or_create(&labels).set(value);
     }
-    registry.register(
-        "walpost_consumer_lag_records",
-        "Records of a partition that are not settled",
-        lag,
+    family
+}
+
+fn registry(name: &str, seen: &Seen, is_ready: bool) -> Registry {
+    let mut all = Registry::with_prefix("walpost");
+    let consumer = || vec![("consumer", name.to_owned())];
+    let with = |label, value: &str| vec![("consumer", name.to_owned()), (label, value.to_owned())];
+    let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
+    all.register(
+        "build_info",
+        "Version of this process",
+        gauges([(version, 1)]),
     );
-    let oldest = seen
-        .partitions
-        .values()
-        .filter_map(|partition| partition.oldest)
-        .min();
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let now = now.map_or(0, |now| now.as_millis() as i64);
+    // Not `walpost_ready`: in a job with a publisher it would hide that the publisher isn't ready.
+    all.register(
+        "consumer_ready",
+        "1 when /ready answers 200",
+        gauges([(consumer(), is_ready.into())]),
+    );
+    let lags = seen
+        .reported()
+        .into_iter()
+        .filter_map(|(number, partition)| {
+            Some((with("partition", &number.to_string()), partition.lag()?))
+        });
+    all.register(
+        "consumer_lag_records",
+        "Records of a partition that are not settled",
+        gauges(lags),
+    );
+    let partitions = seen.partitions.values();
+    let oldest = partitions.filter_map(|partition| partition.oldest).min();
+    let now = Timestamp::now().as_millisecond();
     let seconds = oldest.map_or(0, |oldest| (now - oldest).max(0) / 1000);
-    let age = Gauge::<i64>::default();
-    age.set(seconds);
-    let labels = [("consumer".into(), consumer().into())];
-    registry
-        .sub_registry_with_labels(labels.into_iter())
-        .register(
-            "walpost_consumer_oldest_unapplied_seconds",
-            "Age of the oldest event that was read and is not settled",
-            age,
-        );
+    all.register(
+        "consumer_oldest_unapplied_seconds",
+        "Age of the oldest event that was read and is not settled",
+        gauges([(consumer(), seconds)]),
+    );
+    let events = Family::<Labels, Counter>::default();
     for (result, count) in [
         ("applied", seen.applied),
         ("duplicate", seen.duplicates),
         ("held", seen.held),
         ("dead_letter", seen.failed),
     ] {
-        let labels = [
-            ("consumer".into(), consumer().into()),
-            ("result".into(), result.into()),
-        ];
-        registry
-            .sub_registry_with_labels(labels.into_iter())
-            .register(
-                "walpost_consumer_events",
-                "Events that were settled",
-                ConstCounter::new(count),
-            );
+        events.get_or_create(&with("result", result)).inc_by(count);
     }
+    all.register("consumer_events", "Events that were settled", events);
     if let Some(letters) = seen.letters {
-        let family = Family::<WithStatus, Gauge>::default();
-        for (status, count) in [
+        let counts = [
             ("pending", letters.pending),
             ("replaying", letters.replaying),
             ("held", letters.held),
             ("dead", letters.dead),
-        ] {
-            let labels = WithStatus {
-                consumer: consumer(),
-                status,
-            };
-            family.get_or_create(&labels).set(count as i64);
-        }
-        registry.register("walpost_consumer_dead_letters", "Open dead letters", family);
+        ];
+        let counts = counts.map(|(status, count)| (with("status", status), count.cast_signed()));
+        all.register("consumer_dead_letters", "Open dead letters", gauges(counts));
     }
-    let mut text = String::new();
-    match prometheus_text::encode(&mut text, &registry) {
-        Ok(()) => text,
-        Err(error) => format!("# {error}\n"),
-    }
+    all
 }

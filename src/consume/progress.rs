@@ -46,15 +46,21 @@ pub enum Source {
     /// For this partition.
     Database(i32),
     Handler(i32),
+    /// The wait for partitions.
+    Group,
     /// The connections to the brokers.
     Kafka,
     /// The regular comparison of the positions with the topic.
     Comparison,
+    /// A member of the group applies events elsewhere.
+    OtherDatabase,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub partitions: BTreeMap<i32, Partition>,
+    /// Partitions whose events a member of the group applies elsewhere.
+    missed: BTreeMap<i32, Partition>,
     pub applied: u64,
     pub duplicates: u64,
     pub held: u64,
@@ -67,6 +73,8 @@ pub struct Seen {
     failures: BTreeMap<Source, (String, Instant)>,
     /// The group has given it partitions, or none are left for it.
     pub has_joined: bool,
+    /// The Kafka client's last error, until the group is joined or an event is settled.
+    pub kafka_error: Option<String>,
     /// When the driver's loop last turned, while it runs.
     pub turned: Option<Instant>,
 }
@@ -81,6 +89,7 @@ impl Progress {
 
     pub fn has_done(&self, done: &Done) {
         let mut seen = self.lock();
+        seen.kafka_error = None;
         seen.applied += done.applied;
         seen.duplicates += done.duplicates;
         seen.held += done.held;
@@ -109,6 +118,32 @@ impl Progress {
         }
     }
 
+    /// Sets the partitions whose events do not reach this database, each with its position and end.
+    pub fn misses(&self, partitions: impl Iterator<Item = (i32, i64, i64)>) {
+        let missed = partitions.map(|(number, position, end)| {
+            let partition = Partition {
+                position,
+                end: Some(end),
+                ..Partition::default()
+            };
+            (number, partition)
+        });
+        self.lock().missed = missed.collect();
+    }
+
+    /// The group has made an assignment, which may be empty.
+    pub fn joins(&self) {
+        let mut seen = self.lock();
+        (seen.has_joined, seen.kafka_error) = (true, None);
+        seen.failures.remove(&Source::Group);
+    }
+
+    /// Keeps an error of the Kafka client. Returns whether it is new, and so worth a line in the log.
+    pub fn kafka_reports(&self, error: &str) -> bool {
+        let before = self.lock().kafka_error.replace(error.to_owned());
+        before.as_deref() != Some(error)
+    }
+
     /// Forgets the partitions that this process no longer has.
     pub fn keeps(&self, is_kept: impl Fn(&i32) -> bool) {
         let mut seen = self.lock();
@@ -126,6 +161,10 @@ impl Progress {
         let since = failures.get(&source).map(|(_, since)| *since);
         failures.insert(source, (why, since.unwrap_or_else(Instant::now)));
         is_news
+    }
+
+    pub fn is_failing(&self, source: Source) -> bool {
+        self.lock().failures.contains_key(&source)
     }
 
     pub fn works(&self, source: Source) {
@@ -149,6 +188,14 @@ impl Progress {
 }
 
 impl Seen {
+    /// The partitions whose lag this process reports: its own, and those that no process of this
+    /// database has.
+    pub fn reported(&self) -> BTreeMap<i32, Partition> {
+        let mut all = self.missed.clone();
+        all.extend(&self.partitions);
+        all
+    }
+
     /// Why it isn't ready.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let trouble = self.failures.iter().find_map(|(source, (why, since))| {
@@ -164,8 +211,15 @@ impl Seen {
                 None => "Kafka has delivered none",
             };
             let seconds = stood.as_secs();
-            (stood >= not_ready_after)
-                .then(|| format!("events wait in partition {number}, and {what} for {seconds} s"))
+            let why = format!("events wait in partition {number}, and {what} for {seconds} s");
+            let cause = self
+                .kafka_error
+                .as_ref()
+                .filter(|_| partition.oldest.is_none());
+            (stood >= not_ready_after).then(|| match cause {
+                Some(cause) => format!("{why}: {cause}"),
+                None => why,
+            })
         });
         let joins = || "waiting for partitions from the group".to_owned();
         trouble

@@ -8,6 +8,7 @@ pub mod contact;
 pub mod context;
 pub mod credential_files;
 pub mod errors;
+pub mod group_rights;
 pub mod inquiry;
 pub mod log_line;
 pub mod metadata;

@@ -18,15 +18,15 @@ use rdkafka::{
         rd_kafka_event_DescribeTopics_result, rd_kafka_event_destroy, rd_kafka_event_t,
         rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
     },
-    consumer::{BaseConsumer, Consumer as _},
+    consumer::{BaseConsumer, Consumer as _, ConsumerContext},
 };
 
 /// Of a cluster that gives none: before Kafka 2.8.
 const NONE: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
 /// `None`: Kafka doesn't say. Blocks.
-pub fn topic_id(
-    client: &BaseConsumer,
+pub fn topic_id<C: ConsumerContext>(
+    client: &BaseConsumer<C>,
     topic: &str,
     timeout: Duration,
 ) -> anyhow::Result<Option<String>> {

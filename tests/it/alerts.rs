@@ -5,7 +5,7 @@ use std::{
     fs,
     io::{Read, Write as _},
     net::TcpStream,
-    process::Command,
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -36,6 +36,8 @@ const AT_TIMES: [&str; 4] = [
     "walpost_backfill_rows_left",
     "walpost_slot_limit_seconds",
 ];
+
+const OF_CONSUMERS: &str = "walpost_consumer_";
 
 fn is_there(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
@@ -181,24 +183,36 @@ fn every_metric_and_label_that_is_named_is_there_and_every_one_that_is_there_is_
         let is_there = |name: &&str| lines.contains(&format!("\nwalpost_{name}"));
         last.iter().all(is_there).then_some(())
     });
-    let samples: Vec<_> = lines
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .collect();
+    check_metrics(&lines, |name| !name.starts_with(OF_CONSUMERS));
+}
+
+/// The same for `/metrics` of a consumer.
+pub fn check_consumer_metrics(page: &str) {
+    check_metrics(page, |name| name.starts_with(OF_CONSUMERS));
+    assert!(page.contains("\nprocess_start_time_seconds "), "{page}");
+}
+
+/// Holds a page of `/metrics` against promtool, rules, dashboard and manual. `is_expected`: whether
+/// this kind of process has a metric.
+fn check_metrics(page: &str, is_expected: impl Fn(&str) -> bool) {
+    if is_there("promtool") {
+        let mut promtool = Command::new("promtool");
+        promtool.args(["check", "metrics"]).stdin(Stdio::piped());
+        let mut promtool = promtool.spawn().expect("promtool");
+        let input = promtool.stdin.as_mut().expect("a pipe");
+        input.write_all(page.as_bytes()).expect("write the page");
+        assert!(promtool.wait().expect("promtool").success(), "{page}");
+    }
+    let samples: Vec<_> = page.lines().filter(|line| !line.starts_with('#')).collect();
     let there = named(&samples.join("\n"));
     let (manual, _) = Page::Metrics.text().split_once("\n## ").expect("the table");
-    // A publisher has none of a consumer's.
-    let of_publisher = |line: &&str| !line.contains("walpost_consumer_");
-    let manual: Vec<_> = manual.lines().filter(of_publisher).collect();
-    let manual = manual.join("\n");
-    let manual = manual.as_str();
     for (source, text) in [
         ("rules", RULES),
         ("dashboard", DASHBOARD),
         ("manual", manual),
     ] {
         for (name, labels) in named(&text.replace("\\\"", "\"")) {
-            if AT_TIMES.contains(&name.as_str()) {
+            if AT_TIMES.contains(&name.as_str()) || !is_expected(&name) {
                 continue;
             }
             let known = there
@@ -370,6 +384,10 @@ fn a_real_prometheus_fires_for_incidents_and_for_nothing_else() {
                 .replace("$job", ".*")
                 .replace("$instance", ".*")
                 .replace("$__rate_interval", "10s");
+            if expr.contains(OF_CONSUMERS) {
+                assert!(prometheus.query(&expr).is_some(), "no answer to {expr}");
+                continue;
+            }
             let series = until(
                 format_args!("{} shows something", panel["title"]),
                 30,
