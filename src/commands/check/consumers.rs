@@ -1,6 +1,12 @@
 //! What consumers need: their function, their topic, and all events since their positions.
 
-use tokio::task::spawn_blocking;
+mod group;
+mod sample;
+
+use std::time::Duration;
+
+use rdkafka::consumer::BaseConsumer;
+use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
 use super::{PATIENCE, finding::Findings};
@@ -11,6 +17,7 @@ use crate::{
     },
     consume::{
         consumer::{Consumer, Handler, reader},
+        group::LastFailure,
         start::{self, Topic, compare},
     },
     kafka::{
@@ -50,7 +57,7 @@ pub async fn check(
                 found.0.partitions.len()
             )
         };
-        let Some((_, settings)) = findings.judge("consumer.topic", name, found, well) else {
+        let Some((found, settings)) = findings.judge("consumer.topic", name, found, well) else {
             continue;
         };
         let has =
@@ -77,7 +84,10 @@ pub async fn check(
                 "set message.timestamp.type=CreateTime on the topic",
             );
         }
-        if let Some(client) = client.filter(|_| is_ready) {
+        let client = client.filter(|_| is_ready);
+        group::check(config, &consumer, &found, client, findings).await?;
+        sample::check(config, &consumer, &found, findings).await?;
+        if let Some(client) = client {
             let compared = compare(client, &reader(config, &consumer)?, &consumer).await;
             let gaps = compared.and_then(|compared| compared.check(&consumer));
             let well = |(): &()| format!("consumer {name}: the topic has all events that it needs");
@@ -85,6 +95,21 @@ pub async fn check(
         }
     }
     Ok(())
+}
+
+/// Asks Kafka with a client that has the consumer's group, and never joins it.
+async fn ask<T: Send + 'static>(
+    config: &Config,
+    consumer: &Consumer,
+    question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
+) -> anyhow::Result<T> {
+    let mut settings = reader(config, consumer)?;
+    settings.set("enable.partition.eof", "true");
+    let client = settings.create_with_context(LastFailure::default())?;
+    let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
+    // Closing it waits for the group's coordinator, without a limit.
+    let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;
+    Ok(answer)
 }
 
 /// Where its partitions begin and end, and its settings as far as they may be asked for.

@@ -2,8 +2,98 @@
 
 use serde_json::Value;
 
-use super::Shop;
-use crate::harness::until;
+use super::{FUNCTION, Shop};
+use crate::{
+    alerts::check_consumer_metrics,
+    harness::{services, until},
+};
+
+/// Why the consumer isn't ready, once the reason has these words.
+#[track_caller]
+fn wait_reason(shop: &Shop, words: &str) {
+    until(format_args!("/ready says {words:?}"), 60, || {
+        let (code, text) = shop.walpost.get("/ready")?;
+        (code == 503 && text.contains(words)).then_some(())
+    });
+}
+
+#[test]
+fn check_names_the_header_that_has_the_ids() {
+    let shop = Shop::with(1, &format!("{FUNCTION}\nevent_id = \"id\""));
+    shop.send("1", "a", "{}");
+    let words = ["no id in header id", "event_id = \"event_id\""];
+    shop.walpost.command(&["check"]).expect(3, &words);
+}
+
+#[test]
+fn missing_rights_on_group_and_topic_are_named_until_they_are_granted() {
+    let mut shop = Shop::new(1);
+    shop.walpost
+        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
+        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
+        .set("kafka.properties.sasl.mechanism", "PLAIN")
+        .set("kafka.properties.sasl.username", "alice")
+        .set("kafka.properties.sasl.password", "alice-secret");
+    let (kafka, topic, group) = (
+        &shop.scene.kafka,
+        shop.scene.topic("order"),
+        &shop.scene.tag,
+    );
+    let on_group = format!("--operation Read --group '{group}'");
+    let on_topic = format!("--operation Read --topic {topic}");
+    let check = || shop.walpost.command(&["check"]);
+    shop.send("1", "a", "{}");
+    kafka.allow_to_see("alice", &topic);
+    check().expect(3, &[&on_group, &on_topic]);
+    kafka.allow_to_read("alice", &topic);
+    let mut run = shop.consume();
+    let denied = format!("right Read on group {group}");
+    run.wait_says(&denied, 60);
+    kafka.allow_to_see_group("alice", group);
+    check().expect(3, &[&on_group]);
+    wait_reason(&shop, &denied);
+    kafka.allow_to_join("alice", group);
+    shop.wait_effects(&["1"]);
+    shop.walpost.wait_ready();
+    check().expect(0, &[]);
+    run.stop(0);
+}
+
+#[test]
+fn a_name_that_another_database_uses_too_is_noticed_with_the_true_lag() {
+    let (mut shop, elsewhere) = (Shop::new(2), Shop::new(1));
+    shop.walpost
+        .set("http.not_ready_after", "5s")
+        .set("kafka.properties.heartbeat.interval.ms", "500");
+    let mut twin = shop.walpost.twin();
+    let scene = &elsewhere.scene;
+    twin.set("postgres.url", scene.server.url(&scene.tag));
+    let (mut run, mut other) = (shop.consume(), twin.spawn(&["consume"]));
+    other.wait_says("taken over", 60);
+    let missed = until("each has one partition", 60, || {
+        let partitions = shop.walpost.get("/api/status")?.1;
+        let status: Value = serde_json::from_str(&partitions).ok()?;
+        let [ours] = &status["partitions"].as_array()?[..] else {
+            return None;
+        };
+        Some(1 - ours["partition"].as_i64()? as i32)
+    });
+    shop.send_to(missed, "1", Some("{}"));
+    wait_reason(
+        &shop,
+        &format!("partition {missed} do not reach this database"),
+    );
+    let labels = format!("partition=\"{missed}\"");
+    let lag = shop.walpost.metric("walpost_consumer_lag_records", &labels);
+    assert_eq!(lag, Some(1.0));
+    assert_eq!(shop.walpost.metric("walpost_consumer_ready", ""), Some(0.0));
+    let checked = shop.walpost.command(&["check"]);
+    checked.expect(0, &["has read further"]);
+    other.stop(0);
+    shop.wait_effects(&["1"]);
+    shop.walpost.wait_ready();
+    run.stop(0);
+}
 
 #[test]
 fn check_warns_of_compaction_and_of_the_brokers_times() {
@@ -67,6 +157,7 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
     until("the event that waits has an age", 20, || {
         metric("oldest_unapplied_seconds", "").filter(|age| *age >= 1.0)
     });
+    check_consumer_metrics(&shop.walpost.get("/metrics").expect("an answer").1);
     let status = shop.walpost.command(&["status", "--json"]).json();
     let expected = serde_json::json!([{ "partition": 0, "position": 7, "end": 8, "lag": 1 }]);
     assert_eq!(status["consumers"][0]["partitions"], expected);

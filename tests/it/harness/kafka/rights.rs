@@ -1,4 +1,4 @@
-//! Users' rights on topics, by Kafka's own protocol: the client library has no safe call for them, and Kafka's tool takes
+//! Users' rights on topics and groups, by Kafka's own protocol: the client library has no safe call for them, and Kafka's tool takes
 //! seconds to start. Requests are of version 1.
 
 use std::{
@@ -15,6 +15,10 @@ const DESCRIBE_ACLS: i16 = 29;
 const CREATE_ACLS: i16 = 30;
 const DELETE_ACLS: i16 = 31;
 
+const TOPIC: u8 = 2;
+const GROUP: u8 = 3;
+
+const READ: u8 = 3;
 const WRITE: u8 = 4;
 const CREATE: u8 = 5;
 const DESCRIBE: u8 = 8;
@@ -22,22 +26,44 @@ const DESCRIBE: u8 = 8;
 impl Kafka {
     /// Lets a user write to the topic, as `kafka-acls --producer` does.
     pub fn allow(&self, user: &str, topic: &str) {
-        self.change_rights(CREATE_ACLS, &[WRITE, DESCRIBE, CREATE], user, topic);
+        self.change_rights(
+            CREATE_ACLS,
+            &[WRITE, DESCRIBE, CREATE],
+            user,
+            (TOPIC, topic),
+        );
     }
 
     /// Takes back what `allow` gave.
     pub fn forbid(&self, user: &str, topic: &str) {
-        self.change_rights(DELETE_ACLS, &[WRITE, DESCRIBE, CREATE], user, topic);
+        self.change_rights(
+            DELETE_ACLS,
+            &[WRITE, DESCRIBE, CREATE],
+            user,
+            (TOPIC, topic),
+        );
     }
 
     /// The user may see the topic, and no more.
     pub fn allow_to_see(&self, user: &str, topic: &str) {
-        self.change_rights(CREATE_ACLS, &[DESCRIBE], user, topic);
+        self.change_rights(CREATE_ACLS, &[DESCRIBE], user, (TOPIC, topic));
+    }
+
+    pub fn allow_to_read(&self, user: &str, topic: &str) {
+        self.change_rights(CREATE_ACLS, &[READ], user, (TOPIC, topic));
+    }
+
+    pub fn allow_to_see_group(&self, user: &str, group: &str) {
+        self.change_rights(CREATE_ACLS, &[DESCRIBE], user, (GROUP, group));
+    }
+
+    pub fn allow_to_join(&self, user: &str, group: &str) {
+        self.change_rights(CREATE_ACLS, &[READ], user, (GROUP, group));
     }
 
     /// Returns once the broker knows of the change.
-    fn change_rights(&self, api: i16, operations: &[u8], user: &str, topic: &str) {
-        let right = |operation: &u8| right(*operation, user, topic);
+    fn change_rights(&self, api: i16, operations: &[u8], user: &str, resource: (u8, &str)) {
+        let right = |operation: &u8| right(*operation, user, resource);
         let rights: Vec<_> = operations.iter().map(right).collect();
         let count = (rights.len() as i32).to_be_bytes();
         self.ask(api, &[&count[..], &rights.concat()].concat());
@@ -78,12 +104,11 @@ impl Kafka {
 }
 
 /// An entry, or the filter that finds it.
-fn right(operation: u8, user: &str, topic: &str) -> Vec<u8> {
-    const TOPIC: u8 = 2;
+fn right(operation: u8, user: &str, (kind, name): (u8, &str)) -> Vec<u8> {
     const LITERAL: u8 = 3;
     const ALLOW: u8 = 3;
-    let mut bytes = vec![TOPIC];
-    put_text(&mut bytes, topic);
+    let mut bytes = vec![kind];
+    put_text(&mut bytes, name);
     bytes.put_u8(LITERAL);
     put_text(&mut bytes, &format!("User:{user}"));
     put_text(&mut bytes, "*");

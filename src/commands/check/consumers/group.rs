@@ -1,0 +1,74 @@
+//! A consumer's group: whether the login may join it, and whether somebody else uses it.
+
+use rdkafka::error::KafkaResult;
+use tokio_postgres::Client;
+
+use super::{Findings, PATIENCE, ask};
+use crate::{
+    config::Config,
+    consume::{
+        consumer::Consumer,
+        group::offsets::{self, Offsets},
+        start::Topic,
+    },
+    kafka::{group_rights::may_join, tools::Tools},
+};
+
+/// `client`: of the consumer's database, if that is ready.
+pub async fn check(
+    config: &Config,
+    consumer: &Consumer,
+    topic: &Topic,
+    client: Option<&Client>,
+    findings: &mut Findings,
+) -> anyhow::Result<()> {
+    let (id, name) = ("consumer.group", &consumer.name);
+    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
+    let (group, topic) = (name.clone(), consumer.topic.clone());
+    let asked = ask(config, consumer, move |kafka| -> KafkaResult<_> {
+        match offsets::from_outside(kafka, &topic, &partitions) {
+            Err(error) if offsets::is_denied(&error) => Ok(None),
+            // For the offsets the right Describe is enough.
+            Ok(_) if may_join(kafka, &group, PATIENCE) == Some(false) => Ok(None),
+            found => found.map(Some),
+        }
+    });
+    match asked.await? {
+        Ok(Some(offsets)) => {
+            findings.pass(id, name, format!("consumer {name}: it may join its group"));
+            if let Some(client) = client {
+                check_offsets(name, &offsets, client, findings).await;
+            }
+        }
+        Ok(None) => {
+            let message =
+                format!("consumer {name}: Kafka denies this login the right Read on group {name}");
+            let allow = Tools::new(&config.kafka, 0).allow_group(name);
+            findings.fail(id, name, message, &format!("`{allow}`"));
+        }
+        Err(error) => {
+            let message =
+                format!("consumer {name}: the coordinator of its group does not answer: {error}");
+            let fix = "check again; if it stays, see that the brokers can create and lead topic __consumer_offsets (offsets.topic.replication.factor)";
+            findings.warn(id, name, message, fix);
+        }
+    }
+    Ok(())
+}
+
+async fn check_offsets(name: &str, group: &Offsets, client: &Client, findings: &mut Findings) {
+    let id = "consumer.name";
+    match offsets::behind(client, name, group).await {
+        Ok(behind) if behind.is_empty() => {}
+        Ok(behind) => {
+            let message = format!(
+                "consumer {name}: its group has read further in {} than this database. If a consumer of another database, \
+                 or another program, uses group {name}, each gets only a part of the events",
+                offsets::named(&behind)
+            );
+            let fix = "give each consumer a `name` of its own; not needed if the other one is gone, or this database was restored";
+            findings.warn(id, name, message, fix);
+        }
+        Err(error) => findings.error(id, name, &error),
+    }
+}

@@ -1,0 +1,179 @@
+//! The last records of a consumer's topic: whether they may be read, and have their ids where the
+//! configuration says.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::{Duration, Instant},
+};
+
+use rdkafka::{
+    Message as _, Offset, TopicPartitionList,
+    consumer::{BaseConsumer, Consumer as _},
+    error::{KafkaError, KafkaResult},
+    message::{BorrowedMessage, Headers as _},
+    types::RDKafkaErrorCode as Code,
+};
+
+use super::{Findings, ask};
+use crate::{
+    config::{Config, consumer::From},
+    consume::{
+        consumer::Consumer,
+        group::LastFailure,
+        start::{Ends, Topic},
+    },
+    kafka::tools::Tools,
+};
+
+/// The sample: so many records of each of so many partitions, as far as they come in time.
+const RECORDS: i64 = 20;
+const PARTITIONS: usize = 5;
+const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// Names of headers in a message, at most.
+const MOST_NAMED: usize = 10;
+
+/// The names of a record's headers whose values are text, which an id must be.
+type Headers = BTreeSet<String>;
+
+pub async fn check(
+    config: &Config,
+    consumer: &Consumer,
+    topic: &Topic,
+    findings: &mut Findings,
+) -> anyhow::Result<()> {
+    let mut partitions = topic.partitions.clone();
+    partitions.sort_by_key(|ends| Reverse(ends.end - ends.beginning));
+    partitions.truncate(PARTITIONS);
+    let (name, topic) = (&consumer.name, consumer.topic.clone());
+    let sample = ask(config, consumer, move |kafka| {
+        read(kafka, &topic, &partitions)
+    })
+    .await?;
+    let topic = &consumer.topic;
+    match sample {
+        Ok(sample) => judge(consumer, &sample, findings),
+        Err(error) if is_denied(&error) => {
+            let message =
+                format!("consumer {name}: Kafka denies this login the right Read on topic {topic}");
+            let allow = Tools::new(&config.kafka, 0).allow_reading(topic);
+            findings.fail("consumer.read", name, message, &format!("`{allow}`"));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+fn is_denied(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(Code::TopicAuthorizationFailed)
+}
+
+/// Reads the last records of these partitions. Blocks.
+fn read(
+    client: &BaseConsumer<LastFailure>,
+    topic: &str,
+    partitions: &[Ends],
+) -> KafkaResult<Vec<Headers>> {
+    let mut list = TopicPartitionList::new();
+    for ends in partitions {
+        let first = ends.beginning.max(ends.end - RECORDS);
+        list.add_partition_offset(topic, ends.partition, Offset::Offset(first))?;
+    }
+    client.assign(&list)?;
+    let (mut sample, mut ended) = (Vec::new(), BTreeSet::new());
+    let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
+    while ended.len() < partitions.len() && sample.len() < most && Instant::now() < deadline {
+        match client.poll(Duration::from_millis(100)) {
+            Some(Ok(message)) => sample.push(headers(&message)),
+            Some(Err(KafkaError::PartitionEOF(partition))) => drop(ended.insert(partition)),
+            Some(Err(error)) if is_denied(&error) => return Err(error),
+            // The client tries again by itself.
+            Some(Err(_)) | None => {}
+        }
+    }
+    Ok(sample)
+}
+
+fn headers(message: &BorrowedMessage<'_>) -> Headers {
+    let Some(all) = message.headers() else {
+        return Headers::new();
+    };
+    let texts = (0..all.count()).filter_map(|at| {
+        // The client library's wrapper panics at a name that is not UTF-8.
+        let header = catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()??;
+        let text = std::str::from_utf8(header.value?).ok()?;
+        let is_text = !text.is_empty() && !text.contains('\0');
+        is_text.then(|| header.key.to_owned())
+    });
+    texts.collect()
+}
+
+fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
+    let (id, name, header) = ("consumer.event_id", &consumer.name, &consumer.event_id);
+    let lacking = sample.iter().filter(|one| !one.contains(header));
+    let lacking: Vec<_> = lacking.collect();
+    let (count, all) = (lacking.len(), sample.len());
+    if count == 0 {
+        if all > 0 {
+            let message =
+                format!("consumer {name}: all {all} sampled records have header {header}");
+            findings.pass(id, name, message);
+        }
+        return;
+    }
+    let names: BTreeSet<_> = lacking.iter().copied().flatten().collect();
+    let names: Vec<_> = names.into_iter().take(MOST_NAMED).cloned().collect();
+    let has = match names.is_empty() {
+        true => "no header with text".to_owned(),
+        false => format!("the headers {}", names.join(", ")),
+    };
+    let message = format!(
+        "consumer {name}: {count} of {all} sampled records have no id in header {header}, and such records become dead letters; they have {has}"
+    );
+    let fix = match likely_id(&lacking).filter(|_| count == all) {
+        Some(other) => format!("set `event_id = {other:?}` in this [[consumer]]"),
+        None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]".to_owned(),
+    };
+    // With `latest` these very records may never be read.
+    if count == all && consumer.from == From::Earliest {
+        findings.fail(id, name, message, &fix);
+    } else {
+        findings.warn(id, name, message, &fix);
+    }
+}
+
+/// A header that all these records have and that is called like an event's id. `aggregate_id` or
+/// `correlation_id` would make repeats of different events.
+fn likely_id<'a>(records: &[&'a Headers]) -> Option<&'a String> {
+    let is_usual = |name: &str| {
+        let name = name.to_lowercase().replace(['_', '-', '.'], "");
+        // Debezium's and CloudEvents'.
+        ["id", "ceid"].contains(&name.as_str())
+            || name.ends_with("eventid")
+            || name.ends_with("messageid")
+    };
+    let is_in_all = |name: &str| records.iter().all(|one| one.contains(name));
+    let mut names = records.first()?.iter();
+    names.find(|name| is_usual(name) && is_in_all(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_header_that_is_called_like_an_events_id_is_proposed() {
+        for (names, expected) in [
+            (&["aggregate_id", "id"][..], Some("id")),
+            (&["ce_id", "ce_type"], Some("ce_id")),
+            (&["X-Message-ID"], Some("X-Message-ID")),
+            (&["aggregate_id", "correlation_id"], None),
+        ] {
+            let record = names.iter().map(|name| (*name).into());
+            let record: Headers = record.collect();
+            assert_eq!(likely_id(&[&record]).map(String::as_str), expected);
+        }
+    }
+}
