@@ -22,8 +22,8 @@ use tracing::{debug, info, warn};
 use self::comparison::Comparison;
 use super::{
     consumer::Consumer,
-    core::Done,
     group::{self, Change, Member},
+    guard,
     owner::{News, Owner},
     pool::Pool,
     progress::{Progress, Source},
@@ -275,22 +275,9 @@ impl Run<'_> {
                 Ok(())
             }
             News::Refused(error) => self.fails(&error),
-            News::Settled(done) => self.counts(&done),
+            News::Settled(done) => guard::count(self.driver.guard, &done),
             News::Ends(stop) => Err(stop),
         }
-    }
-
-    /// Event after event that fails: something else is wrong.
-    fn counts(&mut self, done: &Done) -> Result<(), Stop> {
-        for (event, fault) in &done.failed {
-            let (code, text) = (&fault.code, &fault.text);
-            warn!(event_id = event, code, "event became a dead letter: {text}");
-            let what = || format!("event {event}: {text} ({code})");
-            if self.driver.guard.fails(Instant::now().into_std(), what) {
-                return Err(stop!(Exit::Policy, "{}", self.driver.guard.text()));
-            }
-        }
-        Ok(())
     }
 
     fn fails(&mut self, error: &KafkaError) -> Result<(), Stop> {
