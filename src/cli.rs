@@ -70,10 +70,18 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Of the process; ends it where that makes no sense.
-    pub fn of_process() -> Cli {
+    /// Of the process; ends it where that makes no sense. `details` follow the first line of `--version`.
+    pub fn of_process(details: fn() -> String) -> Cli {
         let arguments: Vec<_> = std::env::args_os().collect();
-        Cli::read(&arguments).unwrap_or_else(|error| error.exit())
+        Cli::read(&arguments).unwrap_or_else(|error| {
+            if error.kind() != clap::error::ErrorKind::DisplayVersion {
+                error.exit()
+            }
+            // Like clap, which takes a closed pipe for no error.
+            let text = format!("{error}{}", details());
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
+            std::process::exit(0)
+        })
     }
 
     /// What only prints what it has needs no variable, so a wrong one doesn't disturb it.
@@ -342,6 +350,10 @@ pub struct Status {
     /// Repeat every two seconds until interrupted
     #[arg(long)]
     pub watch: bool,
+
+    /// Only ask /live at http.listen, as a container's health check: exit 0 if the process there is live, otherwise 1
+    #[arg(long, conflicts_with_all = ["json", "watch"])]
+    pub live: bool,
 }
 
 #[derive(Clone, Debug, Args)]

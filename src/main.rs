@@ -1,5 +1,7 @@
 //! Reads the command line, starts the log, runs one command and exits with its code.
 
+mod version;
+
 use std::process::ExitCode;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,7 +27,7 @@ static ALLOCATOR_SETTINGS: &[u8; 62] =
     b"narenas:2,dirty_decay_ms:200,muzzy_decay_ms:0,tcache_max:4096\0";
 
 fn main() -> ExitCode {
-    let cli = Cli::of_process();
+    let cli = Cli::of_process(version::details);
     let reader = match cli.command {
         Command::Run(_) | Command::Consume(_) => Reader::Log,
         _ => Reader::Person,

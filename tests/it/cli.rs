@@ -26,13 +26,10 @@ fn usage() {
     let mut lines = help.out.lines();
     let is_there = lines.any(|line| line.trim_start().starts_with("audit"));
     assert!(!is_there, "audit is in --help and does not exist");
-    assert!(
-        walpost
-            .command(&["--version"])
-            .expect(0, &[])
-            .out
-            .starts_with("walpost ")
-    );
+    let version = walpost.command(&["--version"]);
+    let version = version.expect(0, &["features: ", "librdkafka 2.", "zlib 1."]);
+    let first = concat!("walpost ", env!("CARGO_PKG_VERSION"), "\n");
+    assert!(version.out.starts_with(first), "{}", version.out);
     for wrong in [
         &["nonsense"][..],
         &[],
