@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context as _;
 use rdkafka::{
-    ClientConfig, Offset, TopicPartitionList,
+    ClientConfig,
     consumer::{BaseConsumer, Consumer as _},
 };
 use tokio::task::{AbortHandle, spawn_blocking};
@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use super::{
     consumer::{Consumer, Handler},
+    group::{LastFailure, offsets},
     guard,
     progress::Progress,
 };
@@ -61,8 +62,11 @@ pub fn query_topic(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic
     // Closing a client with a group waits for its coordinator, without a limit.
     let mut settings = settings.clone();
     settings.remove("group.id");
-    let client: BaseConsumer = settings.create().context("make a Kafka client")?;
+    let client: BaseConsumer<_> = settings
+        .create_with_context(LastFailure::default())
+        .context("make a Kafka client")?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
+    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
     let metadata = metadata.context("ask Kafka for the topic's partitions")?;
     let found = metadata.topics().iter().find(|found| found.name() == topic);
     let partitions = found.map_or(&[][..], |found| found.partitions());
@@ -90,18 +94,13 @@ pub fn query_topic(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic
 
 /// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
 fn has_offsets(settings: &ClientConfig, topic: &Topic) -> anyhow::Result<bool> {
-    let client: BaseConsumer = settings.create().context("make a Kafka client")?;
-    let mut list = TopicPartitionList::new();
-    for ends in &topic.partitions {
-        list.add_partition(&topic.name, ends.partition);
-    }
-    let found = client.committed_offsets(list, KAFKA_TIMEOUT);
-    let found = found.context("ask Kafka for the group's offsets")?;
-    let is_known = |offset| matches!(offset, Offset::Offset(_));
-    Ok(found
-        .elements()
-        .iter()
-        .any(|found| is_known(found.offset())))
+    let client = settings.create_with_context(LastFailure::default());
+    let client = client.context("make a Kafka client")?;
+    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
+    let found = offsets::from_outside(&client, &topic.name, &partitions);
+    Ok(!found
+        .context("ask Kafka for the group's offsets")?
+        .is_empty())
 }
 
 /// A connection of this consumer.
