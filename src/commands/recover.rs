@@ -10,13 +10,13 @@ use serde_json::json;
 
 use self::{
     gap::{Gap, count_planned, plans, since},
-    gap_report::{GapReport, counted, rows},
+    gap_report::{GapReport, counted},
 };
 use crate::{
     cli,
     commands::{
         init::{Init, possible},
-        output::Out,
+        output::{Out, quantity},
         progress::follow,
     },
     config::Config,
@@ -177,7 +177,7 @@ impl Recovery<'_> {
         let which = since(horizon.as_ref(), &requests);
         if self.options.dry_run {
             let count = count_planned(&readers, &plans).await?;
-            let rows = rows(count);
+            let rows = quantity(count, "row");
             self.print_line(&format!(
                 "`walpost run` would publish {rows} again: {which}."
             ))?;
@@ -203,7 +203,7 @@ impl Recovery<'_> {
         let told = &done.numbers;
         done.numbers = self.count_gaps(gapped, horizon.as_ref(), told).await?;
         let count = count_planned(&readers, &plans).await?;
-        let rows = rows(count);
+        let rows = quantity(count, "row");
         self.print_line(&format!(
             "`walpost run` publishes at most {rows} again: {which}."
         ))?;
@@ -237,7 +237,11 @@ impl Recovery<'_> {
             }
         };
         let mut left = count.map_or_else(String::new, |count| {
-            format!(": at most {} of {}", rows(count), self.init.names.listed())
+            format!(
+                ": at most {} of {}",
+                quantity(count, "row"),
+                self.init.names.listed()
+            )
         });
         if numbers.iter().any(|numbers| numbers.without_row > 0) {
             left += ", and the deleted rows";

@@ -31,7 +31,8 @@ pub struct Sequence {
     pub name: String,
     pub increment: i64,
     pub cache: i64,
-    /// The last number that was taken, if the role may read it.
+    pub is_readable: bool,
+    /// The last number that was taken, if the sequence is readable.
     pub last: Option<i64>,
 }
 
@@ -54,7 +55,8 @@ impl Reader {
                (SELECT coalesce(pg_catalog.json_agg(array(SELECT o.attname FROM pg_catalog.pg_attribute o
                      WHERE o.attrelid = c.oid AND o.attnum <> a.attnum AND o.attnum = ANY (k.key))), '[]')::text
                  FROM pg_catalog.pg_index i, LATERAL (SELECT (i.indkey::int2[])[0:i.indnkeyatts - 1]) k (key)
-                 WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL AND a.attnum = ANY (k.key))
+                 WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL AND a.attnum = ANY (k.key)),
+               pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE')
              FROM pg_catalog.pg_attribute a
                JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                LEFT JOIN pg_catalog.pg_sequence q ON q.seqrelid = coalesce({SEQUENCE},
@@ -77,6 +79,7 @@ impl Reader {
                 name: row.try_get(1)?,
                 increment: row.try_get(2)?,
                 cache: row.try_get(3)?,
+                is_readable: row.try_get(7)?,
                 last: row.try_get(4)?,
             }),
             None => None,

@@ -148,6 +148,7 @@ mod tests {
                 name: "s".into(),
                 increment: 1,
                 cache,
+                is_readable: true,
                 last: Some(last),
             };
             let found = is_old_number(number, &sequence, 5000, removed_to);

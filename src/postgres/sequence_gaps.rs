@@ -35,6 +35,8 @@ pub struct SequenceGaps {
     pub is_open_below: bool,
     /// The sequence could not be read, so what lies above `to` is not known.
     pub is_open_above: bool,
+    /// The sequence's name, if a missing right is the reason for that.
+    pub denied_sequence: Option<String>,
 }
 
 impl Reader {
@@ -85,7 +87,8 @@ impl Reader {
         let row = self.read_one(&text).await?;
         let (before, lowest, highest): (Option<i64>, Option<i64>, Option<i64>) =
             (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
-        let at_horizon = since.zip(sequence).and_then(|(at, s)| at.number(s.oid));
+        let at_horizon = since.zip(sequence.as_ref());
+        let at_horizon = at_horizon.and_then(|(at, sequence)| at.number(sequence.oid));
         // Numbers may have begun again since.
         let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
         // What clean-up removed was published.
@@ -106,6 +109,7 @@ impl Reader {
         Ok(Ok(SequenceGaps {
             is_open_below: first.is_none() && removed_to.is_none(),
             is_open_above: last.is_none(),
+            denied_sequence: sequence.filter(|s| !s.is_readable).map(|s| s.name),
             ..self.gaps(low, high).await?
         }))
     }
@@ -175,6 +179,7 @@ impl Reader {
             ranges,
             is_open_below: false,
             is_open_above: false,
+            denied_sequence: None,
         })
     }
 

@@ -328,10 +328,6 @@ impl Reader {
         )
     }
 
-    pub(super) fn is_partitioned(&self) -> bool {
-        !self.only
-    }
-
     /// What rows are read from, as SQL.
     pub(super) fn source(&self) -> String {
         let only = if self.only { "ONLY " } else { "" };

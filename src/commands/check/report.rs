@@ -55,7 +55,7 @@ impl Who {
             | "publication.changing"
             | "publication.rights" => Who::Superuser,
             "table.published" | "table.types" | "table.rights" | "cleanup.rights"
-            | "cleanup.index" | "cleanup.vacuum" => Who::Owner,
+            | "cleanup.index" | "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.rows" => Who::Application,
             "kafka.idempotence" | "kafka.topic" | "kafka.partition" | "kafka.copies"
             | "kafka.compaction" | "kafka.timestamps" | "kafka.topics" => Who::Kafka,

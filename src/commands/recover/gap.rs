@@ -2,10 +2,13 @@
 
 use jiff::Timestamp;
 
-use super::{Recovery, gap_report::rows};
+use super::Recovery;
 use crate::{
     cli::LostSince,
-    commands::init::{self, warn_all},
+    commands::{
+        init::{self, warn_all},
+        output::quantity,
+    },
     core::{position::Lsn, record::row::Reread},
     error::{Exit, Stop},
     postgres::{
@@ -163,12 +166,15 @@ impl Recovery<'_> {
             }
             let mapping = &reader.shape.mapping;
             let cause = format!(
-                "Old rows of {} look new, from {} {first} on, as after pg_repack, ALTER COLUMN TYPE or an UPDATE",
+                "Old rows of {} look new, from {} {first} on, as after pg_repack, a change of a column's type or an UPDATE",
                 table(&mapping.table),
                 mapping.order_by
             );
             // Rows of a transaction that was open at the horizon have an earlier time than it.
+            // Before the slot's first horizon there are only rows that were left out.
+            let began = facts.record.as_ref().and_then(|ours| ours.consistent_point);
             let earlier = horizon::written_before(&self.init.client, horizon.xid).await?;
+            let earlier = earlier.filter(|_| Some(horizon.lsn) > began);
             let time = (
                 earlier.as_ref().unwrap_or(horizon).at,
                 "from before the slot was lost",
@@ -191,7 +197,7 @@ impl Recovery<'_> {
         let has_times = tell_time(readers, Timestamp::UNIX_EPOCH).is_ok();
         match time {
             Some((time, which)) if has_times => {
-                let rows = rows(count(readers, Since::time(time)).await?);
+                let rows = quantity(count(readers, Since::time(time)).await?, "row");
                 choices.push(format!(
                     "`walpost recover --since {time}` for {rows} ({which})"
                 ));

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::postgres::sequence_gaps::SequenceGaps;
+use crate::{commands::output::quantity, postgres::sequence_gaps::SequenceGaps};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
@@ -29,11 +29,6 @@ impl GapReport {
     }
 }
 
-/// A number of rows in words.
-pub(super) fn rows(count: u64) -> String {
-    format!("{count} row{}", if count == 1 { "" } else { "s" })
-}
-
 /// Says how many rows of the table may be gone, and what could not be checked.
 pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
     let SequenceGaps {
@@ -51,7 +46,7 @@ pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
         _ => format!(
             "Events may be lost: at most {} deleted from {table}, which has no row for {column} {}.\n  Rollbacks, crashes, failovers and \
              rows deleted after publishing leave such gaps too.",
-            rows(*missing),
+            quantity(*missing, "row"),
             named(ranges, *missing)
         ),
     };
@@ -59,9 +54,11 @@ pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
         text += &format!("\n  Not checked below {column} {from}: no older row is left.");
     }
     if gaps.is_open_above {
-        text += &format!(
-            "\n  Not checked above {column} {to}: that needs SELECT on a sequence that counts by 1."
-        );
+        let why = match &gaps.denied_sequence {
+            Some(name) => format!("that needs `GRANT SELECT ON SEQUENCE {name}`"),
+            None => "no sequence has the last number".into(),
+        };
+        text += &format!("\n  Not checked above {column} {to}: {why}.");
     }
     text
 }
@@ -97,11 +94,15 @@ mod tests {
             ranges: vec![(5, 6), (9, 9)],
             is_open_below: false,
             is_open_above: true,
+            denied_sequence: Some("s".into()),
         };
         let text = counted("t", &gaps);
         let deleted = "at most 3 rows deleted from t, which has no row for seq 5-6, 9.";
         assert!(text.contains(deleted), "{text}");
-        assert!(text.contains("Not checked above seq 12"), "{text}");
+        assert!(
+            text.contains("above seq 12: that needs `GRANT SELECT ON SEQUENCE s`"),
+            "{text}"
+        );
         gaps.missing = 40;
         assert!(counted("t", &gaps).contains("5-6, 9, …"));
         gaps.missing = 1;
