@@ -32,6 +32,7 @@ pages! {
     Configuration "configuration",
     Move "move",
     Operations "operations",
+    Kubernetes "kubernetes",
     Incidents "incidents",
     Failover "failover",
     DeadLetters "dead-letters",

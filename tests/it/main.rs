@@ -26,6 +26,7 @@ mod horizons;
 mod hostage;
 mod init;
 mod kills;
+mod kubernetes;
 mod limits;
 mod manual;
 mod mapping;

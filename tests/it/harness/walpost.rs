@@ -29,7 +29,7 @@ const ADMIN_TOKEN: &str = "admin-token";
 
 /// The program as it was when the tests began: a build meanwhile changes nothing. `WALPOST_TEST_BINARY`
 /// names another one, such as the release build.
-static BINARY: LazyLock<PathBuf> = LazyLock::new(|| {
+pub static BINARY: LazyLock<PathBuf> = LazyLock::new(|| {
     let given = std::env::var_os("WALPOST_TEST_BINARY").map(PathBuf::from);
     let binary = given.unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into());
     let copy = new_folder("binary").join("walpost");

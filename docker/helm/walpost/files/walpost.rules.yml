@@ -1,0 +1,1 @@
+../../../prometheus/walpost.rules.yml

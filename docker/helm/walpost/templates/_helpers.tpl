@@ -1,0 +1,86 @@
+{{/* What all names begin with. The alert rules look for jobs whose names begin with "walpost". */}}
+{{- define "walpost.prefix" -}}
+{{- if hasPrefix "walpost" .Release.Name }}{{ .Release.Name }}{{ else }}walpost-{{ .Release.Name }}{{ end }}
+{{- end }}
+
+{{- define "walpost.labels" -}}
+app.kubernetes.io/name: walpost
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "walpost.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (include "walpost.prefix" .) }}
+{{- end }}
+
+{{/* Publishers and consumers as one JSON object by name, each entry with the defaults, its `role` and its `fullname`. */}}
+{{- define "walpost.entries" -}}
+{{- $entries := dict }}
+{{- range $role, $list := dict "publisher" .Values.publishers "consumer" .Values.consumers }}
+  {{- range $list }}
+    {{- $fullname := printf "%s-%s" (include "walpost.prefix" $) .name }}
+    {{- if hasKey $entries .name }}
+      {{- fail (printf "two entries of publishers and consumers have the name %s: rename one" .name) }}
+    {{- end }}
+    {{- /* The name of a Job has 63 characters at most, and 14 more than this. */}}
+    {{- if gt (len $fullname) 49 }}
+      {{- fail (printf "%s is longer than 49 characters: shorten the release's name or the entry's" $fullname) }}
+    {{- end }}
+    {{- $entry := dict "role" $role "fullname" $fullname }}
+    {{- range $key, $value := $.Values.defaults }}{{ $_ := set $entry $key $value }}{{ end }}
+    {{- range $key, $value := . }}{{ $_ := set $entry $key $value }}{{ end }}
+    {{- $_ := set $entries .name $entry }}
+  {{- end }}
+{{- end }}
+{{- if not $entries }}
+  {{- fail "there is nothing to run: add an entry to publishers or consumers (`walpost docs kubernetes`)" }}
+{{- end }}
+{{- toJson $entries }}
+{{- end }}
+
+{{/* What the pods of a Deployment and of a Job have in common. Ends inside the container. Takes `root` and `entry`. */}}
+{{- define "walpost.pod" -}}
+{{- $values := .root.Values -}}
+serviceAccountName: {{ include "walpost.serviceAccount" .root }}
+automountServiceAccountToken: false
+# Variables of Services would begin with WALPOST_, and unknown ones are errors.
+enableServiceLinks: false
+terminationGracePeriodSeconds: {{ int .entry.terminationGracePeriodSeconds }}
+imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+nodeSelector: {{ toJson .entry.nodeSelector }}
+tolerations: {{ toJson .entry.tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+volumes:
+  - name: config
+    configMap: {name: {{ .entry.fullname }}}
+  {{- range $number, $secret := .entry.secrets }}
+  - name: secret-{{ $number }}
+    secret: {secretName: {{ quote $secret }}, defaultMode: 288}  # 0440
+  {{- end }}
+containers:
+  - name: walpost
+    image: "{{ required "set image.repository to where you pushed the image" $values.image.repository }}:{{ $values.image.tag | default .root.Chart.AppVersion }}"
+    imagePullPolicy: {{ $values.image.pullPolicy }}
+    env:
+      - {name: WALPOST_CONFIG, value: /etc/walpost/walpost.toml}
+      # Wins over the file: the probes need this port.
+      - {name: WALPOST_HTTP__LISTEN, value: "0.0.0.0:9464"}
+      {{- range .entry.env }}
+      - {{ toJson . }}
+      {{- end }}
+    resources: {{ toJson .entry.resources }}
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities: {drop: [ALL]}
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+      - {name: config, mountPath: /etc/walpost, readOnly: true}
+      {{- range $number, $secret := .entry.secrets }}
+      - {name: secret-{{ $number }}, mountPath: /run/secrets/{{ $secret }}, readOnly: true}
+      {{- end }}
+{{- end }}

@@ -1,0 +1,59 @@
+# `walpost docs kubernetes` explains these values.
+
+image:
+  # Required: where you pushed the image.
+  repository: ""
+  # Empty: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# One entry for each database. Each runs a publisher and a standby.
+publishers: []
+# - name: orders
+#   secrets: [orders-db]      # each key of such a Secret is the file /run/secrets/orders-db/KEY
+#   config: |                 # walpost.toml
+#     [postgres]
+#     url = "postgres://walpost@db.example.com/orders"
+#     password_file = "/run/secrets/orders-db/password"
+#     [[outbox]]
+#     table = "public.outbox"
+#     [kafka]
+#     brokers = "kafka1.example.com:9092"
+
+# One entry for each consumer, with the same keys. Its config has one [[consumer]].
+consumers: []
+
+# What an entry does not set itself. An entry's key replaces the whole value.
+defaults:
+  replicas: 2
+  secrets: []
+  env: []
+  # Runs `walpost init` in a Job, again whenever the image or the entry changes.
+  init: true
+  # With --create-table, for publishers.
+  createTable: false
+  # Longer than delivery.shutdown_grace.
+  terminationGracePeriodSeconds: 30
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector: {}
+  tolerations: []
+
+serviceAccount:
+  # Empty: the chart makes one.
+  name: ""
+  # Such as the role of a workload identity.
+  annotations: {}
+
+# These two need the Prometheus Operator. `labels` are those that its selectors ask for.
+podMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
