@@ -12,7 +12,7 @@ use crate::{
     postgres::{
         publication::{columns_are_there, create_publication},
         quote::{ident, literal, table},
-        schema,
+        reading, schema,
         slot::{Names, SlotFacts, Table, facts, missing_function_grant},
     },
     stop,
@@ -42,12 +42,13 @@ pub(super) fn unless_denied(
     doing: &str,
     fix: impl FnOnce() -> String,
 ) -> anyhow::Error {
+    let row_security = reading::row_security_fix(&error, reading::OUR_ROLE);
     match error.code() {
         Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
             Exit::Error,
             "cannot {doing}: {:#}; {}",
             explain(error),
-            fix()
+            row_security.unwrap_or_else(fix)
         )
         .into(),
         Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
