@@ -1,6 +1,7 @@
 //! `walpost status`: what the server says, and what the publisher says if one answers.
 
 pub mod consumers;
+mod live;
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -59,6 +60,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const LONGEST_ANSWER: u64 = 1 << 20;
 
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
+    if options.live {
+        return live::live(&config.http.listen).await;
+    }
     if config.outbox.is_empty() {
         return consumers::status(config, env, options).await;
     }
@@ -214,9 +218,14 @@ fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 
 /// `GET /api/status` of the process that listens at `http.listen`.
 async fn ask<T: DeserializeOwned>(listen: &str) -> anyhow::Result<T> {
+    Ok(serde_json::from_str(&get(listen, "/api/status").await?)?)
+}
+
+/// The body of an answer with status 200.
+async fn get(listen: &str, path: &str) -> anyhow::Result<String> {
     let address = lookup_host(listen).await?.next().context("no address")?;
     let mut stream = TcpStream::connect(reachable(address)).await?;
-    let request = format!("GET /api/status HTTP/1.0\r\nHost: {listen}\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {listen}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     stream.take(LONGEST_ANSWER).read_to_end(&mut answer).await?;
@@ -227,7 +236,7 @@ async fn ask<T: DeserializeOwned>(listen: &str) -> anyhow::Result<T> {
         "answered {:?}",
         head.lines().next().unwrap_or("")
     );
-    Ok(serde_json::from_str(body)?)
+    Ok(body.to_owned())
 }
 
 /// A wildcard is an address to listen on, not one to connect to.
