@@ -86,16 +86,16 @@ pub fn migration(migrations: &[&str], from: i32, exists: bool) -> String {
     } else {
         from
     };
-    for (version, statements) in (1..).zip(migrations).filter(|(version, _)| *version > done) {
-        parts.push((*statements).into());
-        parts.push(if version == 1 {
-            "INSERT INTO walpost.meta (version) VALUES (1);".into()
-        } else {
-            format!(
-                "UPDATE walpost.meta SET version = {version}, readable_from = coalesce(readable_from, version);"
-            )
-        });
-    }
+    let pending = migrations.iter().skip(done as usize);
+    parts.extend(pending.map(|statements| (*statements).to_owned()));
+    let version = migrations.len();
+    parts.push(if from == 0 {
+        format!("INSERT INTO walpost.meta (version) VALUES ({version});")
+    } else {
+        format!(
+            "UPDATE walpost.meta SET version = {version}, readable_from = coalesce(readable_from, version);"
+        )
+    });
     parts.push("COMMIT;".into());
     parts.join("\n")
 }

@@ -150,7 +150,10 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
     scene.sql.run(&migration);
     let seen =
         "SELECT concat_ws(' ', version, readable_from, later) FROM walpost.meta, walpost.slot";
-    assert_eq!(scene.sql.column(seen), [format!("{} 1 7", VERSION + 1)]);
+    assert_eq!(
+        scene.sql.column(seen),
+        [format!("{} {VERSION} 7", VERSION + 1)]
+    );
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     scene.wait_confirmed(60);
