@@ -130,6 +130,47 @@ fn rows_of_a_topic_deleted_under_it_wait_until_it_is_there_again() {
     run.assert_alive();
 }
 
+#[test]
+fn a_key_moves_to_an_added_partition_under_a_running_publisher() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.set("kafka.properties.topic.metadata.refresh.interval.ms", 500);
+    let _run = scene.started(&walpost);
+    scene.insert("d", 1);
+    scene.wait_records(1);
+    scene.kafka.grow(&scene.topic("order"), 2);
+    // Of two partitions, "d" belongs to the second.
+    until("a record is in the new partition", 60, || {
+        scene.insert("d", 1);
+        let records = scene.records();
+        records
+            .iter()
+            .any(|record| record.partition == 1)
+            .then_some(())
+    });
+}
+
+#[test]
+fn a_standby_is_healthy_only_if_kafka_lets_it_in() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let _run = scene.started(&walpost);
+    let (mut refused, mut welcome) = (walpost.twin(), walpost.twin());
+    as_alice(&mut refused);
+    as_alice(&mut welcome);
+    refused.set("kafka.properties.sasl.password", "wrong");
+    let mut runs = [refused.start(), welcome.start()];
+    runs.iter_mut().for_each(|run| run.wait_says("standby", 60));
+    until("the one that can log in is healthy", 60, || {
+        (welcome.get("/ready?standby=ok")?.0 == 200).then_some(())
+    });
+    let (code, body) = refused.get("/ready?standby=ok").expect("an answer");
+    assert!(
+        code == 503 && body.contains("no broker has answered"),
+        "{body}"
+    );
+}
+
 /// The simulator's model says that this may happen. The client can refresh its metadata by itself at any moment, so an
 /// attempt may miss it.
 #[test]
