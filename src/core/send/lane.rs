@@ -573,6 +573,16 @@ impl Topics {
         news
     }
 
+    /// A record that went alone has arrived. If the brokers have never shown the topic, the next ones wait for the number of
+    /// its partitions.
+    pub fn open(&mut self, number: usize) {
+        self.answer(number, TopicState::Open);
+        let topic = &mut self.topics[number];
+        if topic.counted.is_none() {
+            (topic.state, topic.wanted) = (TopicState::Unasked, true);
+        }
+    }
+
     /// A record failed for its topic's state. What refuses records does so until one arrives.
     pub fn close(&mut self, number: usize, state: TopicState) {
         if state != TopicState::Unasked || !self.topics[number].state.refuses_records() {

@@ -7,10 +7,7 @@ use super::{
 };
 use crate::core::{
     ledger::{Ledger, RowState, Seq},
-    send::{
-        fault::{Class, Code},
-        lane::TopicState,
-    },
+    send::fault::{Class, Code},
 };
 use crate::faults;
 
@@ -81,7 +78,7 @@ impl<P: Enqueue> Sender<P> {
                     // Only a record that arrives opens a topic that refused one.
                     Source::Probe => {
                         self.topics.accepts(number, partition);
-                        self.topics.answer(number, TopicState::Open);
+                        self.topics.open(number);
                         self.batches_too_large |= self.topics.clears_size(number, seq);
                     }
                 }
