@@ -60,8 +60,11 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     let Some(code) = error.code().cloned() else {
         return error.into();
     };
+    let row_security = crate::postgres::reading::row_security_fix(&error, &user);
     let cause = explain(error);
-    let stop: Stop = if code == SqlState::UNDEFINED_TABLE || code == SqlState::UNDEFINED_FUNCTION {
+    let stop: Stop = if let Some(fix) = row_security {
+        stop!(Exit::Error, "{cause:#}; {fix}")
+    } else if code == SqlState::UNDEFINED_TABLE || code == SqlState::UNDEFINED_FUNCTION {
         stop!(
             Exit::Slot,
             "database {database} has no table of dead letters: {cause:#}; `walpost init` creates or migrates schema walpost"
