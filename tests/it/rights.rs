@@ -207,7 +207,9 @@ fn functions_of_the_tables_owner_never_run_as_role_walpost() {
         "SET ROLE app_owner; ALTER PUBLICATION {tag} DROP TABLE public.outbox; RESET ROLE"
     ));
     let ended = walpost.run_to_end().expect(4, &["At stake: the WAL from"]);
-    assert!(!ended.err.contains("rows of table"), "{}", ended.err);
+    for counted in ["1 row of table", "rows of table"] {
+        assert!(!ended.err.contains(counted), "{}", ended.err);
+    }
     walpost.command(&["uninstall"]).expect(2, &[refused]);
     // A view in the table's place.
     scene.sql.run(
