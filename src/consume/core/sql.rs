@@ -22,6 +22,10 @@ use crate::{
 /// slow down the whole server.
 const SINGLY: usize = 50;
 
+/// Transactions of letters that succeed, for each one of records. A busy key's new events are held
+/// until its last letter is applied, so with equal shares it would never catch up.
+const LETTER_STEPS: u32 = 4;
+
 /// What a step came to.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
@@ -52,8 +56,8 @@ pub struct Lane {
     cut: Option<usize>,
     /// Records before this offset failed like the head, until the time was up. The next transaction tries those after them.
     probe_from: i64,
-    /// Letters and records take turns.
-    after_letter: bool,
+    /// Letters and records take turns: steps that are left to letters before records go on.
+    letter_steps: u32,
     letters: Turns,
     letter_backoff: Backoff,
     /// Letters of its key that are called together with the next letter, at most. It grows while they succeed.
@@ -73,7 +77,7 @@ impl Lane {
             backoff: backoff.clone(),
             singly_to: None,
             cut: None,
-            after_letter: false,
+            letter_steps: LETTER_STEPS,
             probe_from: 0,
             letters: Turns::default(),
             letter_backoff: backoff,
@@ -127,13 +131,17 @@ impl Lane {
             return Ok(Step::Fenced);
         }
         if may_run
-            && (!self.after_letter || self.queue.is_empty())
+            && (self.letter_steps > 0 || self.queue.is_empty())
             && let Some(letter) = self.letters.next(session, &[]).await?
         {
-            self.after_letter = true;
-            return self.run(session, letter, now()).await;
+            let left = std::mem::take(&mut self.letter_steps);
+            let step = self.run(session, letter, now()).await?;
+            if matches!(&step, Step::Worked(done) if done.applied > 0) {
+                self.letter_steps = left.saturating_sub(1);
+            }
+            return Ok(step);
         }
-        self.after_letter = false;
+        self.letter_steps = LETTER_STEPS;
         if self.queue.is_empty() {
             session.rollback().await?;
             return Ok(Step::Idle);

@@ -299,6 +299,19 @@ fn letters_that_keep_failing_leave_turns_to_later_ones() {
 }
 
 #[test]
+fn letters_that_succeed_go_faster_than_a_backlog_and_do_not_stop_it() {
+    let mut bench = Bench::new(0, &Vec::from_iter(0..100));
+    let settings = Settings {
+        batch_rows: 1,
+        ..settings()
+    };
+    let mut lane = sql::Lane::new(OWNED, settings, 0);
+    (100..200).for_each(|offset| lane.push(record(offset)));
+    bench.run_sql(&mut lane, 5);
+    assert_eq!((bench.due.len(), lane.waiting()), (60, 90));
+}
+
+#[test]
 fn a_busy_partition_does_not_hide_one_that_stands() {
     let progress = Progress::default();
     progress.lock().has_joined = true;
