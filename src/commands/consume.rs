@@ -27,8 +27,8 @@ use crate::{
     core::dead_letter::circuit_breaker::Guard,
     dead_letters::operator_session::OperatorSession,
     env::Env,
-    error::Exit,
-    kafka::credential_files::Files,
+    error::{Exit, Failure},
+    kafka::{credential_files::Files, log_line::with_login_hint},
     postgres::conninfo::ConnInfo,
     retry::{Attempted, Retried, keep_trying},
 };
@@ -155,7 +155,13 @@ impl Retried for Start<'_> {
         };
         let begun = timeout(start::PATIENCE, begun).await;
         let begun = begun.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        begun.map_err(start::sorted)?;
+        begun.map_err(|error| match start::sorted(error) {
+            Failure::Passing(error) => {
+                let text = with_login_hint(format!("{error:#}"), &self.config.kafka);
+                Failure::Passing(anyhow::Error::msg(text))
+            }
+            stop => stop,
+        })?;
         self.progress.works(Source::Start);
         Ok(ControlFlow::Break(()))
     }
