@@ -89,26 +89,35 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
 $$;
 COMMENT ON FUNCTION walpost.partition_coverage IS 'internal: which rows each partition of an outbox table may have held before it was attached';
 
+-- No row: a slot holds all rows back. xid is NULL if no mark of this cluster lies at or below lsn.
+CREATE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT h.lsn, (SELECT m.xid FROM walpost.mark m
+    WHERE m.lsn <= h.lsn AND m.xmin = m.written_by::xid AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
+    ORDER BY m.lsn DESC LIMIT 1)
+  FROM (SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep) HAVING bool_and(lsn IS NOT NULL)) h
+$$;
+COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last mark there';
+
+-- A message has no row, and any role may write one that is malformed. So its dead letter does not count.
+CREATE FUNCTION walpost.nameless_letter(outbox regclass) RETURNS bigint
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT d.id FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL
+    AND d.outbox IN (SELECT n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
+      WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(nameless_letter.outbox)) || nameless_letter.outbox::oid))
+    AND d.status IN ('pending', 'replaying', 'held', 'dead') AND NOT EXISTS (SELECT FROM jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%')
+  LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.nameless_letter IS 'internal: an open dead letter whose row cannot be identified; it holds all rows of the table back';
+
 CREATE OR REPLACE FUNCTION walpost.published(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (after xid8, before xid8)
 LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH horizon AS (
-    SELECT min(h.lsn) AS lsn FROM walpost.horizon(published.outbox, published.keep) h HAVING bool_and(h.lsn IS NOT NULL)
-  )
   SELECT greatest(c.since_xid, walpost.attached(published.outbox),
       -- One range serves all partitions, so it begins after the last one that may have been attached with rows.
       (SELECT p.since_xid FROM walpost.partition_coverage(published.outbox) p WHERE p.above IS DISTINCT FROM '' ORDER BY p.since_xid DESC LIMIT 1)),
     m.xid
-  FROM horizon h, walpost.coverage(published.outbox) c
-    CROSS JOIN LATERAL (SELECT m.xid FROM walpost.mark m
-      -- Marks of another cluster mean nothing here.
-      WHERE m.lsn <= h.lsn AND m.xmin = m.written_by::xid AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
-      ORDER BY m.lsn DESC LIMIT 1) m
-  WHERE m.xid > c.since_xid
-    -- A dead letter whose row cannot be told from others. A message has no row: any role may write one that is malformed.
-    AND NOT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL
-      AND d.outbox IN (SELECT n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
-        WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(published.outbox)) || published.outbox::oid))
-      AND d.status IN ('pending', 'replaying', 'held', 'dead') AND NOT EXISTS (SELECT FROM jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%'))
+  FROM walpost.coverage(published.outbox) c, walpost.passed_mark(published.outbox, published.keep) m
+  WHERE m.xid > c.since_xid AND walpost.nameless_letter(published.outbox) IS NULL
 $$;
 
 -- The proof that a row may be removed has two parts, for speed. walpost.proof reads the bookkeeping once for a statement. walpost.verdict
@@ -131,7 +140,8 @@ CREATE TYPE walpost.bounds AS (
   above numeric,
   -- Rows up to this order_by are older than keep, whatever their xmin.
   old_number numeric,
-  has_letters boolean
+  -- The event ids and values of order_by of open dead letters, as keys; they spare most rows a look-up. NULL: there are too many.
+  letter_keys jsonb
 );
 COMMENT ON TYPE walpost.bounds IS 'what walpost.proof passes to walpost.verdict; only partition is meant for your statements';
 
@@ -142,17 +152,13 @@ LANGUAGE sql STABLE RETURN CASE
   WHEN type IS NOT NULL THEN value::numeric END;
 COMMENT ON FUNCTION walpost.order_number IS 'internal: a value of order_by as a number';
 
--- Dead letters store a time as the publisher's sessions print it.
-CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text, order_type oid) RETURNS boolean
-LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET timezone = 'UTC' AS $$
-DECLARE
-  value text := CASE WHEN order_type = 1184 THEN order_by::timestamptz::text ELSE order_by END;
-BEGIN
-  RETURN EXISTS (SELECT FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id AND d.outbox IN (has_open_letter.outbox, '')
+CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text) RETURNS boolean
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+  SELECT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id AND d.outbox IN (has_open_letter.outbox, '')
       AND d.status IN ('pending', 'replaying', 'held', 'dead'))
-    OR EXISTS (SELECT FROM walpost.dead_letter d WHERE d.order_by = value AND d.outbox IN (has_open_letter.outbox, '')
-      AND d.status IN ('pending', 'replaying', 'held', 'dead'));
-END $$;
+    OR EXISTS (SELECT FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by AND d.outbox IN (has_open_letter.outbox, '')
+      AND d.status IN ('pending', 'replaying', 'held', 'dead'))
+$$;
 COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an open dead letter';
 
 CREATE FUNCTION walpost.proof(outbox regclass, keep interval, order_by text) RETURNS SETOF walpost.bounds
@@ -169,18 +175,24 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
       WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = (SELECT root FROM covered) AND d.refobjsubid = (SELECT attnum FROM ordering)
         AND d.classid = d.refclassid AND d.deptype IN ('a', 'i') AND q.seqincrement > 0 AND NOT q.seqcycle LIMIT 1) s
     WHERE m.numbers ? s.oid::text
+  ), old AS MATERIALIZED (
+    SELECT * FROM walpost.passed_mark(proof.outbox, proof.keep)
+  ), letters AS MATERIALIZED (
+    SELECT ARRAY[d.event_id, d.order_by] AS keys FROM walpost.dead_letter d
+    WHERE d.outbox IN ((SELECT name FROM covered), '') AND d.status IN ('pending', 'replaying', 'held', 'dead') LIMIT 1001
   )
   SELECT p.partition, c.name, pg_snapshot_xmax(pg_current_snapshot())::text::bigint,
     CASE WHEN c.since_xid IS NULL THEN 9223372036854775807 ELSE greatest(c.since_xid, p.since_xid)::text::bigint END,
-    (SELECT before::text::bigint FROM walpost.published(proof.outbox)),
-    (SELECT before::text::bigint FROM walpost.published(proof.outbox, proof.keep)),
+    (SELECT m.xid::text::bigint FROM walpost.passed_mark(proof.outbox, '0') m
+      WHERE m.xid > (SELECT since_xid FROM covered) AND walpost.nameless_letter(proof.outbox) IS NULL),
+    (SELECT xid::text::bigint FROM old),
     o.atttypid,
     (SELECT max(coalesce(CASE WHEN b.order_by = proof.order_by THEN walpost.order_number(b.above, o.atttypid) END, 'Infinity'))
       FROM (VALUES (c.above, c.order_by), (p.above, p.order_by)) b (above, order_by) WHERE b.above IS DISTINCT FROM ''),
     -- The sequence's value at the last mark that every slot had passed keep ago; a lower one if the sequence was restarted since.
-    (SELECT min(number) FROM numbers WHERE lsn >= (SELECT max(lsn) FROM numbers
-      WHERE lsn <= (SELECT min(h.lsn) FROM walpost.horizon(proof.outbox, proof.keep) h HAVING bool_and(h.lsn IS NOT NULL)))),
-    EXISTS (SELECT FROM walpost.dead_letter d WHERE d.outbox IN ((SELECT name FROM covered), '') AND d.status IN ('pending', 'replaying', 'held', 'dead'))
+    (SELECT min(number) FROM numbers WHERE lsn >= (SELECT max(lsn) FROM numbers WHERE lsn <= (SELECT lsn FROM old))),
+    CASE WHEN (SELECT count(*) FROM letters) <= 1000
+      THEN (SELECT coalesce(jsonb_object_agg(k, NULL::int), '{}') FROM letters, unnest(keys) k WHERE k IS NOT NULL) END
   FROM walpost.partition_coverage(proof.outbox) p LEFT JOIN covered c ON true LEFT JOIN ordering o ON true
 $$;
 COMMENT ON FUNCTION walpost.proof IS 'the first argument of walpost.verdict, for each partition of an outbox table; join on partition = tableoid';
@@ -193,7 +205,7 @@ LANGUAGE sql STABLE RETURN CASE
     AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.published_xid
       AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.old_xid
         OR walpost.order_number(order_by, p.order_type) <= p.old_number)) IS NOT true THEN 'not_old_enough'
-  WHEN p.has_letters AND walpost.has_open_letter(p.outbox, event_id, order_by, p.order_type) THEN 'with_letter'
+  WHEN (p.letter_keys IS NULL OR p.letter_keys ?| ARRAY[event_id, order_by]) AND walpost.has_open_letter(p.outbox, event_id, order_by) THEN 'with_letter'
   WHEN p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) >= p.since_xid
     AND (p.above IS NULL OR walpost.order_number(order_by, p.order_type) > p.above) THEN 'removable'
   ELSE 'before_slot' END;
@@ -202,7 +214,8 @@ COMMENT ON FUNCTION walpost.verdict IS 'whether a row of an outbox table may be 
 -- Roles that may clean up with version 1 get the same rights on the new objects.
 DO $$
 DECLARE
-  functions text := 'walpost.coverage, walpost.partition_coverage, walpost.order_number, walpost.has_open_letter, walpost.proof, walpost.verdict';
+  functions text := 'walpost.coverage, walpost.partition_coverage, walpost.passed_mark, walpost.nameless_letter, '
+    'walpost.order_number, walpost.has_open_letter, walpost.proof, walpost.verdict';
   grantee regrole;
   rights text;
 BEGIN

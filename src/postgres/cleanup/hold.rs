@@ -4,10 +4,7 @@ use std::{fmt, time::Duration};
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use crate::{
-    postgres::{letter_status::OPEN, quote::table},
-    table_name::TableName,
-};
+use crate::{postgres::quote::table, table_name::TableName};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hold {
@@ -38,17 +35,16 @@ pub async fn find(
            h AS MATERIALIZED (SELECT h.* FROM t, walpost.horizon(t.oid) h),
            undecided AS (SELECT p.order_type, CASE WHEN (SELECT c.above IS NULL OR c.above <> '' AND p.order_type IS NULL FROM walpost.coverage(t.oid) c)
                THEN t.oid ELSE p.partition::pg_catalog.regclass END::text AS name
-             FROM t, walpost.proof(t.oid, t.keep, $3) p WHERE p.above = 'Infinity' AND p.outbox IS NOT NULL ORDER BY p.partition LIMIT 1)
-         SELECT EXISTS (SELECT FROM h), EXISTS (SELECT FROM h WHERE slot = $4 AND lsn IS NULL),
-           (SELECT min(slot) FROM h WHERE slot <> $4 AND (lsn IS NULL
-             OR lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $4)
+             FROM t, walpost.proof(t.oid, t.keep, $2) p WHERE p.above = 'Infinity' AND p.outbox IS NOT NULL ORDER BY p.partition LIMIT 1)
+         SELECT EXISTS (SELECT FROM h), EXISTS (SELECT FROM h WHERE slot = $3 AND lsn IS NULL),
+           (SELECT min(slot) FROM h WHERE slot <> $3 AND (lsn IS NULL
+             OR lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $3)
                AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = h.slot AND active))),
-           (SELECT min(d.id) FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL AND d.outbox = $2 AND d.{OPEN}
-             AND NOT EXISTS (SELECT FROM pg_catalog.jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%')),
+           (SELECT walpost.nameless_letter(oid) FROM t),
            (SELECT name FROM undecided), (SELECT order_type FROM undecided)",
         keep.as_millis()
     );
-    let values = [&table(outbox), &outbox.to_string(), order_by, slot];
+    let values = [&table(outbox), order_by, slot];
     let values = values.each_ref().map(|value| (value as _, Type::TEXT));
     let row = client.query_typed_one(&text, &values).await?;
     let (has_slot, lacks_position): (bool, bool) = (row.try_get(0)?, row.try_get(1)?);

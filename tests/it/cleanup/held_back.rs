@@ -77,3 +77,21 @@ fn a_forgotten_slot_holds_back_the_passes_of_cron_too() {
     assert!(clean(&walpost)["held_back"].is_null());
     assert_eq!(scene.sql.number(is_stale), 0);
 }
+
+#[test]
+fn a_dead_letter_keeps_its_row_among_many_and_a_nameless_one_keeps_all() {
+    let scene = Scene::new();
+    let walpost = cleaning(&scene);
+    scene.insert("a", 3);
+    publish(&scene, &walpost);
+    let insert = "INSERT INTO walpost.dead_letter (slot, outbox, status, event_id, order_by) SELECT slot, 'public.outbox', 'dead'";
+    scene.sql.run(&format!(
+        "{insert}, NULL, NULL FROM walpost.slot;
+         {insert}, NULL, n::text FROM walpost.slot, generate_series(3, 1100) AS n"
+    ));
+    let cause = ["removed 0 rows", "dead letter 1 holds all rows back"];
+    walpost.command(&["cleanup"]).expect(0, &cause);
+    scene.sql.run("SELECT walpost.ignore(1, 'test')");
+    let done = ["removed 2 rows; left: 1 with an open dead letter"];
+    walpost.command(&["cleanup"]).expect(0, &done);
+}
