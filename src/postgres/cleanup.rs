@@ -301,9 +301,11 @@ impl Cleaner {
         if *db.code() != SqlState::INSUFFICIENT_PRIVILEGE {
             return explain(error).context(format!("cannot remove rows of {name}"));
         }
-        let fix = match db.message().contains("row-level security") {
-            true => "it has row-level security, which would hide rows: let its owner clean up, or a role with BYPASSRLS".to_owned(),
-            false => format!(
+        let fix = match reading::row_security_fix(&error, reading::OUR_ROLE) {
+            Some(fix) => format!(
+                "it has row-level security, which would hide rows: let its owner clean up, or {fix}"
+            ),
+            None => format!(
                 "let its owner run `GRANT SELECT, DELETE ON {name} TO` the role that cleans up, and the owner of schema walpost `GRANT EXECUTE ON \
                  ALL FUNCTIONS IN SCHEMA walpost`, `GRANT SELECT ON ALL TABLES IN SCHEMA walpost` and `GRANT INSERT, UPDATE, DELETE ON walpost.cleanup, \
                  walpost.covered, walpost.covered_partition`"
