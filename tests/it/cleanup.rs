@@ -322,7 +322,9 @@ fn nothing_goes_while_a_slot_is_lost_or_behind_or_rows_come_again() {
     scene.drop_slot();
     assert_eq!(scene.sql.number(published), 0);
     walpost.command(&["cleanup"]).expect(4, &["recover"]);
-    let ended = walpost.run_to_end().expect(4, &["rows of table"]);
+    let ended = walpost
+        .run_to_end()
+        .expect(4, &["at most 1 row of table|rows of table"]);
     assert!(!ended.err.contains("deleted"), "{}", ended.err);
     let told = walpost.command(&["recover", "--detach", "--json"]);
     let lost = &told.expect(0, &[]).json()["numbers"][0];
