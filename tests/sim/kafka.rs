@@ -125,7 +125,7 @@ struct Lane {
     has_gap: bool,
     /// The broker does not know the producer, and the core cannot know that: a batch may overtake one that is refused.
     was_forgotten: bool,
-    /// That has happened, and the requests behind that batch follow it.
+    /// That has happened, and records follow that batch until the core has the report of the refused one.
     overtakes: bool,
     /// The log may lack a record that is sent again, and have later ones.
     has_hole: bool,
@@ -425,7 +425,6 @@ impl Kafka {
         if producer.fatal.is_some() || !is_free || lane.is_draining || lane.queue.is_empty() {
             return false;
         }
-        lane.overtakes &= !lane.requests.is_empty();
         let mut size = 0;
         let fit = lane.queue.iter().take(most).take_while(|sent| {
             size += sent.size;
@@ -620,6 +619,11 @@ impl Kafka {
         let mut failed = Vec::new();
         for number in self.of(process) {
             let producer = self.producer(number);
+            if !producer.reports.is_empty() {
+                for lane in &mut producer.lanes {
+                    lane.overtakes &= !lane.is_idle();
+                }
+            }
             while let Some(report) = producer.reports.pop_front() {
                 to.push(report);
             }
