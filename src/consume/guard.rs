@@ -48,7 +48,8 @@ pub async fn persist(stop: Stop, info: &ConnInfo, consumer: &Consumer) -> Stop {
         return stop;
     };
     let stored = timeout(STORE_WITHIN, store(reason, info, consumer)).await;
-    match stored.context("PostgreSQL does not answer").flatten() {
+    let stored = stored.context("PostgreSQL does not answer");
+    match stored.and_then(|stored| stored) {
         Ok(Some(letter)) => halted(consumer, letter, reason),
         // An operator has acted on all of them already.
         Ok(None) => stop,
