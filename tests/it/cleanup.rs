@@ -326,6 +326,11 @@ fn nothing_goes_while_a_slot_is_lost_or_behind_or_rows_come_again() {
         .run_to_end()
         .expect(4, &["at most 1 row of table|rows of table"]);
     assert!(!ended.err.contains("deleted"), "{}", ended.err);
+    // It could be an old row that was rewritten, so recover asks.
+    walpost.command(&["recover"]).expect(2, &["--since"]);
+    scene
+        .sql
+        .run("UPDATE outbox SET seq = DEFAULT WHERE seq = 1");
     let told = walpost.command(&["recover", "--detach", "--json"]);
     let lost = &told.expect(0, &[]).json()["numbers"][0];
     assert_eq!(lost["without_row"], 0, "what was removed is not lost");
