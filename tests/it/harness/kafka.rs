@@ -230,7 +230,9 @@ impl Kafka {
 
     /// The same where the broker may be away, and soon rather than now.
     pub fn try_configure(&self, topic: &str, settings: &[(&str, &str)]) -> Result<(), String> {
-        let mut change = AlterConfig::new(ResourceSpecifier::Topic(topic));
+        // The request replaces all settings of the topic, also the retention that it was created with.
+        let mut change =
+            AlterConfig::new(ResourceSpecifier::Topic(topic)).set("retention.ms", "-1");
         for (name, value) in settings {
             change = change.set(name, value);
         }
