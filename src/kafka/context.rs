@@ -157,9 +157,10 @@ impl ClientContext for Context {
             LogLine::Failure(text) => self.deliveries.lock().last_error = Some(text.into_owned()),
             LogLine::Detail => {}
         }
-        // The library repeats itself with every attempt to connect; the core logs changes of state.
+        // The library repeats itself with every attempt to connect, and each new producer repeats a fatal error; the core
+        // logs changes of state.
         match level {
-            RDKafkaLogLevel::Emerg | RDKafkaLogLevel::Alert => {
+            RDKafkaLogLevel::Emerg | RDKafkaLogLevel::Alert if facility != "FATAL" => {
                 warn!(facility, "{message}");
             }
             _ => debug!(facility, "{message}"),
