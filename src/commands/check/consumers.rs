@@ -11,6 +11,7 @@ use tokio_postgres::Client;
 
 use super::{PATIENCE, finding::Findings};
 use crate::{
+    commands::status::consumers::ask_process,
     config::{
         Config,
         kafka::{producer_settings, read_property_files},
@@ -48,6 +49,14 @@ pub async fn check(
         if let Handler::Http { receiver, .. } = &consumer.handler {
             let well = |(): &()| format!("consumer {name}: {} can be reached", consumer.handler);
             findings.judge("consumer.receiver", name, receiver.reach().await, well);
+        }
+        // Only a call with an event shows how the handler answers, and `check` makes none.
+        if let Some(answer) = ask_process(config, name).await
+            && let Some(reason) = answer["reason"].as_str()
+        {
+            let message = format!("consumer {name} runs and is not ready: {reason}");
+            let fix = "repair that; after a change of the configuration, start the consumer again";
+            findings.warn("consumer.ready", name, message, fix);
         }
         let found = topic(config, &consumer).await;
         let topic = &consumer.topic;

@@ -105,9 +105,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
             lag: end.map(|end| (end - position).max(0)),
         });
     }
-    let answer = timeout(ASK_TIMEOUT, ask::<serde_json::Value>(&config.http.listen)).await;
-    let answer = answer.ok().and_then(Result::ok);
-    let answer = answer.filter(|answer| answer["consumer"] == consumer.name.as_str());
+    let answer = ask_process(config, &consumer.name).await;
     Ok(Seen {
         consumer: consumer.name.clone(),
         topic: consumer.topic.clone(),
@@ -116,6 +114,13 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     })
+}
+
+/// `/api/status` of this consumer's process, if one answers at `http.listen`.
+pub async fn ask_process(config: &Config, name: &str) -> Option<serde_json::Value> {
+    let answer = timeout(ASK_TIMEOUT, ask::<serde_json::Value>(&config.http.listen)).await;
+    let answer = answer.ok().and_then(Result::ok);
+    answer.filter(|answer| answer["consumer"] == name)
 }
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {

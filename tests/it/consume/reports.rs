@@ -88,7 +88,7 @@ fn a_name_that_another_database_uses_too_is_noticed_with_the_true_lag() {
     assert_eq!(lag, Some(1.0));
     assert_eq!(shop.walpost.metric("walpost_consumer_ready", ""), Some(0.0));
     let checked = shop.walpost.command(&["check"]);
-    checked.expect(0, &["has read further"]);
+    checked.expect(0, &["has read further", "runs and is not ready"]);
     other.stop(0);
     shop.wait_effects(&["1"]);
     shop.walpost.wait_ready();
