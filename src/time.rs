@@ -95,7 +95,11 @@ impl fmt::Display for TimeRange {
         let start = self.start.map(|at| format!("at or after {}", in_utc(at)));
         let end = self.end.map(|at| format!("before {}", in_utc(at)));
         let bounds: Vec<_> = start.into_iter().chain(end).collect();
-        write!(f, "time range: {}", bounds.join(" and "))
+        write!(f, "time range: {}", bounds.join(" and "))?;
+        if self.start == self.end {
+            f.write_str(", which is empty: for a whole day, end with the next day's date")?;
+        }
+        Ok(())
     }
 }
 

@@ -27,7 +27,7 @@ use crate::{
         backfill,
         conninfo::ConnInfo,
         horizon::Horizon,
-        quote::table,
+        quote::{ident, table},
         record,
         slot::{Names, SlotFacts},
         table::Reader,
@@ -139,6 +139,7 @@ impl Recovery<'_> {
         let slot = &self.init.names.slot;
         let readers = self.init.readers(self.config).await?;
         let horizon = self.horizon(gap).await?;
+        let late_time = self.judge_time(facts, horizon.as_ref())?;
         let requests = self
             .requests(facts, gap, horizon.as_ref(), &readers)
             .await?;
@@ -188,6 +189,10 @@ impl Recovery<'_> {
         if self.options.all {
             let detail = json!({"slot": slot, "lost_lsn": lost});
             record::audit(&self.init.client, "recover-all", &detail).await?;
+        }
+        if let Some(time) = late_time {
+            let detail = json!({"slot": slot, "lost_lsn": lost, "since": time});
+            record::audit(&self.init.client, "recover-since", &detail).await?;
         }
         match gap {
             Some(_) => {
@@ -280,7 +285,7 @@ impl Recovery<'_> {
                     let is_same =
                         |told: &GapReport| told.table == outbox && told.without_row == gaps.missing;
                     if !told.iter().any(is_same) {
-                        counted(&outbox, &gaps)
+                        counted(&outbox, &gaps, &ident(&self.init.conninfo.user))
                             .lines()
                             .try_for_each(|line| self.print_line(line))?;
                     }

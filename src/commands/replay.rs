@@ -63,6 +63,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         )
         .into());
     };
+    // Also for a dry run: it is to fail where the real one would.
+    let settings = producer_settings(&config.kafka)?;
     let client = sql::connect(&info, APPLICATION).await?;
     let facts = setup::query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
@@ -110,7 +112,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         state.clone(),
         Arc::new(Metrics::new()),
         mappings,
-        &producer_settings(&config.kafka)?,
+        &settings,
         failure_log.writer(),
     )?;
     let from = Replay {

@@ -470,7 +470,13 @@ fn table(seen: &Seen) -> Table {
         let at = o
             .last_error_at
             .map_or(String::new(), |at| format!("{at:.0}: "));
-        row("last error", format!("{at}{error}"));
+        // Its text may ask for a repair that was done.
+        let name = if o.ready == Some(true) {
+            "last error (over)"
+        } else {
+            "last error"
+        };
+        row(name, format!("{at}{error}"));
     }
     if let Some(names) = table.column_mut(0) {
         names.set_padding((0, 2));

@@ -425,6 +425,20 @@ fn rows_without_a_value_of_order_by_come_behind_all_slices() {
 }
 
 #[test]
+fn a_time_that_leaves_out_rows_of_the_gap_is_not_taken_in_silence() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.drop_slot();
+    scene.insert("a", 2);
+    let since = |time| walpost.command(&["recover", "--since", time]);
+    since("2999-01-01 18:00").expect(2, &["in the future", "offset"]);
+    assert!(scene.slot().is_none());
+    since("now").expect(0, &["may never have been published", "at most 0 rows"]);
+    let verbs = scene.sql.column("SELECT verb FROM walpost.audit_log");
+    assert_eq!(verbs, ["recover-since"]);
+}
+
+#[test]
 fn only_a_b_tree_index_gives_the_order_of_rows() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

@@ -1,6 +1,6 @@
 //! What is lost: from which position on, and from which row on each table is published again.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use super::Recovery;
 use crate::{
@@ -27,6 +27,9 @@ use crate::{
     stop,
     time::in_utc,
 };
+
+/// How far this machine's clock may be ahead of the server's.
+const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
 /// A slot that is of no use any more.
 pub(super) struct Gap {
@@ -77,6 +80,36 @@ impl Recovery<'_> {
             _ => gap.map_or(Lsn::ZERO, |gap| gap.position),
         };
         horizon::newest(&self.init.client, position).await
+    }
+
+    /// Refuses a `--since` in the future, which is a local time without its offset. Returns one that
+    /// may leave out rows of the gap, after a warning. `horizon`: the one at the lost position.
+    pub(super) fn judge_time(
+        &self,
+        facts: &SlotFacts,
+        horizon: Option<&Horizon>,
+    ) -> Result<Option<Timestamp>, Stop> {
+        let Some(LostSince::Time(time)) = self.options.since else {
+            return Ok(None);
+        };
+        if time.duration_since(facts.now) > CLOCK_SKEW {
+            return Err(stop!(
+                Exit::Usage,
+                "{} is in the future: the server's time is {}. Nothing was changed. Give `--since` your offset, as in \"2026-01-02 03:04+01\", or an age such as 2h",
+                in_utc(time),
+                in_utc(facts.now)
+            ));
+        }
+        let Some(sure) = horizon.filter(|horizon| horizon.at < time) else {
+            return Ok(None);
+        };
+        tracing::warn!(
+            "rows from {} to {} may never have been published, and --since leaves them out. `walpost recover --since {}` includes them",
+            in_utc(sure.at),
+            in_utc(time),
+            sure.lsn
+        );
+        Ok(Some(time))
     }
 
     /// What `run` is to publish of each table, or what an accepted gap leaves out.

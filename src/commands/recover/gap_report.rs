@@ -30,7 +30,7 @@ impl GapReport {
 }
 
 /// Says how many rows of the table may be gone, and what could not be checked.
-pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
+pub(super) fn counted(table: &str, gaps: &SequenceGaps, role: &str) -> String {
     let SequenceGaps {
         column,
         from,
@@ -55,7 +55,7 @@ pub(super) fn counted(table: &str, gaps: &SequenceGaps) -> String {
     }
     if gaps.is_open_above {
         let why = match &gaps.denied_sequence {
-            Some(name) => format!("that needs `GRANT SELECT ON SEQUENCE {name}`"),
+            Some(name) => format!("that needs `GRANT SELECT ON SEQUENCE {name} TO {role}`"),
             None => "no sequence has the last number".into(),
         };
         text += &format!("\n  Not checked above {column} {to}: {why}.");
@@ -96,20 +96,20 @@ mod tests {
             is_open_above: true,
             denied_sequence: Some("s".into()),
         };
-        let text = counted("t", &gaps);
+        let text = counted("t", &gaps, "r");
         let deleted = "at most 3 rows deleted from t, which has no row for seq 5-6, 9.";
         assert!(text.contains(deleted), "{text}");
         assert!(
-            text.contains("above seq 12: that needs `GRANT SELECT ON SEQUENCE s`"),
+            text.contains("above seq 12: that needs `GRANT SELECT ON SEQUENCE s TO r`"),
             "{text}"
         );
         gaps.missing = 40;
-        assert!(counted("t", &gaps).contains("5-6, 9, …"));
+        assert!(counted("t", &gaps, "r").contains("5-6, 9, …"));
         gaps.missing = 1;
-        assert!(counted("t", &gaps).contains("at most 1 row deleted"));
+        assert!(counted("t", &gaps, "r").contains("at most 1 row deleted"));
         (gaps.missing, gaps.is_open_above) = (0, false);
         assert_eq!(
-            counted("t", &gaps),
+            counted("t", &gaps, "r"),
             "No deleted rows found in t (seq 4 to 12)."
         );
     }
