@@ -1,6 +1,6 @@
 //! The consumer's database: statements of the handler `sql`, and the tables that keep what is settled.
 
-mod function;
+pub mod function;
 pub mod statements;
 
 use std::{

@@ -29,8 +29,21 @@ pub async fn dead_letters(
     }
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:dead-letters").await?;
+    // Without an outbox there is no publisher, and its empty list would hide the consumers' dead letters.
+    let is_for_consumers = config.outbox.is_empty()
+        && !config.consumer.is_empty()
+        && !matches!(options.verb, Verb::Resend(_));
     let book = match &options.consumer {
         Some(name) => Book::Consumer(Consumer::of(config, Some(name))?.name),
+        None if is_for_consumers => match config.consumer.as_slice() {
+            [only] => Book::Consumer(only.name.clone()),
+            several => {
+                let names: Vec<_> = several.iter().map(|one| one.name.as_str()).collect();
+                let names = names.join(", ");
+                let why = format!("name the consumer with --consumer: {names}");
+                return Err(stop!(Exit::Usage, "{why}").into());
+            }
+        },
         None => Book::Slot(config.postgres.slot.clone()),
     };
     if book.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {

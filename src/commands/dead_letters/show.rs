@@ -17,6 +17,7 @@ use super::{
 use crate::{
     cli::dead_letters::Show,
     commands::output::{TO_STDOUT, shown},
+    consume::database::function,
     dead_letters::operator::{Content, Deed, Listed, deeds, one},
     error::Exit,
     stop,
@@ -110,7 +111,8 @@ fn human(shown: &Shown, is_short: bool) -> String {
         raw,
     }) = content
     {
-        row("key", key.as_deref().map(text_of));
+        let key = key.as_deref().map(function::key);
+        row("key", key.map(|key| text_of(key.as_bytes())));
         for header in headers.as_array().into_iter().flatten() {
             row("header", Some(header.to_string()));
         }

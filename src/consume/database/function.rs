@@ -23,7 +23,7 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Names and values as the function of a handler has them.
-pub fn headers(record: &Record) -> Value {
+pub(super) fn headers(record: &Record) -> Value {
     let Value::Array(entries) = headers_to_json(&record.headers) else {
         return Value::Null;
     };
@@ -38,7 +38,7 @@ pub fn headers(record: &Record) -> Value {
 }
 
 /// What a failed call means.
-pub fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
+pub(super) fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
     let code = error.code().ok_or(())?;
     let db = error.as_db_error().ok_or(())?;

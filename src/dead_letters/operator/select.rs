@@ -18,7 +18,7 @@ pub struct Selection {
     pub book: Book,
     pub ids: Option<Vec<i64>>,
     pub event_id: Option<String>,
-    /// The record's key, as text.
+    /// The record's key, as text or as `\x` and hex digits.
     pub key: Option<String>,
     pub topic: Option<String>,
     pub code: Option<String>,
@@ -31,7 +31,8 @@ pub struct Selection {
 }
 
 const WHERE: &str = "l.slot = $1 AND ($2::bigint[] IS NULL OR l.id = ANY ($2)) AND ($3::text IS NULL OR l.event_id = $3)
-    AND ($4::bytea IS NULL OR l.key = $4) AND ($5::text IS NULL OR l.topic = $5) AND ($6::text IS NULL OR pg_catalog.lower(l.error_code) = pg_catalog.lower($6))
+    AND ($4::bytea IS NULL OR l.key = $4 OR pg_catalog.convert_to('\\x' || pg_catalog.encode(l.key, 'hex'), 'UTF8') = $4)
+    AND ($5::text IS NULL OR l.topic = $5) AND ($6::text IS NULL OR pg_catalog.lower(l.error_code) = pg_catalog.lower($6))
     AND ($7::text[] IS NULL OR l.status = ANY ($7))
     AND ($8::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) >= $8::timestamptz)
     AND ($9::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) < $9::timestamptz)

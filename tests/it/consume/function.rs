@@ -130,3 +130,23 @@ fn the_guard_keeps_it_stopped_until_an_operator_acts() {
     });
     run.stop(0);
 }
+
+#[test]
+fn an_operator_finds_a_binary_key_and_names_the_consumer_only_among_several() {
+    let mut shop = Shop::new(1);
+    let tag = shop.scene.tag.clone();
+    shop.scene.sql.run(&format!(
+        "INSERT INTO walpost.consumer_dead_letter (consumer, event_id, partition, \"offset\", key, headers, record_at, status)
+        VALUES ('{tag}', 'binary-key', 0, 0, decode('ff0001', 'hex'), '[]', now(), 'dead')"
+    ));
+    let list = ["dead-letters", "list", "--json", "--key", "\\xff0001"];
+    shop.walpost.command(&list).expect(0, &["binary-key"]);
+    let show = ["dead-letters", "show", "1"];
+    shop.walpost.command(&show).expect(0, &["\\xff0001"]);
+    let consumer = |name: &str| {
+        format!("[[consumer]]\nname = \"{name}\"\ntopic = \"t\"\nfrom = \"earliest\"\n{FUNCTION}\n")
+    };
+    shop.walpost.outbox(consumer(&tag) + &consumer("other"));
+    let refused = shop.walpost.command(&list);
+    refused.expect(2, &["--consumer", "other"]);
+}
