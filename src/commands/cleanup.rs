@@ -306,7 +306,7 @@ impl Cleaned {
             out.print_line(&hold.to_string())?;
         } else if self.horizon.is_none() && has_rows && !options.before_slot {
             out.print_line(&match &self.held_back_by {
-                Some(slot) => format!("slot {slot} holds them back: it has no position that is old enough, or is about to publish rows of the table again"),
+                Some(slot) => format!("slot {slot} holds them back: none of its recorded positions is older than `keep` yet; positions are recorded once a minute"),
                 None => "no slot publishes this table".into(),
             })?;
         }

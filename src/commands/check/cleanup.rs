@@ -83,7 +83,7 @@ impl Cleaned<'_> {
         // Other findings cover a missing schema and the state of our own slot. The first pass
         // records the coverage where order_by rises.
         match hold::find(client, table, order_by, keep, &config.postgres.slot).await {
-            Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(_) | Hold::Unrecorded(_))) => {}
+            Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(..) | Hold::Unrecorded(_))) => {}
             Ok(Some(hold)) => {
                 let message = format!("table {}: {}", self.name, hold.cause());
                 findings.warn("cleanup.held_back", self.name, message, &hold.fix());

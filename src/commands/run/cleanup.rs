@@ -65,7 +65,7 @@ impl Cleanup {
                 }
                 let trouble = match visited {
                     // The publisher reports the state of its own slot.
-                    Ok(Some(Hold::OwnSlot(_))) => None,
+                    Ok(Some(Hold::OwnSlot(..))) => None,
                     Ok(Some(hold)) => Some(format!("{}: {hold}", outbox.table)),
                     Ok(None) => None,
                     Err(error) => Some(format!("{error:#}")),

@@ -10,7 +10,7 @@ use crate::{postgres::quote::table, table_name::TableName};
 pub enum Hold {
     NoSlot,
     /// The caller's slot has no position.
-    OwnSlot(String),
+    OwnSlot(String, SlotState),
     /// Another slot has no position, or is inactive and more than `keep` behind the caller's.
     OtherSlot(String),
     /// This open dead letter has neither an event id nor a value of `order_by`.
@@ -19,6 +19,17 @@ pub enum Hold {
     Unordered(String),
     /// The same with an `order_by` that can, once its highest value is recorded.
     Unrecorded(String),
+}
+
+/// Why a slot has no position that clean-up can use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotState {
+    /// A backfill has rows left to read.
+    Backfilling,
+    /// The publisher has recorded no position since the slot was created or a backfill ended.
+    Starting,
+    /// It is missing, invalidated or moved.
+    Lost,
 }
 
 /// Returns one hold on a table, if there is any. `slot` is the caller's own. Reads no row of the
@@ -41,7 +52,10 @@ pub async fn find(
              OR lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $3)
                AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = h.slot AND active))),
            (SELECT walpost.nameless_letter(oid) FROM t),
-           (SELECT name FROM undecided), (SELECT order_type FROM undecided)",
+           (SELECT name FROM undecided), (SELECT order_type FROM undecided),
+           EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = $3 AND b.read_to IS NULL),
+           EXISTS (SELECT FROM walpost.slot s WHERE s.slot = $3 AND (s.confirmed_lsn IS NULL
+             OR EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to > s.confirmed_lsn)))",
         keep.as_millis()
     );
     let values = [&table(outbox), order_by, slot];
@@ -62,7 +76,15 @@ pub async fn find(
             Some(Hold::Unordered(name))
         }
     } else {
-        lacks_position.then(|| Hold::OwnSlot(slot.to_owned()))
+        let (is_backfilling, is_starting): (bool, bool) = (row.try_get(6)?, row.try_get(7)?);
+        let state = if is_backfilling {
+            SlotState::Backfilling
+        } else if is_starting {
+            SlotState::Starting
+        } else {
+            SlotState::Lost
+        };
+        lacks_position.then(|| Hold::OwnSlot(slot.to_owned(), state))
     })
 }
 
@@ -70,9 +92,15 @@ impl Hold {
     pub fn cause(&self) -> String {
         match self {
             Hold::NoSlot => "no slot publishes this table, so its rows stay".into(),
-            Hold::OwnSlot(slot) => format!(
-                "slot {slot} holds all rows back: it is lost, has confirmed nothing yet, or has a backfill to finish"
-            ),
+            Hold::OwnSlot(slot, SlotState::Backfilling) => {
+                format!("all rows stay until slot {slot} has finished its backfill")
+            }
+            Hold::OwnSlot(slot, SlotState::Starting) => {
+                format!("all rows stay until the first position of slot {slot} is recorded")
+            }
+            Hold::OwnSlot(slot, SlotState::Lost) => {
+                format!("slot {slot} holds all rows back: it is lost, or another program moved it")
+            }
             Hold::OtherSlot(slot) => format!(
                 "slot {slot} holds published rows back: no publisher reads it, or it is lost or has a backfill to finish"
             ),
@@ -89,7 +117,8 @@ impl Hold {
     pub fn fix(&self) -> String {
         match self {
             Hold::NoSlot => "run `walpost init`".into(),
-            Hold::OwnSlot(_) => "see `walpost status`".into(),
+            Hold::OwnSlot(_, SlotState::Starting) => "`walpost run` records it within about a minute".into(),
+            Hold::OwnSlot(..) => "see `walpost status`".into(),
             Hold::OtherSlot(_) => {
                 "run its publisher, or remove it with `walpost uninstall` and its configuration".into()
             }

@@ -52,6 +52,19 @@ fn rows_that_cannot_be_told_from_earlier_ones_hold_every_pass_back() {
 }
 
 #[test]
+fn a_new_slot_and_a_backfill_are_named_as_the_cause() {
+    let scene = Scene::new();
+    let walpost = cleaning(&scene);
+    scene.insert("a", 1);
+    let dry_run = || walpost.command(&["cleanup", "--dry-run"]);
+    dry_run().expect(0, &["first position", "within about a minute"]);
+    walpost
+        .command(&["init", "--include-existing", "--detach"])
+        .expect(0, &[]);
+    dry_run().expect(0, &["has finished its backfill"]);
+}
+
+#[test]
 fn a_forgotten_slot_holds_back_the_passes_of_cron_too() {
     let scene = Scene::new();
     let walpost = cleaning(&scene);
