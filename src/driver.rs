@@ -40,7 +40,7 @@ use self::{
     rows::{Given, Rows},
 };
 use crate::{
-    config::Config,
+    config::{Config, kafka::PARTITIONER},
     core::{
         Checked, ClientReport, Command, Core, Event, Now, Settings, SlotNews, Start, TICK,
         Undecodable,
@@ -143,7 +143,7 @@ impl Driver {
         let sender = Sender::new(
             make(Source::Main)?,
             make(Source::Probe)?,
-            Partitioner::configured(property),
+            Partitioner::configured(property("partitioner").unwrap_or(PARTITIONER), property),
             config.dead_letters.dead_letters(&config.delivery),
             clock(),
         );

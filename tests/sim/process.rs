@@ -269,7 +269,7 @@ impl Process {
         let sender = Sender::new(
             make(Source::Main),
             make(Source::Probe),
-            Partitioner::configured(|name| {
+            Partitioner::configured("murmur2_random", |name| {
                 (name == "topic.metadata.refresh.interval.ms").then_some("5000")
             }),
             dead_letters,

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::config::kafka::PARTITIONER;
-
 /// A key's number; modulo the count of partitions it is the key's partition.
 type Hash = fn(&[u8]) -> u32;
 
@@ -21,9 +19,9 @@ pub struct Partitioner {
 }
 
 impl Partitioner {
-    /// By the user's properties, which librdkafka has accepted.
-    pub fn configured<'a>(property: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let mut partitioner = Partitioner::named(property("partitioner").unwrap_or(PARTITIONER));
+    /// `name`: the partitioner in force. The user's other properties were accepted by librdkafka.
+    pub fn configured<'a>(name: &str, property: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let mut partitioner = Partitioner::named(name);
         let millis = |name| property(name)?.trim().parse::<i64>().ok();
         if let Some(linger) = millis("sticky.partitioning.linger.ms") {
             partitioner.linger = Duration::from_millis(linger.unsigned_abs());
@@ -200,8 +198,7 @@ mod tests {
 
     #[test]
     fn the_properties_of_the_client_apply() {
-        let configured = Partitioner::configured(|name| match name {
-            "partitioner" => Some("consistent"),
+        let configured = Partitioner::configured("consistent", |name| match name {
             "sticky.partitioning.linger.ms" => Some("0"),
             _ => Some("2000"),
         });
