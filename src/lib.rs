@@ -40,6 +40,7 @@
 //!
 //! - [`cli`], [`commands`]: the command line, and one file per command. [`config`], [`logging`],
 //!   [`shutdown`], [`backoff`], `retry`, [`error`], [`memory`], [`text_file`], [`time`]: what every command needs.
+//! - [`token`] fetches short-lived secrets for the logins at both servers.
 //! - [`mod@core`] decides which rows are open, what is sent next and how far the slot may move. It has no
 //!   socket, no task, no SQL and no clock.
 //! - [`postgres`] and [`kafka`] know their server and not each other. [`dead_letters`] stores events that
@@ -75,3 +76,4 @@ pub mod shutdown;
 pub mod table_name;
 pub mod text_file;
 pub mod time;
+pub mod token;

@@ -144,7 +144,9 @@ fn with_fix(text: &str) -> (&str, Option<&str>) {
 
 fn filter(level: LevelFilter) -> Targets {
     let discreet = DISCREET.map(|target| (target, level.min(LevelFilter::INFO)));
-    Targets::new().with_default(level).with_targets(discreet)
+    let targets = Targets::new().with_default(level).with_targets(discreet);
+    // Even its warnings may quote a file of credentials. A target is matched by its beginning.
+    targets.with_target("reqsign", LevelFilter::OFF)
 }
 
 impl From<LogLevel> for LevelFilter {

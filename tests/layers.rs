@@ -43,7 +43,7 @@ const ALLOWED: [(&str, &[&str]); 10] = [
 ];
 
 /// Files beside the folders that all may name.
-const GROUND: [&str; 11] = [
+const GROUND: [&str; 12] = [
     "backoff",
     "docs",
     "env",
@@ -55,6 +55,7 @@ const GROUND: [&str; 11] = [
     "table_name",
     "text_file",
     "time",
+    "token",
 ];
 
 /// A folder of its own within `consume`.

@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use rdkafka::{ClientConfig, consumer::BaseConsumer};
+use rdkafka::consumer::{BaseConsumer, DefaultConsumerContext};
 use tokio::{
     sync::mpsc::{Sender, channel},
     task::block_in_place,
@@ -28,7 +28,7 @@ use crate::{
     dead_letters::operator_session::OperatorSession,
     env::Env,
     error::{Exit, Failure},
-    kafka::{credential_files::Files, log_line::with_login_hint},
+    kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
     postgres::conninfo::ConnInfo,
     retry::{Attempted, Retried, keep_trying},
 };
@@ -85,6 +85,7 @@ pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyh
     let mut guard = Guard::new(guard.count, guard.within);
     let result = loop {
         let session = kafka
+            .settings
             .get("session.timeout.ms")
             .and_then(|ms| ms.parse().ok());
         let session = session.map_or(SESSION_TIMEOUT, Duration::from_millis);
@@ -115,7 +116,7 @@ async fn renews(
     config: Config,
     consumer: Arc<Consumer>,
     mut files: Files,
-    settings: Sender<ClientConfig>,
+    settings: Sender<Factory>,
 ) {
     let mut has_changed = false;
     loop {
@@ -123,8 +124,8 @@ async fn renews(
         let made = block_in_place(|| {
             has_changed |= files.changed();
             let settings = has_changed.then(|| reader(&config, &consumer).ok())??;
-            let client = settings.create::<BaseConsumer>().ok();
-            client.map(|_| settings)
+            let client = settings.create::<BaseConsumer, _>(DefaultConsumerContext);
+            client.ok().map(|_| settings)
         });
         if let Some(made) = made {
             has_changed = false;

@@ -96,6 +96,7 @@ impl ConnInfo {
     pub fn resolve(postgres: &Postgres, env: &Env) -> Result<ConnInfo, Stop> {
         let file = postgres.password_file.clone();
         let (url, folder) = (postgres.url.as_ref(), &postgres.url_folder);
-        ConnInfo::with_folder(url, folder, file, postgres.receive_timeout, env)
+        let source = postgres.password_source();
+        ConnInfo::with_folder(url, folder, file, source, postgres.receive_timeout, env)
     }
 }

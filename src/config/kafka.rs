@@ -95,7 +95,10 @@ fn client_settings(kafka: &Kafka, all: &Properties) -> Result<Vec<(String, Strin
             Properties::UNREADABLE => None,
             protocol => brokers::objection(&kafka.brokers, protocol),
         })
-        .or_else(|| login::objection(all));
+        .or_else(|| match kafka.token.source() {
+            Some(_) => login::objection_to_token(all),
+            None => login::objection(all),
+        });
     if let Some(objection) = objection {
         return Err(stop!(Exit::Usage, "{objection}"));
     }
@@ -104,6 +107,9 @@ fn client_settings(kafka: &Kafka, all: &Properties) -> Result<Vec<(String, Strin
         .iter()
         .map(|(n, v)| spelled(n, v))
         .collect();
+    if kafka.token.source().is_some() && all.get("sasl.mechanism").is_none() {
+        settings.push(("sasl.mechanism".into(), "OAUTHBEARER".into()));
+    }
     // Azure drops a connection that is idle for 240 s without telling the client.
     if brokers::is_event_hubs(&kafka.brokers) && all.get("connections.max.idle.ms").is_none() {
         settings.push(("connections.max.idle.ms".into(), "230000".into()));

@@ -99,6 +99,8 @@ impl Config {
             "write host:port, several with commas",
         )?;
         kafka::refuse(kafka)?;
+        kafka.token.check()?;
+        postgres.check_password()?;
         // librdkafka's queue bounds are 32-bit numbers: of messages, and of KiB.
         let most = i32::MAX as u64;
         sound(

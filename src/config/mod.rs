@@ -12,6 +12,7 @@ mod origins;
 pub mod outbox;
 mod paths;
 mod spelling;
+mod token;
 mod units;
 mod variables;
 
@@ -26,8 +27,9 @@ pub use layers::load;
 pub use limits::Problem;
 pub use mapping::mappings;
 pub use outbox::Outbox;
+pub use token::Token;
 
-use crate::env::Secret;
+use crate::{env::Secret, token::Command};
 
 /// The whole of walpost.toml.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -79,6 +81,12 @@ pub struct Postgres {
     /// A file whose first line is the password, read again at each connection.
     #[serde(deserialize_with = "units::path_or_empty")]
     pub password_file: Option<PathBuf>,
+    /// A program whose first line of output is the password, run for each connection.
+    #[serde(deserialize_with = "token::command")]
+    pub password_command: Option<Command>,
+    /// The AWS region for which an IAM token is signed, for each connection.
+    #[serde(deserialize_with = "token::region")]
+    pub aws_iam: Option<String>,
     /// Longest pause between two status reports.
     #[serde(deserialize_with = "units::duration")]
     pub status_interval: Duration,
@@ -99,6 +107,8 @@ impl Default for Postgres {
             publication: "walpost".into(),
             failover_slot: false,
             password_file: None,
+            password_command: None,
+            aws_iam: None,
             status_interval: Duration::from_secs(1),
             receive_timeout: Duration::from_secs(30),
             server_shutdown_grace: Duration::from_secs(10),
@@ -118,6 +128,8 @@ pub struct Kafka {
     /// Properties whose values are in files, read again for each new client; an authentication
     /// failure makes a new client.
     pub property_files: BTreeMap<String, PathBuf>,
+    /// The source of tokens for OAUTHBEARER.
+    pub token: Token,
 }
 
 impl std::fmt::Debug for Kafka {
@@ -128,6 +140,7 @@ impl std::fmt::Debug for Kafka {
             .field("brokers", &self.brokers)
             .field("properties", &names)
             .field("property_files", &self.property_files)
+            .field("token", &self.token)
             .finish()
     }
 }
@@ -138,6 +151,7 @@ impl Default for Kafka {
             brokers: "localhost:9092".into(),
             properties: BTreeMap::new(),
             property_files: BTreeMap::new(),
+            token: Token::default(),
         }
     }
 }

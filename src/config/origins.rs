@@ -68,6 +68,7 @@ impl Walk<'_> {
         let path: Vec<&str> = self.path.iter().map(String::as_str).collect();
         match path.as_slice() {
             ["postgres", "url"] | ["consumer", _, "url"] | ["consumer", _, "headers", ..] => true,
+            ["postgres", "password_command"] | ["kafka", "token", "command"] => true,
             ["kafka", "properties", name] => !HARMLESS.contains(name),
             _ => false,
         }

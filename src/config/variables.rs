@@ -218,6 +218,7 @@ fn known_keys() -> Vec<Vec<String>> {
         .map(|name| vec![name])
         .collect();
     tables.push(inner.to_vec());
+    tables.push(vec!["kafka".into(), "token".into()]);
     let keys = tables.into_iter().flat_map(|mut table| {
         let mut header = format!("[{}]", table.join("."));
         if LISTS.contains(&table[0].as_str()) {
@@ -228,7 +229,7 @@ fn known_keys() -> Vec<Vec<String>> {
             .into_iter()
             .map(move |key| [table.clone(), vec![key]].concat())
     });
-    keys.collect()
+    keys.filter(|path| *path != ["kafka", "token"]).collect()
 }
 
 /// The list's table of this number; the next free one is made.

@@ -2,8 +2,6 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use rdkafka::ClientConfig;
-
 use super::{core::Settings, database::statements, receiver::Receiver};
 use crate::{
     config::{
@@ -12,7 +10,7 @@ use crate::{
         kafka::{consumer_settings, read_property_files},
     },
     error::{Exit, Stop},
-    kafka::{errors::check_properties, settings::member},
+    kafka::{errors::check_properties, factory::Factory, settings::member},
     postgres::quote::table,
     stop,
     table_name::TableName,
@@ -121,10 +119,10 @@ impl Consumer {
 }
 
 /// The settings of a Kafka client that reads the topic, with what the files of secrets say now.
-pub fn reader(config: &Config, consumer: &Consumer) -> anyhow::Result<ClientConfig> {
+pub fn reader(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
     let mut properties = consumer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     let settings = member(&config.kafka.brokers, &properties, &consumer.name);
     check_properties(&settings)?;
-    Ok(settings)
+    Ok(Factory::new(settings, &config.kafka))
 }

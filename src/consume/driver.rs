@@ -6,7 +6,7 @@ mod comparison;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rdkafka::{
-    ClientConfig, Message as _, Offset, TopicPartitionList,
+    Message as _, Offset, TopicPartitionList,
     consumer::{CommitMode, Consumer as _},
     error::KafkaError,
     types::RDKafkaErrorCode as Code,
@@ -32,7 +32,7 @@ use super::{
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Stop},
-    kafka::bootstrap::Bootstrap,
+    kafka::{bootstrap::Bootstrap, factory::Factory},
     postgres::conninfo::ConnInfo,
     shutdown::Shutdown,
     stop,
@@ -53,7 +53,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Driver<'a> {
     pub consumer: Arc<Consumer>,
     pub info: ConnInfo,
-    pub kafka: ClientConfig,
+    pub kafka: Factory,
     pub progress: Arc<Progress>,
     /// It goes on counting when the Kafka client is renewed.
     pub guard: &'a mut Guard,
@@ -70,7 +70,7 @@ pub struct Driver<'a> {
 pub enum Ended {
     Signal,
     /// To go on with a client that has these settings.
-    Outdated(Box<ClientConfig>),
+    Outdated(Box<Factory>),
 }
 
 /// The owner of a partition. It ends with this.
@@ -106,7 +106,7 @@ impl Driver<'_> {
     pub async fn run(
         self,
         shutdown: &Shutdown,
-        renewed: &mut Receiver<ClientConfig>,
+        renewed: &mut Receiver<Factory>,
     ) -> Result<Ended, Stop> {
         let (changes, mut changed) = unbounded_channel();
         let (news, mut inbox) = unbounded_channel();
@@ -128,7 +128,7 @@ impl Driver<'_> {
             comparing: JoinSet::new(),
             joining_since: Some(Instant::now()),
         };
-        let mut bootstrap = Bootstrap::new(&run.driver.kafka);
+        let mut bootstrap = Bootstrap::new(&run.driver.kafka.settings);
         let mut copy = interval(COPY_EVERY);
         run.compares(false);
         let result = loop {

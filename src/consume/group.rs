@@ -12,7 +12,7 @@ use std::{
 };
 
 use rdkafka::{
-    ClientConfig, ClientContext, Statistics, TopicPartitionList,
+    ClientContext, Statistics, TopicPartitionList,
     config::RDKafkaLogLevel,
     consumer::{BaseConsumer, Consumer as _, ConsumerContext, StreamConsumer},
     error::{KafkaError, KafkaResult},
@@ -22,7 +22,10 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use super::progress::{Progress, Source};
-use crate::kafka::log_line::{LogLine, failure};
+use crate::kafka::{
+    factory::{Client, Factory},
+    log_line::{LogLine, failure},
+};
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]
@@ -38,11 +41,13 @@ pub struct Context {
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
     last_failure: LastFailure,
+    factory: Factory,
 }
 
 impl Context {
     pub fn last_failure(&self) -> Option<String> {
-        self.last_failure.get()
+        let outage = self.factory.token_outage();
+        outage.or_else(|| self.last_failure.get())
     }
 }
 
@@ -88,10 +93,10 @@ impl ClientContext for LastFailure {
 
 impl ConsumerContext for LastFailure {}
 
-pub type Member = StreamConsumer<Context>;
+pub type Member = Client<StreamConsumer<Context>>;
 
 pub fn join(
-    settings: &ClientConfig,
+    factory: &Factory,
     topic: &str,
     changes: UnboundedSender<Change>,
     progress: Arc<Progress>,
@@ -101,8 +106,9 @@ pub fn join(
         progress,
         is_closing: AtomicBool::new(false),
         last_failure: LastFailure::default(),
+        factory: factory.clone(),
     };
-    let member: Member = settings.create_with_context(context)?;
+    let member: Member = factory.create(context)?;
     member.subscribe(&[topic])?;
     Ok(Arc::new(member))
 }
@@ -116,7 +122,8 @@ pub fn leave(member: Arc<Member>) {
     let _ = member.incremental_assign(&none);
     // Owners that were given up let go of it within a moment. Whoever drops the last one waits until the group is left.
     let since = Instant::now();
-    while Arc::strong_count(&member) > 1 && since.elapsed() < Duration::from_secs(1) {
+    let is_shared = || Arc::strong_count(&member) > 1 || Arc::strong_count(member.shared()) > 1;
+    while is_shared() && since.elapsed() < Duration::from_secs(1) {
         sleep(Duration::from_millis(5));
     }
     drop(member);

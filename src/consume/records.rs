@@ -59,7 +59,9 @@ impl Records {
     /// To be made before the partition is assigned to the client.
     pub fn new(member: &Arc<Member>, consumer: Arc<Consumer>, partition: i32) -> Option<Records> {
         Some(Records {
-            queue: member.split_partition_queue(&consumer.topic, partition)?,
+            queue: member
+                .shared()
+                .split_partition_queue(&consumer.topic, partition)?,
             member: member.clone(),
             consumer,
             partition,

@@ -3,10 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context as _;
-use rdkafka::{
-    ClientConfig,
-    consumer::{BaseConsumer, Consumer as _},
-};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::{info, warn};
@@ -20,7 +17,10 @@ use super::{
 use crate::{
     config::consumer::From,
     error::{Exit, Failure, Stop},
-    kafka::topic_id::topic_id,
+    kafka::{
+        factory::{self, Factory},
+        topic_id::topic_id,
+    },
     postgres::{conninfo::ConnInfo, quote::table, schema, setup::explain, sql},
     stop,
 };
@@ -58,12 +58,13 @@ pub struct Topic {
 }
 
 /// Asks Kafka; blocks.
-pub fn query_topic(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic> {
+pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
+    factory.wait_for_token()?;
     // Closing a client with a group waits for its coordinator, without a limit.
-    let mut settings = settings.clone();
-    settings.remove("group.id");
-    let client: BaseConsumer<_> = settings
-        .create_with_context(LastFailure::default())
+    let mut factory = factory.clone();
+    factory.settings.remove("group.id");
+    let client: factory::Client<BaseConsumer<LastFailure>> = factory
+        .create(LastFailure::default())
         .context("make a Kafka client")?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
     let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
@@ -93,9 +94,10 @@ pub fn query_topic(settings: &ClientConfig, topic: &str) -> anyhow::Result<Topic
 }
 
 /// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
-fn has_offsets(settings: &ClientConfig, topic: &Topic) -> anyhow::Result<bool> {
-    let client = settings.create_with_context(LastFailure::default());
-    let client = client.context("make a Kafka client")?;
+fn has_offsets(factory: &Factory, topic: &Topic) -> anyhow::Result<bool> {
+    let client = factory.create(LastFailure::default());
+    let client: factory::Client<BaseConsumer<LastFailure>> =
+        client.context("make a Kafka client")?;
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     let found = offsets::from_outside(&client, &topic.name, &partitions);
     Ok(!found
@@ -222,7 +224,7 @@ pub struct Compared {
 /// beginning.
 pub async fn compare(
     client: &Client,
-    settings: &ClientConfig,
+    settings: &Factory,
     consumer: &Consumer,
 ) -> anyhow::Result<Compared> {
     let before = stored(client, consumer).await?;
@@ -318,7 +320,7 @@ pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
 /// Makes sure that there are positions, and that the topic has what comes next. With `accept` the consumer goes on without that.
 pub async fn agree(
     client: &Client,
-    settings: &ClientConfig,
+    settings: &Factory,
     consumer: &Consumer,
     accept: bool,
 ) -> anyhow::Result<()> {

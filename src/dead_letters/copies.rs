@@ -10,7 +10,7 @@ use std::{
 };
 
 use rdkafka::{
-    ClientConfig, ClientContext,
+    ClientContext,
     config::RDKafkaLogLevel,
     error::KafkaError,
     message::{DeliveryResult, Header, OwnedHeaders},
@@ -23,7 +23,13 @@ use tokio::sync::{
 };
 use tracing::{debug, info, warn};
 
-use crate::{core::dead_letter::copy::Copy, kafka::errors::code_name};
+use crate::{
+    core::dead_letter::copy::Copy,
+    kafka::{
+        errors::code_name,
+        factory::{Client, Factory},
+    },
+};
 
 /// Copies that may be on their way.
 pub const ROOM_KIBIBYTES: u32 = 16 << 10;
@@ -32,7 +38,7 @@ pub const ROOM_KIBIBYTES: u32 = 16 << 10;
 type Permit = Box<OwnedSemaphorePermit>;
 
 /// Settings of the producer, made again for each: files may hold other credentials by then.
-pub type Settings = Box<dyn Fn() -> anyhow::Result<ClientConfig> + Send + Sync>;
+pub type Settings = Box<dyn Fn() -> anyhow::Result<Factory> + Send + Sync>;
 
 /// Counts a copy that failed, by its reason.
 pub type Failed = Box<dyn Fn(&str) + Send + Sync>;
@@ -128,7 +134,7 @@ impl Fate {
     }
 }
 
-type Producer = ThreadedProducer<Context>;
+type Producer = Client<ThreadedProducer<Context>>;
 
 async fn publish(
     mut requests: UnboundedReceiver<(Copy, Permit)>,
@@ -147,7 +153,7 @@ async fn publish(
         if producer.is_none() {
             let (settings, context) = (settings.clone(), Context(fate.clone()));
             let made = tokio::task::spawn_blocking(move || {
-                let made: Producer = settings()?.create_with_context(context)?;
+                let made: Producer = settings()?.create(context)?;
                 anyhow::Ok(made)
             });
             producer = match made.await {
@@ -234,7 +240,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
-        let settings: Settings = Box::new(|| Ok(ClientConfig::new()));
+        let settings: Settings =
+            Box::new(|| Ok(Factory::without_token(rdkafka::ClientConfig::new())));
         let copies = runtime.block_on(async { Copies::to("copies", settings, failed) });
         drop(runtime);
         copies.publish(Copy {

@@ -74,7 +74,10 @@ mod tests {
     use bytes::BufMut as _;
 
     use super::*;
-    use crate::{core::send::outcomes::Source, kafka::producer::Producer};
+    use crate::{
+        core::send::outcomes::Source,
+        kafka::{factory::Factory, producer::Producer},
+    };
 
     /// Answers each request as version 0 of Metadata: itself or no broker, and topic `t` without partitions.
     fn serve(mut client: TcpStream, is_listed: &AtomicBool) -> io::Result<()> {
@@ -116,7 +119,12 @@ mod tests {
                 thread::spawn(move || serve(client, &IS_LISTED));
             }
         });
-        let producer = Producer::new(&settings, Source::Main, &Arc::default()).unwrap();
+        let producer = Producer::new(
+            &Factory::without_token(settings),
+            Source::Main,
+            &Arc::default(),
+        )
+        .unwrap();
         let brokers = || Some(producer.inquiry().ask("t", Duration::from_secs(1)).ok()?.1);
         // The answer without brokers may be dropped with its connection.
         for (is_listed, count) in [(true, 1), (false, 0), (true, 1)] {

@@ -9,7 +9,12 @@ use rdkafka::{ClientConfig, admin::AdminClient, client::DefaultClientContext};
 use tokio::sync::mpsc;
 
 use super::{
-    context::Deliveries, credential_files::Files, errors::no_producer, producer::Producer, settings,
+    context::Deliveries,
+    credential_files::Files,
+    errors::no_producer,
+    factory::{Client, Factory},
+    producer::Producer,
+    settings,
 };
 use crate::{
     config::{Config, kafka::read_property_files},
@@ -96,26 +101,26 @@ impl Clients {
     /// Makes a client that asks and changes nothing.
     pub fn admin(
         &self,
-    ) -> impl FnOnce() -> anyhow::Result<AdminClient<DefaultClientContext>> + Send + use<> {
+    ) -> impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>> + Send + use<>
+    {
         let recipe = self.recipe.clone();
         move || {
             let properties = recipe.properties()?;
             let settings = settings::reader(recipe.brokers(), &properties, &recipe.client_id());
-            settings.create().map_err(no_producer)
+            let admin = recipe.factory(settings).create(DefaultClientContext);
+            admin.map_err(no_producer)
         }
     }
 
     /// What a client that only logs in is made of, read again for each.
-    pub fn contact_settings(
-        &self,
-    ) -> impl Fn() -> anyhow::Result<ClientConfig> + Clone + Send + use<> {
+    pub fn contact_settings(&self) -> impl Fn() -> anyhow::Result<Factory> + Clone + Send + use<> {
         let recipe = self.recipe.clone();
         move || {
             let (properties, client_id) = (recipe.properties()?, recipe.client_id());
             let mut settings = settings::probe_producer(recipe.brokers(), &properties, &client_id);
             // It needs no producer id.
             settings.set("enable.idempotence", "false");
-            Ok(settings)
+            Ok(recipe.factory(settings))
         }
     }
 
@@ -123,17 +128,13 @@ impl Clients {
     pub fn copy_settings(
         &self,
         kibibytes: u32,
-    ) -> impl Fn() -> anyhow::Result<ClientConfig> + Send + Sync + use<> {
+    ) -> impl Fn() -> anyhow::Result<Factory> + Send + Sync + use<> {
         let recipe = self.recipe.clone();
         move || {
             let (properties, client_id) = (recipe.properties()?, recipe.client_id());
             let brokers = recipe.brokers();
-            Ok(settings::copy_producer(
-                brokers,
-                &properties,
-                &client_id,
-                kibibytes,
-            ))
+            let settings = settings::copy_producer(brokers, &properties, &client_id, kibibytes);
+            Ok(recipe.factory(settings))
         }
     }
 
@@ -162,6 +163,10 @@ impl Recipe {
         Ok(properties)
     }
 
+    fn factory(&self, settings: ClientConfig) -> Factory {
+        Factory::new(settings, &self.config.kafka)
+    }
+
     fn brokers(&self) -> &str {
         &self.config.kafka.brokers
     }
@@ -181,7 +186,7 @@ impl Recipe {
             Source::Main => settings::main_producer(brokers, &properties, delivery, &client_id),
             Source::Probe => settings::probe_producer(brokers, &properties, &client_id),
         };
-        Producer::new(&settings, source, &self.deliveries).map_err(no_producer)
+        Producer::new(&self.factory(settings), source, &self.deliveries).map_err(no_producer)
     }
 }
 

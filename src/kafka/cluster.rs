@@ -21,6 +21,7 @@ use tracing::debug;
 
 use super::{
     errors::no_producer,
+    factory::{Client, Factory},
     inquiry::{answer, reaches},
     log_line::{LogLine, failure, with_origin},
 };
@@ -71,8 +72,8 @@ impl ProducerContext for Ear {
 
 /// A producer that sends nothing, and a client that asks for settings.
 pub struct Cluster {
-    producer: BaseProducer<Ear>,
-    admin: AdminClient<DefaultClientContext>,
+    producer: Client<BaseProducer<Ear>>,
+    admin: Client<AdminClient<DefaultClientContext>>,
     /// The addresses of brokers in the configuration.
     configured: String,
 }
@@ -106,16 +107,15 @@ pub type Settings = BTreeMap<String, String>;
 
 impl Cluster {
     /// With the settings of a producer, so that what refuses that one refuses this too.
-    pub fn open(settings: &ClientConfig) -> anyhow::Result<Cluster> {
-        let mut settings = settings.clone();
+    pub fn open(factory: &Factory) -> anyhow::Result<Cluster> {
+        factory.wait_for_token()?;
+        let mut factory = factory.clone();
         // Looking must make nothing.
-        settings.set("allow.auto.create.topics", "false");
+        factory.settings.set("allow.auto.create.topics", "false");
         Ok(Cluster {
-            producer: settings
-                .create_with_context(Ear::default())
-                .map_err(no_producer)?,
-            admin: settings.create().map_err(no_producer)?,
-            configured: configured(&settings).to_owned(),
+            producer: factory.create(Ear::default()).map_err(no_producer)?,
+            admin: factory.create(DefaultClientContext).map_err(no_producer)?,
+            configured: configured(&factory.settings).to_owned(),
         })
     }
 
@@ -194,10 +194,11 @@ impl Cluster {
 }
 
 /// Whether a client with these settings can log in at an advertised address.
-pub fn reach(settings: &ClientConfig, timeout: Duration) -> anyhow::Result<()> {
-    let producer = settings.create_with_context(Ear::default());
-    let producer = producer.map_err(no_producer)?;
-    reach_with(&producer, configured(settings), timeout)
+pub fn reach(factory: &Factory, timeout: Duration) -> anyhow::Result<()> {
+    factory.wait_for_token()?;
+    let producer = factory.create(Ear::default());
+    let producer: Client<BaseProducer<Ear>> = producer.map_err(no_producer)?;
+    reach_with(&producer, configured(&factory.settings), timeout)
 }
 
 fn reach_with(

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use rdkafka::ClientConfig;
-
-use super::cluster::reach;
+use super::{cluster::reach, factory::Factory};
 
 /// Of one attempt. Less than the client library's longest pause between two connections, so brokers that come back are
 /// noticed soon.
@@ -15,7 +13,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Returns once a broker has answered. Each attempt has a new client, which reads the files of credentials again.
 pub async fn wait_for_answer(
-    settings: impl Fn() -> anyhow::Result<ClientConfig> + Clone + Send + 'static,
+    settings: impl Fn() -> anyhow::Result<Factory> + Clone + Send + 'static,
     mut failed: impl FnMut(String),
 ) {
     loop {

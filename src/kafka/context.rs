@@ -248,6 +248,7 @@ mod tests {
             send::Enqueue as _,
         },
         kafka::{
+            factory::Factory,
             producer::Producer,
             settings::{main_producer, probe_producer},
         },
@@ -311,7 +312,12 @@ mod tests {
         kafka.partition_leader("t", 0, None).unwrap();
         let deliveries = Arc::new(Deliveries::default());
         let settings = probe_producer(&kafka.bootstrap_servers(), &[], "test");
-        let mut producer = Producer::new(&settings, Source::Probe, &deliveries).unwrap();
+        let mut producer = Producer::new(
+            &Factory::without_token(settings),
+            Source::Probe,
+            &deliveries,
+        )
+        .unwrap();
         let record = Record {
             topic: "t",
             key: Some(b"k"),
@@ -347,7 +353,8 @@ mod tests {
         let single = ("batch.num.messages".to_owned(), "1".to_owned());
         let brokers = kafka.bootstrap_servers();
         let settings = main_producer(&brokers, &[single], &Delivery::default(), "test");
-        let mut producer = Producer::new(&settings, Source::Main, &deliveries).unwrap();
+        let mut producer =
+            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
         let record = Record {
             topic: "t",
             key: None,
@@ -397,7 +404,8 @@ mod tests {
         let deliveries = Arc::new(Deliveries::default());
         let mechanism = ("sasl.mechanism".to_owned(), "PLAIN".to_owned());
         let settings = main_producer(&broker, &[mechanism], &Delivery::default(), "test");
-        let _producer = Producer::new(&settings, Source::Main, &deliveries).unwrap();
+        let _producer =
+            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
         let reason = loop {
             deliveries.ready().await;
             if let Some(reason) = down(&deliveries) {

@@ -20,7 +20,7 @@ use rdkafka::{
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use super::{context::Context, log_line::with_origin};
+use super::{context::Context, factory, log_line::with_origin};
 use crate::core::send::{
     health::{Health, Leader},
     lane::{Answer, TopicState},
@@ -31,13 +31,16 @@ const ASK_AGAIN: Duration = Duration::from_millis(5);
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
 pub struct Inquiry {
-    producer: Arc<BaseProducer<Context>>,
+    producer: Arc<factory::Client<BaseProducer<Context>>>,
     /// As configured.
     brokers: Arc<str>,
 }
 
 impl Inquiry {
-    pub(super) fn new(producer: Arc<BaseProducer<Context>>, brokers: Arc<str>) -> Self {
+    pub(super) fn new(
+        producer: Arc<factory::Client<BaseProducer<Context>>>,
+        brokers: Arc<str>,
+    ) -> Self {
         Inquiry { producer, brokers }
     }
 

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::tokens::Tokens;
 use crate::config::{Kafka, kafka::login_hint};
 
 /// One line of librdkafka's log.
@@ -77,6 +78,11 @@ pub fn is_refused_login(text: &str) -> bool {
 
 /// A refused login with its probable cause, if the configuration shows one. Reads the files of secrets.
 pub fn with_login_hint(text: String, kafka: &Kafka) -> String {
+    let source = kafka.token.source();
+    if let Some(outage) = source.as_ref().and_then(Tokens::outage_of) {
+        // The brokers' refusal of an expired token is only the consequence.
+        return format!("no valid token: {outage}");
+    }
     match is_refused_login(&text).then(|| login_hint(kafka)) {
         Some(Some(hint)) => format!("{text}; {hint}"),
         _ => text,

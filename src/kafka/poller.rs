@@ -14,7 +14,7 @@ use rdkafka::{
     producer::{BaseProducer, Producer as _},
 };
 
-use super::{bootstrap::Bootstrap, context::Context};
+use super::{bootstrap::Bootstrap, context::Context, factory::Client};
 
 /// One call of `poll` hands over reports as they come, for so long. The thread ends between two calls.
 const POLL: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ pub struct Poller {
 
 impl Poller {
     pub fn start(
-        client: Arc<BaseProducer<Context>>,
+        client: Arc<Client<BaseProducer<Context>>>,
         mut bootstrap: Bootstrap,
     ) -> KafkaResult<Self> {
         let stop = Arc::new(AtomicBool::new(false));

@@ -13,7 +13,6 @@ use std::{
 
 use bytes::Bytes;
 use rdkafka::{
-    ClientConfig,
     bindings::{
         RD_KAFKA_MSG_F_COPY, rd_kafka_header_add, rd_kafka_headers_destroy, rd_kafka_headers_new,
         rd_kafka_producev, rd_kafka_topic_destroy, rd_kafka_topic_new, rd_kafka_topic_t,
@@ -27,6 +26,7 @@ use rdkafka::{
 use super::{
     bootstrap::Bootstrap,
     context::{Context, Deliveries},
+    factory::{Client, Factory},
     inquiry::Inquiry,
     poller::Poller,
 };
@@ -59,7 +59,7 @@ pub struct Producer {
     topics: HashMap<Box<str>, NativeTopic>,
     /// Before the client, as the handles.
     poller: Poller,
-    client: Arc<BaseProducer<Context>>,
+    client: Arc<Client<BaseProducer<Context>>>,
     /// As configured.
     brokers: Arc<str>,
     /// In bytes.
@@ -69,12 +69,13 @@ pub struct Producer {
 impl Producer {
     /// Takes about a millisecond and no connection; unknown properties and values are errors.
     pub fn new(
-        settings: &ClientConfig,
+        factory: &Factory,
         source: Source,
         deliveries: &Arc<Deliveries>,
     ) -> KafkaResult<Self> {
         let context = Context::new(source, deliveries.clone());
-        let client: Arc<BaseProducer<Context>> = Arc::new(settings.create_with_context(context)?);
+        let client: Arc<Client<BaseProducer<Context>>> = Arc::new(factory.create(context)?);
+        let settings = &factory.settings;
         Ok(Producer {
             topics: HashMap::new(),
             poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
@@ -225,7 +226,7 @@ impl Producer {
 }
 
 /// Records that a producer has not sent yet.
-pub struct Queue(Arc<BaseProducer<Context>>);
+pub struct Queue(Arc<Client<BaseProducer<Context>>>);
 
 impl Queue {
     pub fn purge(&self) {

@@ -12,6 +12,7 @@ use rdkafka::{
 };
 use tokio::sync::mpsc;
 
+use super::factory::Client;
 use crate::core::send::topic_settings::{Limit, TopicSettings, Window};
 use crate::shutdown::Vital;
 
@@ -40,7 +41,9 @@ impl TopicLimits {
     /// Of topics by number and name. Without a client they count as having Kafka's defaults. `make` may read files.
     pub fn ask(
         &self,
-        make: impl FnOnce() -> anyhow::Result<AdminClient<DefaultClientContext>> + Send + 'static,
+        make: impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>>
+        + Send
+        + 'static,
         topics: Vec<(usize, String)>,
     ) {
         let answer = self.answer.clone();

@@ -35,6 +35,7 @@ use crate::{
     env::{Env, Secret, Setting},
     error::{Exit, Stop},
     stop,
+    token::PasswordSource,
 };
 
 /// Start-up parameters of every connection, so that neither a role's nor a database's settings
@@ -92,7 +93,14 @@ impl ConnInfo {
         receive_timeout: Duration,
         env: &Env,
     ) -> Result<ConnInfo, Stop> {
-        ConnInfo::with_folder(url, Path::new(""), password_file, receive_timeout, env)
+        ConnInfo::with_folder(
+            url,
+            Path::new(""),
+            password_file,
+            None,
+            receive_timeout,
+            env,
+        )
     }
 
     /// As `new`, for a `url` from a configuration file in `folder`: its relative paths may be there.
@@ -100,6 +108,7 @@ impl ConnInfo {
         url: Option<&Secret>,
         folder: &Path,
         password_file: Option<PathBuf>,
+        password_source: Option<PasswordSource>,
         receive_timeout: Duration,
         env: &Env,
     ) -> Result<ConnInfo, Stop> {
@@ -136,6 +145,7 @@ impl ConnInfo {
             passwords: Passwords {
                 string: given.filled("password").map(Secret::new),
                 file: password_file,
+                source: password_source,
                 variable: env.filled("PGPASSWORD")?.map(Secret::new),
                 passfile,
             },
@@ -150,14 +160,15 @@ impl ConnInfo {
     /// Each parameter that is set, and where; the password only by where it is from.
     pub fn settings(&self, url: Option<&Secret>, env: &Env) -> Result<Vec<Setting>, Stop> {
         let mut settings: Vec<_> = Parameters::collect(url, env)?.settings().collect();
-        let from = |host| self.password(host).ok().flatten();
-        if let Some(password) = self.hosts.iter().find_map(from)
+        let stored = |host| Some(self.password(host).ok()??.source);
+        let fetched = self.passwords.source_in_use().map(PasswordSource::name);
+        if let Some(from) = fetched.or_else(|| self.hosts.iter().find_map(stored))
             && !settings.iter().any(|setting| setting.key == "password")
         {
             settings.push(Setting {
                 key: "password".into(),
                 value: None,
-                from: password.source,
+                from,
             });
         }
         Ok(settings)
@@ -168,6 +179,14 @@ impl ConnInfo {
         self.passwords.warn();
         for host in &self.hosts {
             self.password(host).map_err(usage)?;
+            if let Some(PasswordSource::AwsIam(_)) = self.passwords.source_in_use()
+                && host.name().is_empty()
+            {
+                return Err(stop!(
+                    Exit::Usage,
+                    "postgres.aws_iam needs the name of each host, not a socket or hostaddr alone"
+                ));
+            }
             let Address::Tcp { name, .. } = &host.address else {
                 continue;
             };
@@ -184,8 +203,19 @@ impl ConnInfo {
         Ok(())
     }
 
-    /// The password for this host, read again each time; `None` when there is none anywhere.
-    pub fn password(&self, host: &Host) -> anyhow::Result<Option<Password>> {
+    /// The password for one connection to this host; `None` when there is none anywhere.
+    pub async fn fetch_password(&self, host: &Host) -> anyhow::Result<Option<Password>> {
+        let Some(source) = self.passwords.source_in_use() else {
+            return self.password(host);
+        };
+        Ok(Some(Password {
+            text: source.fetch(host.name(), host.port, &self.user).await?,
+            source: source.name(),
+        }))
+    }
+
+    /// The stored password for this host, read again each time. Runs no command.
+    fn password(&self, host: &Host) -> anyhow::Result<Option<Password>> {
         self.passwords.find(host, &self.database, &self.user)
     }
 
@@ -205,6 +235,15 @@ impl ConnInfo {
             keeps_time_zone: true,
             ..self.clone()
         }
+    }
+
+    /// For an attempt that only needs the server's first answer: it runs no command and signs no token.
+    pub fn without_password_source(&self) -> ConnInfo {
+        let mut info = self.clone();
+        if info.passwords.source_in_use().is_some() {
+            info.passwords = Passwords::default();
+        }
+        info
     }
 
     pub fn calling_functions(&self) -> ConnInfo {

@@ -71,7 +71,7 @@ where
     };
     for wanted in [Some(first), then].into_iter().flatten() {
         for (number, host) in info.hosts.iter().enumerate() {
-            let password = match info.password(host) {
+            let password = match info.fetch_password(host).await {
                 Ok(password) => password,
                 Err(error) => {
                     note(format!("{error:#}"));

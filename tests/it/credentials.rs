@@ -1,5 +1,7 @@
 //! Secrets in files: read again where they are used, so that rotating them needs no restart.
 
+mod tokens;
+
 use std::fs;
 
 use crate::harness::{

@@ -23,6 +23,7 @@ use crate::{
     },
     kafka::{
         cluster::{Cluster, Settings},
+        factory::{self, Factory},
         settings::main_producer,
     },
     postgres::conninfo::ConnInfo,
@@ -112,9 +113,10 @@ async fn ask<T: Send + 'static>(
     consumer: &Consumer,
     question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
 ) -> anyhow::Result<T> {
-    let mut settings = reader(config, consumer)?;
-    settings.set("enable.partition.eof", "true");
-    let client = settings.create_with_context(LastFailure::default())?;
+    let mut factory = reader(config, consumer)?;
+    factory.settings.set("enable.partition.eof", "true");
+    let client: factory::Client<BaseConsumer<LastFailure>> =
+        factory.create(LastFailure::default())?;
     let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
     // Closing it waits for the group's coordinator, without a limit.
     let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;
@@ -129,6 +131,7 @@ async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, S
     properties.extend(read_property_files(&config.kafka)?);
     let brokers = &config.kafka.brokers;
     let producer = main_producer(brokers, &properties, &config.delivery, "walpost-check");
+    let producer = Factory::new(producer, &config.kafka);
     let cluster = spawn_blocking(move || Cluster::open(&producer)).await??;
     let settings = cluster.settings(&[&consumer.topic], PATIENCE).await;
     let settings = settings.unwrap_or_default().remove(&consumer.topic);

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{anyhow, bail};
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use rdkafka::ClientConfig;
 use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout};
 
 use super::{
@@ -22,6 +21,7 @@ use crate::{
     core::send::lane::TopicState,
     kafka::{
         cluster::{Broker, Cluster, Found, Settings},
+        factory::Factory,
         log_line::{is_refused_login, with_login_hint},
         settings::main_producer,
         tools::Tools,
@@ -47,6 +47,12 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             return;
         }
     };
+    let factory = settings.clone();
+    if let Ok(Err(error)) = spawn_blocking(move || factory.wait_for_token()).await {
+        let fix = "repair that source of tokens, or correct `[kafka.token]`";
+        findings.fail("kafka.token", "kafka.token", format!("{error:#}"), fix);
+        return;
+    }
     let names: Vec<String> = topics.keys().cloned().collect();
     let brokers = &config.kafka.brokers;
     let queried = match spawn_blocking(move || query(&settings, &names)).await {
@@ -101,7 +107,14 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
         Err(error) if is_refused_login(error) => {
             let error = with_login_hint(error.clone(), &config.kafka);
             let message = format!("brokers {brokers}: the login was refused: {error}");
-            let fix = "correct sasl.username, sasl.password and sasl.mechanism in `kafka.properties` or `kafka.property_files`";
+            let fix = match config.kafka.token.source() {
+                Some(_) => {
+                    "correct `[kafka.token]`, or let the brokers accept the token's issuer, audience and identity"
+                }
+                None => {
+                    "correct sasl.username, sasl.password and sasl.mechanism in `kafka.properties` or `kafka.property_files`"
+                }
+            };
             findings.fail("kafka.connect", brokers, message, fix);
             return;
         }
@@ -210,7 +223,8 @@ fn mechanism(config: &Config, findings: &mut Findings) {
         |name: &str| kafka.properties.contains_key(name) || kafka.property_files.contains_key(name);
     let protocol = kafka.properties.get("security.protocol");
     let asks = protocol.is_some_and(|protocol| protocol.to_lowercase().starts_with("sasl"));
-    if asks && !is_set("sasl.mechanism") && !is_set("sasl.mechanisms") {
+    let has_token = kafka.token.source().is_some();
+    if asks && !has_token && !is_set("sasl.mechanism") && !is_set("sasl.mechanisms") {
         let message =
             "brokers: security.protocol selects SASL without sasl.mechanism, which means Kerberos";
         let fix =
@@ -219,16 +233,13 @@ fn mechanism(config: &Config, findings: &mut Findings) {
     }
 }
 
-fn settings(config: &Config) -> anyhow::Result<ClientConfig> {
+fn settings(config: &Config) -> anyhow::Result<Factory> {
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     let client_id = format!("walpost-{}", config.postgres.slot);
-    Ok(main_producer(
-        &config.kafka.brokers,
-        &properties,
-        &config.delivery,
-        &client_id,
-    ))
+    let brokers = &config.kafka.brokers;
+    let settings = main_producer(brokers, &properties, &config.delivery, &client_id);
+    Ok(Factory::new(settings, &config.kafka))
 }
 
 /// What the brokers said.
@@ -244,7 +255,7 @@ struct Queried {
     settings: BTreeMap<String, Settings>,
 }
 
-fn query(settings: &ClientConfig, names: &[String]) -> anyhow::Result<Queried> {
+fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
     let cluster = Cluster::open(settings)?;
     let advertised = cluster.brokers(PATIENCE);
     let brokers = advertised.as_deref().unwrap_or_default();

@@ -18,6 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// connection is closed, and the stream ends as in a fast shutdown. While rows arrive, the server is
 /// waiting for the application too, and its events are still published.
 pub async fn watch(info: ConnInfo, state: Arc<State>, monitor: Refresh) {
+    // The refusal comes before the server asks for a password.
+    let info = info.without_password_source();
     loop {
         let settled = state.lock().settled_rows;
         sleep(INTERVAL).await;

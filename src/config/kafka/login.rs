@@ -6,9 +6,6 @@ use crate::text_file::suspect;
 
 const WITH_PASSWORD: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 
-/// Mechanisms of other clients. An unknown name is not shown, as it may be a misplaced secret.
-const FOREIGN: [&str; 1] = ["AWS_MSK_IAM"];
-
 /// Returns why no broker can accept this login.
 pub fn objection(properties: &Properties) -> Option<String> {
     let is_oidc = properties.get("sasl.oauthbearer.method") == Some("oidc");
@@ -21,16 +18,34 @@ pub fn objection(properties: &Properties) -> Option<String> {
         return None;
     };
     let gssapi = cfg!(feature = "gssapi").then_some("GSSAPI");
-    let oidc = cfg!(feature = "oidc").then_some("OAUTHBEARER with OIDC");
     let built: Vec<_> = WITH_PASSWORD
         .into_iter()
+        .chain(["OAUTHBEARER"])
         .chain(gssapi)
-        .chain(oidc)
         .collect();
     Some(format!(
         "kafka.properties.{cause}. This build logs in with sasl.mechanism {}, or with a client certificate",
         built.join(", ")
     ))
+}
+
+/// Returns why the clients would not use the tokens of `[kafka.token]`.
+pub fn objection_to_token(properties: &Properties) -> Option<String> {
+    let is_other = |value: &str| !["OAUTHBEARER", Properties::UNREADABLE].contains(&value);
+    let protocol = properties.protocol();
+    let unsecured = properties.get("enable.sasl.oauthbearer.unsecure.jwt");
+    let why = if !protocol.starts_with("sasl_") && protocol != Properties::UNREADABLE {
+        r#"security.protocol: [kafka.token] needs "SASL_SSL" or "SASL_PLAINTEXT""#
+    } else if properties.get("sasl.mechanism").is_some_and(is_other) {
+        r#"sasl.mechanism: [kafka.token] needs "OAUTHBEARER""#
+    } else if properties.get("sasl.oauthbearer.method") == Some("oidc") {
+        "sasl.oauthbearer.method: OIDC and [kafka.token] are two sources of tokens; leave one out"
+    } else if unsecured.is_some_and(is_true) {
+        "enable.sasl.oauthbearer.unsecure.jwt: it and [kafka.token] are two sources of tokens; leave one out"
+    } else {
+        return None;
+    };
+    Some(format!("kafka.properties.{why}"))
 }
 
 fn of_mechanism(properties: &Properties, is_oidc: bool) -> Option<String> {
@@ -46,7 +61,7 @@ fn of_mechanism(properties: &Properties, is_oidc: bool) -> Option<String> {
             if is_oidc || has_plugin || is_unsecured.is_some_and(is_true) {
                 return None;
             }
-            "OAUTHBEARER has no source of tokens; sasl.oauthbearer.method = \"oidc\" is one, in a build with the Cargo feature `oidc`".into()
+            "OAUTHBEARER has no source of tokens; set kafka.token.file, kafka.token.command or kafka.token.aws_msk, or sasl.oauthbearer.method = \"oidc\"".into()
         }
         // A file that cannot be read is reported when a client is made.
         Some(Properties::UNREADABLE) => return None,
@@ -54,7 +69,8 @@ fn of_mechanism(properties: &Properties, is_oidc: bool) -> Option<String> {
             let missing = ["sasl.username", "sasl.password"].into_iter().find(is_missing)?;
             format!("{mechanism} needs {missing}, in [kafka.properties] or [kafka.property_files]")
         }
-        Some(mechanism) if FOREIGN.contains(&mechanism) => format!("{mechanism} is not supported"),
+        Some("AWS_MSK_IAM") => "AWS_MSK_IAM is not supported; write OAUTHBEARER, and set kafka.token.aws_msk to the region".into(),
+        // The name is not shown, as it may be a misplaced secret.
         Some(_) => "no such mechanism".into(),
     };
     Some(format!("sasl.mechanism: {why}"))
@@ -83,7 +99,7 @@ mod tests {
         let mut cases = vec![
             (
                 sasl(&[("sasl.mechanism", "OAUTHBEARER")]),
-                "no source of tokens",
+                "no source of tokens; set kafka.token.file",
             ),
             (
                 sasl(&[("sasl.mechanism", "AWS_MSK_IAM")]),
@@ -109,6 +125,21 @@ mod tests {
                 "{said}"
             );
             assert!(!said.contains("HUNTER2"), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_token_that_would_not_be_used_is_refused() {
+        assert_eq!(objection_to_token(&sasl(&[])), None);
+        let plaintext = objection_to_token(&Properties(Vec::new()));
+        assert!(plaintext.unwrap().contains("security.protocol"));
+        for property in [
+            ("sasl.mechanism", "PLAIN"),
+            ("sasl.oauthbearer.method", "oidc"),
+            ("enable.sasl.oauthbearer.unsecure.jwt", "true"),
+        ] {
+            let said = objection_to_token(&sasl(&[property])).unwrap();
+            assert!(said.contains(property.0), "{said}");
         }
     }
 

@@ -108,6 +108,7 @@ fn the_manual_lists_every_key_with_its_default() {
         "[consumer]",
         "outbox.columns",
         "kafka",
+        "kafka.token",
         "delivery",
         "dead_letters",
         "cleanup",
@@ -115,7 +116,7 @@ fn the_manual_lists_every_key_with_its_default() {
     ] {
         let unknown = bad(&format!("{OUTBOX}[{section}]\n\"?\" = 0\n"), &[]);
         for key in candidates(&unknown)
-            .filter(|key| !matches!(*key, "properties" | "property_files" | "columns"))
+            .filter(|key| !matches!(*key, "properties" | "property_files" | "token" | "columns"))
         {
             assert!(
                 block.contains(&format!("\n{key} = ")),
@@ -274,7 +275,7 @@ fn every_key_is_read() {
 
 #[test]
 fn errors_of_the_file_name_line_column_and_the_nearest_key() {
-    let known = "`url`, `slot`, `publication`, `failover_slot`, `password_file`, `status_interval`, `receive_timeout`, `server_shutdown_grace`";
+    let known = "`url`, `slot`, `publication`, `failover_slot`, `password_file`, `password_command`, `aws_iam`, `status_interval`, `receive_timeout`, `server_shutdown_grace`";
     for (text, error) in [
         ("[postgres\n", "walpost.toml:1:10: unclosed table, expected `]`".to_string()),
         (
@@ -495,7 +496,7 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_KAFKA__BROKRES",
             "x",
-            "kafka.brokres: unknown field `brokres`, expected one of `brokers`, `properties`, `property_files`; did you mean `WALPOST_KAFKA__BROKERS`?",
+            "kafka.brokres: unknown field `brokres`, expected one of `brokers`, `properties`, `property_files`, `token`; did you mean `WALPOST_KAFKA__BROKERS`?",
         ),
         (
             "WALPOST_KAFAK__BROKERS",
@@ -838,4 +839,37 @@ fn secrets_are_not_shown() {
         &[],
     );
     assert!(!format!("{config:?}").contains("hunter2"), "{config:?}");
+}
+
+#[test]
+fn a_login_has_one_source_and_the_arguments_of_a_command_are_not_shown() {
+    let command = ("WALPOST_KAFKA__TOKEN__COMMAND", r#"["get", "hunter2"]"#);
+    let text = format!("{OUTBOX}[postgres]\npassword_command = ['get', 'hunter2']");
+    let (config, settings) = parse_with_origins(&text, &[command]).unwrap();
+    assert!(config.kafka.token.source().is_some() && config.postgres.password_source().is_some());
+    let values: Vec<_> = settings.iter().map(|setting| &setting.value).collect();
+    assert!(!format!("{config:?} {values:?}").contains("hunter2"));
+    for (text, cause) in [
+        (
+            "[kafka.token]\nfile = 'a'\naws_msk = 'us-east-1'",
+            "together with kafka.token.file",
+        ),
+        (
+            "[postgres]\npassword_file = 'a'\naws_iam = 'us-east-1'",
+            "together with postgres.password_file",
+        ),
+        (
+            "[kafka.token]\ncommand = 'get hunter2'",
+            "an array of strings",
+        ),
+        ("[postgres]\npassword_command = ['']", "an array of strings"),
+        ("[postgres]\naws_iam = true", "an AWS region"),
+        ("[kafka.token]\naws_msk = 'us-east-1a'", "an AWS region"),
+    ] {
+        let error = parse(&format!("{OUTBOX}{text}"), &[]).unwrap_err();
+        assert!(
+            error.contains(cause) && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
 }

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use rdkafka::ClientConfig;
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
@@ -26,6 +25,7 @@ use crate::{
         start::{self, Topic},
     },
     error::{Exit, Failure, Stop},
+    kafka::factory::Factory,
     postgres::conninfo::ConnInfo,
     stop,
 };
@@ -39,7 +39,7 @@ const AGAIN: Duration = Duration::from_secs(5);
 
 pub struct Comparison {
     pub info: ConnInfo,
-    pub kafka: ClientConfig,
+    pub kafka: Factory,
     pub consumer: Arc<Consumer>,
     pub progress: Arc<Progress>,
     /// Weak, because whoever drops the member last waits until the group is left.

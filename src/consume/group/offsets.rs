@@ -23,7 +23,7 @@ pub type Offsets = BTreeMap<i32, i64>;
 
 /// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
 pub fn of_group(member: &Member, topic: &str, partitions: &[i32]) -> KafkaResult<Offsets> {
-    query(member, topic, partitions, KAFKA_TIMEOUT)
+    query(&**member, topic, partitions, KAFKA_TIMEOUT)
 }
 
 /// The same with a client that has the group's name and is no member.

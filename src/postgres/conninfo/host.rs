@@ -32,6 +32,16 @@ pub fn socket(folder: &Path, port: u16) -> PathBuf {
     folder.join(format!(".s.PGSQL.{port}"))
 }
 
+impl Host {
+    /// Empty for a socket, and for `hostaddr` alone.
+    pub fn name(&self) -> &str {
+        match &self.address {
+            Address::Tcp { name, .. } => name,
+            Address::Unix(_) => "",
+        }
+    }
+}
+
 impl fmt::Display for Host {
     /// `name:port`, or the socket's path.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,13 +11,14 @@ use anyhow::{Context, bail};
 use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
-use crate::{env::Secret, text_file};
+use crate::{env::Secret, text_file, token::PasswordSource};
 
 /// Where a password may come from, in this order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Passwords {
     pub string: Option<Secret>,
     pub file: Option<PathBuf>,
+    pub source: Option<PasswordSource>,
     pub variable: Option<Secret>,
     pub passfile: Option<PathBuf>,
 }
@@ -41,7 +42,11 @@ impl Password {
 }
 
 impl Passwords {
-    /// Files are read again each time.
+    pub fn source_in_use(&self) -> Option<&PasswordSource> {
+        self.source.as_ref().filter(|_| self.string.is_none())
+    }
+
+    /// Files are read again each time. Returns `None` if the password must be fetched from `source`.
     pub fn find(
         &self,
         host: &Host,
@@ -65,6 +70,9 @@ impl Passwords {
                 bail!("{source} has no password in its first line");
             }
             return found(&Secret::new(password), &source);
+        }
+        if self.source.is_some() {
+            return Ok(None);
         }
         if let Some(text) = &self.variable {
             return found(text, "PGPASSWORD");
@@ -98,8 +106,17 @@ impl Passwords {
                 warn!("postgres.password_file is ignored: the connection string has a password");
             }
             Passwords {
+                string: Some(_),
+                source: Some(source),
+                ..
+            } => {
+                let name = source.name();
+                warn!("{name} is ignored: the connection string has a password");
+            }
+            Passwords {
                 string: None,
                 file: None,
+                source: None,
                 variable: None,
                 passfile: Some(file),
             } if others_can_read(file) => {

@@ -68,6 +68,8 @@ impl Walpost {
             exits_on_stop: true,
         };
         walpost.set("http.listen", format!("127.0.0.1:{}", free_port()));
+        // No test may find the credentials of the machine that runs it.
+        walpost.environment("AWS_EC2_METADATA_DISABLED", "true");
         walpost
     }
 
@@ -214,6 +216,7 @@ impl Walpost {
             name.starts_with("WALPOST_")
                 || name.starts_with("PG")
                 || name.starts_with("KAFKA_")
+                || name.starts_with("AWS_")
                 || name == "DATABASE_URL"
         };
         for (name, _) in std::env::vars_os().filter(|(name, _)| ours(&name.to_string_lossy())) {
@@ -325,7 +328,7 @@ impl Walpost {
 }
 
 fn split(path: &str) -> (&str, &str) {
-    for section in ["kafka.properties", "kafka.property_files"] {
+    for section in ["kafka.properties", "kafka.property_files", "kafka.token"] {
         if let Some(property) = path.strip_prefix(section).and_then(|p| p.strip_prefix('.')) {
             return (section, property);
         }
