@@ -19,8 +19,7 @@ use crate::{
 };
 
 /// Follows a statement that needs a superuser: the alternative on managed servers.
-pub const ON_MANAGED: &str = "; managed servers (RDS, Aurora, Cloud SQL, Azure) have their own command: `walpost docs install`, heading \
-    \"Managed PostgreSQL\"";
+pub const ON_MANAGED: &str = "; managed servers (RDS, Aurora, Cloud SQL, Azure) have their own command: `walpost docs platforms`";
 
 /// A login that failed.
 #[derive(Debug)]

@@ -4,24 +4,41 @@ use std::{fs, sync::LazyLock};
 
 use clap::ValueEnum;
 use serde_json::Value;
-use walpost::docs::Page;
+use walpost::{
+    config::{
+        self,
+        kafka::{consumer_settings, producer_settings, read_property_files},
+    },
+    docs::Page,
+    env::Env,
+    kafka::{errors::check_properties, settings::main_producer},
+    postgres::conninfo::ConnInfo,
+};
 
 use crate::{
     consume::{producer, send},
     harness::{Scene, Walpost, block_on, free_port, records::Record, until},
 };
 
-/// README and manual, one behind the other.
+/// Its examples name servers that no test can reach.
+const PLATFORMS: &str = include_str!("../../docs/platforms.md");
+
+/// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {
     let pages = Page::value_variants().iter().map(|page| page.text());
+    let pages = pages.filter(|text| *text != PLATFORMS);
     let all = [include_str!("../../README.md")].into_iter().chain(pages);
     all.collect()
 });
 
 /// The contents of the blocks in this language.
 fn blocks(language: &str) -> Vec<&'static str> {
+    blocks_of(&MANUAL, language)
+}
+
+fn blocks_of(text: &'static str, language: &str) -> Vec<&'static str> {
     let fence = format!("```{language}\n");
-    let blocks = MANUAL.split(fence.as_str()).skip(1);
+    let blocks = text.split(fence.as_str()).skip(1);
     blocks.filter_map(|text| text.split("```").next()).collect()
 }
 
@@ -255,5 +272,36 @@ fn every_example_configuration_works() {
             true => consume(example),
             false => run(example),
         }
+    }
+}
+
+#[test]
+fn every_block_for_a_platform_is_a_valid_configuration() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (folder, env) = (folder.path(), Env::default());
+    fs::create_dir(folder.join("walpost-db")).expect("a folder");
+    for secret in ["kafka", "postgres", "walpost-db/password"] {
+        fs::write(folder.join(secret), "secret").expect("write a secret");
+    }
+    let examples = blocks_of(PLATFORMS, "toml");
+    assert_eq!(examples.len(), 16);
+    let is_built = |example: &&str| cfg!(feature = "oidc") || !example.contains("\"oidc\"");
+    for example in examples.into_iter().filter(is_built) {
+        println!("{example}");
+        let example = example
+            .replace("/run/secrets", &folder.display().to_string())
+            .replace("/etc/walpost/postgres-ca.pem", "system")
+            .replace("verify-ca", "verify-full");
+        let file = folder.join("walpost.toml");
+        let text = format!("{example}[[outbox]]\ntable = \"public.outbox\"\n");
+        fs::write(&file, text).expect("write walpost.toml");
+        let (config, _) = config::load(Some(&file), &env).expect("a configuration");
+        ConnInfo::resolve(&config.postgres, &env).expect("a connection string");
+        let kafka = &config.kafka;
+        consumer_settings(kafka).expect("a consumer's settings");
+        let mut properties = producer_settings(kafka).expect("a producer's settings");
+        properties.extend(read_property_files(kafka).expect("the secrets"));
+        let settings = main_producer(&kafka.brokers, &properties, &config.delivery, "test");
+        check_properties(&settings).expect("properties of librdkafka");
     }
 }
