@@ -1,4 +1,4 @@
--- Managed PostgreSQL has no superuser: `walpost docs install` has the statements for each provider.
+-- Managed PostgreSQL has no superuser: `walpost docs platforms` has the statements for each provider.
 -- By a superuser, in database {database}; on PostgreSQL 16 and later a role with CREATEROLE, REPLICATION and CREATE on the database is enough:
 CREATE ROLE {role} LOGIN REPLICATION;   -- then, in psql: \password {role}
 GRANT {role} TO CURRENT_USER;   -- the next statement needs it, unless you are a superuser

@@ -30,6 +30,7 @@ pages! {
     AnyTable "any-table",
     Records "records",
     Configuration "configuration",
+    Platforms "platforms",
     Move "move",
     Operations "operations",
     Kubernetes "kubernetes",
