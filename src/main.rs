@@ -27,6 +27,8 @@ static ALLOCATOR_SETTINGS: &[u8; 62] =
     b"narenas:2,dirty_decay_ms:200,muzzy_decay_ms:0,tcache_max:4096\0";
 
 fn main() -> ExitCode {
+    #[cfg(feature = "static")]
+    find_authorities();
     let cli = Cli::of_process(version::details);
     let reader = match cli.command {
         Command::Run(_) | Command::Consume(_) => Reader::Log,
@@ -58,6 +60,20 @@ fn main() -> ExitCode {
         Exit::of(&error)
     });
     ExitCode::from(exit as u8)
+}
+
+/// An OpenSSL of our own does not know where this distribution keeps its certificate authorities. The variables tell all
+/// that use it: the clients of PostgreSQL, Kafka and HTTP.
+#[cfg(feature = "static")]
+fn find_authorities() {
+    let variables = [openssl_probe::ENV_CERT_FILE, openssl_probe::ENV_CERT_DIR];
+    if variables
+        .into_iter()
+        .all(|name| std::env::var_os(name).is_none())
+    {
+        // SAFETY: `main` calls this first, so no other thread reads the environment.
+        unsafe { openssl_probe::try_init_openssl_env_vars() };
+    }
 }
 
 /// The first process of a container dies of no signal that it doesn't listen to.

@@ -1,0 +1,52 @@
+# For a tag such as v0.1.0: makes and checks the artefacts, and puts them into a draft release that a maintainer publishes.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      # buildah and mmdebstrap make namespaces and device files.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: The tag is the version of Cargo.toml
+        run: |
+          git config --global --add safe.directory '*'
+          grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: scripts/release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/release-artifacts
+          if-no-files-found: error
+
+  draft:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          sha256sum --check SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "walpost ${GITHUB_REF_NAME#v}" --notes "See CHANGELOG.md." ./*
