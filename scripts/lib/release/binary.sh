@@ -51,7 +51,7 @@ cross_cargo() (
   # librdkafka's configure reads only the plain names.
   export CC=$arch-linux-musl-cc CXX=$arch-linux-musl-c++ HOST_CC=cc AR=llvm-ar RANLIB=llvm-ranlib
   # It must find the curl that is compiled here, and none of this machine's libraries.
-  export BASH_ENV=$root/scripts/lib/release/find-curl.sh PKG_CONFIG=false
+  export BASH_ENV=$root/.cargo/find-curl.sh PKG_CONFIG=false
   # librdkafka also links a shared library, whose list of symbols names one that does not exist.
   export LDFLAGS=-Wl,--undefined-version
   # OpenSSL writes the time of its build into the binary.
@@ -61,6 +61,9 @@ cross_cargo() (
   flags=(
     -Clinker=rust-lld
     -Clink-arg=--build-id=sha1
+    # Functions with the same code are kept once, and relocations are packed.
+    -Clink-arg=--icf=all
+    -Clink-arg=-zpack-relative-relocs
     # musl gives a thread 128 KiB of stack unless the binary asks for more. librdkafka's threads expect glibc's 8 MiB.
     -Clink-arg=-zstack-size=8388608
     "--remap-path-prefix=$RELEASE_CARGO_HOME=/cargo"
@@ -69,7 +72,7 @@ cross_cargo() (
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}")
   export CARGO_ENCODED_RUSTFLAGS
   cd "$build/source" || exit
-  cargo "$@" --locked --release --features static --target "$arch-unknown-linux-musl"
+  cargo "$@" --locked --profile static --features static --target "$arch-unknown-linux-musl"
 )
 
 compile() {
@@ -81,7 +84,7 @@ compile() {
 
 # split_binary ARCH FOLDER: the stripped binary, and its line tables beside it.
 split_binary() {
-  local built=$build/static/$1-unknown-linux-musl/release/walpost
+  local built=$build/static/$1-unknown-linux-musl/static/walpost
   mkdir -p "$2"
   llvm-objcopy --only-keep-debug "$built" "$2/walpost.debug"
   chmod 644 "$2/walpost.debug"
