@@ -52,6 +52,7 @@ impl Mapping {
         let mapping = Mapping {
             table: outbox.table.clone(),
             preset: outbox.preset,
+            condition: some(&outbox.condition),
             roles: [
                 columns.event_id,
                 columns.aggregate_type,

@@ -20,6 +20,8 @@ use crate::{
 pub struct Outbox {
     pub table: TableName,
     pub preset: Preset,
+    /// Key `where`: a SQL condition that the rows which are events meet.
+    pub condition: String,
     /// Template: `{column}` is that column's text, doubled braces are literal.
     pub topic: String,
     /// The column whose text is the topic's name, instead of the template.
@@ -117,6 +119,8 @@ struct Written {
     table: TableName,
     #[serde(default)]
     preset: Preset,
+    #[serde(default, rename = "where")]
+    condition: String,
     topic: Option<String>,
     #[serde(default)]
     topic_column: String,
@@ -254,6 +258,7 @@ impl TryFrom<Written> for Outbox {
         Ok(Outbox {
             table: written.table,
             preset: written.preset,
+            condition: written.condition.trim().to_owned(),
             topic,
             topic_column,
             topic_regex: written.topic_regex,
