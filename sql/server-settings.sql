@@ -18,14 +18,22 @@ SELECT pg_catalog.json_build_object(
       UNION SELECT b.name, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
     SELECT coalesce(pg_catalog.json_agg(u.name ORDER BY u.name), '[]') FROM (
       SELECT name FROM below GROUP BY name HAVING pg_catalog.sum(pg_catalog.pg_stat_get_tuples_updated(oid)) > 0) u),
-  -- Outbox tables that are partitioned by a flag or a status: an UPDATE moves a row, which the server counts and publishes as one more.
-  'moving', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.format('%I.%I', n.nspname, c.relname) ORDER BY c.oid), '[]')
-    FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) AS w (schema, name)
-      JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-      JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-      JOIN pg_catalog.pg_partitioned_table p ON p.partrelid = c.oid
-    WHERE EXISTS (SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
-      WHERE a.attrelid = c.oid AND a.attnum = ANY (p.partattrs) AND t.typcategory IN ('B', 'E'))),
+  -- Columns that partition an outbox table, at any level, and look as if they change. An UPDATE then moves a row, which the server counts and
+  -- publishes as one more. A column of a partition key, also one in an expression, depends on its own table.
+  'moving', (WITH RECURSIVE below AS (
+      SELECT w.number, c.oid FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) WITH ORDINALITY AS w (schema, name, number)
+        JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
+        JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
+      UNION SELECT b.number, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
+    SELECT coalesce(pg_catalog.json_agg(k ORDER BY k.table, k.is_status DESC, k.column), '[]') FROM (
+      SELECT DISTINCT b.number - 1 AS table, a.attname AS column, s.is_status
+      FROM below b JOIN pg_catalog.pg_partitioned_table p ON p.partrelid = b.oid
+        JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid = b.oid
+          AND d.refclassid = d.classid AND d.refobjid = b.oid AND d.deptype = 'i'
+        JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = d.objsubid
+        JOIN pg_catalog.pg_type t ON t.oid = a.atttypid,
+        LATERAL (SELECT t.typcategory IN ('B', 'E') OR a.attname ~* 'status|state' AS is_status) s
+      WHERE s.is_status OR p.partstrat = 'l' OR NOT (a.attnotnull OR a.atthasdef)) k),
   -- What `init` needs to make schema and publication. The owner of an outbox table makes the latter, and needs CREATE too.
   'creates', pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE'),
   'schema_owner', (SELECT pg_catalog.pg_get_userbyid(nspowner) FROM pg_catalog.pg_namespace WHERE nspname = 'walpost'),

@@ -25,8 +25,8 @@ pub struct ServerSettings {
     pub public_messages: Vec<String>,
     /// Outbox tables with rows that were updated.
     pub updated: Vec<String>,
-    /// Outbox tables that are partitioned by a flag or a status.
-    pub moving: Vec<String>,
+    /// By table; flags and statuses first.
+    pub moving: Vec<PartitionKey>,
     /// This role may create schemas and publications in the database.
     pub creates: bool,
     /// Of schema `walpost`.
@@ -49,6 +49,16 @@ pub struct Owner {
     pub is_us: bool,
     /// It may create publications in the database.
     pub creates: bool,
+}
+
+/// A column that chooses a row's partition and may change: a flag or a status, one of a list of values, or one that
+/// can be filled later.
+#[derive(Clone, Debug, Deserialize)]
+pub struct PartitionKey {
+    /// The outbox table's place in `Names`.
+    pub table: usize,
+    pub column: String,
+    pub is_status: bool,
 }
 
 impl ServerSettings {

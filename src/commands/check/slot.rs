@@ -15,7 +15,7 @@ use crate::postgres::{
     conninfo::ConnInfo,
     health,
     publication::{create_publication, wider},
-    quote::ident,
+    quote::{ident, table},
     schema,
     server_settings::ServerSettings,
     setup::{explain, query_facts},
@@ -62,7 +62,7 @@ pub async fn check(
     server::check(&facts, server_settings.as_ref(), names, findings);
     if let Some(server_settings) = &server_settings {
         exposure::messages(server_settings, info, findings);
-        updated(server_settings, findings);
+        updated(server_settings, names, findings);
     }
     if facts.server.in_recovery {
         let fix = "check the primary; with several hosts, add `target_session_attrs=primary` to `postgres.url`";
@@ -156,7 +156,7 @@ fn initialised(
 }
 
 /// Some object mappers insert a row first and fill it afterwards.
-fn updated(server_settings: &ServerSettings, findings: &mut Findings) {
+fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
     for name in &server_settings.updated {
         let message = format!(
             "table {name}: rows were updated. An update publishes nothing, so events are sent as they were inserted; one that moves a row to another \
@@ -165,13 +165,28 @@ fn updated(server_settings: &ServerSettings, findings: &mut Findings) {
         let fix = "insert each event whole, in one statement, and let a trigger refuse updates (docs/any-table.md#refuse-updates); if only a relay marks rows as sent, nothing is wrong";
         findings.warn("table.updates", name, message, fix);
     }
-    for name in &server_settings.moving {
+    for (index, outbox) in names.tables.iter().enumerate() {
+        // What is part of the event does not change.
+        let mut keys = server_settings
+            .moving
+            .iter()
+            .filter(|key| key.table == index);
+        let Some(key) = keys.find(|key| key.is_status || !outbox.columns.contains(&key.column))
+        else {
+            continue;
+        };
+        let (name, column) = (table(&outbox.table), &key.column);
+        let by = match key.is_status {
+            true => format!("a flag or a status, column {column}"),
+            false => format!("column {column}, which is no part of the event"),
+        };
         let message = format!(
-            "table {name}: it is partitioned by a flag or a status. An update that changes it moves the row to another partition, and the event is \
+            "table {name}: it is partitioned by {by}. An update that changes it moves the row to another partition, and the event is \
              published once more"
         );
-        let fix = "partition by a column that never changes, such as the time";
-        findings.warn("table.updates", name, message, fix);
+        let fix = "partition by a column that never changes, such as the time, or begin each transaction that moves rows with \
+            `SELECT walpost.quiet()`; if the column never changes, nothing is wrong";
+        findings.warn("table.updates", &name, message, fix);
     }
 }
 
