@@ -19,6 +19,7 @@ pub mod pgoutput;
 pub mod position;
 mod producers;
 mod questions;
+pub mod quiet;
 mod random;
 mod read;
 pub mod record;
@@ -200,6 +201,8 @@ pub struct Core<P> {
     commands: Vec<Command<P>>,
     /// Rows settled since the start of the process.
     settled_rows: u64,
+    /// Rows of quiet transactions that the metrics lack.
+    quiet_rows: u64,
     /// When the newest row was committed that was settled since the last note of progress.
     latest_settled: Option<PgTime>,
     /// When progress was last noted.
@@ -239,6 +242,7 @@ impl<P: Enqueue> Core<P> {
             random,
             commands: Vec::new(),
             settled_rows: 0,
+            quiet_rows: 0,
             latest_settled: None,
             noted_at: now.instant,
             rows_at_horizon: 0,
@@ -471,6 +475,11 @@ impl<P: Enqueue> Core<P> {
     /// Rows settled since the start of the process.
     pub fn settled_rows(&self) -> u64 {
         self.settled_rows
+    }
+
+    /// Rows that `walpost.quiet()` left out since the last call.
+    pub fn take_quiet_rows(&mut self) -> u64 {
+        std::mem::take(&mut self.quiet_rows)
     }
 
     /// The confirmed position that the server was last told.

@@ -6,6 +6,7 @@ pub mod backfill;
 pub mod catalogue;
 pub mod cleanup;
 pub mod column;
+pub mod condition;
 pub mod conninfo;
 pub mod copy;
 pub mod create_slot;

@@ -204,6 +204,8 @@ struct Stays {
     locked: u64,
     /// They may go, but the pass ended early, was of the other kind, or a trigger kept them.
     removable: u64,
+    /// They don't meet `where`.
+    no_event: u64,
 }
 
 impl Stays {
@@ -221,6 +223,7 @@ impl Stays {
             before_slot: kept.before_slot,
             locked,
             removable: kept.removable,
+            no_event: kept.no_event,
         }
     }
 }
@@ -276,6 +279,7 @@ impl Cleaned {
                 ),
                 (kept.locked, "locked by others"),
                 (kept.removable, "that the next pass may remove"),
+                (kept.no_event, "that are no events (`where`)"),
             ]
             .into_iter()
             .filter(|(rows, _)| *rows > 0)

@@ -431,6 +431,7 @@ impl Publisher {
             pid: connection.pid(),
             wal_sender_timeout,
             table: None,
+            quiet_key: facts.record.as_ref().and_then(|r| r.quiet_key.clone()),
         };
         Ok(Course::Stream(Box::new((connection, start))))
     }

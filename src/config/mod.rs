@@ -2,6 +2,7 @@
 //! `layers` reads it from file, environment and flags.
 
 mod cleanup;
+pub mod condition;
 pub mod consumer;
 mod dead_letters;
 pub mod kafka;

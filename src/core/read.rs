@@ -4,6 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use tracing::info;
 
 use super::{Core, Now};
 use crate::{
@@ -87,6 +88,7 @@ impl<P: Enqueue> Core<P> {
         let table = self.relations.table(relation);
         let shape = match table {
             Some(Table::Other) => None,
+            Some(Table::Ours(_)) if self.session.quiet.leaves_out() => None,
             Some(Table::Ours(shape)) => Some(shape.clone()),
             None => {
                 return Err(misread(&anyhow!(
@@ -111,7 +113,9 @@ impl<P: Enqueue> Core<P> {
     /// A message of walpost's prefix is a row where an outbox takes messages.
     fn on_message(&mut self, now: Now, content: Bytes, length: usize) -> Result<(), Failure> {
         let position = self.ledger.next_position().map_err(|e| misread(&e))?;
-        if let Some(messages) = self.relations.messages() {
+        if let Some(messages) = self.relations.messages()
+            && !self.session.quiet.leaves_out()
+        {
             let (shape, tuple) = messages.row_in_place(content, length);
             if let Some(letter) = self.unsettled(position, &shape, Tuple::from_bytes(&tuple)) {
                 self.open_row(now, shape, tuple, letter)?;
@@ -165,7 +169,13 @@ impl<P: Enqueue> Core<P> {
                 committed_at,
                 ..
             } => self.ledger.begin(commit_lsn, committed_at),
-            Change::Commit { end_lsn, .. } => self.ledger.commit(end_lsn),
+            Change::Commit { end_lsn, .. } => {
+                if let Some(rows @ 1..) = self.session.quiet.commit() {
+                    self.quiet_rows += rows;
+                    info!(rows, lsn = %end_lsn, "rows were not published: their transaction called walpost.quiet()");
+                }
+                self.ledger.commit(end_lsn)
+            }
             Change::Relation(relation) => {
                 if self.relations.table(relation.id).is_some() {
                     crate::faults::arm(crate::faults::LOSE_AT_CHANGE);
@@ -190,6 +200,7 @@ impl<P: Enqueue> Core<P> {
                 if prefix == emitted::COMMAND {
                     self.schedule.wake(now, content);
                 }
+                self.session.quiet.hear(prefix, content);
                 self.ledger.next_position().map(drop)
             }
             Change::Message { .. } | Change::Ignored(_) | Change::Insert { .. } => Ok(()),

@@ -9,6 +9,7 @@ use super::{
     checks::{PAUSE, PendingCheck},
     course::{Course, May},
     ownership::Lease,
+    quiet::{self, Quiet},
     table::{Reading, Requested},
 };
 use crate::core::{
@@ -40,6 +41,8 @@ pub struct Start {
     pub wal_sender_timeout: Option<Duration>,
     /// Its rows are read, not the stream: the server ends the session with the locks after `wal_sender_timeout`.
     pub table: Option<Requested>,
+    /// Of the messages of `walpost.quiet()`.
+    pub quiet_key: Option<quiet::Key>,
 }
 
 /// What is known of dead letters before rows are read.
@@ -71,6 +74,7 @@ pub struct Session {
     pub held: Option<Bytes>,
     /// The table that is read instead of the stream.
     pub table: Option<Reading>,
+    pub quiet: Quiet,
     pub pending_check: Option<PendingCheck>,
     pub check_now: bool,
     pub last_check_at: Instant,
@@ -112,6 +116,7 @@ impl Session {
             longest_turn: timeout.map_or(PAUSE, |timeout| PAUSE.min(timeout / 2)),
             check_now: true,
             table: start.table.map(Reading::new),
+            quiet: Quiet::new(start.quiet_key),
             ..Session::before_any(now)
         }
     }
@@ -132,6 +137,7 @@ impl Session {
             stop_requested: None,
             held: None,
             table: None,
+            quiet: Quiet::default(),
             pending_check: None,
             check_now: false,
             last_check_at: now,

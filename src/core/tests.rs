@@ -207,6 +207,7 @@ impl Run {
             pid: 7,
             wal_sender_timeout: None,
             table: None,
+            quiet_key: None,
         }
     }
 

@@ -230,6 +230,9 @@ impl Observer {
         self.count_replaced_times(core);
         let dropped = core.sender.take_dropped_headers();
         self.metrics.dropped_headers.inc_by(dropped);
+        if let rows @ 1.. = core.take_quiet_rows() {
+            self.metrics.quiet_rows.inc_by(rows);
+        }
         for (class, code) in core.sender.dead_letters.take_failures() {
             self.metrics.delivery_failure(class, &code);
         }

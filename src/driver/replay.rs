@@ -288,6 +288,7 @@ fn start(shape: &Arc<Shape>) -> Start {
         checked: Instant::now(),
         pid: 0,
         wal_sender_timeout: None,
+        quiet_key: None,
         table: Some(Requested {
             shape: shape.clone(),
             reason: Reread::Replay,

@@ -85,6 +85,7 @@ fn start(epoch: i64) -> Start {
         pid: 7,
         wal_sender_timeout: None,
         table: None,
+        quiet_key: None,
     }
 }
 

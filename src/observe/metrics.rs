@@ -61,6 +61,8 @@ pub struct Metrics {
     pub duplicates_possible: Counter,
     /// Entries of the JSON column that were left out for their built-in name.
     pub dropped_headers: Counter,
+    /// Rows that were left out because their transaction called `walpost.quiet()`.
+    pub quiet_rows: Counter,
     replaced_times: Family<ReplacedTime, Counter>,
     copy_failures: Family<CopyFailure, Counter>,
     refused_requests: Family<RefusedRequest, Counter>,
@@ -135,6 +137,7 @@ impl Metrics {
             latency: Histogram::new(LATENCY_BUCKETS),
             duplicates_possible: Counter::default(),
             dropped_headers: Counter::default(),
+            quiet_rows: Counter::default(),
             replaced_times: Family::default(),
             copy_failures: Family::default(),
             refused_requests: Family::default(),
@@ -195,6 +198,11 @@ impl Metrics {
             "dropped_headers",
             "Entries of the JSON headers that were dropped because their names are reserved",
             self.dropped_headers.clone(),
+        );
+        r.register(
+            "quiet_rows",
+            "Rows that were not published because their transaction called walpost.quiet()",
+            self.quiet_rows.clone(),
         );
         r.register(
             "replaced_timestamps",

@@ -58,6 +58,8 @@ pub struct Kept {
     pub before_slot: u64,
     /// The part of `before_slot` that every slot has passed, so that an operator may remove it.
     pub before_slot_passed: u64,
+    /// They don't meet the table's `where`, and stay for good.
+    pub no_event: u64,
 }
 
 /// Where a slot of the table stood `keep` ago.
@@ -81,7 +83,7 @@ pub struct Cleaner {
     limits: Limits,
     /// The table's OID. Unlike its name, it needs no right on the schema.
     oid: u32,
-    /// The result of `walpost.verdict` for row `o` with proof `p`, as SQL.
+    /// The result of `walpost.verdict` for row `o` with proof `p`, as SQL; `no_event` for a row that is none.
     verdict: String,
 }
 
@@ -116,6 +118,14 @@ impl Cleaner {
             as_text(order_by),
             as_text(event_id)
         );
+        let verdict = match &reader.shape.mapping.condition {
+            // In a query of its own, where a name cannot be taken for a column of the proof.
+            Some(condition) => format!(
+                "CASE WHEN EXISTS (SELECT FROM (SELECT o.*) AS {} WHERE ({condition})) THEN {verdict} ELSE 'no_event' END",
+                ident(&reader.name.name)
+            ),
+            None => verdict,
+        };
         Ok(Cleaner {
             oid: row.try_get(0)?,
             reader,
@@ -221,7 +231,8 @@ impl Cleaner {
         let text = format!(
             "SELECT count(*) FILTER (WHERE verdict = 'removable'), count(*) FILTER (WHERE verdict = 'with_letter'),
                count(*) FILTER (WHERE verdict = 'not_old_enough'), count(*) FILTER (WHERE verdict = 'before_slot'),
-               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(xmin) < published_xid::text::pg_catalog.xid8)
+               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(xmin) < published_xid::text::pg_catalog.xid8),
+               count(*) FILTER (WHERE verdict = 'no_event')
              FROM (SELECT {verdict} AS verdict, o.xmin, p.published_xid FROM {source} AS o LEFT JOIN {proof} ON p.partition = o.tableoid OFFSET 0) AS r",
             verdict = self.verdict,
             source = self.reader.source(),
@@ -245,6 +256,7 @@ impl Cleaner {
             not_old_enough: count(2)?,
             before_slot: count(3)?,
             before_slot_passed: count(4)?,
+            no_event: count(5)?,
         }))
     }
 

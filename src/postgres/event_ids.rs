@@ -61,10 +61,11 @@ impl Reader {
     async fn sample_ids(&self, column: &str, of_topic: &[&str]) -> anyhow::Result<(bool, bool)> {
         let as_text = |column: &&str| format!("{}::text COLLATE \"C\"", ident(column));
         let (id, source) = (as_text(&column), self.source());
+        let events = self.events(&format!("{id} IS NOT NULL"));
         let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();
         let text = format!(
             "SELECT pg_catalog.count(DISTINCT key) < pg_catalog.count(*), coalesce(pg_catalog.bool_and(id ~* '{GLOBAL_TEXT}'), false)
-             FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {id} IS NOT NULL LIMIT {SAMPLE_ROWS}) AS r (id, key)",
+             FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
             key.join(", ")
         );
         let row = self.read_one(&text).await?;

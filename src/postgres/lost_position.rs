@@ -161,13 +161,14 @@ async fn count(
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();
     for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        let outbox = &outbox.table;
+        let (condition, outbox) = (outbox.condition(), &outbox.table);
         let oid = found.table.as_ref().map(|table| table.oid);
         // Of a table that the slot never published, all rows are.
         let horizon = horizon
             .as_ref()
             .filter(|_| oid.is_none_or(|oid| is_recorded(record, oid)));
         let since = horizon.map_or("true".into(), Horizon::is_recent);
+        let since = super::condition::and(&since, condition);
         if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
             continue;
         }

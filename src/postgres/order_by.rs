@@ -87,6 +87,7 @@ impl Reader {
 
     async fn sample_rows(&self, order: &str) -> anyhow::Result<Vec<Row>> {
         let (n, source) = (ident(&self.order_by), self.source());
+        let events = self.events(&format!("{n} IS NOT NULL"));
         let time = self.time_column.as_deref();
         // A column is no witness of its own order.
         let time = time.filter(|column| *column != self.order_by);
@@ -94,7 +95,7 @@ impl Reader {
         let text = format!(
             "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
                CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
-             FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {n} IS NOT NULL {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
+             FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
              ORDER BY r.part, r.place",
             horizon::writer("xmin"),
             time.as_deref().unwrap_or("0"),

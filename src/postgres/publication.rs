@@ -1,10 +1,11 @@
-//! What the publication must carry: every insert into our tables, whole and under its name.
+//! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
 use crate::{
     core::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        health::recover,
+        condition::{self, Compared, with_filter},
+        health::{has_kept_coverage, recover},
         quote::{ident, table},
         slot::{Child, Column, Found, Names, Outbox, Publication, Published, SlotFacts, Table},
     },
@@ -43,6 +44,7 @@ pub fn covers_table(
     outbox: &Outbox,
     found: &Found,
 ) -> Result<(), Stop> {
+    condition::possible(facts, outbox, found)?;
     let (Some(publication), Some(table), Some(published)) =
         (&facts.publication, &found.table, &found.published)
     else {
@@ -57,7 +59,8 @@ pub fn covers_table(
         outbox,
         version_num: facts.server.version_num,
     };
-    coverage.is_whole()
+    coverage.is_whole()?;
+    coverage.has_our_filter(&found.condition, facts, names)
 }
 
 /// Every row that a read of the table gives is in the log, under the name of a table that is
@@ -123,8 +126,6 @@ impl Coverage<'_> {
         } = self;
         let outbox = &self.outbox.table;
         let (alter, outbox) = (format!("ALTER PUBLICATION {}", ident(name)), table(outbox));
-        let again =
-            format!("`BEGIN; {alter} DROP TABLE {outbox}; {alter} ADD TABLE {outbox}; COMMIT`");
         let missed = "rows that were written meanwhile are not in the stream";
         self.has_no_exceptions()?;
         if !publication.insert {
@@ -136,7 +137,8 @@ impl Coverage<'_> {
         if !published.names_table && !published.names_root {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} does not cover table {outbox}: `{alter} ADD TABLE {outbox}`; {missed}"
+                "publication {name} does not cover table {outbox}: `{}`; {missed}",
+                self.add_table()
             ));
         }
         if found.kind == 'p' && !publication.via_root {
@@ -153,13 +155,6 @@ impl Coverage<'_> {
              partitioned table's name: set `outbox.table` to that table"
             ));
         }
-        if let Some(filter) = &published.filter {
-            return Err(stop!(
-                Exit::Slot,
-                "publication {name} has the row filter {filter} on table {outbox}, so rows are left out \
-             silently: {again}"
-            ));
-        }
         let left_out: Vec<_> = match &published.columns {
             Some(list) => self
                 .mapped()
@@ -171,11 +166,82 @@ impl Coverage<'_> {
         if !left_out.is_empty() {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} has a column list on table {outbox} without {}: {again}",
-                left_out.join(", ")
+                "publication {name} has a column list on table {outbox} without {}: `{}`",
+                left_out.join(", "),
+                self.add_table_again()
             ));
         }
         self.generated_are_published()
+    }
+
+    /// The statements that put the table into the publication.
+    fn add_table(&self) -> String {
+        let alter = format!("ALTER PUBLICATION {}", ident(self.name));
+        let add = format!("{alter} ADD TABLE {}", with_filter(self.outbox));
+        // The server would reject the application's updates and deletes, unless the filter uses only columns of the key.
+        if self.outbox.condition.is_some() && (self.publication.update || self.publication.delete) {
+            return format!("{alter} SET (publish = 'insert'); {add}");
+        }
+        add
+    }
+
+    /// In one transaction, so that no row is written in between.
+    fn add_table_again(&self) -> String {
+        format!(
+            "BEGIN; ALTER PUBLICATION {} DROP TABLE {}; {}; COMMIT",
+            ident(self.name),
+            table(&self.outbox.table),
+            self.add_table()
+        )
+    }
+
+    /// The row filter is the table's `where`, and the server applies it; without that key there is none.
+    fn has_our_filter(
+        &self,
+        compared: &Compared,
+        facts: &SlotFacts,
+        names: &Names,
+    ) -> Result<(), Stop> {
+        let (name, outbox) = (self.name, table(&self.outbox.table));
+        let filter = self.published.filter.as_ref();
+        let Some(condition) = self.outbox.condition() else {
+            let Some(filter) = filter else {
+                return Ok(());
+            };
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} has the row filter {filter} on table {outbox}, so rows are left out silently: `{}`; or, if only \
+                 those rows are events, set `where` in its `[[outbox]]` to the filter",
+                self.add_table_again()
+            ));
+        };
+        let schemas = self.published.fingerprint["schemas"].as_array();
+        if self.publication.all_tables || schemas.is_some_and(|schemas| !schemas.is_empty()) {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} has all tables of the database or of a schema, so the server applies no row filter to table \
+                 {outbox}: set `postgres.publication` to a publication FOR TABLE {} WITH (publish = 'insert'), then run `walpost init`, \
+                 or `walpost recover` if the slot was initialised before",
+                with_filter(self.outbox)
+            ));
+        }
+        if *compared == Compared::Same {
+            return Ok(());
+        }
+        let has = filter.map_or("no row filter".into(), |f| format!("the row filter {f}"));
+        let then = if facts.record.is_none() {
+            "`walpost init`"
+        } else if has_kept_coverage(facts, names) {
+            "`walpost init --accept-publication`. The new filter applies to rows that are inserted after that transaction"
+        } else {
+            "`walpost recover`, because the publication was changed and may have left events out. If that change was meant, set \
+             `where` to its filter instead and run `walpost init --accept-publication`"
+        };
+        Err(stop!(
+            Exit::Slot,
+            "publication {name} has {has} on table {outbox}, but the configuration says where ({condition}): `{}`, then {then}",
+            self.add_table_again()
+        ))
     }
 
     /// From 19 on a publication of all tables can exclude some. An exception that is set and removed
@@ -305,9 +371,10 @@ pub fn wider(publication: &Publication, names: &Names) -> Vec<String> {
 }
 
 pub fn create_publication(names: &Names) -> String {
+    let tables: Vec<_> = names.tables.iter().map(with_filter).collect();
     format!(
         "CREATE PUBLICATION {} FOR TABLE {} WITH (publish = 'insert', publish_via_partition_root = true)",
         ident(&names.publication),
-        names.listed()
+        tables.join(", ")
     )
 }

@@ -242,13 +242,13 @@ impl Reader {
         }
     }
 
-    /// Rows with a NULL in one of the columns: no range has them.
+    /// Events with a NULL in one of the columns: no range has them.
     pub async fn count_nulls(&self, columns: &[&str]) -> anyhow::Result<u64> {
         let nulls: Vec<_> = columns
             .iter()
             .map(|c| format!("{} IS NULL", ident(c)))
             .collect();
-        self.count_where(&nulls.join(" OR ")).await
+        self.count_where(&self.events(&nulls.join(" OR "))).await
     }
 
     /// The rows that were asked for, by `order_by`.

@@ -12,8 +12,10 @@ use tracing::warn;
 
 use crate::{
     postgres::{
+        condition,
         quote::{literal, table},
         setup::{explain, no_table},
+        slot::Outbox,
     },
     table_name::TableName,
 };
@@ -82,10 +84,24 @@ pub fn or_more(count: i64) -> &'static str {
 
 /// How many rows the table holds, counted to [`COUNT_TO`]; `None` where they may not be looked at.
 pub async fn count(client: &Client, outbox: &TableName) -> anyhow::Result<Option<i64>> {
+    count_where(client, outbox, "true").await
+}
+
+/// The same of the rows that are events.
+pub async fn count_events(client: &Client, outbox: &Outbox) -> anyhow::Result<Option<i64>> {
+    let events = condition::and("true", outbox.condition());
+    count_where(client, &outbox.table, &events).await
+}
+
+async fn count_where(
+    client: &Client,
+    outbox: &TableName,
+    rows: &str,
+) -> anyhow::Result<Option<i64>> {
     if !may_read(client, outbox).await {
         return Ok(None);
     }
-    let counted = count_rows(client, outbox).await;
+    let counted = count_rows(client, outbox, rows).await;
     client.batch_execute("ROLLBACK").await.map_err(explain)?;
     if let Err(error) = &counted {
         warn!("the rows of {} cannot be counted: {error:#}", table(outbox));
@@ -93,13 +109,13 @@ pub async fn count(client: &Client, outbox: &TableName) -> anyhow::Result<Option
     Ok(counted.ok())
 }
 
-async fn count_rows(client: &Client, outbox: &TableName) -> anyhow::Result<i64> {
+async fn count_rows(client: &Client, outbox: &TableName, rows: &str) -> anyhow::Result<i64> {
     let is_table = begin(client, outbox).await;
     if !is_table.map_err(explain)? {
         return Err(no_table(outbox).into());
     }
     let text = format!(
-        "SELECT pg_catalog.count(*) FROM (SELECT FROM {} LIMIT $1) AS rows",
+        "SELECT pg_catalog.count(*) FROM (SELECT FROM {} WHERE {rows} LIMIT $1) AS rows",
         table(outbox)
     );
     let counted = client.query_typed(&text, &[(&COUNT_TO, Type::INT8)]).await;

@@ -10,6 +10,7 @@ use super::backfill::{self, REQUEST, Request, VISIBLE};
 use crate::{
     core::position::Lsn,
     postgres::{
+        condition::has_new_filters,
         health::has_kept_coverage,
         setup::{explain, unless_denied},
         slot::{Names, SlotFacts},
@@ -68,14 +69,16 @@ pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
 /// From which transaction on the slot in `$1`, which was just made or whose publication was accepted, brings
 /// the rows of each table: every younger one began behind the slot's beginning. `tables`: an array of names. A
 /// table that is published again from a horizon on keeps its beginning; one that is published from its first row on
-/// has none. `moves`: whether a beginning that is recorded is replaced.
-fn covers(tables: &str, moves: bool) -> String {
+/// has none. `moves`: whether a beginning that is recorded is replaced. Another row filter always replaces it: older rows
+/// may meet only the new one.
+fn covers(tables: &str, moves: bool, facts: &SlotFacts) -> String {
+    let has_new_filters = has_new_filters(facts);
     format!(
         "covers AS (INSERT INTO walpost.covered AS c (slot, outbox, since_xid)
           SELECT $1, t.name, CASE WHEN b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at IS NOT NULL THEN '0' ELSE pg_catalog.pg_current_xact_id() END
           FROM pg_catalog.unnest({tables}::text[]) AS t (name) LEFT JOIN walpost.backfill b ON b.slot = $1 AND b.outbox = t.name AND b.read_to IS NULL
           ON CONFLICT (slot, outbox) DO UPDATE SET since_xid = excluded.since_xid, above = NULL
-          WHERE {moves} AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = c.slot AND b.outbox = c.outbox AND b.read_to IS NULL
+          WHERE {has_new_filters} OR {moves} AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = c.slot AND b.outbox = c.outbox AND b.read_to IS NULL
             AND b.since_xid IS NOT NULL AND b.since_time IS NULL))"
     )
 }
@@ -103,7 +106,7 @@ pub async fn made(
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
           consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb,
           confirmed_lsn = NULL, committed_at = NULL,
-          reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true));
+          reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true, facts));
     let timeline = facts.server.timeline.cast_signed();
     let at = consistent_point.to_string();
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
@@ -139,7 +142,7 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
     let fingerprint = facts.fingerprint().map(|print| print.to_string());
     let text = format!(
         "WITH {} UPDATE walpost.slot SET publication = $2::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
-        covers("$3", !has_kept_coverage(facts, names))
+        covers("$3", !has_kept_coverage(facts, names), facts)
     );
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
         (&names.slot, Type::TEXT),

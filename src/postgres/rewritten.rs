@@ -32,7 +32,7 @@ impl Reader {
         value: &str,
         horizon: &Horizon,
     ) -> anyhow::Result<bool> {
-        let row = format!("{} = {}", ident(&self.order_by), literal(value));
+        let row = self.events(&format!("{} = {}", ident(&self.order_by), literal(value)));
         let text = format!(
             "SELECT pg_catalog.max({}) FROM {} WHERE {row} AND {}",
             horizon::writer("xmin"),
@@ -101,9 +101,10 @@ impl Reader {
             return Ok(false);
         };
         let (n, source, value) = (ident(&self.order_by), self.source(), literal(value));
+        let events = self.events(&format!("{n} >= {value}"));
         let text = format!(
             "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS}
-             FROM (SELECT {n}, {is_new} FROM {source} WHERE {n} >= {value} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
+             FROM (SELECT {n}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
         );
         Ok(self.read_one(&text).await?.try_get(0)?)
     }

@@ -12,6 +12,7 @@ pub const MIGRATIONS: &[&str] = &[
     concat!(
         include_str!("../../sql/walpost-2/cleanup.sql"),
         include_str!("../../sql/walpost-2/consumer.sql"),
+        include_str!("../../sql/walpost-2/quiet.sql"),
     ),
 ];
 

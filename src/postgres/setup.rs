@@ -10,6 +10,7 @@ use crate::{
     core::record::mapping::{Mapping, Preset},
     error::{Exit, Stop},
     postgres::{
+        condition,
         publication::{columns_are_there, create_publication},
         quote::{ident, literal, table},
         reading, schema,
@@ -135,10 +136,12 @@ pub async fn create_table(
     version_num: i32,
     place: &Place<'_>,
 ) -> anyhow::Result<()> {
-    let made = client
-        .batch_execute(&outbox_sql(mapping, Some(version_num))?)
-        .await;
-    let outbox = &mapping.table;
+    let (outbox, statements) = (&mapping.table, outbox_sql(mapping, Some(version_num))?);
+    if let Some(condition) = &mapping.condition {
+        condition::has_row_filters(version_num, outbox)?;
+        condition::try_as_filter(client, outbox, condition, &statements).await?;
+    }
+    let made = client.batch_execute(&statements).await;
     made.map_err(|error| match error.code() {
         Some(&SqlState::INVALID_SCHEMA_NAME) => stop!(
             Exit::Usage,
@@ -157,9 +160,10 @@ pub async fn create_table(
 /// Each table that is there can be published from and has every column that becomes something.
 pub fn check_table(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        let Some(found) = &found.table else { continue };
-        is_table(found, &outbox.table)?;
-        columns_are_there(found, outbox)?;
+        let Some(there) = &found.table else { continue };
+        is_table(there, &outbox.table)?;
+        columns_are_there(there, outbox)?;
+        condition::possible(facts, outbox, found)?;
     }
     Ok(())
 }
@@ -188,6 +192,11 @@ pub async fn make_publication(
     names: &Names,
     place: &Place<'_>,
 ) -> anyhow::Result<()> {
+    for outbox in &names.tables {
+        if let Some(condition) = outbox.condition() {
+            condition::try_as_filter(client, &outbox.table, condition, "").await?;
+        }
+    }
     let statement = create_publication(names);
     let comment = format!(
         "COMMENT ON PUBLICATION {} IS {}",

@@ -95,13 +95,14 @@ impl Reader {
         }
     }
 
-    /// Reads one slice of the rows `among`, in a transaction of its own.
+    /// Reads one slice of the events `among`, in a transaction of its own.
     pub(super) async fn scan(
         &self,
         among: &str,
         wanted: &str,
         window: Window,
     ) -> anyhow::Result<Scanned> {
+        let among = &self.events(among);
         self.begin().await?;
         let scanned = match (self.order, window) {
             (Order::Indexed, Window::Next) => self.scan_index(among, wanted, ROWS, UP).await,

@@ -13,6 +13,7 @@ use tokio_postgres::{
 pub use super::health::health;
 use super::{
     backfill::Since,
+    condition::{self, Compared, Condition},
     halt::Halt,
     health::MISSED_AFTER,
     quote::{ident, table},
@@ -21,7 +22,7 @@ use super::{
     timeline::TIMELINE,
 };
 use crate::{
-    core::{position::Lsn, record::mapping::Mapping},
+    core::{position::Lsn, quiet, record::mapping::Mapping},
     table_name::TableName,
 };
 
@@ -46,6 +47,8 @@ pub struct Outbox {
     pub columns: Vec<String>,
     /// More such columns, which the table may lack (`missing = "ignore"`).
     pub optional: Vec<String>,
+    /// Only rows that meet it are events.
+    pub condition: Option<Condition>,
 }
 
 impl Outbox {
@@ -65,7 +68,13 @@ impl Outbox {
             table: mapping.table.clone(),
             columns,
             optional,
+            condition: mapping.condition.as_deref().map(Condition::new),
         }
+    }
+
+    /// The text of key `where`.
+    pub fn condition(&self) -> Option<&str> {
+        Some(&self.condition.as_ref()?.text)
     }
 }
 
@@ -232,6 +241,9 @@ pub struct Found {
     pub table: Option<Table>,
     /// `None` without a publication.
     pub published: Option<Published>,
+    /// Says nothing of a table without key `where`.
+    #[serde(skip)]
+    pub condition: Compared,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -321,6 +333,7 @@ pub struct Record {
     pub timeline: Option<u32>,
     /// The publisher stands still until an operator lifts that.
     pub halted: Option<Halt>,
+    pub quiet_key: Option<quiet::Key>,
 }
 
 /// Rows of an outbox table that a publisher publishes before it reads the slot, or has published.
@@ -451,7 +464,7 @@ impl SlotFacts {
     }
 }
 
-/// Reads the facts: two round trips, the second one a single statement.
+/// Reads the facts: two round trips, the second one a single statement; more to compare a condition with its row filter.
 pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
     let shape = shape(client, names, None).await?;
     facts_in(client, names, &shape, None).await
@@ -475,6 +488,7 @@ pub async fn facts_in(
     };
     let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
     facts.is_changing = shape.is_changing;
+    condition::compare_all(client, names, &mut facts).await?;
     Ok(facts)
 }
 

@@ -15,6 +15,7 @@ use crate::{
     },
     error::{Exit, Stop},
     postgres::{
+        condition,
         conninfo::ConnInfo,
         copy::Rows,
         quote::{ident, table},
@@ -246,7 +247,7 @@ impl Reader {
             has_nulls,
             ties,
             time_column: time_column.map(str::to_owned),
-            within: Vec::new(),
+            within: mapping.condition.iter().map(|c| format!("({c})")).collect(),
             shape,
         })
     }
@@ -332,6 +333,11 @@ impl Reader {
     pub(super) fn source(&self) -> String {
         let only = if self.only { "ONLY " } else { "" };
         format!("{only}{}", table(&self.name))
+    }
+
+    /// True of the events among the rows of which `sql` is true, as SQL. The table may have no alias.
+    pub(super) fn events(&self, sql: &str) -> String {
+        condition::and(sql, self.shape.mapping.condition.as_deref())
     }
 
     pub(super) fn columns(&self) -> String {

@@ -575,6 +575,7 @@ impl Process {
             pid: self.link.pid,
             wal_sender_timeout: Some(outside.setup.timeout()),
             table: None,
+            quiet_key: None,
         }
     }
 

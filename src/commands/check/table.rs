@@ -26,6 +26,7 @@ use crate::{
     error::Stop,
     postgres::{
         catalogue,
+        condition::{self, Compared},
         conninfo::ConnInfo,
         event_ids::Uniqueness,
         health::missing_table,
@@ -68,7 +69,9 @@ pub async fn check(
             client,
             is_new: is_to_be_made(facts),
         };
-        if one.is_there(names_of, found, findings).await {
+        if one.is_there(names_of, found, findings).await
+            && one.condition(facts, names_of, found, findings).await
+        {
             let uniqueness = one.columns(names_of, found, at_hand, findings).await;
             ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
             if facts.publication.is_some() {
@@ -131,6 +134,39 @@ impl One<'_> {
             format!("table {name}: exists")
         });
         judged.is_some()
+    }
+
+    /// `false`: the server refuses key `where`, so no row can be read.
+    async fn condition(
+        &self,
+        facts: &SlotFacts,
+        names: &slot::Outbox,
+        found: &Found,
+        findings: &mut Findings,
+    ) -> bool {
+        let Some(text) = names.condition() else {
+            return true;
+        };
+        let mut possible = condition::possible(facts, names, found).map_err(anyhow::Error::from);
+        if possible.is_ok() && found.condition != Compared::Same {
+            possible = within(condition::try_as_filter(
+                self.client,
+                &names.table,
+                text,
+                "",
+            ))
+            .await;
+        }
+        let (id, name) = ("table.where", &self.name);
+        match &possible {
+            Ok(()) => findings.pass(
+                id,
+                name,
+                format!("table {name}: rows where ({text}) are events"),
+            ),
+            Err(error) => findings.error(id, name, error),
+        }
+        possible.is_ok()
     }
 
     /// Returns how far the table's event ids are unique, if it has any.
@@ -225,7 +261,8 @@ impl One<'_> {
     /// More topics than those of the rows at hand, and an example if there are none.
     async fn topics(&self, mapping: &Mapping, may_read: bool, rows: u64, at_hand: &mut AtHand) {
         let columns: Vec<_> = mapping.route.template.columns().collect();
-        let values = match may_read {
+        // Statistics are of all rows, also of those that are no events.
+        let values = match may_read && mapping.condition.is_none() {
             true => {
                 let query = catalogue::common_values(self.client, &mapping.table, &columns);
                 // Only a help: without statistics the rows at hand have to do.
@@ -331,6 +368,7 @@ impl One<'_> {
                 || base.is_some_and(|base| SEVERAL_TEXTS.contains(&base))
         });
         let key = key.map(|index| (&reader.shape.columns[index], &reader.types[index]));
+        let has_large_objects = self.large_objects(reader, findings);
         if let Some((column, is)) = key {
             let message = format!(
                 "table {name}: column {column} of type {is} is the key, and equal values of this type may differ in their text, as 42 and 42.0 do, or a and A: \
@@ -339,7 +377,7 @@ impl One<'_> {
             let fix =
                 "use a key column of type text, uuid or bigint, or write each value in one way";
             findings.warn("table.types", name, message, fix);
-        } else if misfits.is_empty() {
+        } else if misfits.is_empty() && !has_large_objects {
             let message = format!("table {name}: all mapped columns have a suitable type");
             findings.pass("table.types", name, message);
         }
@@ -361,6 +399,23 @@ impl One<'_> {
         }
     }
 
+    /// Warns of each mapped column that refers to a large object. Returns whether there is one.
+    fn large_objects(&self, reader: &Reader, findings: &mut Findings) -> bool {
+        let name = &self.name;
+        let columns = reader.shape.columns.iter().zip(&reader.base_types);
+        let mut is_found = false;
+        for (column, _) in columns.filter(|(_, base)| *base == "oid") {
+            let message = format!(
+                "table {name}: column {column} of type oid holds the number of a large object, not its bytes. PostgreSQL does not \
+                 stream large objects, so records get only that number"
+            );
+            let fix = "let the application write the bytes into a bytea or text column (with Hibernate: no @Lob), and map that column";
+            findings.warn("table.types", name, message, fix);
+            is_found = true;
+        }
+        is_found
+    }
+
     /// How many were tried.
     async fn rows(&self, reader: &Reader, at_hand: &mut AtHand, findings: &mut Findings) -> u64 {
         let name = &self.name;
@@ -377,6 +432,9 @@ impl One<'_> {
         let rows = tried.rows;
         if tried.faults.is_empty() {
             let message = match rows {
+                0 if self.mapping.condition.is_some() => {
+                    format!("table {name}: no row is an event, so none was checked")
+                }
                 0 => format!("table {name}: empty, so no row was checked"),
                 _ => format!("table {name}: all {rows} sampled rows can be published"),
             };

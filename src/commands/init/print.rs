@@ -10,13 +10,14 @@ use crate::{
     config::{Config, mappings},
     error::Stop,
     postgres::{
+        condition,
         conninfo::ConnInfo,
         publication::create_publication,
         quote::{ident, literal},
         schema,
         server_settings::can_decode,
         setup::outbox_sql,
-        slot::Names,
+        slot::{self, Names, SlotFacts},
         sql,
     },
 };
@@ -31,6 +32,8 @@ pub struct Server {
     wal_level: Option<String>,
     /// Of the outbox tables that are there.
     owners: Vec<String>,
+    /// Read only to judge conditions.
+    facts: Option<SlotFacts>,
 }
 
 pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
@@ -51,7 +54,12 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
         ];
         let row = client.query_typed_one(text, &values).await.ok()?;
         let level: String = row.try_get(0).ok()?;
+        let facts = match names.tables.iter().any(|one| one.condition.is_some()) {
+            true => slot::facts(&client, names).await.ok(),
+            false => None,
+        };
         Some(Server {
+            facts,
             wal_level: (!can_decode(&level, row.try_get(2).ok()?)).then_some(level),
             owners: row.try_get::<_, Option<_>>(1).ok()?.unwrap_or_default(),
         })
@@ -73,6 +81,11 @@ pub fn script(
     server: &Server,
     options: &cli::Init,
 ) -> Result<String, Stop> {
+    if let Some(facts) = &server.facts {
+        for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+            condition::possible(facts, outbox, found)?;
+        }
+    }
     let mut schemas: Vec<_> = names
         .tables
         .iter()

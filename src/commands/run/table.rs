@@ -85,6 +85,7 @@ impl Publisher {
             checked: locks.answered(),
             pid,
             wal_sender_timeout: Some(limit),
+            quiet_key: None,
             table: Some(Requested {
                 shape: reader.shape.clone(),
                 reason: work.reason,

@@ -10,6 +10,7 @@ use crate::{
         record::row::{Origin, Reread},
     },
     postgres::{
+        condition,
         copy::Rows,
         quote::{ident, literal, table},
         reading,
@@ -26,6 +27,8 @@ pub struct Source {
     /// The column with the event's id.
     pub event_id: Option<String>,
     pub order_by: String,
+    /// Only rows that meet it are events.
+    pub condition: Option<String>,
 }
 
 impl From<&Outbox> for Source {
@@ -36,6 +39,7 @@ impl From<&Outbox> for Source {
             table: outbox.table.name.clone(),
             event_id: outbox.columns.event_id.clone(),
             order_by: outbox.order_by.clone(),
+            condition: Some(outbox.condition.clone()).filter(|text| !text.is_empty()),
         }
     }
 }
@@ -183,8 +187,11 @@ async fn in_table(
         schema: source.schema.clone(),
         name: source.table.clone(),
     };
+    // The id is a constant without a type, so it takes the column's and an index serves.
+    let has_id = format!("{} = {}", ident(id_column), literal(event));
+    let is_event = condition::and(&has_id, source.condition.as_deref());
     let found = match reading::begin(client, &name).await {
-        Ok(true) => row_of(client, &name, id_column, event).await,
+        Ok(true) => row_of(client, &name, &is_event).await,
         Ok(false) => Ok(None),
         Err(error) => Err(error),
     };
@@ -203,12 +210,7 @@ async fn in_table(
 }
 
 /// The table is locked, so its columns are the same in both statements.
-async fn row_of(
-    client: &Client,
-    name: &TableName,
-    id_column: &str,
-    event: &str,
-) -> Result<Option<Body>, Error> {
+async fn row_of(client: &Client, name: &TableName, is_event: &str) -> Result<Option<Body>, Error> {
     let name = table(name);
     let text = "SELECT attname::text, atttypid FROM pg_catalog.pg_attribute
         WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
@@ -216,9 +218,7 @@ async fn row_of(
     for row in client.query(text, &[&name]).await? {
         columns.push((row.try_get(0)?, row.try_get(1)?));
     }
-    // The id is a constant without a type, so it takes the column's and an index serves.
-    let (id_column, event) = (ident(id_column), literal(event));
-    let select = format!("SELECT t.* FROM {name} t WHERE t.{id_column} = {event} LIMIT 1");
+    let select = format!("SELECT * FROM {name} WHERE {is_event} LIMIT 1");
     let tuple = Rows::of(client, &select).await?.tuple().await;
     match tuple.map_err(anyhow::Error::downcast) {
         Ok(tuple) => Ok(tuple.map(|tuple| Body::Row {

@@ -255,13 +255,16 @@ impl Batches<'_> {
             None => ("0", String::new()),
         };
         let (counts, removable) = match self.which {
-            Which::Published => ("<>", "verdict = 'removable'"),
-            Which::BeforeSlot => ("=", "verdict = 'before_slot'"),
+            Which::Published => (
+                "NOT IN ('before_slot', 'no_event')",
+                "verdict = 'removable'",
+            ),
+            Which::BeforeSlot => ("= 'before_slot'", "verdict = 'before_slot'"),
         };
         let text = format!(
             "WITH r AS MATERIALIZED (SELECT {value} AS n, {verdict} AS verdict
                FROM (SELECT o.tableoid, o.xmin, o.* FROM {source} AS o WHERE {within} {next}) AS o LEFT JOIN {proof} ON p.partition = o.tableoid)
-             SELECT count(*) FILTER (WHERE verdict {counts} 'before_slot'), count(*) FILTER (WHERE verdict = 'not_old_enough'),
+             SELECT count(*) FILTER (WHERE verdict {counts}), count(*) FILTER (WHERE verdict = 'not_old_enough'),
                count(*) FILTER (WHERE {removable}), (SELECT r.n::text FROM r ORDER BY r.n DESC LIMIT 1) FROM r",
             verdict = self.cleaner.verdict,
             source = self.cleaner.reader.source(),

@@ -54,6 +54,7 @@ pub fn names() -> Names {
             },
             columns: COLUMNS.map(String::from).into(),
             optional: vec!["region".into()],
+            condition: None,
         }],
         failover: false,
         messages: false,

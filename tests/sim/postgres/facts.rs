@@ -17,6 +17,7 @@ pub static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
         table: TableName::parse(OUTBOX).expect("a name"),
         columns: Vec::new(),
         optional: Vec::new(),
+        condition: None,
     }],
     failover: false,
     messages: false,
