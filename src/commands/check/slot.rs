@@ -94,6 +94,16 @@ pub fn is_to_be_made(facts: &SlotFacts) -> bool {
     facts.record.as_ref().is_none_or(is_begun)
 }
 
+/// The slot of our name is that of a connector which we are to replace: it is being read, or has one of Debezium's other plugins.
+fn is_connectors(facts: &SlotFacts) -> bool {
+    let slot = facts.slot.as_ref().filter(|_| facts.record.is_none());
+    let slot = slot.filter(|slot| slot.database.as_ref() == Some(&facts.database));
+    slot.is_some_and(|slot| match slot.plugin.as_deref() {
+        Some("pgoutput") => slot.active,
+        plugin => matches!(plugin, Some("decoderbufs" | "wal2json")),
+    })
+}
+
 /// The bookkeeping, and our right to it.
 fn initialised(
     facts: &SlotFacts,
@@ -140,6 +150,13 @@ fn initialised(
         let message = match facts.record {
             None => format!("slot {} was never initialised", names.slot),
             Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
+        };
+        let message = match is_connectors(facts) {
+            true => format!(
+                "{message}. It is another program's slot: to take over at its position, use `walpost init --from-slot {}`",
+                names.slot
+            ),
+            false => message,
         };
         findings.init("slot.initialised", &names.slot, message);
         return;
@@ -200,7 +217,7 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     );
     let Some(record) = facts.record.as_ref().filter(|_| !is_to_be_made(facts)) else {
         // `init` takes over a slot that it finds, or replaces its own.
-        if let Some(slot) = &facts.slot {
+        if let Some(slot) = facts.slot.as_ref().filter(|_| !is_connectors(facts)) {
             findings.judge(
                 "slot.there",
                 name,
