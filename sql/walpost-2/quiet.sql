@@ -20,7 +20,9 @@ BEGIN
     RAISE WARNING 'rows that this transaction inserted into % before its first call of walpost.quiet() are published', written
       USING HINT = 'If they must not be, roll back and call walpost.quiet() first.';
   END IF;
-  PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s;
+  -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
+  -- subtransaction, may be sent first.
+  PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
 END $$;
 COMMENT ON FUNCTION walpost.quiet IS 'rows that this transaction inserts into outbox tables from now on are not published';
 REVOKE ALL ON FUNCTION walpost.quiet FROM PUBLIC;

@@ -13,6 +13,7 @@ const CONDITION: &str = "outbox.partition IN ('a','b') -- events\n or event_type
 /// `None`: the server has no row filters, which `init` has said.
 fn filtering(scene: &Scene) -> Option<Walpost> {
     scene.create_topic("order", 1, &[]);
+    scene.create_table("jsonb");
     scene.sql.run("ALTER TABLE outbox ADD partition varchar(9)");
     let mut walpost = scene.walpost();
     walpost
