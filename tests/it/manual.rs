@@ -23,10 +23,13 @@ use crate::{
 /// Its examples name servers that no test can reach.
 const PLATFORMS: &str = include_str!("../../docs/platforms.md");
 
+/// Its recipes are run by the tests of `check`.
+const LIBRARIES: &str = include_str!("../../docs/libraries.md");
+
 /// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {
     let pages = Page::value_variants().iter().map(|page| page.text());
-    let pages = pages.filter(|text| *text != PLATFORMS);
+    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES].contains(text));
     let all = [include_str!("../../README.md")].into_iter().chain(pages);
     all.collect()
 });
