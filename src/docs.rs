@@ -28,6 +28,7 @@ pages! {
     Install "install",
     Guarantees "guarantees",
     AnyTable "any-table",
+    Libraries "libraries",
     Records "records",
     Configuration "configuration",
     Platforms "platforms",
