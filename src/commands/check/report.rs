@@ -115,6 +115,16 @@ pub fn report(found: &[Finding], then: Then, all: bool) -> String {
     text
 }
 
+/// Each finding with its fix, in this order, without groups or a last line.
+pub fn lines(found: &[Finding]) -> String {
+    let mut text = String::new();
+    for one in found {
+        put(&mut text, "", one);
+        put_fix(&mut text, one);
+    }
+    text
+}
+
 fn next(is_sound: bool, then: Then) -> &'static str {
     match (is_sound, then) {
         (false, Then::Init) => "Next: repair the failures, then `walpost check && walpost init`",
