@@ -206,6 +206,10 @@ pub struct Init {
     #[arg(long, requires = "include_existing")]
     pub detach: bool,
 
+    /// Begin at the position of this slot, such as Debezium's, once its reader has stopped; it is kept for going back
+    #[arg(long, value_name = "NAME", value_parser = slot_name, conflicts_with_all = ["create_table", "include_existing", "print_sql"])]
+    pub from_slot: Option<String>,
+
     /// Print the SQL instead of running it
     #[arg(long)]
     pub print_sql: bool,
@@ -223,7 +227,7 @@ pub struct Init {
     #[arg(long)]
     pub failover: bool,
 
-    /// How long to wait for open transactions before the slot is created
+    /// How long to wait for open transactions before the slot is created, or for the reader of --from-slot to stop
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = timeout)]
     pub timeout: Duration,
 
@@ -422,6 +426,14 @@ pub struct Uninstall {
     /// Print one JSON object and don't ask; without --yes nothing is dropped
     #[arg(long)]
     pub json: bool,
+}
+
+fn slot_name(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    match (1..=63).contains(&text.len()) && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => Err("a slot's name has 1 to 63 lower-case letters, digits and underscores".into()),
+    }
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

@@ -1,6 +1,7 @@
 //! `walpost init`: publication, schema, slot, in this order; whole or not at all.
 
 mod consumers;
+mod from_slot;
 mod print;
 mod report;
 mod slot;
@@ -137,6 +138,18 @@ impl Init {
         };
         tables(&facts, &self.names)?;
         setup::check_table(&facts, &self.names)?;
+        match (&options.from_slot, &facts.record) {
+            (Some(from), Some(record)) => self.was_taken_over(from, record).await?,
+            (Some(from), None) => {
+                self.take_over(config, from, &facts, &place).await?;
+                self.strays().await?;
+                return Ok(Report {
+                    changed: true,
+                    ..Report::default()
+                });
+            }
+            (None, _) => {}
+        }
         let is_ready = facts
             .record
             .as_ref()
@@ -179,7 +192,7 @@ impl Init {
             changed: true,
             requested_rows: self.requested(readers).await?,
             left_out_rows: match is_left_out {
-                true => self.left_out(config).await?,
+                true => self.left_out().await?,
                 false => None,
             },
         })
@@ -284,18 +297,7 @@ impl Init {
             }
             None => self.make(facts, begun, requests).await?.consistent_point,
         };
-        let facts = self.facts().await?;
-        if facts.fingerprint() != before.fingerprint() {
-            return Err(stop!(
-                Exit::Slot,
-                "publication {} was changed while the slot was created: run `{}` again",
-                self.names.publication,
-                self.within.command
-            )
-            .into());
-        }
-        self.failover(&facts).await?;
-        record::made(&self.client, &facts, &self.names, at).await?;
+        self.finish(&before, at).await?;
         let verb = if adopted.is_some() {
             "took over"
         } else {
@@ -308,12 +310,28 @@ impl Init {
         Ok(at)
     }
 
+    /// Records the slot, which begins at `at`, as ready. `before`: the facts before it was made.
+    async fn finish(&self, before: &SlotFacts, at: Lsn) -> anyhow::Result<()> {
+        let facts = self.facts().await?;
+        if facts.fingerprint() != before.fingerprint() {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {} was changed while the slot was created: run `{}` again",
+                self.names.publication,
+                self.within.command
+            )
+            .into());
+        }
+        self.failover(&facts).await?;
+        record::made(&self.client, &facts, &self.names, at).await
+    }
+
     /// Counts the rows from before the slot, which are not published. Only once the slot is made: rows were
     /// committed while the server waited to make it.
-    async fn left_out(&self, config: &Config) -> anyhow::Result<Option<i64>> {
+    async fn left_out(&self) -> anyhow::Result<Option<i64>> {
         let mut total = None;
-        for outbox in &config.outbox {
-            let rows = reading::count(&self.client, &outbox.table).await?;
+        for outbox in &self.names.tables {
+            let rows = reading::count_events(&self.client, outbox).await?;
             if let Some(count @ 1..) = rows {
                 tracing::warn!(
                     "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
@@ -410,7 +428,7 @@ impl Init {
                 .zip(oid)
                 .is_some_and(|(record, oid)| !is_recorded(record, oid));
             let rows = match is_new {
-                true => reading::count(&self.client, &outbox.table).await?,
+                true => reading::count_events(&self.client, outbox).await?,
                 false => None,
             };
             if let Some(count @ 1..) = rows {

@@ -16,6 +16,7 @@ pub mod resume;
 pub mod run;
 mod service;
 pub mod skip;
+mod slot_copy;
 pub mod status;
 pub mod uninstall;
 

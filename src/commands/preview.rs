@@ -1,5 +1,4 @@
-//! `walpost preview`: the records that would be published next, from a copy of the slot. The slot
-//! itself stays where it is, whoever reads it; the copy goes with its connection.
+//! `walpost preview`: the records that would be published next, from a temporary copy of the slot.
 
 mod line;
 mod printer;
@@ -7,54 +6,28 @@ mod table;
 
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
-use tokio::time::{MissedTickBehavior, interval, sleep};
-use tokio_postgres::{Client, error::SqlState};
 use tracing::{info, warn};
 
 use self::{line::Lines, printer::Printer};
+use super::slot_copy::{Row, SlotCopy, ticks};
 use crate::{
     cli,
-    config::{Config, mappings},
-    core::{
-        ledger::ConfirmedLsn,
-        pgoutput::{
-            Change, Relation, Tuple,
-            message::{ServerMessage, StatusUpdate},
-        },
-        position::{Lsn, PgTime, Position},
-        record::{
-            emitted,
-            relation::{Relations, Shape, Table},
-            row::Origin,
-        },
-    },
+    config::Config,
+    core::{position::Lsn, record::row::Origin},
     env::Env,
     error::Exit,
     postgres::{
         conninfo::ConnInfo,
         health::health,
-        quote::literal,
-        replication,
-        server_error::ServerError,
-        setup::{explain, query_facts},
+        setup::query_facts,
         slot::{Names, SlotFacts},
         sql,
-        table::known_types,
-        tls::Stream as Socket,
-        today::known_tables,
-        wire::{Event, Replication, Stream},
+        wire::Event,
     },
     stop,
 };
 
 const APPLICATION: &str = "walpost:preview";
-
-/// How often the server is asked how far it is.
-const ASK_EVERY: Duration = Duration::from_millis(200);
-
-/// So often a copy is tried that was overtaken by the slot's own progress.
-const COPY_ATTEMPTS: u32 = 10;
 
 pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyhow::Result<Exit> {
     let names = Names::of(config)?;
@@ -66,9 +39,6 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
     }
     let facts = query_facts(&client, &names, &info.user).await?;
     possible(&facts, &names)?;
-    let mut relations = Relations::new(mappings(config)?);
-    let tables = known_tables(&client, &facts).await?;
-    relations.restart(tables, known_types(&client).await?);
     if let Some(first) = facts.to_publish() {
         info!(
             "`walpost run` first publishes rows of {}, which `walpost preview --from-table` shows",
@@ -76,23 +46,15 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
         );
     }
 
-    let mut copy = replication::connect(&info, APPLICATION).await?;
-    let name = format!("walpost_preview_{}", copy.pid());
-    copy_slot(&mut copy, &names.slot, &name).await?;
-    // All that was committed until now and is in the log; the copy begins before it.
-    let target = flushed(&client).await?;
-    copy.start_replication(&name, &names.publication).await?;
+    let copy = SlotCopy::open(config, (&info, &client), (&names, &facts), APPLICATION).await?;
     let preview = Preview {
-        client,
-        stream: copy.into_stream(config.longest_message()),
-        relations,
+        // The copy begins before it.
+        target: copy.end_of_wal().await?,
+        copy,
         lines: Lines::new(config),
         printer: Printer::start(),
         left: options.limit.unwrap_or(u64::MAX),
         is_empty: true,
-        target,
-        seen: Lsn::ZERO,
-        transaction: None,
         patience: config.postgres.receive_timeout,
     };
     if preview.go().await? {
@@ -101,7 +63,7 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
     Ok(Exit::Done)
 }
 
-/// What `run` would start with, and no harm in reading.
+/// What `run` would start with.
 fn possible(facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost preview` against the primary";
@@ -110,97 +72,31 @@ fn possible(facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
     for warning in health(facts, names)? {
         warn!("{warning}");
     }
-    let standbys = &facts.server.synchronous_standby_names;
-    if standbys.contains('*') || standbys.contains(APPLICATION) {
-        return Err(stop!(
-            Exit::Slot,
-            "the server would treat walpost preview as a synchronous standby, and commits would wait for it: synchronous_standby_names is \
-             {standbys:?}; name the real standbys there, without *"
-        )
-        .into());
-    }
     Ok(())
 }
 
-async fn flushed(client: &Client) -> anyhow::Result<Lsn> {
-    let text = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
-    let rows = client.query_typed(text, &[]).await.map_err(explain)?;
-    Ok(rows[0].try_get::<_, String>(0)?.parse()?)
-}
-
-/// A temporary copy, which lives as long as its connection.
-async fn copy_slot(
-    connection: &mut Replication<Socket>,
-    slot: &str,
-    name: &str,
-) -> anyhow::Result<()> {
-    let text = format!(
-        "SELECT pg_catalog.pg_copy_logical_replication_slot({}, {}, true)",
-        literal(slot),
-        literal(name)
-    );
-    for attempt in 1.. {
-        let failure = match connection.simple_query(&text).await {
-            Ok(_) => return Ok(()),
-            Err(failure) => anyhow::Error::from(failure),
-        };
-        let error = ServerError::code_of(&failure);
-        // Its reader moved it meanwhile.
-        let again = error == Some(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE);
-        if again && attempt < COPY_ATTEMPTS {
-            sleep(Duration::from_millis(50)).await;
-            continue;
-        }
-        let fix = match error {
-            Some(SqlState::CONFIGURATION_LIMIT_EXCEEDED) => {
-                "; the copy needs a free slot: drop an unused slot (`SELECT slot_name, active FROM pg_replication_slots`), or raise \
-                 max_replication_slots and restart the server"
-            }
-            _ => "",
-        };
-        return Err(stop!(
-            Exit::of(&failure),
-            "cannot copy slot {slot}: {failure:#}{fix}"
-        )
-        .into());
-    }
-    Ok(())
-}
-
-struct Preview {
-    client: Client,
-    stream: Stream<Socket>,
-    relations: Relations,
+struct Preview<'a> {
+    copy: SlotCopy<'a>,
     lines: Lines,
     printer: Printer,
     /// How many more records are wanted.
     left: u64,
     /// There was no record yet.
     is_empty: bool,
-    /// Where the log ended at the start.
+    /// Where the log ended at the start. What committed since belongs to the next preview.
     target: Lsn,
-    /// How far the server is.
-    seen: Lsn,
-    transaction: Option<Open>,
-    /// A server that gets no further for so long is given up, and so is a reader of the output: the
-    /// server keeps its log for the copy meanwhile.
+    /// A reader of the output that gets no further for so long is given up: the server keeps its log for
+    /// the copy meanwhile.
     patience: Duration,
 }
 
-/// The transaction whose rows are coming.
-struct Open {
-    position: Position,
-    committed_at: PgTime,
-}
-
-impl Preview {
+impl Preview<'_> {
     /// `true`: nothing was there to print.
     async fn go(mut self) -> anyhow::Result<bool> {
-        let mut ask = interval(ASK_EVERY);
-        ask.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ask = ticks();
         let (mut moved, mut read) = (Instant::now(), Instant::now());
         let mut is_cut = false;
-        while !self.is_done() {
+        while self.left > 0 && !self.copy.is_past(self.target) {
             let has_room = self.printer.has_room();
             if has_room {
                 read = Instant::now();
@@ -214,11 +110,7 @@ impl Preview {
                     }
                 }
                 _ = ask.tick() => {
-                    self.stream.queue_status(&StatusUpdate {
-                        received: self.seen,
-                        confirmed: Some(ConfirmedLsn::of_copy(self.seen)),
-                        reply_requested: true,
-                    });
+                    self.copy.ask();
                     is_cut = read.elapsed() >= self.patience;
                     if is_cut {
                         break;
@@ -226,18 +118,17 @@ impl Preview {
                     if !has_room {
                         moved = Instant::now();
                     }
-                    self.is_moving(moved)?;
+                    self.copy.is_moving(moved, self.target)?;
                 }
-                event = self.stream.next(has_room) => {
-                    let before = self.seen;
-                    if self.on_event(event?).await? || self.seen > before {
+                event = self.copy.next(has_room) => {
+                    if self.on_event(event?).await? {
                         moved = Instant::now();
                     }
                 }
             }
         }
         // The copy goes with its connection; the reader of the output may be slow.
-        drop(self.stream);
+        drop(self.copy);
         let is_read = self.printer.end().await?;
         if is_cut && is_read {
             return Err(stop!(
@@ -251,140 +142,16 @@ impl Preview {
         Ok(self.is_empty)
     }
 
-    fn is_done(&self) -> bool {
-        self.left == 0 || (self.transaction.is_none() && self.seen >= self.target)
-    }
-
-    fn is_moving(&self, moved: Instant) -> anyhow::Result<()> {
-        if moved.elapsed() < self.patience {
-            return Ok(());
-        }
-        Err(anyhow!(
-            "PostgreSQL made no progress for {} s: it is at {}, and the WAL ended at {}",
-            self.patience.as_secs(),
-            self.seen,
-            self.target
-        ))
-    }
-
-    /// `true`: a message of the log.
+    /// `true`: the server got further.
     async fn on_event(&mut self, event: Event) -> anyhow::Result<bool> {
-        let frame = match event {
-            Event::Data(frame) => frame,
-            Event::Notice(notice) => {
-                if notice.severity == "WARNING" {
-                    warn!(%notice, "warning from the server");
-                }
-                return Ok(false);
-            }
-        };
-        match ServerMessage::parse(&frame)? {
-            ServerMessage::Keepalive { wal_end, .. } => {
-                self.seen = self.seen.max(wal_end);
-                Ok(false)
-            }
-            ServerMessage::XLogData { data, .. } => {
-                self.on_change(Change::parse(data)?).await?;
-                Ok(true)
-            }
-        }
-    }
-
-    async fn on_change(&mut self, change: Change<'_>) -> anyhow::Result<()> {
-        match change {
-            Change::Begin {
-                commit_lsn,
-                committed_at,
-                ..
-            } => {
-                let position = Position {
-                    commit: commit_lsn,
-                    ordinal: 0,
-                };
-                self.transaction = Some(Open {
-                    position,
-                    committed_at,
-                });
-                // What committed since belongs to the next preview.
-                if commit_lsn >= self.target {
-                    self.left = 0;
-                }
-            }
-            Change::Commit { end_lsn, .. } => {
-                self.transaction = None;
-                self.seen = self.seen.max(end_lsn);
-            }
-            Change::Relation(relation) => self.learn(&relation).await?,
-            Change::Insert { relation, tuple } => {
-                let shape = match self.relations.table(relation) {
-                    Some(Table::Ours(shape)) => Some(shape.clone()),
-                    _ => None,
-                };
-                self.count()?;
-                if let Some(shape) = shape {
-                    self.row(&shape, tuple)?;
-                }
-            }
-            Change::Message {
-                transactional: true,
-                prefix,
-                content,
-                length,
-                ..
-            } => {
-                self.count()?;
-                let messages = self.relations.messages();
-                if let Some(messages) = messages.filter(|_| prefix == emitted::PREFIX) {
-                    let (shape, tuple) = messages.row(content, length);
-                    self.row(&shape, Tuple::from_bytes(&tuple))?;
-                }
-            }
-            Change::Message { .. } | Change::Ignored(_) => {}
-        }
-        Ok(())
-    }
-
-    async fn learn(&mut self, relation: &Relation) -> anyhow::Result<()> {
-        let open = self.transaction.as_ref();
-        let commit = open.map_or(Lsn::ZERO, |open| open.position.commit);
-        // A type that is younger than our look at the catalogue.
-        if !self.relations.learn(relation, commit) {
-            self.relations.know(known_types(&self.client).await?);
-            let _ = self.relations.learn(relation, commit);
-        }
-        if let Some((table, is_read)) = self.relations.take_described() {
-            self.stream.reads(table, is_read);
-        }
-        Ok(())
-    }
-
-    /// Counts an Insert or a transactional Message, ours or not.
-    fn count(&mut self) -> anyhow::Result<()> {
-        let outside = || anyhow!("internal error: a change outside of a transaction");
-        self.transaction
-            .as_mut()
-            .ok_or_else(outside)?
-            .position
-            .ordinal += 1;
-        Ok(())
-    }
-
-    fn row(&mut self, shape: &Shape, tuple: Tuple<'_>) -> anyhow::Result<()> {
-        if let Some(open) = &self.transaction
-            && self.left > 0
-        {
+        let print = |row: Row<'_>| {
             self.left -= 1;
             self.is_empty = false;
-            let to = self.printer.line();
-            self.lines.row(
-                shape,
-                tuple,
-                (Origin::Stream, open.position),
-                open.committed_at,
-                to,
-            );
+            let (to, place) = (self.printer.line(), (Origin::Stream, row.position));
+            self.lines
+                .row(row.shape, row.tuple, place, row.committed_at, to);
             to.push(b'\n');
-        }
-        Ok(())
+        };
+        self.copy.on_event(event, print).await
     }
 }

@@ -26,6 +26,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
         ("--accept-publication", options.accept_publication),
         ("--include-existing", options.include_existing),
         ("--failover", options.failover),
+        ("--from-slot", options.from_slot.is_some()),
     ];
     if let Some((flag, _)) = of_publishers.iter().find(|(_, is_set)| *is_set) {
         return Err(stop!(

@@ -28,10 +28,17 @@ impl Init {
     /// A slot that is there without our row: made by hand, with the same rights and SQL.
     pub(super) fn adopt(&self, slot: &Slot, facts: &SlotFacts) -> Result<Lsn, Stop> {
         let name = &self.names.slot;
-        ours(slot, &facts.database, name)?;
+        let or_take_over = |refusal: Stop| match slot.database.as_ref() == Some(&facts.database) {
+            true => stop!(
+                refusal.exit,
+                "{refusal}. If walpost replaces that program, take over at its position: `walpost init --from-slot {name}`"
+            ),
+            false => refusal,
+        };
+        ours(slot, &facts.database, name).map_err(or_take_over)?;
         without_two_phase(slot, name)?;
         if slot.active {
-            return Err(held(name, facts));
+            return Err(or_take_over(held(name, facts)));
         }
         if facts.publication.is_none() {
             return Err(stop!(

@@ -1,0 +1,315 @@
+//! `walpost init --from-slot`: our slot begins where another program's slot stands.
+//!
+//! The slot is a copy, which the server makes whole or not at all, and our row is written last. So there is no
+//! state `creating`, which a plain `init` would finish with a slot at another position. What an interrupted
+//! command leaves is a copy at the right position, which the next one uses.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tokio_postgres::types::Type;
+use tracing::{info, warn};
+
+use super::{Init, warn_all};
+use crate::{
+    commands::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
+    config::Config,
+    core::position::Lsn,
+    error::{Exit, Stop},
+    postgres::{
+        create_slot::sessions,
+        health::ours,
+        horizon,
+        publication::{covers, wider},
+        quote::literal,
+        record, replication,
+        setup::{Place, explain, query_facts},
+        slot::{Names, Record, SlotFacts},
+    },
+    stop,
+};
+
+const APPLICATION: &str = "walpost:init";
+
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+/// Of the entry in `walpost.audit_log`.
+const VERB: &str = "from-slot";
+
+/// The name under which the connector's slot is kept for going back. If ours is to have its name, it needs another.
+fn kept_name(from: &str, ours: &str) -> String {
+    if from != ours {
+        return from.to_owned();
+    }
+    // A name has at most 63 characters.
+    let start: String = from.chars().take(48).collect();
+    format!("{start}_before_walpost")
+}
+
+/// Why a slot cannot be taken over yet.
+enum Obstacle {
+    /// These began before the publication was created; their changes cannot be decoded with it.
+    Transactions(Vec<String>),
+    /// The slot has such changes after its position.
+    BeforePublication,
+    /// The process that reads it.
+    Reader(String),
+}
+
+impl Init {
+    /// For a configuration without a row in `walpost.slot`.
+    pub(super) async fn take_over(
+        &self,
+        config: &Config,
+        from: &str,
+        facts: &SlotFacts,
+        place: &Place<'_>,
+    ) -> anyhow::Result<()> {
+        let name = self.names.slot.as_str();
+        let kept = kept_name(from, name);
+        // An interrupted change of the plugin leaves only the kept slot.
+        let is_set_aside = facts.slot.is_none() && self.facts_of(&kept).await?.slot.is_some();
+        let source = if is_set_aside { kept.as_str() } else { from };
+        slot_copy::position(&self.facts_of(source).await?, source)?;
+        if let Some(slot) = facts.slot.as_ref().filter(|_| from != name) {
+            ours(slot, &facts.database, name)?;
+        }
+        match &facts.publication {
+            Some(publication) => {
+                covers(facts, &self.names).map_err(|stop| with_new_publication(&stop))?;
+                warn_all(wider(publication, &self.names));
+            }
+            None => self.publication(facts, place).await?,
+        }
+        self.migrate(facts, place).await?;
+        horizon::forget_foreign(&self.client).await?;
+        let before = self.facts().await?;
+        self.covered(&before)?;
+
+        let (mut at, plugin) = self.wait_for(config, source).await?;
+        if source != kept {
+            at = self.copy(source, at, &kept, &plugin).await?;
+            if plugin != PGOUTPUT {
+                record::drop_slot(&self.client, source).await?;
+            }
+        }
+        let at = self.copy(&kept, at, name, PGOUTPUT).await?;
+        let detail = json!({"slot": name, "from": from, "position": at});
+        record::audit(&self.client, VERB, &detail).await?;
+        self.finish(&before, at).await?;
+        self.out.print_line(&format!(
+            "slot {name} begins where slot {from} stood: rows committed after {at} are published by `walpost run`"
+        ))?;
+        warn_of_kept(&kept, from);
+        Ok(())
+    }
+
+    /// For a configuration with a row: the slot must be the one that this command made before.
+    pub(super) async fn was_taken_over(&self, from: &str, record: &Record) -> anyhow::Result<()> {
+        let name = self.names.slot.as_str();
+        let kept = kept_name(from, name);
+        let stands = self.facts_of(&kept).await?.confirmed();
+        let begins = record.consistent_point.filter(|_| record.state == "ready");
+        let text =
+            "SELECT FROM walpost.audit_log WHERE verb = $1 AND detail @> $2::text::jsonb LIMIT 1";
+        let detail = json!({"slot": name, "from": from, "position": begins}).to_string();
+        let values = [(&VERB as _, Type::TEXT), (&detail as _, Type::TEXT)];
+        let entries = self.client.query_typed(text, &values).await;
+        let is_noted = !entries.map_err(explain)?.is_empty();
+        let is_done = match stands {
+            // After a restart of the server a slot may stand before its last position.
+            Some(_) => stands == begins || (is_noted && stands < begins),
+            // A plain `init` takes over a slot of its own name where it stands.
+            None => is_noted || (from == name && begins.is_some()),
+        };
+        if is_done {
+            if stands.is_some() {
+                warn_of_kept(&kept, from);
+            }
+            return Ok(());
+        }
+        if stands.is_none() && from != name {
+            slot_copy::position(&self.facts_of(from).await?, from)?;
+        }
+        let shown = |position: Option<Lsn>| position.map_or("none".into(), |at| at.to_string());
+        Err(stop!(
+            Exit::Slot,
+            "slot {name} was initialised before, at another position ({}) than that of slot {kept} ({}). Nothing was changed. To begin at \
+             the connector's position, run `walpost uninstall`, then `walpost init --from-slot {kept}`",
+            shown(begins),
+            shown(stands),
+        )
+        .into())
+    }
+
+    fn names_with(&self, slot: &str) -> Names {
+        Names {
+            slot: slot.to_owned(),
+            ..self.names.clone()
+        }
+    }
+
+    async fn facts_of(&self, slot: &str) -> anyhow::Result<SlotFacts> {
+        query_facts(&self.client, &self.names_with(slot), &self.conninfo.user).await
+    }
+
+    /// Waits until the slot can be decoded with our publication and nothing reads it. Returns its position and plugin.
+    async fn wait_for(&self, config: &Config, source: &str) -> anyhow::Result<(Lsn, String)> {
+        let (mut is_decodable, mut tried_at, mut told) = (false, None, None);
+        loop {
+            let facts = self.facts_of(source).await?;
+            let at = slot_copy::position(&facts, source)?;
+            let obstacle = if is_decodable {
+                let Some(holder) = &facts.holder else {
+                    let plugin = facts.slot.and_then(|slot| slot.plugin);
+                    return Ok((at, plugin.unwrap_or_default()));
+                };
+                let application = holder.application.as_deref();
+                let application = application.unwrap_or("an unknown application");
+                Obstacle::Reader(format!("pid {} ({application})", holder.pid))
+            } else {
+                let older = self.older_transactions().await?;
+                if older.is_empty() && tried_at.replace(at) != Some(at) {
+                    is_decodable = self.is_decodable(config, source, &facts).await?;
+                }
+                match older.is_empty() {
+                    _ if is_decodable => continue,
+                    true => Obstacle::BeforePublication,
+                    false => Obstacle::Transactions(older),
+                }
+            };
+            let (cause, fix) = self.explained(&obstacle, source);
+            if Instant::now() >= self.within.deadline {
+                return Err(stop!(
+                    Exit::Slot,
+                    "{cause}, still after {:?}. No slot was created. {fix}, then run this command again",
+                    self.within.timeout
+                )
+                .into());
+            }
+            let kind = std::mem::discriminant(&obstacle);
+            if told.replace(kind) != Some(kind) {
+                info!("waiting: {cause}. {fix}");
+            }
+            sleep(POLL_EVERY).await;
+        }
+    }
+
+    fn explained(&self, obstacle: &Obstacle, source: &str) -> (String, &'static str) {
+        let publication = &self.names.publication;
+        match obstacle {
+            Obstacle::Transactions(older) => (
+                format!(
+                    "transactions that are older than publication {publication} are open: {}",
+                    older.join("; ")
+                ),
+                "Let the connector run, and wait until they have ended",
+            ),
+            Obstacle::BeforePublication => (
+                format!(
+                    "slot {source} has changes that are older than publication {publication}, which cannot be decoded with it"
+                ),
+                "Let the connector run (start it again if you stopped it), and wait until it has confirmed an event written from now on",
+            ),
+            Obstacle::Reader(reader) => (
+                format!("slot {source} is active: {reader} reads it"),
+                "Stop the connector now (a paused one keeps its slot)",
+            ),
+        }
+    }
+
+    /// The age of a row that was written more than 2^31 transactions ago is negative.
+    async fn older_transactions(&self) -> anyhow::Result<Vec<String>> {
+        let pids = format!(
+            "SELECT a.pid FROM pg_catalog.pg_stat_activity a, pg_catalog.pg_publication p
+             WHERE p.pubname = {} AND a.datname = pg_catalog.current_database()
+               AND pg_catalog.age(p.xmin) >= 0 AND pg_catalog.age(a.backend_xid) > pg_catalog.age(p.xmin)",
+            literal(&self.names.publication)
+        );
+        sessions(&self.client, &pids).await
+    }
+
+    /// All changes after the slot's position can be decoded with our publication.
+    async fn is_decodable(
+        &self,
+        config: &Config,
+        source: &str,
+        facts: &SlotFacts,
+    ) -> anyhow::Result<bool> {
+        // The connector's own publication is usually older than all that the slot retains, however long its backlog is.
+        let text = "SELECT FROM pg_catalog.pg_publication p, pg_catalog.pg_replication_slots s
+            WHERE p.pubname = $1 AND s.slot_name = $2 AND pg_catalog.age(p.xmin) > pg_catalog.age(s.catalog_xmin)";
+        let publication = &self.names.publication;
+        let values = [(publication as _, Type::TEXT), (&source as _, Type::TEXT)];
+        let older = self.client.query_typed(text, &values).await;
+        if !older.map_err(explain)?.is_empty() {
+            return Ok(true);
+        }
+        let (server, names) = ((&self.conninfo, &self.client), self.names_with(source));
+        let mut copy = SlotCopy::open(config, server, (&names, facts), APPLICATION).await?;
+        let end = copy.end_of_wal().await?;
+        match copy.read_to(end, |_| true).await {
+            Err(error) if is_before_publication(&error) => Ok(false),
+            read => read,
+        }
+    }
+
+    /// Copies a slot that stands at `at`, unless an interrupted command did. Returns the position of the copy.
+    async fn copy(&self, slot: &str, at: Lsn, name: &str, plugin: &str) -> anyhow::Result<Lsn> {
+        let facts = self.facts_of(name).await?;
+        let Some(there) = &facts.slot else {
+            let mut connection = replication::connect(&self.conninfo, APPLICATION).await?;
+            return slot_copy::copy(&mut connection, slot, name, false, plugin).await;
+        };
+        if there.active {
+            return Err(super::held(name, &facts).into());
+        }
+        let stands = slot_copy::position(&facts, name)?;
+        // The kept slot has the connector's plugin, also after ours has got pgoutput.
+        let has_plugin = name != self.names.slot || there.plugin.as_deref() == Some(plugin);
+        if stands == at && has_plugin {
+            return Ok(at);
+        }
+        Err(stop!(
+            Exit::Slot,
+            "slot {name} exists already, at {stands}, and is no copy of slot {slot} at {at}. If nothing needs it, drop it with `SELECT \
+             pg_drop_replication_slot({})`, then run this command again",
+            literal(name)
+        )
+        .into())
+    }
+}
+
+/// A publication that is repaired now would still lack the rows between the slot's position and the repair.
+fn with_new_publication(refusal: &Stop) -> Stop {
+    stop!(
+        refusal.exit,
+        "{refusal}. A change of the publication does not apply to rows that the slot already has: with `--from-slot`, set \
+         `postgres.publication` to a new name instead, and run this command again while the connector runs"
+    )
+}
+
+fn warn_of_kept(kept: &str, from: &str) {
+    let what = match kept == from {
+        true => format!("slot {kept} stays as it was"),
+        false => format!("the connector's slot is kept as {kept}"),
+    };
+    warn!(
+        "{what}, for going back, and retains WAL until you drop it: `SELECT pg_drop_replication_slot({})`",
+        literal(kept)
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_connectors_slot_gets_another_name_only_if_ours_needs_it() {
+        assert_eq!(kept_name("debezium", "walpost"), "debezium");
+        assert_eq!(kept_name("debezium", "debezium"), "debezium_before_walpost");
+        let longest = "x".repeat(63);
+        assert_eq!(kept_name(&longest, &longest).len(), 63);
+    }
+}
