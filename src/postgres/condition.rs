@@ -199,10 +199,16 @@ pub async fn try_as_filter(
 }
 
 fn refused(name: &TableName, condition: &str, why: &str) -> Stop {
+    // The server casts such a list as an array, which it does not allow in a row filter, and does not say so.
+    let mut words = condition.split([' ', '(', ')']);
+    let cast = match words.any(|word| word.eq_ignore_ascii_case("in")) {
+        true => ". A varchar column needs a cast before IN: `column::text IN ('a', 'b')`",
+        false => "",
+    };
     stop!(
         Exit::Usage,
         "PostgreSQL refuses the condition ({condition}) as a row filter of table {}: {}; set `where` to a condition of the table's \
-         columns, constants, and built-in immutable operators and functions",
+         columns, constants, and built-in immutable operators and functions{cast}",
         table(name),
         why.trim_end_matches('.')
     )

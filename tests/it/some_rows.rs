@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// Not as the server prints it. `walpost.proof` has a column `partition`, too.
-const CONDITION: &str = "outbox.partition IN ('a','b') -- events\n or event_type = 'always'";
+const CONDITION: &str = "outbox.partition::text IN ('a','b') -- events\n or event_type = 'always'";
 
 /// `None`: the server has no row filters, which `init` has said.
 fn filtering(scene: &Scene) -> Option<Walpost> {
@@ -132,6 +132,7 @@ fn a_condition_that_the_server_refuses_leaves_nothing_behind() {
         ("mood = 'good'", "user-defined type"),
         ("partition", "must be type boolean"),
         ("occurred_at < now()", "mutable functions"),
+        ("partition in ('a', 'b')", "column::text IN"),
         ("true) OR (false", "without its ("),
     ] {
         walpost.set("outbox.where", condition);
