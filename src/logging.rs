@@ -123,7 +123,14 @@ impl Plain {
 }
 
 /// What a repair begins with: a command of ours or of PostgreSQL.
-const REPAIRS: [&str; 5] = ["`walpost ", "GRANT ", "`ALTER ", "ALTER ", "CREATE "];
+const REPAIRS: [&str; 6] = [
+    "`walpost ",
+    "`BEGIN; ",
+    "GRANT ",
+    "`ALTER ",
+    "ALTER ",
+    "CREATE ",
+];
 
 /// Messages say what is wrong and then what to do. The second part begins with the sentence that has the
 /// first command.
@@ -184,6 +191,11 @@ mod tests {
                 "slot a is lost: too far behind. `walpost recover` makes a new one. It sends the rows",
                 "slot a is lost: too far behind",
                 Some("`walpost recover` makes a new one. It sends the rows"),
+            ),
+            (
+                "it has a filter: `BEGIN; ALTER A; COMMIT`",
+                "it has a filter",
+                Some("`BEGIN; ALTER A; COMMIT`"),
             ),
             (
                 "configuration: outbox: name the table",
