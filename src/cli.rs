@@ -2,6 +2,7 @@
 
 pub mod dead_letters;
 mod replay;
+mod shadow;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
@@ -13,6 +14,7 @@ use clap_complete::Shell;
 use jiff::Timestamp;
 
 pub use replay::Replay;
+pub use shadow::{Ignored, Shadow};
 
 use crate::{
     core::position::Lsn,
@@ -23,7 +25,7 @@ use crate::{
 
 /// Publishes a PostgreSQL outbox table to Kafka from the write-ahead log.
 ///
-/// Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check found failures, 4 the slot or
+/// Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check or shadow found failures, 4 the slot or
 /// publication needs the operator, 5 stopped at an event that cannot be published, 6 a timeout expired.
 #[derive(Debug, Parser)]
 #[command(name = "walpost", version, arg_required_else_help = true)]
@@ -132,6 +134,12 @@ pub enum Command {
     Recover(Recover),
     /// Print the next records as JSON lines, without publishing them
     Preview(Preview),
+    /// Compare the records that walpost would publish with those of a running connector, such as Debezium
+    ///
+    /// Reads a temporary copy of the connector's slot, and the topics. Publishes nothing and leaves nothing behind.
+    ///
+    /// Exits with 3 if an event differs, and with 6 if it is interrupted; it then reports the events judged so far.
+    Shadow(Shadow),
     /// Check PostgreSQL, Kafka and the configuration, and print the command that repairs each failure
     Check(Check),
     /// Publish until SIGTERM or SIGINT; a second signal stops without waiting

@@ -36,7 +36,11 @@ fn main() -> ExitCode {
     };
     let stops_itself = matches!(
         cli.command,
-        Command::Run(_) | Command::Consume(_) | Command::Replay(_) | Command::Cleanup(_)
+        Command::Run(_)
+            | Command::Consume(_)
+            | Command::Replay(_)
+            | Command::Cleanup(_)
+            | Command::Shadow(_)
     );
     logging::start(cli.log_format, cli.log_level, reader);
     let outcome = tokio::runtime::Builder::new_multi_thread()

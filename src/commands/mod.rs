@@ -15,6 +15,7 @@ pub mod replay;
 pub mod resume;
 pub mod run;
 mod service;
+mod shadow;
 pub mod skip;
 mod slot_copy;
 pub mod status;
@@ -53,6 +54,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Init(options) => init::init(&config, &env, &options).await,
         Command::Recover(options) => recover::recover(&config, &env, &options).await,
         Command::Preview(options) => preview::preview(&config, &env, &options).await,
+        Command::Shadow(options) => shadow::shadow(&config, &env, &options).await,
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
         Command::Run(options) => run::run(config, env, &options).await,
         Command::Consume(options) => consume::consume(&config, &env, &options).await,

@@ -44,6 +44,7 @@ mod replay;
 mod restart;
 mod rights;
 mod schema;
+mod shadow;
 mod slot;
 mod slot_life;
 mod some_rows;
