@@ -260,7 +260,7 @@ impl Cleaned {
             fix: advice.as_ref().map(|advice| advice.fix.clone()),
             advice,
             hold: pass.hold,
-            has_messages: outbox.messages,
+            has_messages: outbox.takes_messages(),
         }
     }
 

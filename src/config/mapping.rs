@@ -6,7 +6,12 @@ use super::{Config, Outbox, Problem, outbox::Fields};
 use crate::{
     core::record::{
         cloudevents::RESERVED,
-        mapping::{Additional, Format, Mapping, PAYLOAD_BASE64, Placement, Role, TRACE_ID},
+        mapping::{
+            Additional, Encoding, Format, Mapping, OCCURRED_AT, PAYLOAD_BASE64, Placement, Preset,
+            Role, TRACE_ID,
+        },
+        own_messages::is_reserved,
+        path::Path,
         routing::{Rewrite, Route},
         topic_template::{Part, Template},
     },
@@ -49,6 +54,10 @@ impl Mapping {
             text => source_template(text)
                 .map_err(|why| Problem::new(format!("{path}.cloudevents_source"), why))?,
         };
+        let named = |one: &Additional| Additional {
+            last_step: Path::parse(&one.column).map(|path| path.last_step().to_owned()),
+            ..one.clone()
+        };
         let mapping = Mapping {
             table: outbox.table.clone(),
             preset: outbox.preset,
@@ -69,15 +78,21 @@ impl Mapping {
             timestamp: some(&outbox.timestamp_column),
             tracing: some(&outbox.tracing_column),
             format: outbox.format,
+            key_encoding: outbox.key_encoding,
+            value_encoding: outbox.value_encoding,
+            schema_name: schema_name(outbox, &path)?,
+            column_text: outbox.column_text,
+            decode_base64: outbox.decode_base64,
             on_poison: outbox.on_poison,
             order_by: outbox.order_by.clone(),
             messages: outbox.messages,
+            message_prefixes: outbox.message_prefixes.clone(),
             tombstone_on_empty: outbox.tombstone_on_empty,
             expand_json: outbox.expand_json,
             drop_nulls: outbox.json_nulls == Fields::Drop,
             drop_empty_arrays: outbox.json_empty_arrays == Fields::Drop,
             source,
-            additional: outbox.additional.clone(),
+            additional: outbox.additional.iter().map(named).collect(),
         };
         mapping.possible(outbox, &path)?;
         Ok(mapping)
@@ -121,6 +136,22 @@ impl Mapping {
             );
             return problem("messages", &why);
         }
+        self.encodings_possible(outbox)
+            .or_else(|(key, why)| problem(key, why))?;
+        for prefix in &self.message_prefixes {
+            if is_reserved(prefix.as_bytes()) {
+                let why = format!(
+                    "{prefix:?} is a prefix of walpost's own messages: remove it; `messages = true` publishes those of walpost.emit"
+                );
+                return problem("message_prefixes", &why);
+            }
+            if prefix.is_empty() || prefix.strip_suffix('*').unwrap_or(prefix).contains('*') {
+                let why = format!(
+                    "{prefix:?} is neither a prefix such as \"order\", nor the beginning of some, such as \"shop.*\""
+                );
+                return problem("message_prefixes", &why);
+            }
+        }
         let prunes = self.drop_nulls || self.drop_empty_arrays;
         if self.expand_json && self.format == Format::Raw && !prunes {
             let why = "has no effect in format raw, which sends text unchanged: remove it, or set json_nulls or json_empty_arrays to \
@@ -134,14 +165,72 @@ impl Mapping {
         Ok(())
     }
 
+    /// The key that is at fault, and why.
+    fn encodings_possible(&self, outbox: &Outbox) -> Result<(), (&'static str, &'static str)> {
+        let is_json = self.value_encoding != Encoding::Text;
+        let is_envelope = self.format == Format::DebeziumEnvelope;
+        let has_payload = self.column(Role::Payload).is_some();
+        let expands = outbox.expands_for_connect();
+        let prunes = self.drop_nulls || self.drop_empty_arrays;
+        Err(
+            if self.key_encoding != Encoding::Text && self.key.is_none() {
+                (
+                    "key_encoding",
+                    "has no effect, as records have no key: remove it, or set `key`",
+                )
+            } else if is_json && self.format != Format::Raw && !is_envelope {
+                (
+                    "value_encoding",
+                    "applies only to formats raw and debezium-envelope: remove it, or change `format`",
+                )
+            } else if is_envelope && !is_json {
+                (
+                    "format",
+                    "debezium-envelope is written as Kafka Connect's JSON: set `value_encoding` to \"json\" or \"json-with-schema\"",
+                )
+            } else if !has_payload && (is_envelope || self.decode_base64) {
+                (
+                    "columns.payload",
+                    "is switched off, but decode_base64 and format debezium-envelope need a payload: name a column",
+                )
+            } else if !outbox.value_schema_name.is_empty()
+                && self.value_encoding != Encoding::JsonWithSchema
+            {
+                (
+                    "value_schema_name",
+                    "applies only to `value_encoding = \"json-with-schema\"`: remove it",
+                )
+            } else if self.decode_base64 && (self.expand_json || (prunes && !expands)) {
+                (
+                    "decode_base64",
+                    "gives bytes, on which expand_json, json_nulls and json_empty_arrays have no effect: remove those",
+                )
+            } else if expands && !self.drop_empty_arrays {
+                (
+                    "json_empty_arrays",
+                    "cannot be \"keep\" with this value_encoding, as Kafka Connect has no type for an empty array: remove it",
+                )
+            } else if is_json && !expands && prunes {
+                (
+                    "value_encoding",
+                    "sends the payload as a string, on which json_nulls and json_empty_arrays have no effect: set `expand_json = true`, or remove them",
+                )
+            } else {
+                return Ok(());
+            },
+        )
+    }
+
     fn additional_possible(&self, number: usize, one: &Additional) -> Result<(), String> {
         let (column, name) = (&one.column, one.name());
         if column.is_empty() {
             return Err("`column` is empty".into());
         }
         let earlier = &self.additional[..number];
+        // A common name among the router's additional fields.
+        let is_routers = self.preset == Preset::Debezium && name == OCCURRED_AT;
         match one.placement {
-            Placement::Header if self.is_built_in(name.as_bytes()) => Err(format!(
+            Placement::Header if self.is_built_in(name.as_bytes()) && !is_routers => Err(format!(
                 "header {name} is set by walpost itself: choose another name with `as`"
             )),
             Placement::Header
@@ -173,6 +262,12 @@ impl Mapping {
                     "{name} is already used: choose another name with `as`"
                 ))
             }
+            Placement::Envelope if self.format == Format::DebeziumEnvelope => match name {
+                "payload" => Err(
+                    "payload is a key of the envelope itself: choose another name with `as`".into(),
+                ),
+                _ => Ok(()),
+            },
             Placement::Envelope if self.format == Format::Envelope => {
                 let is_role = Role::ALL.iter().any(|role| role.name() == name);
                 match is_role || [TRACE_ID, PAYLOAD_BASE64].contains(&name) {
@@ -226,6 +321,18 @@ fn route(outbox: &Outbox, path: &str) -> Result<Route, Problem> {
         }
     };
     Ok(Route { template, rewrite })
+}
+
+/// `path` is that of the `[[outbox]]`, for messages.
+fn schema_name(outbox: &Outbox, path: &str) -> Result<Option<Template>, Problem> {
+    let TableName { schema, name } = &outbox.table;
+    match outbox.value_schema_name.as_str() {
+        "" => Ok((outbox.format == Format::DebeziumEnvelope)
+            .then(|| Template::literal(&format!("{schema}.{name}.Value")))),
+        text => Template::parse(text)
+            .map(Some)
+            .map_err(|error| Problem::new(format!("{path}.value_schema_name"), error.to_string())),
+    }
 }
 
 /// What the file gives for `source`. The columns' texts are escaped, its own text has to be fit.

@@ -53,10 +53,10 @@ pub struct Config {
 const MESSAGE_HEAD: u64 = 1 << 20;
 
 impl Config {
-    /// In bytes: longer messages of `walpost.emit` are not read whole, as no record can be made of them. 0: none
+    /// In bytes: longer messages are not read whole, as no record can be made of them. 0: none
     /// is read. Unlike rows they may come from any role, and are up to 1 GB long.
     pub fn longest_message(&self) -> usize {
-        if !self.outbox.iter().any(|outbox| outbox.messages) {
+        if !self.outbox.iter().any(Outbox::takes_messages) {
             return 0;
         }
         let largest = kafka::largest_record(&self.kafka);

@@ -10,7 +10,10 @@ use serde::{
 
 use super::units;
 use crate::{
-    core::record::mapping::{Additional, Format, OnPoison, Preset},
+    core::record::{
+        mapping::{Additional, ColumnText, Encoding, Format, OnPoison, Preset},
+        path::Path,
+    },
     table_name::TableName,
 };
 
@@ -33,6 +36,13 @@ pub struct Outbox {
     /// The column that becomes the record's key.
     pub key: String,
     pub format: Format,
+    pub key_encoding: Encoding,
+    pub value_encoding: Encoding,
+    /// Template of the name that the value's schema has.
+    pub value_schema_name: String,
+    pub column_text: ColumnText,
+    /// The payload is base64, and stands for those bytes.
+    pub decode_base64: bool,
     pub on_poison: OnPoison,
     /// The column that orders reads of the table itself; needed by those commands alone.
     pub order_by: String,
@@ -40,6 +50,8 @@ pub struct Outbox {
     pub keep: Option<Duration>,
     /// Transactional logical messages of prefix `walpost` are mapped like the table's rows.
     pub messages: bool,
+    /// So are JSON objects in messages of these prefixes. A final `*` stands for any rest.
+    pub message_prefixes: Vec<String>,
     /// The record's timestamp, instead of role `occurred_at`: a time, or milliseconds since 1970.
     pub timestamp_column: String,
     /// A serialized trace context (`java.util.Properties`): one header for each of its entries.
@@ -56,6 +68,22 @@ pub struct Outbox {
     pub cloudevents_source: String,
     pub additional: Vec<Additional>,
     pub columns: Columns,
+}
+
+impl Outbox {
+    /// Some events have no row.
+    pub fn takes_messages(&self) -> bool {
+        self.messages || !self.message_prefixes.is_empty()
+    }
+
+    /// The payload goes through the expansion of Debezium's router, if it is an object.
+    pub fn expands_for_connect(&self) -> bool {
+        let payload = self.columns.payload.as_deref();
+        self.value_encoding != Encoding::Text
+            && (self.expand_json
+                || !self.message_prefixes.is_empty()
+                || payload.and_then(Path::parse).is_some())
+    }
 }
 
 /// What becomes of certain fields of a JSON payload.
@@ -132,12 +160,24 @@ struct Written {
     #[serde(default)]
     format: Format,
     #[serde(default)]
+    key_encoding: Encoding,
+    #[serde(default)]
+    value_encoding: Encoding,
+    #[serde(default)]
+    value_schema_name: String,
+    #[serde(default)]
+    column_text: ColumnText,
+    #[serde(default)]
+    decode_base64: bool,
+    #[serde(default)]
     on_poison: OnPoison,
     order_by: Option<String>,
     #[serde(default, deserialize_with = "units::duration_or_empty")]
     keep: Option<Duration>,
     #[serde(default)]
     messages: bool,
+    #[serde(default)]
+    message_prefixes: Vec<String>,
     #[serde(default)]
     timestamp_column: String,
     #[serde(default)]
@@ -146,10 +186,8 @@ struct Written {
     tombstone_on_empty: bool,
     #[serde(default)]
     expand_json: bool,
-    #[serde(default)]
-    json_nulls: Fields,
-    #[serde(default)]
-    json_empty_arrays: Fields,
+    json_nulls: Option<Fields>,
+    json_empty_arrays: Option<Fields>,
     #[serde(default)]
     cloudevents_source: String,
     #[serde(default)]
@@ -255,10 +293,10 @@ impl TryFrom<Written> for Outbox {
             Preset::Walpost => "seq".into(),
             Preset::Debezium => String::new(),
         };
-        Ok(Outbox {
+        let mut outbox = Outbox {
             table: written.table,
             preset: written.preset,
-            condition: written.condition.trim().to_owned(),
+            condition: super::condition::one_line(&written.condition)?,
             topic,
             topic_column,
             topic_regex: written.topic_regex,
@@ -267,19 +305,30 @@ impl TryFrom<Written> for Outbox {
                 .key
                 .unwrap_or_else(|| columns.aggregate_id.clone().unwrap_or_default()),
             format: written.format,
+            key_encoding: written.key_encoding,
+            value_encoding: written.value_encoding,
+            value_schema_name: written.value_schema_name,
+            column_text: written.column_text,
+            decode_base64: written.decode_base64,
             on_poison: written.on_poison,
             order_by: written.order_by.unwrap_or_else(order_by),
             keep: written.keep,
             messages: written.messages,
+            message_prefixes: written.message_prefixes,
             timestamp_column: written.timestamp_column,
             tracing_column: written.tracing_column,
             tombstone_on_empty: written.tombstone_on_empty,
             expand_json: written.expand_json,
-            json_nulls: written.json_nulls,
-            json_empty_arrays: written.json_empty_arrays,
+            json_nulls: written.json_nulls.unwrap_or_default(),
+            json_empty_arrays: written.json_empty_arrays.unwrap_or_default(),
             cloudevents_source: written.cloudevents_source,
             additional: written.additional,
             columns,
-        })
+        };
+        if outbox.expands_for_connect() {
+            outbox.json_nulls = written.json_nulls.unwrap_or(Fields::Drop);
+            outbox.json_empty_arrays = written.json_empty_arrays.unwrap_or(Fields::Drop);
+        }
+        Ok(outbox)
     }
 }

@@ -13,7 +13,8 @@ use crate::{
         pgoutput::{Change, Tuple, message::ServerMessage},
         position::{Lsn, Position},
         record::{
-            GIANT, emitted,
+            GIANT,
+            emitted::{self, Messages},
             relation::{Shape, Table},
         },
         send::Enqueue,
@@ -52,21 +53,20 @@ impl<P: Enqueue> Core<P> {
                     }
                     Change::Message {
                         transactional: true,
-                        prefix: emitted::PREFIX,
+                        prefix,
                         content,
                         length,
                         ..
-                    } => {
-                        if self.relations.messages().is_some()
-                            && !self.ledger.has_room(content.len())
-                        {
+                    } if self.relations.messages_of(prefix).is_some() => {
+                        let messages = self.relations.messages_of(prefix).cloned();
+                        if !self.ledger.has_room(content.len()) {
                             self.session.held = Some(frame);
                             return Ok(());
                         }
                         let content = frame.slice_ref(content);
                         // The row can take over a buffer that has no other owner.
                         drop(frame);
-                        self.on_message(now, content, length)?;
+                        self.on_message(now, messages, content, length)?;
                     }
                     other => self.on_change(now, other)?,
                 }
@@ -110,10 +110,16 @@ impl<P: Enqueue> Core<P> {
         Ok(true)
     }
 
-    /// A message of walpost's prefix is a row where an outbox takes messages.
-    fn on_message(&mut self, now: Now, content: Bytes, length: usize) -> Result<(), Failure> {
+    /// A message whose prefix an outbox takes is a row.
+    fn on_message(
+        &mut self,
+        now: Now,
+        messages: Option<Messages>,
+        content: Bytes,
+        length: usize,
+    ) -> Result<(), Failure> {
         let position = self.ledger.next_position().map_err(|e| misread(&e))?;
-        if let Some(messages) = self.relations.messages()
+        if let Some(messages) = messages
             && !self.session.quiet.leaves_out()
         {
             let (shape, tuple) = messages.row_in_place(content, length);

@@ -2,15 +2,19 @@
 
 pub mod cloudevents;
 pub mod column_types;
+pub mod connect;
 pub mod emitted;
 pub mod envelope;
 pub mod event_time;
 pub mod giant;
 pub mod headers;
+mod inner;
 pub mod json;
 pub mod json_expansion;
 pub mod mapper;
 pub mod mapping;
+pub mod own_messages;
+pub mod path;
 mod payload;
 pub mod relation;
 pub mod routing;
@@ -24,3 +28,7 @@ pub mod tests;
 
 /// In bytes: a longer row or value is moved or shared instead of copied, and its buffer is not used again.
 pub const GIANT: usize = 1 << 20;
+
+/// In bytes: the longest column that paths lead into, or whose payload is decoded or encoded. Such a column stays in its row,
+/// so it is worked on in the loop and copied several times.
+pub const REWORKED: usize = 16 << 20;

@@ -24,8 +24,8 @@ pub enum Abridged {
     Counted(Bytes),
 }
 
-/// Of a body of `length` bytes that begins with `head`; `None`: all of it is needed. `longest`: longer messages of
-/// `walpost.emit` are cut, and with 0 none is read. `is_passed`: whether rows of the table with this OID are passed over.
+/// Of a body of `length` bytes that begins with `head`; `None`: all of it is needed. `longest`: longer messages that
+/// may be events are cut, and with 0 none is read. `is_passed`: whether rows of the table with this OID are passed over.
 pub fn abridged(
     head: &[u8; HEAD],
     length: usize,
@@ -42,6 +42,10 @@ pub fn abridged(
             let lsn = r.lsn().ok()?;
             // Ours are short; of others it is enough to know that they aren't.
             let prefix = r.bytes_to_zero().unwrap_or_default();
+            // Any other prefix may be one that an outbox lists.
+            if longest > 0 && is_transactional && prefix != COMMAND {
+                return (length > longest).then_some(Abridged::Beginning);
+            }
             let is_ours = [PREFIX, COMMAND].contains(&prefix);
             (
                 is_transactional,
@@ -54,9 +58,6 @@ pub fn abridged(
         b'U' | b'D' => (false, 0, &b""[..]),
         _ => return None,
     };
-    if longest > 0 && is_transactional && prefix == PREFIX {
-        return (length > longest).then_some(Abridged::Beginning);
-    }
     let mut left = BytesMut::from(&head[..head.len() - data.len()]);
     left.put_slice(&[b'M', is_transactional.into()]);
     left.put_u64(lsn);

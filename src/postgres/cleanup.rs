@@ -108,16 +108,18 @@ impl Cleaner {
         let rows = client.query_typed(text, &values).await.map_err(explain)?;
         let row = rows.first().ok_or_else(|| no_table(&reader.name))?;
         // As the stream has them, which for some types is not what a cast to text gives.
-        let as_text = |column: Option<&str>| match column.map(ident) {
-            Some(column) => format!("nullif(pg_catalog.format('%s', o.{column}), '')"),
+        let as_text = |column: Option<&str>| match column.map(|name| reader.value("o.", name)) {
+            Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
             None => "NULL".into(),
         };
         let order_by = (reader.order != Order::None).then_some(reader.order_by.as_str());
-        let verdict = format!(
-            "walpost.verdict(p, o.xmin, {}, {})",
-            as_text(order_by),
-            as_text(event_id)
-        );
+        let is_path = event_id.is_some_and(|name| reader.base_type(name).is_none());
+        let (order_by, mut event_id) = (as_text(order_by), as_text(event_id));
+        if is_path {
+            // A dead letter is found by either. Parsing each row is slow, and fails at one that is not JSON.
+            event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
+        }
+        let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
         let verdict = match &reader.shape.mapping.condition {
             // In a query of its own, where a name cannot be taken for a column of the proof.
             Some(condition) => format!(

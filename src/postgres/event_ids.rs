@@ -2,7 +2,7 @@
 
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
-    postgres::{quote::ident, table::Reader},
+    postgres::table::Reader,
 };
 
 const SAMPLE_ROWS: u32 = 1000;
@@ -59,7 +59,7 @@ impl Reader {
 
     /// Returns whether an id is repeated within a topic, and whether all ids look globally unique.
     async fn sample_ids(&self, column: &str, of_topic: &[&str]) -> anyhow::Result<(bool, bool)> {
-        let as_text = |column: &&str| format!("{}::text COLLATE \"C\"", ident(column));
+        let as_text = |column: &&str| format!("{}::text COLLATE \"C\"", self.value("", column));
         let (id, source) = (as_text(&column), self.source());
         let events = self.events(&format!("{id} IS NOT NULL"));
         let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();

@@ -31,7 +31,7 @@ pub struct Framed<S> {
     pub unflushed: bool,
     /// In bytes: a longer message is an error.
     longest: usize,
-    /// In bytes: longer ones of walpost's own messages are cut. 0: none is read.
+    /// In bytes: longer messages that may be events are cut. 0: none is read.
     longest_message: usize,
     /// Tables of the stream, by OID, whose rows are passed over.
     passed: HashSet<u32>,

@@ -1,7 +1,7 @@
 //! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
 use crate::{
-    core::position::Lsn,
+    core::{position::Lsn, record::path::column_of},
     error::{Exit, Stop},
     postgres::{
         condition::{self, Compared, with_filter},
@@ -275,7 +275,10 @@ impl Coverage<'_> {
         let Outbox {
             columns, optional, ..
         } = self.outbox;
-        let is_mapped = |name: &String| columns.contains(name) || optional.contains(name);
+        let is_mapped = move |column: &String| {
+            let mut names = columns.iter().chain(optional);
+            names.any(|name| column_of(name, |name| has_column(self.table, name)) == column)
+        };
         let all = self.table.columns.iter();
         all.filter(move |column| is_mapped(&column.name))
     }
@@ -319,10 +322,19 @@ impl Coverage<'_> {
     }
 }
 
+fn has_column(table: &Table, name: &str) -> bool {
+    table.columns.iter().any(|column| column.name == name)
+}
+
 /// The table has every column that becomes something.
 pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
-    let is_there = |name: &String| found.columns.iter().any(|column| column.name == *name);
-    let missing: Vec<_> = outbox.columns.iter().filter(|c| !is_there(c)).collect();
+    let mut missing = Vec::new();
+    for name in &outbox.columns {
+        let column = column_of(name, |name| has_column(found, name));
+        if !has_column(found, column) && !missing.contains(&column) {
+            missing.push(column);
+        }
+    }
     let outbox = table(&outbox.table);
     match missing.as_slice() {
         [] => Ok(()),
@@ -333,10 +345,7 @@ pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
         more => Err(stop!(
             Exit::Usage,
             "table {outbox} has no columns {}, which are mapped: add them, or map others in its `[[outbox]]`",
-            more.iter()
-                .map(|c| c.as_str())
-                .collect::<Vec<_>>()
-                .join(", ")
+            more.join(", ")
         )),
     }
 }

@@ -3,7 +3,13 @@
 
 use std::{collections::HashSet, sync::LazyLock};
 
-use crate::table_name::TableName;
+use crate::{
+    core::record::{
+        column_types::{BYTEA, JSON, JSONB},
+        path::Path,
+    },
+    table_name::TableName,
+};
 
 /// Words that cannot be a table's or column's plain name, of PostgreSQL 14 to 19.
 /// <https://www.postgresql.org/docs/current/sql-keywords-appendix.html>
@@ -62,6 +68,30 @@ pub fn table(table: &TableName) -> String {
 /// A string constant that reads the same whatever `standard_conforming_strings` says.
 pub fn literal(text: &str) -> String {
     postgres_protocol::escape::escape_literal(text)
+}
+
+/// A column, or the text that a path leads to. `row` stands before the column, as `"o."` does; `type_of` gives the type of a column
+/// that the table has.
+pub fn value(row: &str, name: &str, type_of: impl Fn(&str) -> Option<u32>) -> String {
+    let Some(path) = Path::parse(name).filter(|_| type_of(name).is_none()) else {
+        return format!("{row}{}", ident(name));
+    };
+    let column = format!("{row}{}", ident(path.column));
+    let text = match type_of(path.column) {
+        Some(JSON | JSONB) => None,
+        Some(BYTEA) => Some(format!("pg_catalog.convert_from({column}, 'UTF8')")),
+        _ => Some(format!("{column}::text")),
+    };
+    // One row that is blank or plainly no JSON must not fail the statement.
+    let json = text.map_or(column, |text| {
+        format!("(CASE WHEN {text} ~ '^[[:space:]]*[[{{].*[]}}][[:space:]]*$' THEN {text} END)::pg_catalog.json")
+    });
+    let steps: Vec<_> = path.steps.iter().map(|step| literal(step)).collect();
+    match steps.as_slice() {
+        // As an index on it would be written.
+        [step] if path.last_step().parse::<usize>().is_err() => format!("({json} ->> {step})"),
+        _ => format!("({json} #>> ARRAY[{}])", steps.join(", ")),
+    }
 }
 
 #[cfg(test)]

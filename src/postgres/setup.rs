@@ -113,7 +113,7 @@ pub fn outbox_sql(mapping: &Mapping, version_num: Option<i32>) -> Result<String,
         Preset::Debezium => include_str!("../../sql/outbox-debezium.sql"),
     };
     let makes = |column: &str| text.contains(&format!("\n  {column} "));
-    if let Some(column) = mapping.columns().find(|column| !makes(column)) {
+    if let Some(column) = mapping.lacking(makes).next() {
         return Err(stop!(
             Exit::Usage,
             "table {} does not exist, and its preset's table has no column {column}, which is mapped: create the table yourself",

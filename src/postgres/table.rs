@@ -10,6 +10,7 @@ use crate::{
         record::{
             column_types::FIRST_OF_USERS,
             mapping::{Mapping, Role},
+            path::Path,
             relation::{Shape, Types},
         },
     },
@@ -18,10 +19,10 @@ use crate::{
         condition,
         conninfo::ConnInfo,
         copy::Rows,
-        quote::{ident, table},
+        quote::{self, ident, table},
         reading,
         setup::{explain, no_table},
-        sql,
+        sql, today,
     },
     stop,
     table_name::TableName,
@@ -158,7 +159,9 @@ impl Reader {
               THEN pg_catalog.set_config('client_encoding', 'SQL_ASCII', false) END";
         client.query_typed(settings, &[]).await.map_err(explain)?;
         let order_by = [mapping.order_by.as_str()];
-        let wanted: Vec<&str> = mapping.all_columns().chain(order_by).collect();
+        let paths = mapping.all_columns().filter_map(Path::parse);
+        let wanted = mapping.all_columns().chain(paths.map(|path| path.column));
+        let wanted: Vec<&str> = wanted.chain(order_by).collect();
         let text = format!("SELECT a.attname::text, a.atttypid::bigint, a.attname = ANY ($3),
               pg_catalog.format_type(a.atttypid, a.atttypmod) || coalesce((SELECT '{COLLATE}' || collname FROM pg_catalog.pg_collation o
                 WHERE o.oid = a.attcollation AND NOT collisdeterministic), ''),
@@ -231,7 +234,8 @@ impl Reader {
             name: name.clone(),
             columns,
         };
-        let shape = Arc::new(Shape::new(&relation, mapping, &known));
+        let declared = today::declared(&client, mapping).await?;
+        let shape = Arc::new(Shape::declared(&relation, &declared, mapping, &known));
         Ok(Reader {
             client,
             name: mapping.table.clone(),
@@ -260,6 +264,11 @@ impl Reader {
     pub(super) fn base_type(&self, column: &str) -> Option<u32> {
         let found = self.columns.iter().find(|found| found.name == column)?;
         Some(self.known.base(found.type_oid))
+    }
+
+    /// A mapped column or path, as SQL. `row` stands before the column, as `"o."` does.
+    pub(super) fn value(&self, row: &str, name: &str) -> String {
+        quote::value(row, name, |column| self.base_type(column))
     }
 
     /// Rights are looked at even for no rows.
@@ -381,6 +390,14 @@ fn no_order(mapping: &Mapping) -> Stop {
         return stop!(
             Exit::Usage,
             "the rows of table {} are read in the order of a column, but none is configured: set `outbox.order_by`",
+            table(&mapping.table)
+        );
+    }
+    if Path::parse(&mapping.order_by).is_some() {
+        return stop!(
+            Exit::Usage,
+            "a value inside JSON ({}) cannot order the rows of table {}: set `outbox.order_by` to a column",
+            mapping.order_by,
             table(&mapping.table)
         );
     }

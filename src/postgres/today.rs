@@ -1,12 +1,25 @@
 //! The outbox tables' columns as they are today, for rows that were written before that.
 
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tokio_postgres::{Client, SimpleQueryMessage, types::Type};
 
 use super::{horizon::was_before, setup::explain, slot::SlotFacts, wire::TextRow};
 use crate::core::{
     position::Lsn,
-    record::today::{ColumnToday, Today},
+    record::{
+        connect::column::Declared,
+        mapping::Mapping,
+        today::{ColumnToday, Today},
+    },
 };
+
+/// As SQL: column `a` as a [`Declared`] in JSON. Texts that could be too long for an answer before the stream are left out. Without
+/// its table's OID `pg_get_expr` takes no lock.
+const DECLARED: &str = "pg_catalog.json_build_object('name', a.attname, 'not_null', a.attnotnull,
+    'modifier', nullif(coalesce(nullif(a.atttypmod, -1), (SELECT t.typtypmod FROM pg_catalog.pg_type t WHERE t.oid = a.atttypid)), -1),
+    'default', (SELECT e FROM pg_catalog.pg_attrdef d, pg_catalog.pg_get_expr(CASE WHEN a.attgenerated = '' THEN d.adbin END, 0) e
+      WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum AND pg_catalog.octet_length(e) < 4000),
+    'labels', (SELECT pg_catalog.string_agg(e.enumlabel::text, ',' ORDER BY e.enumsortorder) FROM pg_catalog.pg_enum e
+      WHERE e.enumtypid = a.atttypid HAVING pg_catalog.sum(pg_catalog.octet_length(e.enumlabel::text) + 1) < 12000))::text";
 
 /// Dropped columns too, where rows of the stream may still have them, and generated ones only if they are published; partitions know
 /// what older rows have, and a partitioned table itself doesn't.
@@ -24,7 +37,7 @@ pub fn query(facts: &SlotFacts) -> String {
            SELECT oid, oid FROM pg_catalog.pg_class WHERE oid = ANY ('{{{}}}'::pg_catalog.oid[])
            UNION SELECT b.top, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
          SELECT a.attrelid::bigint, CASE WHEN NOT a.attisdropped THEN a.attname END, a.atttypid::bigint,
-           m.value, m.value IS NOT NULL OR NOT (a.attnotnull OR a.atthasdef)
+           m.value, m.value IS NOT NULL OR NOT (a.attnotnull OR a.atthasdef), CASE WHEN NOT a.attisdropped THEN {DECLARED} END
          FROM pg_catalog.pg_attribute a LEFT JOIN LATERAL (
              SELECT (p.attmissingval::text::text[])[1] AS value FROM below b JOIN pg_catalog.pg_attribute p ON p.attrelid = b.oid
              WHERE b.top = a.attrelid AND p.attname = a.attname AND p.atthasmissing LIMIT 1) m ON true
@@ -54,6 +67,8 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
                     .as_ref()
                     .is_some_and(|published| published.columns.is_some())
         });
+        let declared = of_it.clone().filter_map(|row| text(row, 5));
+        let declared = declared.filter_map(|json| serde_json::from_str(&json).ok());
         let columns = of_it.map(|row| ColumnToday {
             name: text(row, 1),
             type_oid: text(row, 2).and_then(|oid| oid.parse().ok()).unwrap_or(0),
@@ -64,6 +79,7 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
             oid,
             as_of: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
             columns: columns.filter(|_| !has_list).collect(),
+            declared: declared.collect(),
         }
     };
     oids(facts).map(table).collect()
@@ -71,6 +87,23 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
 
 fn text(row: &TextRow, column: usize) -> Option<String> {
     row.get(column)?.as_deref().map(str::to_owned)
+}
+
+/// The columns of the mapping's table, if its records depend on more than their types.
+pub async fn declared(client: &Client, mapping: &Mapping) -> anyhow::Result<Vec<Declared>> {
+    if !mapping.has_connect_types() {
+        return Ok(Vec::new());
+    }
+    let text = format!(
+        "SELECT {DECLARED} FROM pg_catalog.pg_attribute a
+           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+         WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped"
+    );
+    let names = [&mapping.table.schema, &mapping.table.name].map(|name| (name as _, Type::TEXT));
+    let rows = client.query_typed(&text, &names).await.map_err(explain)?;
+    rows.iter()
+        .map(|row| Ok(serde_json::from_str(row.try_get(0)?)?))
+        .collect()
 }
 
 pub async fn known_tables(client: &Client, facts: &SlotFacts) -> anyhow::Result<Vec<Today>> {

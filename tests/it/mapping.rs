@@ -1,5 +1,7 @@
 //! Any outbox table becomes records as its `[[outbox]]` says: several tables, presets, partitions.
 
+mod inside_json;
+
 use crate::harness::{Scene, Walpost, sql::quote, uuid};
 
 const LEGACY: &str = "CREATE TABLE public.legacy (id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text, type text NOT NULL, payload jsonb)";

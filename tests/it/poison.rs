@@ -185,7 +185,7 @@ fn ten_thousand_small_rows_in_a_topic_of_small_batches_all_arrive() {
 
 #[test]
 fn headers_that_are_no_object_stop_it_and_what_came_before_is_confirmed() {
-    for headers in ["'[1, 2]'", "'\"text\"'", "'null'"] {
+    for headers in ["'[1, 2]'", "'\"text\"'"] {
         let scene = Scene::new();
         let mut walpost = scene.ready(1);
         walpost.set("outbox.on_poison", "stop");

@@ -4,7 +4,7 @@
 use crate::core::record::mapping::Placement;
 use crate::core::record::{
     column_types::Form,
-    mapping::{Mapping, Role},
+    mapping::{Encoding, Mapping, Role},
     relation::{Field, Shape, Slot},
 };
 
@@ -26,6 +26,8 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
     let mapping = &shape.mapping;
     let mut found = Vec::new();
     let mut note = |field: Option<Field>, judge: &dyn Fn(Form) -> Option<Verdict>| {
+        // What a path leads to, only a row tells.
+        let field = field.filter(|field| field.form != Form::Path);
         let judged = field.and_then(|field| Some((field, judge(field.form)?)));
         found.extend(
             judged.map(|(Field { index, form }, (never, text, fix))| Misfit {
@@ -44,6 +46,9 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
     note(shape.timestamp, &|form| time(form, "timestamp_column"));
     note(shape.tracing, &tracing);
     note(shape.role(Role::Payload), &|form| payload(form, mapping));
+    for field in shape.json_columns() {
+        note(Some(field), &json);
+    }
     for slot in &shape.topic {
         if let Slot::Column { field, .. } = slot {
             note(Some(*field), &topic);
@@ -63,19 +68,23 @@ type Verdict = (bool, String, &'static str);
 fn headers(form: Form) -> Option<Verdict> {
     const FIX: &str = "make it jsonb, or switch the role off with `headers = false`";
     match form {
-        Form::Json => None,
-        Form::Text => Some((
-            false,
-            "has role headers, and a row whose text is not a JSON object cannot be published"
-                .into(),
-            FIX,
-        )),
+        Form::Json | Form::Text => None,
         _ => Some((
             true,
             "has role headers, but cannot hold a JSON object".into(),
             FIX,
         )),
     }
+}
+
+fn json(form: Form) -> Option<Verdict> {
+    (!matches!(form, Form::Json | Form::Text | Form::Bytea)).then(|| {
+        (
+            true,
+            "begins a path, but cannot hold JSON".into(),
+            "name a column of type jsonb, json, text or bytea",
+        )
+    })
 }
 
 fn time(form: Form, is: &str) -> Option<Verdict> {
@@ -114,6 +123,23 @@ fn tracing(form: Form) -> Option<Verdict> {
 }
 
 fn payload(form: Form, mapping: &Mapping) -> Option<Verdict> {
+    if mapping.decode_base64 && !matches!(form, Form::Text | Form::Json) {
+        return Some((
+            true,
+            "has role payload, but cannot hold base64".into(),
+            "remove decode_base64",
+        ));
+    }
+    if mapping.value_encoding != Encoding::Text {
+        let is_idle = mapping.expand_json && !matches!(form, Form::Text | Form::Json);
+        return is_idle.then(|| {
+            (
+                false,
+                "has role payload and cannot hold JSON, so expand_json has no effect".into(),
+                "remove expand_json",
+            )
+        });
+    }
     let prunes = mapping.drop_nulls || mapping.drop_empty_arrays;
     if prunes && form != Form::Json && !(form == Form::Text && mapping.expand_json) {
         return Some((
@@ -215,7 +241,14 @@ mod tests {
         const PARTITION: &str = "additional = [{ column = \"c\", placement = \"partition\" }]";
         for (written, type_oid, expected) in [
             ("columns.headers = \"c\"", JSONB, None),
-            ("columns.headers = \"c\"", TEXT, Some(false)),
+            ("columns.headers = \"c\"", TEXT, None),
+            ("columns.headers = \"c->h\"", TEXT, None),
+            ("topic = \"{c->t}\"", INT4, Some(true)),
+            (
+                "columns.payload = \"c\"\ndecode_base64 = true",
+                BYTEA,
+                Some(true),
+            ),
             ("columns.headers = \"c\"", INT4, Some(true)),
             ("columns.occurred_at = \"c\"", TIMESTAMPTZ, None),
             ("columns.occurred_at = \"c\"", TIMESTAMP, Some(false)),

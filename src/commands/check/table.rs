@@ -21,7 +21,7 @@ use crate::{
     core::{
         pgoutput::Tuple,
         position::PgTime,
-        record::{column_types::Form, emitted::Messages, mapping::Mapping},
+        record::{column_types::Form, emitted::Messages, mapping::Mapping, path::Path},
     },
     error::Stop,
     postgres::{
@@ -343,7 +343,12 @@ impl One<'_> {
                 findings.warn(id, name, message, fix);
             }
             Order::None => {
-                let message = format!("table {name}: no column {column}, which order_by names");
+                let message = match Path::parse(column) {
+                    Some(_) => format!(
+                        "table {name}: order_by names {column}, but a value inside JSON cannot order the rows"
+                    ),
+                    None => format!("table {name}: no column {column}, which order_by names"),
+                };
                 findings.fail(id, name, message, fix);
             }
             Order::There | Order::Indexed => match within(reader.check_order(may_read)).await {

@@ -158,7 +158,7 @@ impl CloudEvents {
                     Form::Time if write_time(value, &mut self.text) => self.text.as_bytes(),
                     _ => value,
                 };
-                attributes.push(one.name(), value);
+                attributes.push(one.name_of(*field), value);
             }
         }
         Ok(())
@@ -172,7 +172,7 @@ fn write_time(text: &[u8], to: &mut String) -> bool {
 }
 
 /// The text of a role that an event cannot be without.
-fn needed<'a>(row: &OutboxRow<'a>, role: Role) -> Result<&'a [u8], Unmappable> {
+fn needed<'a>(row: &'a OutboxRow<'_>, role: Role) -> Result<&'a [u8], Unmappable> {
     let value = row.role(role)?.filter(|value| !value.is_empty());
     value.ok_or_else(|| {
         let column = row.shape.mapping.column(role).unwrap_or(role.name());

@@ -24,6 +24,8 @@ pub enum Form {
     Bytes,
     /// The type was dropped since the row was written, so its form is unknown.
     Gone,
+    /// A value inside a JSON column: each row tells its own form.
+    Path,
 }
 
 /// What the catalogue says of types. The stream names a domain, not what it is a domain over.
@@ -44,7 +46,7 @@ pub const INT2: u32 = 21;
 pub const INT4: u32 = 23;
 pub const TEXT: u32 = 25;
 const OID: u32 = 26;
-const JSON: u32 = 114;
+pub const JSON: u32 = 114;
 const FLOAT4: u32 = 700;
 const FLOAT8: u32 = 701;
 const DATE: u32 = 1082;

@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 use super::{
     GIANT,
     mapping::{Mapping, Role},
+    own_messages,
     relation::Shape,
     row::{OutboxRow, Unmappable},
     today::Today,
@@ -30,20 +31,25 @@ pub const COMMAND: &[u8] = b"walpost.command";
 const JSON_MARK: &str = "walpost.emit";
 const BYTES_MARK: &str = "walpost.emit_bytes";
 /// Of a message whose payload was not read.
-const CUT_MARK: &str = "walpost.cut_message";
+pub(super) const CUT_MARK: &str = "walpost.cut_message";
 /// The content of a message that is malformed.
 const CONTENT: &str = "walpost.message";
+
+pub(super) const TOO_LONG: &str = "its message is longer than delivery.in_flight_bytes and kafka.properties \"message.max.bytes\" allow, so its payload \
+    was not kept. If it is an event of yours, raise one of them and publish it once more; then ignore this one";
 
 /// The only version there is of the line before the payload.
 const VERSION: u32 = 1;
 
 /// Makes rows of messages, for one mapping.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Messages {
     json: Arc<Shape>,
     bytes: Arc<Shape>,
     /// The table's keys are uuids, which it writes in small letters: the same id must be the same key.
     has_uuids: bool,
+    /// They are the application's own, and not those of `walpost.emit`.
+    are_own: bool,
 }
 
 /// What stands before the payload.
@@ -86,7 +92,23 @@ impl Messages {
             json: Arc::new(shape(mapping, &names(mapping, JSON_MARK), JSONB)),
             bytes: Arc::new(shape(mapping, &names(mapping, BYTES_MARK), BYTES)),
             has_uuids: false,
+            are_own: false,
         }
+    }
+
+    /// For the prefixes that the mapping lists.
+    pub fn own(mapping: &Arc<Mapping>) -> Self {
+        let shape = Arc::new(own_messages::shape(mapping));
+        Messages {
+            json: shape.clone(),
+            bytes: shape,
+            has_uuids: false,
+            are_own: true,
+        }
+    }
+
+    pub fn mapping(&self) -> &Mapping {
+        &self.json.mapping
     }
 
     /// The table as it is today.
@@ -107,6 +129,9 @@ impl Messages {
     /// The row that the message stands for: its shape and its tuple. Of one that is malformed, or that
     /// was not read whole, as it has `length` bytes, a row that cannot be mapped and says why.
     pub fn row(&self, content: &[u8], length: usize) -> (Arc<Shape>, Box<[u8]>) {
+        if self.are_own {
+            return own_messages::row(&self.json, content, length);
+        }
         let row = match content.len() < length {
             true => self.cut(content, length),
             false => self.well_formed(content),
@@ -124,6 +149,7 @@ impl Messages {
     /// The same, but the tuple of a giant message is written around its payload, in the message's buffer.
     pub fn row_in_place(&self, content: Bytes, length: usize) -> (Arc<Shape>, Box<[u8]>) {
         if content.len() > GIANT
+            && !self.are_own
             && content.len() == length
             && let Ok((shape, line, payload)) = self.checked(&content)
             && let mut rest = self.tuple(shape, &line, b"", 0)
@@ -265,10 +291,8 @@ pub fn stored(mapping: &Arc<Mapping>, columns: &[(String, u32)]) -> Option<Shape
 
 /// Of a message whose payload was not read.
 fn cut_shape(mapping: &Arc<Mapping>, names: &[String]) -> Shape {
-    let text = "its message is longer than delivery.in_flight_bytes and kafka.properties \"message.max.bytes\" allow, so its payload was not \
-                kept. If it is an event of yours, raise one of them and publish it once more; then ignore this one";
     let mut shape = shape(mapping, names, JSONB);
-    shape.fault = Some(Unmappable::new("message_too_long", text));
+    shape.fault = Some(Unmappable::new("message_too_long", TOO_LONG));
     shape
 }
 
@@ -307,11 +331,11 @@ fn shape(mapping: &Arc<Mapping>, names: &[String], payload: u32) -> Shape {
 }
 
 /// A tuple as pgoutput writes one.
-struct Tuple(Vec<u8>);
+pub(super) struct Tuple(Vec<u8>);
 
 impl Tuple {
     /// Of a message of this length: its values are no longer than that.
-    fn new(columns: usize, length: usize) -> Self {
+    pub(super) fn new(columns: usize, length: usize) -> Self {
         let mut tuple = Vec::with_capacity(2 + 5 * columns + length);
         tuple.extend((columns as u16).to_be_bytes());
         Tuple(tuple)
@@ -322,7 +346,7 @@ impl Tuple {
         self
     }
 
-    fn text(mut self, text: &[u8]) -> Self {
+    pub(super) fn text(mut self, text: &[u8]) -> Self {
         self.0.push(b't');
         // A message of more than 4 GiB does not exist.
         self.0.extend((text.len() as u32).to_be_bytes());
@@ -344,7 +368,7 @@ impl Tuple {
         }
     }
 
-    fn done(self) -> Box<[u8]> {
+    pub(super) fn done(self) -> Box<[u8]> {
         self.0.into()
     }
 }

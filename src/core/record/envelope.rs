@@ -37,7 +37,7 @@ pub fn write(
         let (value, to) = (row.role(role)?, envelope.key(role.name()));
         match (role, value) {
             (Role::AggregateVersion | Role::SchemaVersion, value) => {
-                json::value(to, value, field.form, role.name())?;
+                json::value(to, value, row.form(field), role.name())?;
             }
             // Names and ids are texts, also those that are numbers in the table.
             (_, Some(value)) => json::string(to, value, role.name())?,
@@ -62,7 +62,8 @@ pub fn write(
             && one.placement == Placement::Envelope
         {
             let value = row.column(field.index)?;
-            json::value(envelope.key(one.name()), value, field.form, &one.column)?;
+            let to = envelope.key(one.name_of(*field));
+            json::value(to, value, row.form(*field), &one.column)?;
         }
     }
     if let Some(payload) = payload {

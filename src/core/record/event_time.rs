@@ -70,12 +70,11 @@ fn event_time(
         return Ok(None);
     };
     let text = std::str::from_utf8(text).unwrap_or_default();
+    let from_millis = || Timestamp::from_millisecond(text.parse().ok()?).ok();
     match field.map(|field| field.form) {
         Some(Form::Time | Form::LocalTime) => Ok(parse(text)),
-        Some(Form::Integer) => {
-            let millis = text.parse().ok();
-            Ok(millis.and_then(|ms| Timestamp::from_millisecond(ms).ok()))
-        }
+        Some(Form::Integer) => Ok(from_millis()),
+        Some(Form::Path) if text.parse::<i64>().is_ok() => Ok(from_millis()),
         // A text may be a time.
         _ => parse(text).map(Some).ok_or_else(|| {
             let text = format!(
@@ -134,7 +133,7 @@ const NEAR: u64 = 20 * 365 * 86_400_000;
 
 /// The unit in which the row's time is counted, where that seems to be another one than milliseconds, and the column.
 pub fn other_unit<'a>(row: &OutboxRow<'a>, now: PgTime) -> Option<(&'static str, &'a str)> {
-    let field = time_field(row).filter(|field| field.form == Form::Integer)?;
+    let field = time_field(row).filter(|field| matches!(field.form, Form::Integer | Form::Path))?;
     let text = std::str::from_utf8(row.column(field.index).ok()??).ok()?;
     let number: i64 = text.parse().ok()?;
     let is_near = |ms: i64| ms.abs_diff(now.unix_millis()) < NEAR;
@@ -144,9 +143,9 @@ pub fn other_unit<'a>(row: &OutboxRow<'a>, now: PgTime) -> Option<(&'static str,
         ("nanoseconds", number / 1_000_000),
     ];
     let unit = units.iter().find(|(_, ms)| is_near(*ms));
-    let column = row.shape.columns.get(field.index)?;
+    let column = row.shape.name(field.index)?;
     unit.filter(|_| !is_near(number))
-        .map(|(unit, _)| (*unit, &**column))
+        .map(|(unit, _)| (*unit, column))
 }
 
 /// The record's timestamp in milliseconds: the row's time, or that of its commit where there is none

@@ -6,7 +6,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    GIANT, json,
+    GIANT, REWORKED, json,
     json_expansion::Pruner,
     mapper::Mapper,
     payload::{Content, Payload, content_of, decode_digits, is_blank, is_hex, not_hex},
@@ -61,10 +61,16 @@ impl Conversion {
     ) -> Option<Conversion> {
         let (mut rest, mut payload, mut end) = (Vec::new(), 0..0, 0);
         for (index, value) in Tuple::from_bytes(tuple).values().enumerate() {
-            let is_payload = shape
-                .role(Role::Payload)
-                .is_some_and(|field| field.index == index);
-            let most = if is_payload { most } else { GIANT };
+            let is_reworked = shape.reworks(index);
+            let is_payload = !is_reworked
+                && shape
+                    .role(Role::Payload)
+                    .is_some_and(|field| field.index == index);
+            let most = match is_reworked {
+                true => REWORKED,
+                false if is_payload => most,
+                false => GIANT,
+            };
             if let Value::Text(text) = value
                 && text.len() > most
             {

@@ -108,14 +108,18 @@ impl Headers {
             .deserialize_map(Entries(self, is_built_in))
             .and_then(|n| parser.end().map(|()| n));
         // The parser's message may quote the value; its place in the text says enough.
-        spread.map_err(|error| {
+        spread.or_else(|error| {
+            // What libraries write for an event without headers.
+            if matches!(json.trim_ascii(), b"" | b"null") {
+                return Ok(0);
+            }
             let object = json.trim_ascii_start().first() == Some(&b'{');
             let text = if object {
                 format!("headers is not valid JSON at byte {}", error.column())
             } else {
                 "headers is not a JSON object".to_owned()
             };
-            Unmappable::new("headers_not_an_object", text)
+            Err(Unmappable::new("headers_not_an_object", text))
         })
     }
 }
@@ -286,16 +290,15 @@ mod tests {
     }
 
     #[test]
+    fn a_blank_text_or_null_has_no_entries() {
+        for json in ["", " \n", "null"] {
+            assert_eq!(spread(json), Ok((Vec::new(), 0)));
+        }
+    }
+
+    #[test]
     fn what_is_no_object_is_told_without_showing_it() {
-        for bad in [
-            "[1, 2]",
-            "null",
-            "\"secret\"",
-            "7",
-            "",
-            "{\"secret\": ",
-            "{\"a\": 1} x",
-        ] {
+        for bad in ["[1, 2]", "\"secret\"", "7", "{\"secret\": ", "{\"a\": 1} x"] {
             let error = spread(bad).unwrap_err();
             assert_eq!(error.code, "headers_not_an_object");
             assert!(!error.text.contains("secret"), "{error}");

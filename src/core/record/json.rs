@@ -69,7 +69,9 @@ pub fn value(
                 None => string(to, value, name)?,
             }
         }
-        Form::Text | Form::Number | Form::Time | Form::LocalTime => string(to, value, name)?,
+        Form::Text | Form::Number | Form::Time | Form::LocalTime | Form::Path => {
+            string(to, value, name)?
+        }
     }
     Ok(())
 }

@@ -102,7 +102,7 @@ impl Pruner {
 }
 
 /// How long the string, number or word at the front is.
-fn scalar(text: &[u8]) -> usize {
+pub(super) fn scalar(text: &[u8]) -> usize {
     if text[0] != b'"' {
         let end = |b: &u8| matches!(b, b',' | b'}' | b']' | b' ' | b'\t' | b'\n' | b'\r');
         return text.iter().position(end).unwrap_or(text.len());

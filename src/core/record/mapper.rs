@@ -8,12 +8,13 @@ use jiff::Timestamp;
 use super::{
     GIANT,
     cloudevents::CloudEvents,
+    connect::{self, Converter},
     envelope,
     giant::Converted,
     headers::Headers,
-    mapping::{Mapping, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY},
+    mapping::{ColumnText, Encoding, Mapping, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY},
     payload::{Content, Payload, bytes, payload},
-    relation::{Role, Slot},
+    relation::{Field, Role, Slot},
     row::{Origin, OutboxRow, Reread, Unmappable},
     tracing_context,
 };
@@ -59,7 +60,10 @@ impl Record<'_> {
         let own = Timestamp::from_millisecond(self.timestamp).unwrap_or_default();
         // Writing to a Vec does not fail.
         let write = |to: &mut Vec<u8>| drop(write!(to, "{own}"));
-        self.headers.insert_built_in(OCCURRED_AT, write);
+        // With preset `debezium` a column may have given that header.
+        if self.headers.get(OCCURRED_AT).is_none() {
+            self.headers.insert_built_in(OCCURRED_AT, write);
+        }
         self.timestamp = now.as_millisecond();
     }
 }
@@ -77,6 +81,7 @@ pub struct Mapper {
     value: Vec<u8>,
     pruner: Pruner,
     cloudevents: CloudEvents,
+    converter: Converter,
     dropped_headers: u64,
 }
 
@@ -156,7 +161,7 @@ impl Mapper {
             self.headers.insert_built_in("walpost_time", unknown);
         }
         let timestamp = millis(timestamp, committed_at);
-        let key = key(row, &mut self.key)?;
+        let key = key(row, &mut self.key, &mut self.converter)?;
         let payload = payload(&mut self.payload, &mut self.pruner)?;
         let headers = &mut self.headers;
         let happened_at = || {
@@ -167,7 +172,16 @@ impl Mapper {
         // A NULL payload is a tombstone; a table without payloads has events all the same.
         let has_value = payload.is_some() || mapping.column(Role::Payload).is_none();
         let payload = match (mapping.format, payload) {
-            (Format::Raw, payload) => payload.map(|payload| payload.bytes),
+            (Format::Raw, payload) if mapping.value_encoding == Encoding::Text => {
+                payload.map(|payload| payload.bytes)
+            }
+            // Otherwise Connect writes JSON's null, which deletes nothing.
+            (Format::Raw | Format::DebeziumEnvelope, None) if mapping.tombstone_on_empty => None,
+            (Format::Raw | Format::DebeziumEnvelope, payload) => {
+                self.converter
+                    .value(row, payload.as_ref(), &mut self.value)?;
+                Some(&self.value[..])
+            }
             (Format::Envelope, _) if !has_value => None,
             (Format::Envelope, payload) => {
                 let (payload, value) = (payload.as_ref(), &mut self.value);
@@ -220,6 +234,7 @@ impl Mapper {
     pub fn shrink(&mut self) {
         for buffer in [&mut self.key, &mut self.payload, &mut self.value] {
             if buffer.capacity() > GIANT {
+                self.converter.shrink();
                 *buffer = Vec::new();
             }
         }
@@ -227,7 +242,7 @@ impl Mapper {
 
     /// The row's key, also of one that no record can be made of.
     pub fn key<'a>(&'a mut self, row: &OutboxRow<'a>) -> Result<Option<&'a [u8]>, Unmappable> {
-        key(row, &mut self.key)
+        key(row, &mut self.key, &mut self.converter)
     }
 
     /// The name of the row's topic. Also of a row that no record can be made of, if it has the topic's
@@ -247,11 +262,15 @@ impl Mapper {
         let (shape, mapping) = (row.shape, &row.shape.mapping);
         let headers = &mut self.headers;
         let nulls = mapping.sends_null_headers();
+        let is_connect = mapping.column_text == ColumnText::Connect;
         headers.clear();
         for (role, name) in mapping.headers() {
-            let value = row.role(*role)?;
-            if value.is_some() || (nulls && shape.role(*role).is_some()) {
-                headers.push_entry(name, value);
+            if let Some(field) = shape.role(*role) {
+                match row.column(field.index)? {
+                    Some(value) if is_connect => connect::header(row, field, name, value, headers),
+                    None if !nulls => {}
+                    value => headers.push_entry(name, value),
+                }
             }
         }
         if mapping.includes_position() && matches!(origin, Origin::Stream | Origin::DeadLetter) {
@@ -269,10 +288,14 @@ impl Mapper {
         }
         headers.end_built_in();
         for (one, field) in mapping.additional.iter().zip(&shape.additional) {
-            if one.placement == Placement::Header && field.is_some() {
-                let value = row.field(*field)?;
-                if value.is_some() || nulls {
-                    headers.push_entry(one.name(), value);
+            if let Some(field) = *field
+                && one.placement == Placement::Header
+            {
+                let name = one.name_of(field);
+                match row.column(field.index)? {
+                    Some(value) if is_connect => connect::header(row, field, name, value, headers),
+                    None if !nulls => {}
+                    value => headers.push_entry(name, value),
                 }
             }
         }
@@ -368,14 +391,48 @@ impl Mapper {
     }
 }
 
-fn key<'a>(row: &OutboxRow<'a>, buffer: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, Unmappable> {
+fn key<'a>(
+    row: &OutboxRow<'a>,
+    buffer: &'a mut Vec<u8>,
+    converter: &mut Converter,
+) -> Result<Option<&'a [u8]>, Unmappable> {
     let Some(field) = row.shape.key else {
         return Ok(None);
     };
-    match row.column(field.index)? {
+    if row.shape.reworks_key {
+        return reworked_key(row, field, buffer, converter);
+    }
+    match row.stored(field.index)? {
         Some(text) if bytes(text, field, "key", buffer)? => Ok(Some(buffer)),
         text => Ok(text),
     }
+}
+
+/// The key of a path, or in one of Connect's forms.
+#[cold]
+fn reworked_key<'a>(
+    row: &OutboxRow<'_>,
+    field: Field,
+    buffer: &'a mut Vec<u8>,
+    converter: &mut Converter,
+) -> Result<Option<&'a [u8]>, Unmappable> {
+    let mapping = &row.shape.mapping;
+    buffer.clear();
+    if mapping.key_encoding != Encoding::Text {
+        converter.key(row, field, buffer)?;
+        return Ok(Some(buffer));
+    }
+    let Some(text) = row.column(field.index)? else {
+        return Ok(None);
+    };
+    if !bytes(text, field, "key", buffer)? {
+        buffer.clear();
+        match mapping.column_text {
+            ColumnText::Postgres => buffer.extend(text),
+            ColumnText::Connect => connect::text(row, field, text, buffer),
+        }
+    }
+    Ok(Some(buffer))
 }
 
 /// The number that a column gives; whether the topic has such a partition, the producer says.

@@ -2,7 +2,9 @@
 
 use serde::Deserialize;
 
-use crate::core::record::{routing::Route, topic_template::Template};
+use crate::core::record::{
+    column_types::Form, path::column_of, relation::Field, routing::Route, topic_template::Template,
+};
 use crate::table_name::TableName;
 
 /// What a column is for.
@@ -92,6 +94,30 @@ pub enum Format {
     Cloudevents,
     /// CloudEvents 1.0, structured content mode: one JSON object.
     CloudeventsStructured,
+    /// What Debezium's outbox event router makes of columns with placement `envelope`.
+    DebeziumEnvelope,
+}
+
+/// How a key or value is written: as one of Kafka Connect's converters would.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Encoding {
+    /// The column's text, or the bytes of a bytea.
+    #[default]
+    Text,
+    /// `JsonConverter` with `schemas.enable=false`.
+    Json,
+    /// `JsonConverter` as it is by default.
+    JsonWithSchema,
+}
+
+/// Whose text of a value a header or key has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ColumnText {
+    #[default]
+    Postgres,
+    Connect,
 }
 
 /// A column that has no role of its own.
@@ -108,15 +134,26 @@ pub struct Additional {
     pub alias: String,
     #[serde(default)]
     pub missing: Missing,
+    /// If `column` is a path.
+    #[serde(skip)]
+    pub last_step: Option<String>,
 }
 
 impl Additional {
     /// Its name in the record.
     pub fn name(&self) -> &str {
         if self.alias.is_empty() {
-            &self.column
+            self.last_step.as_ref().unwrap_or(&self.column)
         } else {
             &self.alias
+        }
+    }
+
+    /// The same where the table is known: a column's own name may look like a path.
+    pub fn name_of(&self, field: Field) -> &str {
+        match self.alias.is_empty() && field.form != Form::Path {
+            true => &self.column,
+            false => self.name(),
         }
     }
 }
@@ -169,11 +206,19 @@ pub struct Mapping {
     pub timestamp: Option<String>,
     pub tracing: Option<String>,
     pub format: Format,
+    pub key_encoding: Encoding,
+    pub value_encoding: Encoding,
+    /// The name of the value's schema, instead of its type's.
+    pub schema_name: Option<Template>,
+    pub column_text: ColumnText,
+    pub decode_base64: bool,
     pub on_poison: OnPoison,
     /// The column that orders reads of the table itself; empty: none.
     pub order_by: String,
     /// Messages of prefix `walpost` are mapped like the table's rows.
     pub messages: bool,
+    /// So are the application's own messages with these prefixes.
+    pub message_prefixes: Vec<String>,
     pub tombstone_on_empty: bool,
     pub expand_json: bool,
     /// Fields of a JSON payload that are left out.
@@ -198,12 +243,23 @@ impl Mapping {
         )
     }
 
+    /// Some events have no row.
+    pub fn takes_messages(&self) -> bool {
+        self.messages || !self.message_prefixes.is_empty()
+    }
+
+    /// Records depend on the types that Kafka Connect gives the columns.
+    pub fn has_connect_types(&self) -> bool {
+        [self.key_encoding, self.value_encoding] != [Encoding::Text; 2]
+            || self.column_text == ColumnText::Connect
+    }
+
     /// The column that has this role.
     pub fn column(&self, role: Role) -> Option<&str> {
         self.roles[role as usize].as_deref()
     }
 
-    /// Every column that must exist, some perhaps twice.
+    /// Every column or path that must exist, some perhaps twice.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         let additional = self.additional.iter();
         let source = self.is_cloudevents().then(|| self.source.columns());
@@ -216,11 +272,18 @@ impl Mapping {
             .chain(self.timestamp.as_deref())
             .chain(self.tracing.as_deref())
             .chain(source.into_iter().flatten())
+            .chain(self.schema_name.iter().flat_map(Template::columns))
             .chain(
                 additional
                     .filter(|a| a.missing == Missing::Error)
                     .map(|a| a.column.as_str()),
             )
+    }
+
+    /// The columns behind those that a table lacks.
+    pub fn lacking(&self, exists: impl Fn(&str) -> bool + Copy) -> impl Iterator<Item = &str> {
+        let columns = self.columns().map(move |name| column_of(name, exists));
+        columns.filter(move |column| !exists(column))
     }
 
     /// Every column that becomes something: those, and others that a table may lack.

@@ -1,7 +1,13 @@
 //! A row's payload: its bytes, and what they are.
 
+use base64::{
+    Engine as _, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
+
 use super::{
     json,
+    mapping::Encoding,
     relation::{Field, Mapping, Role},
     row::{OutboxRow, Unmappable},
 };
@@ -16,8 +22,11 @@ pub enum Content {
 }
 
 impl Content {
+    /// Connect's encodings leave the same fields out by rules of their own.
     pub fn is_pruned(self, mapping: &Mapping) -> bool {
-        self == Content::Json && (mapping.drop_nulls || mapping.drop_empty_arrays)
+        self == Content::Json
+            && (mapping.drop_nulls || mapping.drop_empty_arrays)
+            && mapping.value_encoding == Encoding::Text
     }
 }
 
@@ -62,7 +71,10 @@ pub fn payload<'a>(
     let Some(field) = row.shape.role(Role::Payload) else {
         return Ok(None);
     };
-    let Some(text) = row.payload()? else {
+    if row.shape.reworks_payload {
+        return reworked(row, field, buffer, pruner);
+    }
+    let Some(text) = row.stored_of_any_length(field.index)? else {
         return Ok(None);
     };
     let is_decoded = bytes(text, field, "payload", buffer)?;
@@ -84,6 +96,71 @@ pub fn payload<'a>(
         false => text,
     };
     Ok(Some(Payload { bytes, content }))
+}
+
+/// The same for a path, base64 or one of Connect's encodings: always in `buffer`.
+#[cold]
+fn reworked<'a>(
+    row: &OutboxRow<'_>,
+    field: Field,
+    buffer: &'a mut Vec<u8>,
+    pruner: &mut Pruner,
+) -> Result<Option<Payload<'a>>, Unmappable> {
+    let mapping = &row.shape.mapping;
+    let Some(text) = row.reworked(field.index)? else {
+        return Ok(None);
+    };
+    let content = if mapping.decode_base64 {
+        decode_base64(text, field.form, buffer).ok_or_else(|| {
+            Unmappable::new(
+                "base64_invalid",
+                "the payload is not base64, though decode_base64 is set",
+            )
+        })?;
+        Content::Bytes
+    } else if bytes(text, field, "payload", buffer)? {
+        Content::Bytes
+    } else {
+        let content = match (field.form, row.form(field)) {
+            (Form::Path, Form::Integer | Form::Number) => Content::Json,
+            (_, form) => content_of(text, form, mapping),
+        };
+        buffer.clear();
+        match content.is_pruned(mapping) {
+            true => pruner.prune(text, mapping.drop_nulls, mapping.drop_empty_arrays, buffer),
+            false => buffer.extend(text),
+        }
+        content
+    };
+    let is_tombstone = mapping.tombstone_on_empty && is_blank(buffer, content);
+    let bytes = &buffer[..];
+    Ok((!is_tombstone).then_some(Payload { bytes, content }))
+}
+
+/// With or without padding and line breaks, which PostgreSQL's `encode` writes, and in either alphabet.
+fn decode_base64(text: &[u8], form: Form, to: &mut Vec<u8>) -> Option<()> {
+    const CONFIG: GeneralPurposeConfig =
+        GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
+    static ENGINE: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, CONFIG);
+    let text = match text {
+        [b'"', string @ .., b'"'] if form == Form::Json => string,
+        text => text,
+    };
+    let (mut part, mut length) = ([0; 1024], 0);
+    to.clear();
+    for byte in text.iter().filter(|byte| !byte.is_ascii_whitespace()) {
+        if length == part.len() {
+            ENGINE.decode_vec(&part[..length], to).ok()?;
+            length = 0;
+        }
+        part[length] = match byte {
+            b'-' => b'+',
+            b'_' => b'/',
+            byte => *byte,
+        };
+        length += 1;
+    }
+    ENGINE.decode_vec(&part[..length], to).ok()
 }
 
 /// Of a payload that is not in hexadecimal.

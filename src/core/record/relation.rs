@@ -6,15 +6,19 @@ use std::{
     sync::Arc,
 };
 
-use super::mapping::OnPoison;
+use super::mapping::{ColumnText, Encoding, OnPoison};
 pub use super::mapping::{Mapping, Role};
 use super::{
+    connect::column::{self as connect, Declared},
+    inner::Paths,
+    own_messages,
+    path::{Path, column_of},
     row::Unmappable,
     today::{Added, Today},
 };
 pub use crate::core::record::column_types::{Form, Types};
 use crate::core::record::{
-    column_types::TEXT,
+    column_types::{BYTEA, TEXT},
     emitted::{self, Messages},
     topic_template::{Part, Template},
 };
@@ -23,7 +27,7 @@ use crate::core::{
     position::Lsn,
 };
 
-/// A column's place in the tuple.
+/// A column's place in the tuple. Behind those come the columns that were added since, and then the paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
     pub index: usize,
@@ -46,6 +50,7 @@ pub struct Shape {
     roles: [Option<Field>; Role::ALL.len()],
     pub topic: Vec<Slot>,
     pub source: Vec<Slot>,
+    pub schema_name: Vec<Slot>,
     pub key: Option<Field>,
     pub timestamp: Option<Field>,
     pub tracing: Option<Field>,
@@ -54,6 +59,12 @@ pub struct Shape {
     pub additional: Vec<Option<Field>>,
     /// Values of columns that the table got since. Their fields follow those of the tuple.
     pub added: Vec<Option<Vec<u8>>>,
+    pub(super) paths: Paths,
+    /// Connect's type of each field, by its index; none unless the mapping needs them.
+    pub(super) connect: Vec<connect::Column>,
+    /// The key is not simply a column's text or bytes.
+    pub(super) reworks_key: bool,
+    pub(super) reworks_payload: bool,
     /// Rows have a key or a topic, but under a name that is no longer known.
     pub hides_place: bool,
     /// Why rows of this version of the table cannot be mapped: a mapped column that it doesn't have.
@@ -62,24 +73,50 @@ pub struct Shape {
 
 impl Shape {
     pub fn new(relation: &Relation, mapping: &Arc<Mapping>, types: &Types) -> Self {
-        Shape::with(relation, Vec::new(), mapping, types)
+        Shape::declared(relation, &[], mapping, types)
+    }
+
+    /// With what Connect's types depend on beside the columns' own.
+    pub fn declared(
+        relation: &Relation,
+        declared: &[Declared],
+        mapping: &Arc<Mapping>,
+        types: &Types,
+    ) -> Self {
+        Shape::with(relation, Vec::new(), declared, mapping, types)
     }
 
     /// `added`: columns that the table got since.
-    fn with(relation: &Relation, added: Vec<Added>, mapping: &Arc<Mapping>, types: &Types) -> Self {
+    fn with(
+        relation: &Relation,
+        added: Vec<Added>,
+        declared: &[Declared],
+        mapping: &Arc<Mapping>,
+        types: &Types,
+    ) -> Self {
         let columns = || {
             let then = relation.columns.iter();
             let then = then.map(|column| (&*column.name, column.type_oid));
             let added = added.iter().map(|column| (&*column.name, column.type_oid));
             then.chain(added).enumerate()
         };
-        let field = |name: &str| {
+        let column = |name: &str| {
             let (index, (_, type_oid)) = columns().find(|(_, (column, _))| *column == name)?;
             Some(Field {
                 index,
                 form: types.form(type_oid),
             })
         };
+        let paths = paths(mapping, column);
+        let field = |name: &str| {
+            column(name).or_else(|| {
+                Some(Field {
+                    index: columns().count() + paths.number(name)?,
+                    form: Form::Path,
+                })
+            })
+        };
+        let is_path = |name: Option<&str>| name.is_some_and(|name| paths.number(name).is_some());
         // A record without a key has no order, and one without a payload deletes what its key has.
         let needed = [mapping.key.as_deref(), mapping.column(Role::Payload)];
         let lacks = |name: &str| {
@@ -96,21 +133,52 @@ impl Shape {
             };
             template.parts().iter().filter_map(slot).collect()
         };
+        let mut connect = Vec::new();
+        if mapping.has_connect_types() {
+            let columns = columns().map(|(_, column)| column);
+            let inner = paths.names.iter().map(|name| (name.as_str(), TEXT));
+            connect.extend(columns.chain(inner).map(|(name, type_oid)| {
+                let is_decoded =
+                    mapping.decode_base64 && mapping.column(Role::Payload) == Some(name);
+                let type_oid = if is_decoded {
+                    BYTEA
+                } else {
+                    types.base(type_oid)
+                };
+                let declared = declared.iter().find(|declared| declared.name == name);
+                let path = Path::parse(name).filter(|_| is_path(Some(name)));
+                connect::Column::new(
+                    path.map_or(name, |path| path.last_step()),
+                    type_oid,
+                    declared,
+                )
+            }));
+        }
         let additional = mapping.additional.iter();
         Shape {
             columns: relation.columns.iter().map(|c| c.name.clone()).collect(),
             roles: Role::ALL.map(|role| field(mapping.column(role)?)),
             topic: slots(&mapping.route.template),
             source: slots(&mapping.source),
+            schema_name: mapping.schema_name.as_ref().map_or(Vec::new(), slots),
             key: named(&mapping.key),
             timestamp: named(&mapping.timestamp),
             tracing: named(&mapping.tracing),
-            order_by: field(&mapping.order_by),
+            order_by: column(&mapping.order_by),
             additional: additional.map(|one| field(&one.column)).collect(),
-            fault: mapping.columns().find(|name| lacks(name)).map(|column| {
+            fault: mapping.columns().find(|name| lacks(name)).map(|name| {
+                let column = column_of(name, |name| column(name).is_some());
                 let text = format!("its table had no column {column} when it was written");
                 Unmappable::new("column_missing", text)
             }),
+            reworks_key: is_path(mapping.key.as_deref())
+                || mapping.key_encoding != Encoding::Text
+                || mapping.column_text == ColumnText::Connect,
+            reworks_payload: is_path(mapping.column(Role::Payload))
+                || mapping.value_encoding != Encoding::Text
+                || mapping.decode_base64,
+            connect,
+            paths,
             mapping: mapping.clone(),
             hides_place: false,
             added: added.into_iter().map(|column| column.value).collect(),
@@ -151,6 +219,42 @@ impl Shape {
         self.added.get(added).map(Option::as_deref)
     }
 
+    /// The number of the path that has this index.
+    pub(super) fn path_at(&self, index: usize) -> Option<usize> {
+        index.checked_sub(self.columns.len() + self.added.len())
+    }
+
+    /// Of a column or path; `None`: the column was added since.
+    pub fn name(&self, index: usize) -> Option<&str> {
+        let name = match self.path_at(index) {
+            Some(number) => self.paths.names.get(number),
+            None => self.columns.get(index),
+        };
+        name.map(String::as_str)
+    }
+
+    /// For messages.
+    pub(super) fn describe(&self, index: usize) -> String {
+        match self.name(index) {
+            Some(own_messages::CONTENT) => "its message".into(),
+            Some(name) => format!("column {name}"),
+            None => "an added column".into(),
+        }
+    }
+
+    /// The columns that paths lead into.
+    pub fn json_columns(&self) -> impl Iterator<Item = Field> {
+        self.paths.columns()
+    }
+
+    /// The column is parsed, decoded or encoded as a part of its row, however long it is.
+    pub(super) fn reworks(&self, index: usize) -> bool {
+        let payload = self.role(Role::Payload).filter(|_| self.reworks_payload);
+        self.json_columns()
+            .chain(payload)
+            .any(|field| field.index == index)
+    }
+
     pub fn role(&self, role: Role) -> Option<Field> {
         self.roles[role as usize]
     }
@@ -159,7 +263,8 @@ impl Shape {
     fn typed(&self) -> impl Iterator<Item = Field> {
         let roles = [Role::Payload, Role::OccurredAt].map(|role| self.role(role));
         let more = roles.into_iter().chain([self.key, self.timestamp]);
-        more.chain(self.additional.iter().copied()).flatten()
+        let more = more.chain(self.additional.iter().copied()).flatten();
+        more.chain(self.json_columns())
     }
 
     #[cfg(test)]
@@ -173,6 +278,28 @@ impl Shape {
         let mapping = super::tests::mapping("table = \"outbox\"");
         Arc::new(Shape::new(&relation, &mapping, &Types::default()))
     }
+}
+
+/// The names of the mapping that are no column, but lead into one.
+fn paths(mapping: &Mapping, column: impl Fn(&str) -> Option<Field>) -> Paths {
+    let message = column(own_messages::CONTENT);
+    let mut paths = Paths::default();
+    paths.needs_object = message.is_some();
+    for name in mapping.all_columns().filter(|name| column(name).is_none()) {
+        match (message, Path::parse(name)) {
+            (Some(message), None) => paths.add(name, message, &[name]),
+            (Some(message), Some(path)) => {
+                paths.add(name, message, &[&[path.column], &path.steps[..]].concat());
+            }
+            (None, Some(path)) => {
+                if let Some(field) = column(path.column) {
+                    paths.add(name, field, &path.steps);
+                }
+            }
+            (None, None) => {}
+        }
+    }
+    paths
 }
 
 fn is_null(added: &[Added], name: &str) -> bool {
@@ -203,6 +330,8 @@ pub struct Relations {
     ours: Vec<Ours>,
     /// Of the mapping that takes messages, if one does.
     messages: Option<Messages>,
+    /// Of the mappings that list prefixes of the application's own messages.
+    own_messages: Vec<Messages>,
     types: Types,
     /// Types that the catalogue didn't have when it was read, and was read again for.
     looked_for: HashSet<u32>,
@@ -215,9 +344,14 @@ impl Relations {
     pub fn new(mappings: Vec<Arc<Mapping>>) -> Self {
         let messages = mappings.iter().find(|mapping| mapping.messages);
         let messages = messages.map(Messages::new);
+        let listing = mappings
+            .iter()
+            .filter(|mapping| !mapping.message_prefixes.is_empty());
+        let own_messages = listing.map(Messages::own).collect();
         let ours = mappings.into_iter();
         Relations {
             messages,
+            own_messages,
             ours: ours
                 .map(|mapping| Ours {
                     mapping,
@@ -263,7 +397,8 @@ impl Relations {
                 if today.oid == relation.id && commit <= today.as_of {
                     added = today.complete(&mut complete);
                 }
-                let mut shape = Shape::with(&complete, added, mapping, &self.types);
+                let mut shape =
+                    Shape::with(&complete, added, &today.declared, mapping, &self.types);
                 shape.hides_place = shape.lacks_place();
                 for field in shape.typed() {
                     if field.form == Form::Gone
@@ -321,6 +456,7 @@ impl Relations {
         Some(Arc::new(Shape::with(
             &relation,
             added,
+            &today.declared,
             mapping,
             &self.types,
         )))
@@ -348,6 +484,15 @@ impl Relations {
         self.messages.as_ref()
     }
 
+    /// What makes rows of transactional messages with this prefix; `None`: nothing does.
+    pub fn messages_of(&self, prefix: &[u8]) -> Option<&Messages> {
+        if prefix == emitted::PREFIX {
+            return self.messages();
+        }
+        let mut own = self.own_messages.iter();
+        own.find(|messages| messages.mapping().lists_prefix(prefix))
+    }
+
     /// `None`: a row of a table that was never described.
     pub fn table(&self, relation: u32) -> Option<&Table> {
         self.known.get(&relation)
@@ -357,7 +502,7 @@ impl Relations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::{column_types::BYTEA, tests::mapping};
+    use crate::core::record::tests::mapping;
 
     #[test]
     fn the_catalogue_is_read_again_once_for_each_type_it_lacked() {

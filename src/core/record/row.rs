@@ -1,9 +1,12 @@
 //! A row of the outbox table: its tuple, by the shape that it was written in. Nothing is parsed
 //! that isn't mapped.
 
+use std::cell::OnceCell;
+
 use super::{
-    GIANT,
-    relation::{Field, Role, Shape},
+    GIANT, REWORKED,
+    inner::Found,
+    relation::{Field, Form, Role, Shape},
 };
 use crate::core::pgoutput::{Place, Tuple, Value};
 
@@ -75,6 +78,8 @@ pub struct OutboxRow<'a> {
     near: [Place; NEAR],
     /// The number of entries of `near` that are valid.
     found: usize,
+    /// The values inside its JSON columns, once one was asked for.
+    inner: OnceCell<Found>,
 }
 
 impl<'a> OutboxRow<'a> {
@@ -85,39 +90,74 @@ impl<'a> OutboxRow<'a> {
             return Err(Unmappable::new("row_shape", text));
         }
         let mut near = [Place::default(); NEAR];
-        let found = tuple.find_texts(&mut near);
+        let found = tuple.find_texts(&mut near).min(expected);
         Ok(OutboxRow {
             shape,
             tuple,
             near,
             found,
+            inner: OnceCell::new(),
         })
     }
 
     /// The column with this role; `None` too where no column has it.
     #[inline]
-    pub fn role(&self, role: Role) -> Result<Option<&'a [u8]>, Unmappable> {
+    pub fn role(&self, role: Role) -> Result<Option<&[u8]>, Unmappable> {
         self.field(self.shape.role(role))
     }
 
     #[inline]
-    pub fn field(&self, field: Option<Field>) -> Result<Option<&'a [u8]>, Unmappable> {
+    pub fn field(&self, field: Option<Field>) -> Result<Option<&[u8]>, Unmappable> {
         match field {
             Some(field) => self.column(field.index),
             None => Ok(None),
         }
     }
 
-    /// The only value that may be giant.
-    pub fn payload(&self) -> Result<Option<&'a [u8]>, Unmappable> {
-        let field = self.shape.role(Role::Payload);
-        field.map_or(Ok(None), |field| self.of_any_length(field.index))
+    /// Any column or path, by its index. A giant value is refused: keys, headers and names are copied freely.
+    #[inline]
+    pub fn column(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
+        self.short(index, self.of_any_length(index)?)
     }
 
-    /// Any column, by its place in the tuple. A giant value is refused: keys, headers and names are copied freely.
+    /// The same of what is no path. It lives as long as the tuple.
     #[inline]
-    pub fn column(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
+    pub fn stored(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
+        self.short(index, self.stored_of_any_length(index)?)
+    }
+
+    /// A column that paths lead into, or a payload that is decoded or encoded.
+    pub(super) fn reworked(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
         match self.of_any_length(index)? {
+            Some(text) if text.len() > REWORKED => {
+                let (name, length) = (self.shape.describe(index), text.len());
+                let text = format!(
+                    "{name} has {length} bytes, but paths, decode_base64 and value_encoding take at most {REWORKED}"
+                );
+                Err(Unmappable::new("column_too_long", text))
+            }
+            text => Ok(text),
+        }
+    }
+
+    /// What the field's text stands for in this row.
+    pub fn form(&self, field: Field) -> Form {
+        match self.shape.path_at(field.index) {
+            None => field.form,
+            Some(number) => match self.inner(number) {
+                Ok(Some((_, form))) => form,
+                Ok(None) | Err(_) => Form::Text,
+            },
+        }
+    }
+
+    #[inline]
+    fn short<'t>(
+        &self,
+        index: usize,
+        text: Option<&'t [u8]>,
+    ) -> Result<Option<&'t [u8]>, Unmappable> {
+        match text {
             Some(text) if text.len() > GIANT => Err(self.too_long(index, text.len())),
             text => Ok(text),
         }
@@ -125,8 +165,7 @@ impl<'a> OutboxRow<'a> {
 
     #[cold]
     fn too_long(&self, index: usize, length: usize) -> Unmappable {
-        let name = self.shape.columns.get(index);
-        let name = name.map_or("an added column".into(), |name| format!("column {name}"));
+        let name = self.shape.describe(index);
         let text = format!(
             "{name} has {length} bytes, but only a record's payload may have more than {GIANT}"
         );
@@ -134,11 +173,35 @@ impl<'a> OutboxRow<'a> {
     }
 
     #[inline]
-    fn of_any_length(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
-        match index < self.found.min(self.shape.columns.len()) {
+    fn of_any_length(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
+        match index < self.found {
+            true => Ok(self.tuple.text_at(self.near[index])),
+            false => self.far_or_inner(index),
+        }
+    }
+
+    /// Only for the payload, which may be giant.
+    #[inline]
+    pub(super) fn stored_of_any_length(
+        &self,
+        index: usize,
+    ) -> Result<Option<&'a [u8]>, Unmappable> {
+        match index < self.found {
             true => Ok(self.tuple.text_at(self.near[index])),
             false => self.far(index),
         }
+    }
+
+    #[cold]
+    fn far_or_inner(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
+        match self.shape.path_at(index) {
+            Some(number) => Ok(self.inner(number)?.map(|(text, _)| text)),
+            None => self.far(index),
+        }
+    }
+
+    fn inner(&self, number: usize) -> Result<Option<(&[u8], Form)>, Unmappable> {
+        self.inner.get_or_init(|| Found::in_row(self)).get(number)
     }
 
     #[cold]
@@ -151,11 +214,11 @@ impl<'a> OutboxRow<'a> {
 
     /// The value of the column that orders the rows of the table.
     pub fn order_by(&self) -> Option<&'a [u8]> {
-        self.field(self.shape.order_by).ok().flatten()
+        self.stored(self.shape.order_by?.index).ok().flatten()
     }
 
     /// What identifies the event; `None` where nothing does.
-    pub fn event_id(&self) -> Option<&'a [u8]> {
+    pub fn event_id(&self) -> Option<&[u8]> {
         self.role(Role::EventId).ok().flatten()
     }
 }

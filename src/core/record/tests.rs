@@ -18,11 +18,13 @@ use crate::{
     },
 };
 
+mod connect;
 mod debezium;
 mod formats;
 mod giant;
 mod messages;
 mod options;
+mod paths;
 
 /// Of the keys of one `[[outbox]]`.
 pub fn mapping(toml: &str) -> Arc<Mapping> {
@@ -373,7 +375,7 @@ fn rows_without_a_topic_are_unmappable() {
             "{bad}"
         );
     }
-    for bad in ["[1]", "null", "7", "\"x\""] {
+    for bad in ["[1]", "7", "\"x\""] {
         assert_eq!(
             code(stream("", &[("headers", JSONB, Some(bad))])),
             "headers_not_an_object"

@@ -4,6 +4,7 @@
 use crate::core::{
     pgoutput::{Column, Relation},
     position::Lsn,
+    record::connect::column::Declared,
 };
 
 #[derive(Clone, Debug)]
@@ -13,6 +14,8 @@ pub struct Today {
     pub as_of: Lsn,
     /// In the order in which they were added, dropped ones included. None: nothing is known of them.
     pub columns: Vec<ColumnToday>,
+    /// Of those that exist.
+    pub declared: Vec<Declared>,
 }
 
 #[derive(Clone, Debug)]
@@ -39,6 +42,7 @@ impl Default for Today {
             oid: 0,
             as_of: Lsn::ZERO,
             columns: Vec::new(),
+            declared: Vec::new(),
         }
     }
 }
@@ -122,9 +126,8 @@ mod tests {
             },
         };
         let today = Today {
-            oid: 1,
-            as_of: Lsn::ZERO,
             columns: today.iter().map(column).collect(),
+            ..Today::default()
         };
         let added = today.complete(&mut relation).into_iter().map(|added| {
             let value = added.value.unwrap_or_default();

@@ -7,12 +7,15 @@ use crate::{
     config::Outbox,
     core::{
         dead_letter::model::{Body, DeadLetter},
-        record::row::{Origin, Reread},
+        record::{
+            path::Path,
+            row::{Origin, Reread},
+        },
     },
     postgres::{
         condition,
         copy::Rows,
-        quote::{ident, literal, table},
+        quote::{ident, literal, table, value},
         reading,
     },
     table_name::TableName,
@@ -137,6 +140,9 @@ fn ambiguous(letter: &DeadLetter, found: &[Found]) -> String {
 
 fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
     let advice = match error.code() == Some(&SqlState::QUERY_CANCELED) {
+        true if Path::parse(id_column).is_some() => {
+            format!("; it needs an index on the value of {id_column}")
+        }
         true => format!("; it needs an index on {}", ident(id_column)),
         false => reading::row_security_fix(error, reading::OUR_ROLE)
             .map_or_else(String::new, |fix| format!("; {fix}")),
@@ -187,11 +193,8 @@ async fn in_table(
         schema: source.schema.clone(),
         name: source.table.clone(),
     };
-    // The id is a constant without a type, so it takes the column's and an index serves.
-    let has_id = format!("{} = {}", ident(id_column), literal(event));
-    let is_event = condition::and(&has_id, source.condition.as_deref());
     let found = match reading::begin(client, &name).await {
-        Ok(true) => row_of(client, &name, &is_event).await,
+        Ok(true) => row_of(client, source, &name, id_column, event).await,
         Ok(false) => Ok(None),
         Err(error) => Err(error),
     };
@@ -210,14 +213,27 @@ async fn in_table(
 }
 
 /// The table is locked, so its columns are the same in both statements.
-async fn row_of(client: &Client, name: &TableName, is_event: &str) -> Result<Option<Body>, Error> {
+async fn row_of(
+    client: &Client,
+    source: &Source,
+    name: &TableName,
+    id_column: &str,
+    event: &str,
+) -> Result<Option<Body>, Error> {
     let name = table(name);
     let text = "SELECT attname::text, atttypid FROM pg_catalog.pg_attribute
         WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
-    let mut columns = Vec::new();
+    let mut columns: Vec<(String, u32)> = Vec::new();
     for row in client.query(text, &[&name]).await? {
         columns.push((row.try_get(0)?, row.try_get(1)?));
     }
+    let id = value("", id_column, |name| {
+        let found = columns.iter().find(|(column, _)| column == name);
+        found.map(|(_, type_oid)| *type_oid)
+    });
+    // The id is a constant without a type, so it takes the column's and an index serves.
+    let has_id = format!("{id} = {}", literal(event));
+    let is_event = condition::and(&has_id, source.condition.as_deref());
     let select = format!("SELECT * FROM {name} WHERE {is_event} LIMIT 1");
     let tuple = Rows::of(client, &select).await?.tuple().await;
     match tuple.map_err(anyhow::Error::downcast) {
