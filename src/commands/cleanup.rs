@@ -205,7 +205,12 @@ struct Stays {
     /// They may go, but the pass ended early, was of the other kind, or a trigger kept them.
     removable: u64,
     /// They don't meet `where`.
+    #[serde(skip_serializing_if = "is_zero")]
     no_event: u64,
+}
+
+fn is_zero(rows: &u64) -> bool {
+    *rows == 0
 }
 
 impl Stays {
