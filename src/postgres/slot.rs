@@ -597,7 +597,8 @@ fn query(shape: &Shape) -> String {
     };
     // Older servers do not notice that a table became a partition: those that were not made as one
     // are listed. Attaching rewrites every column, so none is of the command that made the
-    // table, as its system columns are.
+    // table, as its system columns are. `cmin` is overwritten as soon as a DETACH begins to replace
+    // the row, so it counts only where `xmax` is not set.
     let attached = match shape.version_num {
         150_000.. => "",
         _ => {
@@ -605,7 +606,7 @@ fn query(shape: &Shape) -> String {
                FROM tab JOIN below b USING (number)
                  JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = -1
                WHERE tab.number = w.number AND tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
-                 WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND c.cmin = a.cmin))"
+                 WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND (c.cmin = a.cmin OR c.xmax <> 0)))"
         }
     };
     // Without logical decoding Aurora refuses these functions, and the error would hide the cause.

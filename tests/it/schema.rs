@@ -138,13 +138,16 @@ fn postgresql_14_does_not_notice_attached_tables_so_they_are_told_on_every_versi
             .iter()
             .all(|id| scene.records().iter().any(|r| r.event_id() == id))
     );
-    // One that comes and goes without a row costs a look, and leaving costs nothing.
-    scene
-        .sql
-        .run("ALTER TABLE public.outbox DETACH PARTITION public.february");
-    row(&scene, 1);
-    scene.wait_confirmed(60);
-    run.assert_alive();
+    // One that comes and goes without a row costs a look, and leaving costs nothing. To others, a
+    // DETACH that was rolled back looks like one that has not committed yet.
+    for end in ["ROLLBACK", "COMMIT"] {
+        scene.sql.run(&format!(
+            "BEGIN; ALTER TABLE public.outbox DETACH PARTITION public.february; {end}"
+        ));
+        row(&scene, 1);
+        scene.wait_confirmed(60);
+        run.assert_alive();
+    }
     scene.sql.run("ALTER TABLE public.outbox ATTACH PARTITION public.february FOR VALUES FROM ('2024-02-01') TO ('2024-03-01')");
     run.expect_end(4, &["public.february"], 60);
     walpost
