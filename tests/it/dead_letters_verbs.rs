@@ -223,7 +223,7 @@ fn a_list_has_the_tables_columns_and_hides_the_applications_data() {
         .expect(1, &["999999"]);
     let shown = walpost
         .command(&["dead-letters", "show", &b.to_string()])
-        .expect(0, &["e2", "headers_not_an_object", "not UTF-8"]);
+        .expect(0, &["e2", "headers_not_an_object", r"\xff00"]);
     assert!(shown.out.contains(r#"headers = "[1]""#), "{}", shown.out);
     let shown = walpost.command(&["dead-letters", "show", &a.to_string(), "--json"]);
     assert_eq!(shown.json()["letter"], full[0]);
