@@ -70,6 +70,12 @@ pub fn no_producer(error: KafkaError) -> anyhow::Error {
         };
         return anyhow!("{name}: librdkafka has no such property{hint}");
     }
+    // librdkafka builds without OIDC, and without an error, where it finds no curl.
+    if reason.contains("OIDC depends on libcurl") {
+        return anyhow!(
+            "{name}: this build has no OIDC. Install libcurl's headers (Debian: libcurl4-openssl-dev), and build walpost again with its default features"
+        );
+    }
     let reason = if WITHOUT_SECRET.iter().any(|start| reason.starts_with(start)) {
         reason.trim_end()
     } else if name == "compression.type" {
@@ -136,6 +142,20 @@ mod tests {
         }
         let faults = natives().filter(|code| Code::from(*code).class() != Class::Passing);
         assert_eq!(faults.count(), 12);
+    }
+
+    #[test]
+    fn a_build_without_oidc_names_what_it_lacked() {
+        let reason = "Configuration property \"sasl.oauthbearer.method\" not supported in this build: OAuth/OIDC depends on libcurl and \
+            OpenSSL which were not available at build time";
+        let error = KafkaError::ClientConfig(
+            RDKafkaConfRes::RD_KAFKA_CONF_INVALID,
+            reason.into(),
+            "sasl.oauthbearer.method".into(),
+            "oidc".into(),
+        );
+        let told = no_producer(error).to_string();
+        assert!(told.contains("libcurl4-openssl-dev"), "{told}");
     }
 
     #[test]
