@@ -61,7 +61,7 @@ step_deb() {
 
 bootstrap_debian() {
   mkdir "$1"
-  mmdebstrap --quiet --mode=root --variant=essential --include=passwd,systemd --skip=chroot/mount bookworm "$1/debian.tar" http://deb.debian.org/debian
+  mmdebstrap --quiet --mode=root --variant=essential --include=passwd,systemd --skip=chroot/mount bookworm "$1/debian.tar" < /dev/null
 }
 
 # What is in the chroot, without what dpkg and useradd keep for themselves.

@@ -8,12 +8,12 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
-def part(claims):
+def part(claims: dict[str, str | int]) -> str:
     return base64.urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip("=")
 
 
 class Issuer(BaseHTTPRequestHandler):
-    def do_POST(self):
+    def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
         now = int(time.time())
         token = f"{part({'alg': 'none'})}.{part({'sub': 'walpost', 'iat': now, 'exp': now + 3600})}."
