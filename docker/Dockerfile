@@ -1,4 +1,5 @@
 # From the repository's top: docker build -f docker/Dockerfile -t walpost .
+# On Debian, so that you can add a program that fetches tokens. static.Dockerfile makes the image from scratch.
 FROM rust:1-slim-bookworm AS build
 COPY scripts/build-packages.txt /tmp/
 RUN apt-get update \
@@ -19,7 +20,7 @@ RUN if [ "$(uname -m)" = aarch64 ]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi
 
 FROM debian:bookworm-slim
 RUN apt-get update \
- && apt-get install -y --no-install-recommends ca-certificates libssl3 zlib1g \
+ && apt-get install -y --no-install-recommends ca-certificates libcurl4 libssl3 zlib1g \
  && rm -rf /var/lib/apt/lists/* \
  && useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin walpost
 COPY --from=build /src/target/release/walpost /usr/local/bin/

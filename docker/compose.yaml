@@ -75,7 +75,7 @@ services:
     ports: ["127.0.0.1:9464:9464"]
     restart: unless-stopped
     healthcheck:
-      test: ["CMD", "bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/9464 && printf 'GET /live HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ code _ <&3 && [ $$code = 200 ]"]
+      test: [CMD, walpost, status, --live]
       interval: 10s
     # Longer than delivery.shutdown_grace.
     stop_grace_period: 30s
