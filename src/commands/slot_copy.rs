@@ -18,10 +18,7 @@ use crate::{
         },
         position::{Lsn, PgTime, Position},
         quiet::Quiet,
-        record::{
-            emitted,
-            relation::{Relations, Shape, Table},
-        },
+        record::relation::{Relations, Shape, Table},
     },
     error::{Exit, Failure, Stop},
     postgres::{
@@ -263,8 +260,7 @@ impl<'a> SlotCopy<'a> {
             } => {
                 let (position, committed_at) = self.count()?;
                 self.quiet.hear(prefix, content);
-                let messages = self.relations.messages();
-                if let Some(messages) = messages.filter(|_| prefix == emitted::PREFIX)
+                if let Some(messages) = self.relations.messages_of(prefix)
                     && !self.quiet.leaves_out()
                 {
                     let (shape, tuple) = messages.row(content, length);
