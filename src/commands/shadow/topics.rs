@@ -92,6 +92,10 @@ impl Topics {
         settings
             .set("allow.auto.create.topics", "false")
             .set("enable.partition.eof", "false")
+            // The client counts what it reads ahead as compressed, so it may be many times as much here.
+            .set("queued.max.messages.kbytes", "2048")
+            .set("fetch.message.max.bytes", "131072")
+            .set("queued.min.messages", "10000")
             .set("fetch.queue.backoff.ms", "10")
             // Other requests to a broker wait behind a fetch.
             .set("fetch.wait.max.ms", "100");
