@@ -99,7 +99,7 @@ impl Init {
         record::audit(&self.client, VERB, &detail).await?;
         self.finish(&before, at).await?;
         self.out.print_line(&format!(
-            "slot {name} begins where slot {from} stood: rows committed after {at} are published by `walpost run`"
+            "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
         ))?;
         warn_of_kept(&kept, from);
         Ok(())
