@@ -1,6 +1,7 @@
 //! The command line: commands and flags, nothing of what they do.
 
 pub mod dead_letters;
+mod import_debezium;
 mod replay;
 mod shadow;
 
@@ -13,6 +14,7 @@ use clap::{
 use clap_complete::Shell;
 use jiff::Timestamp;
 
+pub use import_debezium::ImportDebezium;
 pub use replay::Replay;
 pub use shadow::{Ignored, Shadow};
 
@@ -176,6 +178,11 @@ pub enum Command {
     Skip(Skip),
     /// Show what is not published, then drop the slot, and the publication if `walpost init` created it
     Uninstall(Uninstall),
+    /// Translate the configuration of a Debezium connector with the outbox event router into a walpost.toml
+    ///
+    /// Prints the file on stdout, and on stderr what became of each key. It needs no configuration and no server, and
+    /// prints no secret. Exits with 3 if records would differ from Debezium's.
+    ImportDebezium(ImportDebezium),
     /// Print a page of the manual; without a name, the list of pages
     Docs {
         #[arg(value_name = "PAGE", ignore_case = true)]

@@ -6,6 +6,7 @@ pub mod consume;
 mod dead_letters;
 pub mod drain;
 mod generate;
+mod import_debezium;
 pub mod init;
 pub(crate) mod output;
 pub mod preview;
@@ -47,6 +48,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
             return generate::completions(*shell).map(|()| Exit::Done);
         }
         Command::Man { dir } => return generate::man(dir.as_deref()).map(|()| Exit::Done),
+        Command::ImportDebezium(options) => return import_debezium::import_debezium(options),
         _ => {}
     }
     let (config, settings) = config::load(cli.config.as_deref(), &env)?;
@@ -65,7 +67,10 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Replay(options) => replay::replay(&config, &env, &options).await,
         Command::Cleanup(options) => cleanup::cleanup(&config, &env, &options).await,
         Command::Skip(options) => skip::skip(&config, &env, &options).await,
-        Command::Docs { .. } | Command::Completions { .. } | Command::Man { .. } => {
+        Command::Docs { .. }
+        | Command::Completions { .. }
+        | Command::Man { .. }
+        | Command::ImportDebezium(_) => {
             unreachable!("printed above")
         }
         Command::Uninstall(options) => uninstall::uninstall(&config, &env, &options).await,
