@@ -158,7 +158,7 @@ impl Recovery<'_> {
         }
         if gap.is_some() && self.init.names.messages {
             tracing::warn!(
-                "unpublished events of walpost.emit are lost, because they have no row. The application must emit them again"
+                "unpublished events of walpost.emit or message_prefixes are lost, because they have no row. The application must emit them again"
             );
         }
         if self.options.all || self.options.since.is_some() {
@@ -252,7 +252,7 @@ impl Recovery<'_> {
             left += ", and the deleted rows";
         }
         if self.init.names.messages {
-            left += ", and events of walpost.emit";
+            left += ", and events of walpost.emit or message_prefixes";
         }
         self.print_line(&format!("The gap stays unpublished{left}."))?;
         self.print_line(&format!(

@@ -48,6 +48,10 @@ pub async fn uninstall(
     lock::take_for_setup(&client, Instant::now() + LOCK_WITHIN, &limit).await?;
     let uninstall = Uninstall {
         names,
+        has_own_messages: config
+            .outbox
+            .iter()
+            .any(|outbox| !outbox.message_prefixes.is_empty()),
         role: info.user,
         client,
         out: Out::new(options.json),
@@ -118,6 +122,8 @@ struct Shown<'a> {
 
 struct Uninstall {
     names: Names,
+    /// Some events are messages of the application, which the count of events leaves out.
+    has_own_messages: bool,
     role: String,
     client: Client,
     out: Out,
@@ -312,7 +318,7 @@ impl Uninstall {
             .slot
             .as_ref()
             .and_then(|slot| slot.confirmed_flush_lsn);
-        let events = match confirmed {
+        let events = match confirmed.filter(|_| !self.has_own_messages) {
             Some(_) => lost_position::events_after(&self.client, &self.names, facts).await,
             None => None,
         };

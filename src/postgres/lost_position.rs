@@ -73,7 +73,7 @@ pub async fn at_stake(info: &ConnInfo, names: &Names, facts: &SlotFacts) -> Opti
     // They are in the log alone.
     let messages = names
         .messages
-        .then(|| "events of walpost.emit, which have no row".to_owned());
+        .then(|| "events of walpost.emit or message_prefixes, which have no row".to_owned());
     let parts: Vec<_> = wal.into_iter().chain(rows).chain(messages).collect();
     (!parts.is_empty()).then(|| format!("At stake: {}", parts.join(", ")))
 }
