@@ -371,7 +371,7 @@ pub fn wider(publication: &Publication, names: &Names) -> Vec<String> {
     if !more.is_empty() {
         warnings.push(format!(
             "publication {name} publishes {} too, which walpost ignores, and with update or delete a table without primary key refuses \
-             those: `ALTER PUBLICATION {} SET (publish = 'insert')`",
+             those: unless another program needs them, run `ALTER PUBLICATION {} SET (publish = 'insert')`",
             more.join(", "),
             ident(name)
         ));
