@@ -117,6 +117,12 @@ fn objection(keys: &Keys) -> Option<String> {
     let Some(class) = keys.get("connector.class") else {
         return Some("has no `connector.class`: give the connector's configuration, and the worker's with --worker".into());
     };
+    if class.starts_with(['"', '\'']) {
+        return Some(
+            "has values in quotes, which are part of the value in Java's properties: remove them"
+                .into(),
+        );
+    }
     if !POSTGRES_CONNECTOR.contains(&class.as_str()) {
         return Some(format!(
             "is not of Debezium's PostgreSQL connector, but of {class}: walpost reads only PostgreSQL"

@@ -7,7 +7,7 @@ use super::{
     keys::{Keys, nearest},
     topic::{Topic, literal},
 };
-use crate::core::record::mapping::Placement;
+use crate::{core::record::mapping::Placement, postgres::quote::ident};
 
 /// The router's options that name a column: the option, its default, and walpost's role.
 const ROLES: [(&str, &str, &str); 4] = [
@@ -122,6 +122,18 @@ impl Outbox {
 
     pub fn payload_column(&self) -> &str {
         &self.columns[3]
+    }
+
+    /// Returns the statement for a table that has the columns of its roles.
+    pub fn create_table(&self) -> String {
+        let mut columns: Vec<_> = self
+            .columns
+            .iter()
+            .map(|column| format!("{} text", ident(column)))
+            .collect();
+        columns.sort();
+        columns.dedup();
+        format!("CREATE TABLE {} ({})", self.table.0, columns.join(", "))
     }
 
     /// Whether the same transforms made both, of whichever table.
@@ -298,10 +310,16 @@ impl Outbox {
     }
 
     fn write_fields(&self, section: &mut Section, keys: &mut Keys) {
-        let mut may_be_missing = false;
-        for option in MISSING {
-            keys.mapped(&self.name(option), "`missing` of additional");
-            may_be_missing |= keys.flag(&self.name(option)) == Some(false);
+        // A field of log messages need not be a column of the table.
+        let mut may_be_missing = self.messages.is_some();
+        for name in MISSING.map(|option| self.name(option)) {
+            keys.mapped(&name, "`missing` of additional");
+            may_be_missing |= match keys.word(&name).as_str() {
+                "ignore" => true,
+                "error" => false,
+                // Older versions have a boolean.
+                _ => keys.flag(&name) == Some(false),
+            };
         }
         fields::write(
             &self.fields,

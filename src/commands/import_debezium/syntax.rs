@@ -11,6 +11,11 @@ pub enum Parsed {
 
 pub fn parse(text: &str) -> Result<Parsed, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    // Text that was copied from a README may have its fences.
+    let unfenced = text
+        .lines()
+        .map(|line| if line.starts_with("```") { "" } else { line });
+    let text = unfenced.collect::<Vec<_>>().join("\n");
     let json = strict_json(&text);
     // Helm's templates begin with two braces.
     if json.trim_start().starts_with(['{', '[']) && !json.trim_start().starts_with("{{") {

@@ -293,16 +293,12 @@ fn add_messages(prefix: &str, outboxes: &mut Vec<Outbox>, keys: &mut Keys) {
         return;
     }
     let message = "log messages need a table in walpost.toml, though it may stay empty: it is public.outbox_messages";
-    keys.warn(
-        "import.messages",
-        "transforms",
-        message,
-        "create it with `walpost init --create-table`",
-    );
     routed.table = (
         "public.outbox_messages".into(),
         "for log messages; it may stay empty".into(),
     );
+    let fix = format!("`{}`", routed.create_table());
+    keys.warn("import.messages", "transforms", message, &fix);
     outboxes.push(*routed);
 }
 

@@ -160,6 +160,7 @@ fn each_form_of_a_file_gives_the_same_configuration() {
     for form in [
         Value::from(config.clone()).to_string(),
         named.to_string(),
+ format!("```json\n{named}\n```"),
         format!("# saved by hand\n{untidy}"),
         json!([other, named]).to_string(),
         json!({"a": {"info": named}, "b": {"info": other}}).to_string(),
@@ -178,6 +179,10 @@ fn what_is_no_router_of_postgres_is_refused_with_the_cause() {
         (
             properties("connector.class=io.debezium.connector.mysql.MySqlConnector"),
             "MySqlConnector",
+        ),
+        (
+            properties("connector.class=\"PostgresConnector\""),
+            "in quotes",
         ),
         (properties("transforms="), "no outbox event router"),
         (
@@ -290,7 +295,7 @@ fn expansion_and_the_envelope_need_json() {
     let more = "R.table.expand.json.payload=true
         R.table.json.payload.null.behavior=optional_bytes
         R.table.fields.additional.placement=type:envelope:eventType,id:header
-        R.table.field.additional.missing=false";
+        R.table.field.additional.missing=ignore";
     let import = with(&format!("{more}\nvalue.converter={JSON}"));
     let outbox = import.outbox();
     assert_eq!(
@@ -579,6 +584,11 @@ fn decoded_log_messages_are_mapped_like_rows() {
             alone.count(Level::Fail)
         ),
         (&json!(["*"]), 0)
+    );
+    alone.assert_says(
+        "transforms",
+        Level::Warn,
+        "CREATE TABLE public.outbox_messages",
     );
     alone.assert_says("message.prefix.exclude.list", Level::Warn, "walpost.*");
     with("message.prefix.exclude.list=walpost.*").assert_says(
