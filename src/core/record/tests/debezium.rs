@@ -216,6 +216,7 @@ fn the_manual_has_every_option_of_the_router() {
         "tracing.with.context.field.only",
         "predicate",
     ] {
-        assert!(manual.contains(&format!("| `{option}`")), "{option}");
+        let has_row = |end| manual.contains(&format!("| `{option}{end}"));
+        assert!(has_row('`') || has_row('='), "{option}");
     }
 }
