@@ -35,8 +35,9 @@ use crate::{
 /// For one request; one that is not answered is sent a second time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A batch ends after this time, or at this size.
-const BATCH_TIME: Duration = Duration::from_millis(200);
+/// A batch ends after this time, or at this size. The WAL is not read meanwhile, and pauses of 200 ms would look
+/// like a stalled sender to its socket.
+const BATCH_TIME: Duration = Duration::from_millis(100);
 const BATCH_BYTES: usize = 8 << 20;
 
 /// Brokers that send none of the records that they have for so long are given up.
