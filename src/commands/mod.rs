@@ -95,7 +95,7 @@ impl Names {
                 .map(|mapping| slot::Outbox::of(mapping))
                 .collect(),
             failover: config.postgres.failover_slot,
-            messages: mappings.iter().any(|mapping| mapping.messages),
+            messages: mappings.iter().any(|mapping| mapping.takes_messages()),
         })
     }
 }
