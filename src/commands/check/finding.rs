@@ -41,6 +41,8 @@ pub enum Then {
     #[default]
     Unknown,
     Init,
+    /// The slot is that of a connector which walpost replaces.
+    TakeOver,
     Run,
     /// A publisher is at work.
     Nothing,
@@ -121,6 +123,20 @@ impl Findings {
             subject: subject.into(),
             message: message.into(),
             fix: Some("run `walpost init`".into()),
+        });
+    }
+
+    /// The same where `init` must begin at the position of a connector's slot.
+    pub fn take_over(&mut self, id: &'static str, slot: &str, message: String) {
+        self.then = Then::TakeOver;
+        self.add(Finding {
+            id,
+            level: Level::Next,
+            subject: slot.into(),
+            message: format!("{message}, and belongs to another program"),
+            fix: Some(format!(
+                "if walpost replaces it, run `walpost init --from-slot {slot}`; otherwise set `postgres.slot` to another name"
+            )),
         });
     }
 

@@ -130,6 +130,9 @@ fn next(is_sound: bool, then: Then) -> &'static str {
         (false, Then::Init) => "Next: repair the failures, then `walpost check && walpost init`",
         (false, _) => "Next: repair the failures, then `walpost check` again",
         (true, Then::Init) => "Next: `walpost init`",
+        (true, Then::TakeOver) => {
+            "Next: `walpost shadow`, then `walpost init --from-slot`; see `walpost docs move`"
+        }
         (true, Then::Run) => "Next: `walpost run`; `walpost preview` shows what it will send",
         (true, Then::Consume) => "Next: `walpost consume`",
         (true, Then::Nothing) => "A publisher is running",

@@ -151,14 +151,10 @@ fn initialised(
             None => format!("slot {} was never initialised", names.slot),
             Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
         };
-        let message = match is_connectors(facts) {
-            true => format!(
-                "{message}. It is another program's slot: to take over at its position, use `walpost init --from-slot {}`",
-                names.slot
-            ),
-            false => message,
-        };
-        findings.init("slot.initialised", &names.slot, message);
+        match is_connectors(facts) {
+            true => findings.take_over("slot.initialised", &names.slot, message),
+            false => findings.init("slot.initialised", &names.slot, message),
+        }
         return;
     }
     findings.judge(
