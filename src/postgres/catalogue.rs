@@ -1,12 +1,15 @@
-//! What the catalogue says of tables that the configuration does not fit yet. Read by `check` alone.
+//! What the catalogue and a few rows say of tables that the configuration does not fit yet. Read by
+//! `check` alone.
 
 use std::collections::BTreeMap;
 
-use tokio_postgres::{Client, types::Type};
+use serde_json::Value;
+use tokio_postgres::{Client, Row, types::Type};
 
 use super::{
     column::SEQUENCE,
-    table::{RISES, UNIQUE, known_types},
+    quote::ident,
+    table::{RISES, Reader, UNIQUE, known_types},
 };
 use crate::{
     core::record::column_types::{Form, UUID},
@@ -95,4 +98,56 @@ pub async fn common_values(
     rows.iter()
         .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
         .collect()
+}
+
+/// By column, the JSON objects that it holds in a few rows. Other columns have no entry.
+pub type Objects = BTreeMap<String, Vec<Value>>;
+
+pub async fn json_objects(reader: &Reader, columns: &[Described]) -> anyhow::Result<Objects> {
+    const ROWS: u32 = 20;
+    const MAX_BYTES: u32 = 256 << 10;
+    let may_hold = |column: &&Described| matches!(column.form, Form::Json | Form::Text);
+    let columns: Vec<_> = columns.iter().filter(may_hold).collect();
+    let values = columns.iter().map(|column| {
+        let text = format!("{}::pg_catalog.text", ident(&column.name));
+        format!("CASE WHEN pg_catalog.octet_length({text}) <= {MAX_BYTES} THEN {text} END")
+    });
+    let values = values.collect::<Vec<_>>().join(", ");
+    let query = format!("SELECT {values} FROM {} LIMIT {ROWS}", reader.source());
+    let mut objects = Objects::new();
+    for row in read(reader, &query).await? {
+        for (index, column) in columns.iter().enumerate() {
+            if let Ok(Some(text)) = row.try_get::<_, Option<&str>>(index)
+                && let Ok(object @ Value::Object(_)) = text.parse()
+            {
+                objects.entry(column.name.clone()).or_default().push(object);
+            }
+        }
+    }
+    Ok(objects)
+}
+
+/// Whether the server has row filters, and this condition selects some sampled rows but not all.
+pub async fn separates_rows(reader: &Reader, condition: &str) -> anyhow::Result<bool> {
+    let query = format!(
+        "SELECT FROM (SELECT ({condition}) IS TRUE FROM {} LIMIT 1000) sample (selected)
+         HAVING pg_catalog.count(DISTINCT selected) = 2 AND pg_catalog.current_setting('server_version_num')::int >= 150000",
+        reader.source()
+    );
+    Ok(!read(reader, &query).await?.is_empty())
+}
+
+/// Runs a query of the table in a transaction of its own, for at most two seconds.
+async fn read(reader: &Reader, query: &str) -> anyhow::Result<Vec<Row>> {
+    reader.begin().await?;
+    let client = reader.client();
+    let rows = async {
+        client
+            .batch_execute("SET LOCAL statement_timeout = 2000")
+            .await?;
+        client.query_typed(query, &[]).await
+    };
+    let rows = rows.await;
+    reader.end().await?;
+    Ok(rows?)
 }

@@ -1,6 +1,8 @@
 //! `walpost check`: what works passes, what doesn't fails and tells what mends it, and nothing is
 //! changed.
 
+mod libraries;
+
 use serde_json::Value;
 
 use crate::harness::{Scene, Walpost, free_port, kafka::Kafka, postgres::Cluster, services, until};
@@ -280,14 +282,6 @@ fn what_is_wrong_with_the_table_is_named_with_what_mends_it() {
     );
     sql.run("ALTER TABLE outbox RENAME moved TO aggregate_id");
 
-    sql.run("ALTER TABLE outbox ALTER headers TYPE text");
-    finds(
-        &walpost,
-        "table.types",
-        "warn",
-        "headers of type text",
-        "jsonb",
-    );
     sql.run("ALTER TABLE outbox ALTER headers TYPE boolean USING NULL");
     finds(
         &walpost,

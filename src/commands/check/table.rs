@@ -198,7 +198,8 @@ impl One<'_> {
         };
         let may_read = self.may_read(&reader, findings).await;
         if let Err(error) = columns {
-            self.misfit(&error, may_read, at_hand, findings).await;
+            self.misfit(&error, &reader, may_read, at_hand, findings)
+                .await;
             return None;
         }
         let message = format!("table {name}: all mapped columns exist");
@@ -281,25 +282,24 @@ impl One<'_> {
     async fn misfit(
         &self,
         error: &Stop,
+        reader: &Reader,
         may_read: bool,
         at_hand: &mut AtHand,
         findings: &mut Findings,
     ) {
         let (id, name) = ("table.columns", &self.name);
-        let columns = match self.is_new {
-            true => within(catalogue::columns(self.client, &self.outbox.table))
-                .await
-                .ok(),
-            false => None,
+        let proposal = if self.is_new {
+            propose(self.info, self.outbox, reader, may_read).await
+        } else {
+            None
         };
-        match columns.and_then(|columns| propose(self.outbox, &columns)) {
-            Some((block, mapping)) => {
+        match proposal {
+            Some(proposal) => {
                 let (message, _) = split(&error.to_string());
-                let fix = format!(
-                    "replace its `[[outbox]]` with this (guessed from the columns: correct it if needed, and keep your other keys):\n{block}"
-                );
-                findings.fail(id, name, message, &fix);
-                self.topics(&mapping, may_read, 0, at_hand).await;
+                findings.fail(id, name, message, &proposal.fix);
+                let rows = proposal.has_rows.into();
+                self.topics(&proposal.mapping, may_read, rows, at_hand)
+                    .await;
             }
             None => findings.error(id, name, error),
         }

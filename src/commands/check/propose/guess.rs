@@ -1,0 +1,450 @@
+//! A mapping for a table of no known library, guessed from the names and types of its columns.
+
+use std::fmt::Write as _;
+
+use super::{GUESSED, Table, kept, plain, text, topic_of};
+use crate::{
+    config::Outbox,
+    core::record::{column_types::Form, mapping::Role},
+    postgres::{catalogue::Described, quote},
+};
+
+/// Names of a column that holds the topic's name.
+const TOPIC_NAMES: [&str; 4] = ["topic", "topicname", "kafkatopic", "destination"];
+
+/// Parts of the names of times that a relay or a scheduler sets, which are not the event's.
+const OTHER_TIMES: [&str; 14] = [
+    "publish", "process", "sent", "deliver", "dispatch", "complet", "updat", "modif", "delet",
+    "lock", "expir", "next", "last", "schedul",
+];
+
+/// What columns of each role are called elsewhere, the surest name first, without case and `_`.
+fn names(role: Role) -> &'static [&'static str] {
+    match role {
+        Role::EventId => &[
+            "eventid",
+            "eventuuid",
+            "messageid",
+            "uuid",
+            "uid",
+            "guid",
+            "id",
+        ],
+        Role::AggregateType => &[
+            "aggregatetype",
+            "aggregate",
+            "entitytype",
+            "entity",
+            "resourcetype",
+            "resource",
+            "objecttype",
+            "subjecttype",
+            "subject",
+            "streamtype",
+            "stream",
+            "category",
+        ],
+        Role::AggregateId => &[
+            "aggregateid",
+            "entityid",
+            "resourceid",
+            "objectid",
+            "subjectid",
+            "streamid",
+            "partitionkey",
+            "messagekey",
+            "recordkey",
+            "key",
+        ],
+        Role::AggregateVersion => &[
+            "aggregateversion",
+            "entityversion",
+            "streamversion",
+            "revision",
+            "version",
+        ],
+        Role::EventType => &[
+            "eventtype",
+            "eventname",
+            "messagetype",
+            "type",
+            "kind",
+            "name",
+            "event",
+            "action",
+        ],
+        Role::SchemaVersion => &[
+            "schemaversion",
+            "eventversion",
+            "payloadversion",
+            "formatversion",
+            "version",
+        ],
+        Role::Payload => &[
+            "payload",
+            "body",
+            "data",
+            "eventdata",
+            "content",
+            "message",
+            "serializedevent",
+            "value",
+            "json",
+        ],
+        Role::Headers => &[
+            "headers",
+            "header",
+            "metadata",
+            "meta",
+            "attributes",
+            "context",
+        ],
+        Role::OccurredAt => &[
+            "occurredat",
+            "occurredon",
+            "occurred",
+            "eventtime",
+            "createdat",
+            "createdon",
+            "created",
+            "insertedat",
+            "recordedat",
+            "timestamp",
+            "time",
+            "ts",
+        ],
+    }
+}
+
+/// A column of this type can have the role, and each row can be published.
+fn suits(role: Role, column: &Described) -> bool {
+    let text = column.form == Form::Text && !column.is_uuid;
+    match role {
+        Role::EventId | Role::AggregateId => matches!(column.form, Form::Text | Form::Integer),
+        Role::AggregateType | Role::EventType => text,
+        // A version with a default is that of the format: an aggregate's is counted by the application.
+        Role::AggregateVersion => column.form == Form::Integer && !column.has_default,
+        Role::SchemaVersion => column.form == Form::Integer,
+        Role::Payload => text || matches!(column.form, Form::Json | Form::Bytea),
+        Role::Headers => column.form == Form::Json,
+        Role::OccurredAt => matches!(column.form, Form::Time | Form::LocalTime),
+    }
+}
+
+/// A part of the column's name suggests the role. No part suggests the key: a column that ends in
+/// `id` may as well be a tenant, a listener or a transaction.
+fn is_suggested(role: Role, column: &Described) -> bool {
+    let name = plain(&column.name);
+    let ends = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
+    let is_headers = ends(&["metadata", "headers"]);
+    match role {
+        Role::Payload => !is_headers && ends(&["payload", "body", "data", "content", "json"]),
+        Role::Headers => is_headers,
+        Role::OccurredAt => {
+            let parts = ["occur", "creat", "insert", "added", "enqueue"];
+            parts.iter().any(|part| name.contains(part))
+        }
+        _ => false,
+    }
+}
+
+/// Columns that have no telling name, by what else is known of them.
+fn is_likely(role: Role, column: &Described) -> bool {
+    match role {
+        Role::EventId => column.is_unique,
+        Role::Payload => matches!(column.form, Form::Json | Form::Bytea),
+        Role::OccurredAt => {
+            let name = plain(&column.name);
+            !OTHER_TIMES.iter().any(|part| name.contains(part))
+        }
+        _ => false,
+    }
+}
+
+/// The columns by role, each used once.
+struct Guess<'a> {
+    columns: &'a [Described],
+    roles: [Option<&'a str>; Role::ALL.len()],
+    /// By role: the column is not the one that the configuration names.
+    is_guessed: [bool; Role::ALL.len()],
+}
+
+impl<'a> Guess<'a> {
+    fn new(outbox: &'a Outbox, table: &'a Table) -> Guess<'a> {
+        let mut guess = Guess {
+            columns: &table.columns,
+            roles: Default::default(),
+            is_guessed: Default::default(),
+        };
+        let written = &outbox.columns;
+        let written = [
+            &written.event_id,
+            &written.aggregate_type,
+            &written.aggregate_id,
+            &written.aggregate_version,
+            &written.event_type,
+            &written.schema_version,
+            &written.payload,
+            &written.headers,
+            &written.occurred_at,
+        ];
+        // What fits stays, and a role that is switched off stays so.
+        for (role, written) in Role::ALL.into_iter().zip(written) {
+            guess.roles[role as usize] = written.as_deref().filter(|name| table.has(name));
+        }
+        let wanted = Role::ALL.into_iter().zip(written);
+        let wanted: Vec<_> = wanted
+            .filter_map(|(role, written)| written.is_some().then_some(role))
+            .collect();
+        for role in &wanted {
+            guess.fill(*role, |guess| {
+                names(*role).iter().find_map(|name| {
+                    guess
+                        .free(*role)
+                        .find(|column| plain(&column.name) == **name)
+                })
+            });
+        }
+        for role in &wanted {
+            guess.fill(*role, |guess| {
+                guess.free(*role).find(|column| is_suggested(*role, column))
+            });
+        }
+        for role in &wanted {
+            guess.fill(*role, |guess| {
+                let mut likely = guess.free(*role).filter(|column| is_likely(*role, column));
+                // Several are none: it would be a matter of luck.
+                likely.next().filter(|_| likely.next().is_none())
+            });
+        }
+        guess
+    }
+
+    fn fill(&mut self, role: Role, find: impl Fn(&Self) -> Option<&'a Described>) {
+        if self.roles[role as usize].is_none() {
+            self.roles[role as usize] = find(self).map(|column| column.name.as_str());
+            self.is_guessed[role as usize] = self.roles[role as usize].is_some();
+        }
+    }
+
+    fn free(&self, role: Role) -> impl Iterator<Item = &'a Described> {
+        let columns = self.columns.iter();
+        columns.filter(move |c| suits(role, c) && !self.roles.contains(&Some(&c.name)))
+    }
+}
+
+/// Returns the lines below `[[outbox]]`; `None` if the table holds no events.
+pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
+    let guess = Guess::new(outbox, table);
+    let (columns, column_of) = (&table.columns, |role: Role| guess.roles[role as usize]);
+    column_of(Role::Payload).or(column_of(Role::EventType))?;
+    let kept = kept(outbox, table);
+    let is_kept = |start: &str| kept.lines().any(|line| line.starts_with(start));
+    let mut toml = format!("table = {}\n{kept}", text(&quote::table(&outbox.table)));
+    if !is_kept("topic =") {
+        let is_topic =
+            |c: &&Described| c.form == Form::Text && TOPIC_NAMES.contains(&&*plain(&c.name));
+        let topic = match (
+            columns.iter().find(is_topic),
+            column_of(Role::AggregateType),
+        ) {
+            (Some(column), _) => format!("{{{}}}", column.name),
+            (None, Some(column)) => format!("outbox.event.{{{column}}}"),
+            (None, None) => topic_of(&outbox.table),
+        };
+        let _ = writeln!(toml, "topic = {}{GUESSED}", text(&topic));
+    }
+    let mut has_key = is_kept("key =") || column_of(Role::AggregateId).is_some();
+    let mut objects = [Role::Headers, Role::Payload]
+        .into_iter()
+        .filter_map(column_of);
+    if !has_key && let Some(key) = objects.find_map(|column| table.key_inside(column)) {
+        let _ = writeln!(toml, "key = {}{GUESSED}", text(&key));
+        has_key = true;
+    }
+    let order = columns.iter().find(|column| column.name == outbox.order_by);
+    let order = order.or_else(|| columns.iter().find(|c| c.rises && !c.is_pooled));
+    let pooled = columns.iter().find(|c| c.is_pooled && order.is_none());
+    // The time is nearer to the order of writing than numbers from pools are.
+    let time = column_of(Role::OccurredAt).filter(|name| table.has_column(name));
+    let order = order.map(|column| column.name.as_str()).or(time);
+    let order = order.unwrap_or_default();
+    let mark = |is_guessed: bool| if is_guessed { GUESSED } else { "" };
+    let is_guessed = !order.is_empty() && order != outbox.order_by;
+    let _ = writeln!(toml, "order_by = {}{}", text(order), mark(is_guessed));
+    if column_of(Role::Payload).is_none() {
+        toml +=
+            "format = \"envelope\"  # no column was found for the payload, so records have none\n";
+    }
+    toml += "[outbox.columns]\n";
+    for role in Role::ALL {
+        let column = column_of(role).map_or("false".into(), text);
+        let mark = mark(guess.is_guessed[role as usize]);
+        let _ = writeln!(toml, "{} = {column}{mark}", role.name());
+    }
+    let mapping = table.mapping(&toml)?;
+    let is_used = |name: &str| mapping.columns().any(|used| table.column_of(used) == name);
+    let names = columns.iter().map(|column| column.name.as_str());
+    let unused = names.filter(|name| *name != order && !is_used(name));
+    // A line break would end the comment.
+    let unused: Vec<_> = unused.map(|name| name.escape_debug().to_string()).collect();
+    if !unused.is_empty() {
+        let _ = writeln!(toml, "# columns without a role: {}", unused.join(", "));
+    }
+    if let Some(column) = pooled {
+        let name = column.name.escape_debug();
+        let _ = writeln!(
+            toml,
+            "# {name} can be order_by if its sequence has CACHE 1 and INCREMENT BY 1"
+        );
+    }
+    if !has_key {
+        toml += "# aggregate_id is the record's key: without it events have no order\n";
+    }
+    Some(toml)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::table_of, *};
+
+    fn proposed(outbox: &str, columns: &str) -> String {
+        let outbox = toml::from_str(outbox).unwrap();
+        block(&outbox, &table_of(columns, &[])).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_tables_columns_tell_what_they_are_for() {
+        let events = "id int serial unique, uid uuid unique default, entity text, entity_id text, name text, body jsonb, meta jsonb, \
+                      created_at timestamptz default, published_at timestamptz";
+        insta::assert_snapshot!(proposed("table = \"shop.domain_events\"", events), @r#"
+        table = "shop.domain_events"
+        topic = "outbox.event.{entity}"  # guessed
+        order_by = "id"  # guessed
+        [outbox.columns]
+        event_id = "uid"  # guessed
+        aggregate_type = "entity"  # guessed
+        aggregate_id = "entity_id"  # guessed
+        aggregate_version = false
+        event_type = "name"  # guessed
+        schema_version = false
+        payload = "body"  # guessed
+        headers = "meta"  # guessed
+        occurred_at = "created_at"  # guessed
+        # columns without a role: published_at
+        "#);
+        let sales = "no int serial unique, uid uuid default, kind text, customer int, version int default, doc jsonb, at timestamptz default";
+        insta::assert_snapshot!(proposed("table = \"sales.events\"\ntopic = \"{aggregate_type}\"", sales), @r#"
+        table = "sales.events"
+        topic = "sales.events"  # guessed
+        order_by = "no"  # guessed
+        [outbox.columns]
+        event_id = "uid"  # guessed
+        aggregate_type = false
+        aggregate_id = false
+        aggregate_version = false
+        event_type = "kind"  # guessed
+        schema_version = "version"  # guessed
+        payload = "doc"  # guessed
+        headers = false
+        occurred_at = "at"  # guessed
+        # columns without a role: customer
+        # aggregate_id is the record's key: without it events have no order
+        "#);
+        let relay =
+            "id uuid unique default, topic text, key text, value bytea, at timestamptz default";
+        insta::assert_snapshot!(proposed("table = \"public.relay\"\ncolumns.headers = false", relay), @r#"
+        table = "public.relay"
+        topic = "{topic}"  # guessed
+        order_by = "at"  # guessed
+        [outbox.columns]
+        event_id = "id"  # guessed
+        aggregate_type = false
+        aggregate_id = "key"  # guessed
+        aggregate_version = false
+        event_type = false
+        schema_version = false
+        payload = "value"  # guessed
+        headers = false
+        occurred_at = "at"  # guessed
+        "#);
+    }
+
+    #[test]
+    fn what_fits_already_is_kept() {
+        let outbox = "table = \"public.outbox\"\ntopic = \"t.{kind}\"\norder_by = \"n\"\ncolumns = { event_id = \"ref\", event_type = false }";
+        let text = proposed(
+            outbox,
+            "n int, id int serial unique, ref text, kind text, payload jsonb",
+        );
+        for line in [
+            "topic = \"t.{kind}\"",
+            "order_by = \"n\"",
+            "event_id = \"ref\"",
+            "event_type = false",
+            "payload = \"payload\"",
+        ] {
+            assert!(text.lines().any(|known| known == line), "{line} in\n{text}");
+        }
+        let text = proposed("table = 'public.\"T ö\"'", "n int serial, name text");
+        assert!(
+            text.contains("topic = \"public.T__\"") && text.contains("format = \"envelope\""),
+            "{text}"
+        );
+        assert_eq!(proposed("table = \"public.users\"", "n int serial"), "");
+    }
+
+    #[test]
+    fn numbers_from_pools_are_not_proposed_as_the_order() {
+        let columns = "id int serial pooled unique, payload jsonb, created_at timestamptz default";
+        let text = proposed("table = \"public.events\"", columns);
+        assert!(text.contains("order_by = \"created_at\""), "{text}");
+        assert!(text.contains("# id can be order_by if"), "{text}");
+    }
+
+    #[test]
+    fn columns_that_are_not_guessed_are_named() {
+        let columns =
+            "no int serial unique, uid uuid, theme text, theme_no text, what text, body jsonb";
+        let text = proposed("table = \"billing.outgoing\"", columns);
+        assert!(
+            text.contains("\n# columns without a role: theme, theme_no, what\n# aggregate_id is the record's key"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn no_arbitrary_id_becomes_the_key() {
+        let columns = "n int serial unique, tenant_id text, kind text, payload jsonb";
+        let text = proposed("table = \"public.events\"", columns);
+        assert!(text.contains("\naggregate_id = false\n"), "{text}");
+        assert!(
+            text.contains("# columns without a role: tenant_id\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn payload_time_and_key_are_found_by_parts_of_names_and_by_rows() {
+        let outbox = "table = \"public.events\"";
+        let columns =
+            "msg_metadata jsonb, msg_data jsonb, sent_at timestamptz default, raised timestamptz";
+        let text = proposed(outbox, columns);
+        for line in [
+            "payload = \"msg_data\"  # guessed",
+            "headers = \"msg_metadata\"  # guessed",
+            "occurred_at = \"raised\"  # guessed",
+            "order_by = \"raised\"  # guessed",
+        ] {
+            assert!(text.lines().any(|known| known == line), "{line} in\n{text}");
+        }
+        let row = [("blob", r#"{"userId": 1, "aggregateId": 2}"#)];
+        let table = table_of("what text, blob text", &row);
+        let text = block(&toml::from_str(outbox).unwrap(), &table).unwrap();
+        assert!(text.contains("\npayload = \"blob\"  # guessed\n"), "{text}");
+        assert!(
+            text.contains("\nkey = \"blob->aggregateId\"  # guessed\n"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! The tables of known libraries. Their recipes are the manual's page, read here, so that `check`
+//! prints what the page shows.
+//!
+//! A recipe is a section of the page. Its first sentence lists the columns that identify the table,
+//! and its TOML block has one key on each line.
+
+use std::ops::Range;
+
+use super::{GUESSED, Table, kept, plain, text, topic_of};
+use crate::{config::Outbox, core::record::mapping::Role, postgres::quote};
+
+const PAGE: &str = include_str!("../../../../docs/libraries.md");
+
+/// Keys, other than roles, whose first string names a column.
+const COLUMN_KEYS: [&str; 4] = ["topic_column", "key", "order_by", "additional"];
+
+pub struct Recipe {
+    pub library: &'static str,
+    /// Columns and paths that identify the table.
+    columns: Vec<&'static str>,
+    /// The lines below `[[outbox]]`.
+    block: &'static str,
+}
+
+fn recipes() -> impl Iterator<Item = Recipe> {
+    PAGE.split("\n## ").skip(1).filter_map(|section| {
+        let (library, rest) = section.split_once("\n\nColumns `")?;
+        let (columns, rest) = rest.split_once("`.")?;
+        let (_, rest) = rest.split_once("```toml\n[[outbox]]\n")?;
+        Some(Recipe {
+            library,
+            columns: columns.split("`, `").collect(),
+            block: rest.split_once("```")?.0,
+        })
+    })
+}
+
+/// Finds the recipe whose columns the table has. Of two, the one that also looks inside a column
+/// is the more specific.
+pub fn recognise(table: &Table) -> Option<Recipe> {
+    let has = |name: &&str| {
+        let name = spelled(table, name);
+        name.is_some_and(|name| !name.contains("->") || table.holds(&name))
+    };
+    let paths = |recipe: &Recipe| recipe.columns.iter().filter(|c| c.contains("->")).count();
+    recipes()
+        .filter(|recipe| recipe.columns.iter().all(has))
+        .max_by_key(paths)
+}
+
+/// Returns a column or path with the column spelled as the table has it. Object mappers let the
+/// application choose between `MessageId` and `message_id`.
+fn spelled(table: &Table, name: &str) -> Option<String> {
+    let (column, steps) = name.split_at(name.find("->").unwrap_or(name.len()));
+    let names = || table.columns.iter().map(|column| column.name.as_str());
+    let found = names().find(|name| *name == column);
+    let found = found.or_else(|| names().find(|name| plain(name) == plain(column)))?;
+    Some(format!("{found}{steps}"))
+}
+
+fn key_of(line: &str) -> &str {
+    line.split_once(" = ").map_or("", |(key, _)| key)
+}
+
+/// Where the first string in double quotes is, without them.
+fn first_string(line: &str) -> Option<Range<usize>> {
+    let start = line.find('"')? + 1;
+    Some(start..start + line[start..].find('"')?)
+}
+
+/// Replaces the line's first string.
+fn with_string(line: &str, at: Range<usize>, value: &str) -> String {
+    let (before, after) = (&line[..at.start - 1], &line[at.end + 1..]);
+    format!("{before}{}{after}", text(value))
+}
+
+impl Recipe {
+    fn value(&self, key: &str) -> Option<&'static str> {
+        let line = self.block.lines().find(|line| key_of(line) == key)?;
+        Some(&line[first_string(line)?])
+    }
+
+    /// The recipe's `where`.
+    pub fn condition(&self) -> Option<&'static str> {
+        self.value("where")
+    }
+
+    /// Writes the recipe for this table. Without `use_condition` its `where` becomes a comment.
+    pub fn block(&self, outbox: &Outbox, table: &Table, use_condition: bool) -> String {
+        let kept = kept(outbox, table);
+        let is_kept = |key: &str| {
+            let key = if key.starts_with("topic") {
+                "topic"
+            } else {
+                key
+            };
+            kept.lines().any(|line| key_of(line) == key)
+        };
+        let mut block = String::new();
+        for line in self.block.lines() {
+            let line = match key_of(line) {
+                key if is_kept(key) => continue,
+                "table" => {
+                    let name = text(&quote::table(&outbox.table));
+                    format!("table = {name}\n{kept}")
+                }
+                "topic" => self.topic(line, outbox),
+                "where" if !use_condition => format!("# {line}"),
+                _ => with_columns(line, table),
+            };
+            block.push_str(line.trim_end());
+            block.push('\n');
+        }
+        block
+    }
+
+    /// Where the recipe's table is named after its topic, so is this one.
+    fn topic(&self, line: &str, outbox: &Outbox) -> String {
+        let prefix = || {
+            let (_, name) = self.value("table")?.split_once('.')?;
+            name.strip_suffix(self.value("topic")?)
+        };
+        let (Some(prefix), Some(at)) = (prefix(), first_string(line)) else {
+            return line.to_owned();
+        };
+        let whole = topic_of(&outbox.table);
+        let topic = whole.split_once(&format!(".{prefix}"));
+        with_string(line, at, topic.map_or(&whole, |(_, topic)| topic))
+    }
+}
+
+/// Adapts a line that names a column. Older versions of a library lack some columns.
+fn with_columns(line: &str, table: &Table) -> String {
+    let key = key_of(line);
+    let is_role = Role::ALL.iter().any(|role| role.name() == key);
+    let Some(at) = first_string(line).filter(|_| is_role || COLUMN_KEYS.contains(&key)) else {
+        return line.to_owned();
+    };
+    let Some(mut name) = spelled(table, &line[at.clone()]) else {
+        return format!("{key} = {}", if is_role { "false" } else { "\"\"" });
+    };
+    if line.ends_with(GUESSED)
+        && !table.holds(&name)
+        && let Some((object, _)) = name.rsplit_once("->")
+        && let Some(found) = table.key_inside(object)
+    {
+        name = found;
+    }
+    with_string(line, at, &name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::table_of, *};
+
+    const WATERMILL: &str =
+        "offset int, uuid text, created_at timestamptz, payload jsonb, metadata jsonb";
+
+    fn printed(outbox: &str, table: &Table) -> (&'static str, String) {
+        let recipe = recognise(table).expect("a library");
+        let outbox = toml::from_str(outbox).unwrap();
+        (recipe.library, recipe.block(&outbox, table, false))
+    }
+
+    #[track_caller]
+    fn assert_lines(block: &str, lines: &[&str]) {
+        for line in lines {
+            assert!(block.lines().any(|one| one == *line), "{line} in\n{block}");
+        }
+    }
+
+    #[test]
+    fn every_section_of_the_page_is_a_recipe() {
+        assert_eq!(recipes().count(), PAGE.matches("\n## ").count());
+    }
+
+    #[test]
+    fn a_row_distinguishes_the_forwarder_and_names_the_key() {
+        let outbox = "table = \"public.watermill_bills\"";
+        let row = [("metadata", r#"{"partition": "7", "user_id": "3"}"#)];
+        let (library, block) = printed(outbox, &table_of(WATERMILL, &row));
+        assert_eq!(library, "Watermill");
+        let lines = [
+            "topic = \"bills\"  # guessed",
+            "key = \"metadata->partition\"  # guessed",
+        ];
+        assert_lines(&block, &lines);
+        let row = [("payload", r#"{"destination_topic": "t", "metadata": {}}"#)];
+        let (library, _) = printed(outbox, &table_of(WATERMILL, &row));
+        assert_eq!(library, "Watermill's forwarder");
+    }
+
+    #[test]
+    fn columns_are_spelled_as_in_the_table_and_missing_ones_are_switched_off() {
+        let columns = "sequence_number int, message_id uuid, content_type text, body text, sent_time timestamptz, destination_address text";
+        let (library, block) = printed("table = \"app.sent\"", &table_of(columns, &[]));
+        assert_eq!(library, "MassTransit");
+        let lines = [
+            "table = \"app.sent\"",
+            "order_by = \"sequence_number\"",
+            "additional = [{ column = \"content_type\", placement = \"header\", as = \"Content-Type\" }]",
+            "key = \"\"",
+            "event_type = false",
+        ];
+        assert_lines(&block, &lines);
+    }
+
+    #[test]
+    fn the_users_topic_key_and_condition_replace_the_recipes() {
+        let columns = "id uuid, global_position int, position int, stream_name text, type text, data jsonb, time timestamptz";
+        let table = table_of(columns, &[]);
+        let (_, block) = printed("table = \"m\"", &table);
+        assert!(block.contains("\n# where = "), "{block}");
+        let outbox =
+            "table = \"m\"\ntopic = \"t.{type}\"\nkey = \"data->n\"\nwhere = \"position > 0\"";
+        let (_, block) = printed(outbox, &table);
+        let lines = [
+            "topic = \"t.{type}\"",
+            "key = \"data->n\"",
+            "where = \"position > 0\"",
+        ];
+        assert_lines(&block, &lines);
+        assert!(
+            !block.contains("topic_") && !block.contains("# where"),
+            "{block}"
+        );
+    }
+}
