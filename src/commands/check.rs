@@ -7,6 +7,7 @@ mod dead_letters;
 mod exposure;
 pub(super) mod finding;
 mod kafka;
+mod keys;
 pub mod misfits;
 mod origins;
 mod propose;

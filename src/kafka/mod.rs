@@ -13,6 +13,7 @@ pub mod group_rights;
 pub mod inquiry;
 pub mod log_line;
 pub mod metadata;
+pub mod newest;
 mod poller;
 pub mod producer;
 pub mod settings;

@@ -1,6 +1,7 @@
 //! `walpost check`: what works passes, what doesn't fails and tells what mends it, and nothing is
 //! changed.
 
+mod keys;
 mod libraries;
 
 use serde_json::Value;

@@ -10,26 +10,31 @@ use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout
 use super::{
     PATIENCE,
     finding::{Findings, Then},
+    keys::Compared,
     rows::{AtHand, Unknown},
     topic::Topic,
 };
 use crate::{
     config::{
         Config,
-        kafka::{producer_settings, read_property_files},
+        kafka::{PARTITIONER, producer_settings, read_property_files},
     },
-    core::send::lane::TopicState,
+    core::send::{lane::TopicState, partitioner::Partitioner},
     kafka::{
         cluster::{Broker, Cluster, Found, Settings},
         factory::Factory,
         log_line::{is_refused_login, with_login_hint},
-        settings::main_producer,
+        newest::newest,
+        settings::{main_producer, reader},
         tools::Tools,
     },
 };
 
 /// One topic is not waited for any longer.
 const TOPIC_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The records of at most this many topics are read.
+const MAX_COMPARED: usize = 10;
 
 pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     let mut topics = at_hand.topics.clone();
@@ -184,6 +189,41 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             None => {}
         }
     }
+    compare_keys(config, at_hand, &queried, findings).await;
+}
+
+/// Compares the newest records of the topics with what walpost would send.
+async fn compare_keys(
+    config: &Config,
+    at_hand: &AtHand,
+    queried: &Queried,
+    findings: &mut Findings,
+) {
+    let partitions = |topic: &str| {
+        let found = queried.topics.get(topic)?.as_ref().ok()?;
+        (found.state == TopicState::Open).then_some(found.partitions)
+    };
+    let topics = at_hand.expected.keys();
+    let topics = topics.filter_map(|topic| Some((topic.clone(), partitions(topic)?)));
+    let topics: Vec<_> = topics.take(MAX_COMPARED).collect();
+    let (Ok(properties), false) = (properties(config), topics.is_empty()) else {
+        return;
+    };
+    let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
+    let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, name)| name));
+    let settings = reader(&config.kafka.brokers, &properties, "walpost-check");
+    for (topic, records) in &newest(Factory::new(settings, &config.kafka), topics).await {
+        if let (Some(expected), Some(partitions)) = (at_hand.expected.get(topic), partitions(topic))
+        {
+            let compared = Compared {
+                topic,
+                partitions,
+                records,
+                expected,
+            };
+            compared.judge(partitioner, findings);
+        }
+    }
 }
 
 /// Of each topic that does not exist, the command that creates it.
@@ -233,9 +273,14 @@ fn mechanism(config: &Config, findings: &mut Findings) {
     }
 }
 
-fn settings(config: &Config) -> anyhow::Result<Factory> {
+fn properties(config: &Config) -> anyhow::Result<Vec<(String, String)>> {
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
+    Ok(properties)
+}
+
+fn settings(config: &Config) -> anyhow::Result<Factory> {
+    let properties = properties(config)?;
     let client_id = format!("walpost-{}", config.postgres.slot);
     let brokers = &config.kafka.brokers;
     let settings = main_producer(brokers, &properties, &config.delivery, &client_id);

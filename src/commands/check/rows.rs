@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use super::keys::Expected;
 use crate::core::{
     pgoutput::Tuple,
     position::{Lsn, PgTime, Position},
@@ -22,6 +23,8 @@ const MOST_TOPICS: usize = 100;
 #[derive(Debug, Default)]
 pub struct AtHand {
     pub topics: BTreeMap<String, Use>,
+    /// By topic: the keys that it would get.
+    pub expected: BTreeMap<String, Expected>,
     /// More topics than these were named.
     pub more: bool,
     /// Tables without a row, whose topics depend on the row.
@@ -77,6 +80,7 @@ impl AtHand {
     pub fn expect(&mut self, mapping: &Mapping) {
         if let Some(topic) = mapping.route.only() {
             self.topic(&topic);
+            self.expected(&topic, mapping);
         }
     }
 
@@ -131,8 +135,14 @@ impl AtHand {
                 && let Some(seen) = self.topic(&topic)
             {
                 seen.is_guessed = true;
+                self.expected(&topic, mapping);
             }
         }
+    }
+
+    fn expected(&mut self, topic: &str, mapping: &Mapping) -> &mut Expected {
+        let entry = self.expected.entry(topic.to_owned());
+        entry.or_insert_with(|| Expected::new(mapping))
     }
 
     fn topic(&mut self, name: &str) -> Option<&mut Use> {
@@ -187,6 +197,14 @@ impl Tried {
                 {
                     seen.partition = Some((partition, event));
                 }
+                let expected = at_hand.expected(record.topic, &shape.mapping);
+                expected.add(
+                    row.as_ref()
+                        .ok()
+                        .and_then(OutboxRow::event_id)
+                        .unwrap_or_default(),
+                    &record,
+                );
             }
             Err(fault) => {
                 let known = self.faults.entry(fault.code).or_insert(Fault {

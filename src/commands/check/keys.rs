@@ -1,0 +1,359 @@
+//! Whether walpost would give events the keys and partitions that their topic's newest records have.
+//! If not, the events of a key lose their order when walpost takes over from another publisher.
+//!
+//! Keys are the application's data, so messages describe them and never show them.
+
+use std::collections::HashMap;
+
+use serde_json::Value;
+
+use super::finding::Findings;
+use crate::{
+    core::{
+        record::{
+            mapper::Record,
+            mapping::{Encoding, Mapping, Placement, Role},
+        },
+        send::partitioner::Partitioner,
+    },
+    kafka::newest::{MAX_BYTES, Sampled},
+};
+
+const ID: &str = "kafka.keys";
+
+/// The partitioners of other clients, by librdkafka's names.
+const PARTITIONERS: [(&str, &str); 3] = [
+    ("murmur2_random", "Java's client"),
+    ("consistent_random", "librdkafka"),
+    ("fnv1a_random", "Sarama"),
+];
+
+/// Headers in which publishers send an event's id, in lower case and without punctuation.
+const ID_HEADERS: [&str; 5] = ["id", "ceid", "eventid", "messageid", "capmsgid"];
+
+/// What walpost would send to one topic.
+#[derive(Debug, Default)]
+pub struct Expected {
+    /// `None`: records have no key.
+    encoding: Option<Encoding>,
+    chooses_partition: bool,
+    /// Additional headers that hold the event id.
+    id_headers: Vec<String>,
+    /// The sampled rows, by event id. One row without an id is kept under the empty one, as an
+    /// example of a key.
+    rows: HashMap<Vec<u8>, Row>,
+}
+
+#[derive(Debug)]
+struct Row {
+    key: Option<Vec<u8>>,
+    partition: Option<i32>,
+}
+
+impl Expected {
+    pub fn new(mapping: &Mapping) -> Expected {
+        let id_headers = mapping.additional.iter().filter(|one| {
+            one.placement == Placement::Header && mapping.column(Role::EventId) == Some(&one.column)
+        });
+        Expected {
+            encoding: mapping.key.as_ref().map(|_| mapping.key_encoding),
+            chooses_partition: mapping.chooses_partition(),
+            id_headers: id_headers.map(|one| one.name().to_owned()).collect(),
+            rows: HashMap::new(),
+        }
+    }
+
+    pub fn add(&mut self, event_id: &[u8], record: &Record<'_>) {
+        if event_id.len().max(record.key.map_or(0, <[u8]>::len)) <= MAX_BYTES {
+            let (key, partition) = (record.key.map(<[u8]>::to_vec), record.partition);
+            self.rows.insert(event_id.to_vec(), Row { key, partition });
+        }
+    }
+
+    fn row_of(&self, record: &Sampled) -> Option<&Row> {
+        let is_id = |name: &String| {
+            let plain = name.to_lowercase().replace(['_', '-', '.'], "");
+            ID_HEADERS.contains(&plain.as_str()) || self.id_headers.contains(name)
+        };
+        let mut ids = record.headers.iter().filter(|(name, _)| is_id(name));
+        ids.find_map(|(_, id)| self.rows.get(&decode(id).1).filter(|_| !id.is_empty()))
+    }
+}
+
+/// Returns the encoding that a key appears to have, and the text inside it. A number is the same
+/// in `text` and in `json`, and counts as text.
+fn decode(key: &[u8]) -> (Encoding, Vec<u8>) {
+    match serde_json::from_slice(key) {
+        Ok(Value::String(text)) => (Encoding::Json, text.into_bytes()),
+        Ok(Value::Object(fields))
+            if fields.len() == 2
+                && fields.contains_key("schema")
+                && fields.contains_key("payload") =>
+        {
+            let text = match &fields["payload"] {
+                Value::String(text) => text.clone(),
+                other => other.to_string(),
+            };
+            (Encoding::JsonWithSchema, text.into_bytes())
+        }
+        _ => (Encoding::Text, key.to_vec()),
+    }
+}
+
+/// Returns the value of `key_encoding`, and how a message calls such a key.
+fn names(encoding: Encoding) -> (&'static str, &'static str) {
+    match encoding {
+        Encoding::Text => ("text", "plain text"),
+        Encoding::Json => ("json", "a JSON string"),
+        Encoding::JsonWithSchema => ("json-with-schema", "JSON with a schema"),
+    }
+}
+
+/// What differs, and the fix.
+type Difference = (String, String);
+
+fn other_encoding(theirs: Encoding, ours: Encoding) -> Difference {
+    let ((value, theirs), (_, ours)) = (names(theirs), names(ours));
+    (
+        format!("has its key as {theirs}, and walpost would send {ours}"),
+        format!("set `key_encoding = \"{value}\"` in the `[[outbox]]`"),
+    )
+}
+
+fn key_of_row(theirs: Option<&[u8]>, ours: Option<&[u8]>) -> Option<Difference> {
+    const FIX: &str = "set `key` and `key_encoding` in the `[[outbox]]` to what the topic's publisher uses; `walpost preview --from-table` shows walpost's keys";
+    if theirs == ours {
+        return None;
+    }
+    let what = match (theirs.map(decode), ours.map(decode)) {
+        (Some(theirs), Some(ours)) if theirs.1 == ours.1 && theirs.0 != ours.0 => {
+            return Some(other_encoding(theirs.0, ours.0));
+        }
+        (Some(_), Some(_)) => "has another key than walpost would send for its row",
+        (Some(_), None) => "has a key, and walpost would send none for its row",
+        // Records without a key have no order to lose.
+        (None, _) => return None,
+    };
+    Some((what.into(), FIX.into()))
+}
+
+/// Many applications delete a row in the transaction that inserts it. The encoding shows without it.
+fn key_without_row(theirs: &[u8], expected: &Expected) -> Option<Difference> {
+    let mut keys = expected.rows.values().filter_map(|row| row.key.as_deref());
+    let (encoding, _) = decode(theirs);
+    let ours = match keys.next() {
+        Some(key) => decode(key).0,
+        None => expected.encoding?,
+    };
+    // Numbers, booleans and null have no quotes in JSON.
+    let is_json = serde_json::from_slice::<Value>(theirs).is_ok();
+    let is_same =
+        encoding == ours || (encoding, ours, is_json) == (Encoding::Text, Encoding::Json, true);
+    (!is_same).then(|| other_encoding(encoding, ours))
+}
+
+/// A topic with its newest records, the newest first.
+pub struct Compared<'a> {
+    pub topic: &'a str,
+    pub partitions: usize,
+    pub records: &'a [Sampled],
+    pub expected: &'a Expected,
+}
+
+impl Compared<'_> {
+    pub fn judge(&self, partitioner: Partitioner, findings: &mut Findings) {
+        let (topic, Some(newest)) = (self.topic, self.records.first()) else {
+            return;
+        };
+        let row = self.expected.row_of(newest);
+        let key = match (row, newest.key.as_deref()) {
+            (Some(row), key) => key_of_row(key, row.key.as_deref()),
+            (None, key) => key.and_then(|key| key_without_row(key, self.expected)),
+        };
+        let partition = match row.and_then(|row| row.partition) {
+            Some(chosen) => (chosen != newest.partition).then(|| {
+                let fix = "set `additional` in the `[[outbox]]` to the partition column that the topic's publisher uses, if any";
+                (format!("has a row whose column chooses partition {chosen}"), fix.into())
+            }),
+            None if row.is_none() && self.expected.chooses_partition => None,
+            None => self.partitioner(partitioner),
+        };
+        if row.is_some() && key.is_none() && partition.is_none() {
+            let message = format!(
+                "topic {topic}: walpost would keep the key and the partition of its newest record"
+            );
+            findings.pass(ID, topic, message);
+        }
+        for (what, fix) in [key, partition].into_iter().flatten() {
+            let message = format!(
+                "topic {topic}: its newest record (partition {}, offset {}) {what}. Keys would change their partitions, and their events \
+                 lose their order",
+                newest.partition, newest.offset
+            );
+            findings.warn(ID, topic, message, &fix);
+        }
+    }
+
+    /// Judges the records' own keys, so that a wrong partitioner is found even beside a wrong key.
+    fn partitioner(&self, ours: Partitioner) -> Option<Difference> {
+        self.expected.encoding?;
+        let has_key = |record: &&Sampled| record.key.as_ref().is_some_and(|key| !key.is_empty());
+        let keyed = || self.records.iter().filter(has_key);
+        let places = |partitioner: Partitioner, record: &Sampled| {
+            partitioner.partition(record.key.as_deref(), self.partitions)
+                == usize::try_from(record.partition).ok()
+        };
+        // One key agrees with any partitioner by chance, so all sampled records count.
+        if keyed().all(|record| places(ours, record)) {
+            return None;
+        }
+        let explains = |(name, _): &&(&str, &str)| {
+            keyed().all(|record| places(Partitioner::named(name), record))
+        };
+        if let Some((name, client)) = PARTITIONERS.iter().find(explains) {
+            return Some((
+                format!(
+                    "and those before it are where the partitioner of {client} puts their keys, not where walpost's does"
+                ),
+                format!(
+                    "set `partitioner = \"{name}\"` in `[kafka.properties]`, unless partitions were added since"
+                ),
+            ));
+        }
+        // Older records may be from before partitions were added.
+        let newest = self.records.first().filter(has_key)?;
+        (!places(ours, newest)).then(|| {
+            (
+                "is not in the partition that walpost's partitioner chooses for its key".into(),
+                "set `partitioner` in `[kafka.properties]`, or a partition column in `additional`, as the topic's publisher has it; if partitions \
+                 were added since, nothing is wrong".into(),
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::finding::Level, *};
+
+    const PARTITIONS: usize = 6;
+    const JAVA: &str = "murmur2_random";
+    const WITH_SCHEMA: &str = r#"{"schema":{"type":"string","optional":false},"payload":"k"}"#;
+
+    fn record(key: &str, partitioner: &str) -> Sampled {
+        let partition = Partitioner::named(partitioner).partition(Some(key.as_bytes()), PARTITIONS);
+        Sampled {
+            partition: partition.unwrap().try_into().unwrap(),
+            key: Some(key.into()),
+            headers: vec![
+                ("schema_version".into(), "2".into()),
+                ("id".into(), "1".into()),
+            ],
+            ..Sampled::default()
+        }
+    }
+
+    /// `rows`: event ids and keys.
+    fn expected(encoding: Encoding, rows: &[(&str, &str)]) -> Expected {
+        let row = |(id, key): &(&str, &str)| {
+            let (key, partition) = (Some((*key).into()), None);
+            ((*id).into(), Row { key, partition })
+        };
+        Expected {
+            encoding: Some(encoding),
+            rows: rows.iter().map(row).collect(),
+            ..Expected::default()
+        }
+    }
+
+    /// The first quoted part of each warning's fix.
+    fn fixes(records: &[Sampled], expected: &Expected) -> Vec<String> {
+        let mut findings = Findings::new(true);
+        let compared = Compared {
+            topic: "t",
+            partitions: PARTITIONS,
+            records,
+            expected,
+        };
+        compared.judge(Partitioner::named(JAVA), &mut findings);
+        let warnings = findings
+            .found()
+            .iter()
+            .filter(|one| one.level == Level::Warn);
+        warnings
+            .filter_map(|one| Some(one.fix.as_ref()?.split('`').nth(1)?.to_owned()))
+            .collect()
+    }
+
+    #[test]
+    fn a_key_is_compared_with_that_of_its_row() {
+        for (theirs, ours, fix) in [
+            ("k", "k", None),
+            ("\"k\"", "k", Some("key_encoding = \"json\"")),
+            (
+                WITH_SCHEMA,
+                "\"k\"",
+                Some("key_encoding = \"json-with-schema\""),
+            ),
+            ("k", WITH_SCHEMA, Some("key_encoding = \"text\"")),
+            ("other", "k", Some("key")),
+        ] {
+            let expected = expected(Encoding::Text, &[("1", ours), ("2", "of another row")]);
+            assert_eq!(
+                fixes(&[record(theirs, JAVA)], &expected),
+                Vec::from_iter(fix),
+                "{theirs}"
+            );
+        }
+    }
+
+    #[test]
+    fn without_its_row_only_the_encoding_of_a_key_is_compared() {
+        for (theirs, ours, fix) in [
+            ("other", Encoding::Text, None),
+            ("42", Encoding::Json, None),
+            (WITH_SCHEMA, Encoding::JsonWithSchema, None),
+            ("\"k\"", Encoding::Text, Some("key_encoding = \"json\"")),
+            ("k", Encoding::Json, Some("key_encoding = \"text\"")),
+        ] {
+            let found = fixes(&[record(theirs, JAVA)], &expected(ours, &[]));
+            assert_eq!(found, Vec::from_iter(fix), "{theirs}");
+        }
+    }
+
+    #[test]
+    fn the_partitioner_that_explains_all_records_is_named() {
+        let expected = expected(Encoding::Text, &[]);
+        let records = |name| {
+            (0..20)
+                .map(|n| record(&format!("k{n}"), name))
+                .collect::<Vec<_>>()
+        };
+        for name in ["consistent_random", "fnv1a_random"] {
+            assert_eq!(
+                fixes(&records(name), &expected),
+                [format!("partitioner = \"{name}\"")]
+            );
+        }
+        let mut records = records(JAVA);
+        records[9].partition += 1;
+        assert_eq!(fixes(&records, &expected), [""; 0], "partitions were added");
+        records[0].partition += 1;
+        assert_eq!(fixes(&records, &expected), ["partitioner"]);
+    }
+
+    #[test]
+    fn a_partition_column_is_compared_instead_of_the_partitioner() {
+        let mut expected = expected(Encoding::Text, &[("1", "k")]);
+        expected.chooses_partition = true;
+        let mut records = [record("k", JAVA)];
+        records[0].partition += 1;
+        for (chosen, fix) in [(records[0].partition, None), (99, Some("additional"))] {
+            expected
+                .rows
+                .values_mut()
+                .for_each(|row| row.partition = Some(chosen));
+            assert_eq!(fixes(&records, &expected), Vec::from_iter(fix));
+        }
+    }
+}

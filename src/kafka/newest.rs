@@ -1,0 +1,161 @@
+//! Reads the last few records of topics, without joining a group or committing an offset.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rdkafka::{
+    ClientContext, Message as _, Offset, TopicPartitionList,
+    config::RDKafkaLogLevel,
+    consumer::{BaseConsumer, Consumer as _, ConsumerContext},
+    error::{KafkaError, KafkaResult},
+    message::{BorrowedMessage, Headers as _},
+    types::RDKafkaErrorCode as Code,
+};
+use tokio::{sync::oneshot, time::timeout};
+use tracing::debug;
+
+use super::factory::{Client, Factory};
+
+/// The sample: this many records of each partition, of at most this many partitions in all.
+const RECORDS: i64 = 5;
+const MAX_PARTITIONS: usize = 128;
+
+/// Longer keys and header values are not kept.
+pub const MAX_BYTES: usize = 4096;
+
+/// Reading ends after this with the records that have arrived.
+const READ_WITHIN: Duration = Duration::from_secs(4);
+
+/// A record without its value.
+#[derive(Debug, Default)]
+pub struct Sampled {
+    pub partition: i32,
+    pub offset: i64,
+    pub timestamp: i64,
+    pub key: Option<Vec<u8>>,
+    pub headers: Vec<(String, Vec<u8>)>,
+}
+
+/// By topic, the newest record first.
+pub type Newest = BTreeMap<String, Vec<Sampled>>;
+
+/// The login may lack the right to read, which is no error here.
+struct Quiet;
+
+impl ClientContext for Quiet {
+    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
+        debug!(facility, "{message}");
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        debug!(%error, "{reason}");
+    }
+}
+
+impl ConsumerContext for Quiet {}
+
+/// `topics`: names and partition counts. Topics that are empty or cannot be read are left out.
+pub async fn newest(mut factory: Factory, topics: Vec<(String, usize)>) -> Newest {
+    let settings = &mut factory.settings;
+    settings.set("allow.auto.create.topics", "false");
+    // The end of a partition is reported only after a fetch that found nothing.
+    settings.set("fetch.wait.max.ms", "10");
+    let (send, receive) = oneshot::channel();
+    // Closing a client waits for its group's coordinator without a limit, so nothing joins this thread.
+    thread::spawn(move || {
+        let mut client = None;
+        let records = sample(&factory, &topics, &mut client);
+        let records = records.inspect_err(|error| debug!(%error, "cannot read the newest records"));
+        drop(send.send(records.unwrap_or_default()));
+    });
+    let records = timeout(READ_WITHIN + Duration::from_secs(1), receive).await;
+    records.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Leaves its client in `client`, so that the caller can deliver the result before closing it.
+fn sample(
+    factory: &Factory,
+    topics: &[(String, usize)],
+    client: &mut Option<Client<BaseConsumer<Quiet>>>,
+) -> KafkaResult<Newest> {
+    let deadline = Instant::now() + READ_WITHIN;
+    let starts = starts(factory, topics)?;
+    if starts.count() == 0 {
+        return Ok(Newest::new());
+    }
+    let client = client.insert(factory.create(Quiet)?);
+    client.assign(&starts)?;
+    let (mut newest, mut ended) = (Newest::new(), 0);
+    // A busy partition has more records than were asked for.
+    let mut room = 2 * RECORDS as usize * starts.count();
+    while ended < starts.count() && room > 0 && Instant::now() < deadline {
+        match client.poll(Duration::from_millis(50)) {
+            Some(Ok(message)) => {
+                room -= 1;
+                let records = newest.entry(message.topic().to_owned()).or_default();
+                records.extend(sampled(&message));
+            }
+            Some(Err(KafkaError::PartitionEOF(_))) => ended += 1,
+            Some(Err(error))
+                if error.rdkafka_error_code() == Some(Code::TopicAuthorizationFailed) =>
+            {
+                ended += 1
+            }
+            // The client retries by itself.
+            Some(Err(_)) | None => {}
+        }
+    }
+    for records in newest.values_mut() {
+        records.sort_by_key(|record| Reverse((record.timestamp, record.offset)));
+    }
+    Ok(newest)
+}
+
+/// Returns where to begin in each partition that was ever written to.
+fn starts(factory: &Factory, topics: &[(String, usize)]) -> KafkaResult<TopicPartitionList> {
+    // Without a group the client does not look for a coordinator, and closes at once.
+    let mut factory = factory.clone();
+    factory.settings.remove("group.id");
+    let client: Client<BaseConsumer<Quiet>> = factory.create(Quiet)?;
+    let mut asked = TopicPartitionList::new();
+    for (topic, partitions) in topics {
+        let share = (MAX_PARTITIONS / topics.len()).max(1);
+        for partition in (0..).take(share.min(*partitions)) {
+            asked.add_partition_offset(topic, partition, Offset::End)?;
+        }
+    }
+    let mut starts = TopicPartitionList::new();
+    for one in client.offsets_for_times(asked, READ_WITHIN)?.elements() {
+        if let Offset::Offset(end @ 1..) = one.offset() {
+            let start = Offset::Offset((end - RECORDS).max(0));
+            starts.add_partition_offset(one.topic(), one.partition(), start)?;
+        }
+    }
+    Ok(starts)
+}
+
+fn sampled(message: &BorrowedMessage<'_>) -> Option<Sampled> {
+    if message.key_len() > MAX_BYTES {
+        return None;
+    }
+    let headers = message.headers().into_iter().flat_map(|all| {
+        (0..all.count()).filter_map(move |at| {
+            // The client library's wrapper panics at a name that is not UTF-8.
+            let header = catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()??;
+            let value = header.value.filter(|value| value.len() <= MAX_BYTES)?;
+            Some((header.key.to_owned(), value.to_vec()))
+        })
+    });
+    Some(Sampled {
+        partition: message.partition(),
+        offset: message.offset(),
+        timestamp: message.timestamp().to_millis().unwrap_or_default(),
+        key: message.key().map(<[u8]>::to_vec),
+        headers: headers.collect(),
+    })
+}
