@@ -80,6 +80,29 @@ fn table(name: &'static str, example: &str) -> Table {
     let outbox = create_table("public.outbox");
     let is_cloudevent = example.contains("\"cloudevents\"\n");
     match name {
+        "public.outbox" if example.contains("payload->") => Table {
+            name,
+            ddl: outbox.into(),
+            insert: "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) \
+                     VALUES ('a', 'b', 'T', '{\"kind\": \"{tag}\", \"order\": {\"id\": 7}, \"tenant\": \"t\"}') RETURNING event_id",
+            topic: "shop.{tag}",
+            id_header: "event_id",
+            key: "7",
+            more: |record, _| assert_eq!(record.header("tenant"), Some("t")),
+        },
+        "public.outbox" if example.contains("message_prefixes") => Table {
+            name,
+            ddl: create_table("public.outboxevent").replace("public.outboxevent", name),
+            insert: "SELECT 'm1', pg_logical_emit_message(true, 'order', \
+                     '{\"id\": \"m1\", \"aggregatetype\": \"{tag}\", \"aggregateid\": \"k\", \"payload\": {\"n\": 1}}')",
+            topic: "outbox.event.{tag}",
+            id_header: "id",
+            key: "k",
+            more: |record, _| {
+                let value: Value = serde_json::from_str(text(record)).expect("JSON");
+                assert_eq!(value["n"], 1);
+            },
+        },
         "public.outbox" => Table {
             name,
             ddl: outbox.into(),
@@ -269,7 +292,7 @@ fn emits(scene: &Scene) {
 #[test]
 fn every_example_configuration_works() {
     let examples = blocks("toml");
-    assert_eq!(examples.len(), 12);
+    assert_eq!(examples.len(), 14);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),
