@@ -80,7 +80,7 @@ fn table(name: &'static str, example: &str) -> Table {
     let outbox = create_table("public.outbox");
     let is_cloudevent = example.contains("\"cloudevents\"\n");
     match name {
-        "public.outbox" if example.contains("payload->") => Table {
+        "public.outbox" if example.contains("{payload->kind}") => Table {
             name,
             ddl: outbox.into(),
             insert: "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) \
@@ -90,7 +90,7 @@ fn table(name: &'static str, example: &str) -> Table {
             key: "7",
             more: |record, _| assert_eq!(record.header("tenant"), Some("t")),
         },
-        "public.outbox" if example.contains("message_prefixes") => Table {
+        "public.outbox" if example.contains("prefixes = [\"order") => Table {
             name,
             ddl: create_table("public.outboxevent").replace("public.outboxevent", name),
             insert: "SELECT 'm1', pg_logical_emit_message(true, 'order', \
