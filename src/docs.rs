@@ -33,6 +33,7 @@ pages! {
     Configuration "configuration",
     Platforms "platforms",
     Move "move",
+    Debezium "debezium",
     Operations "operations",
     Kubernetes "kubernetes",
     Incidents "incidents",

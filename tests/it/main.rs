@@ -35,6 +35,7 @@ mod messages;
 mod moved;
 mod nodes;
 mod owner;
+mod parity;
 mod poison;
 mod preview;
 mod random_rows;
