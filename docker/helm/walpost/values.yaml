@@ -29,6 +29,10 @@ defaults:
   replicas: 2
   secrets: []
   env: []
+  # As in a pod. An init container with `restartPolicy: Always` is a sidecar, such as one that renews a token.
+  volumes: []
+  volumeMounts: []
+  initContainers: []
   # Runs `walpost init` in a Job, again whenever the image or the entry changes.
   init: true
   # With --create-table, for publishers.

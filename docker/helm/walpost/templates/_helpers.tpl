@@ -12,6 +12,26 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ .Values.serviceAccount.name | default (include "walpost.prefix" .) }}
 {{- end }}
 
+{{/* Slips in an entry's `config` that would show only in the log of a pod, or not at all. */}}
+{{- define "walpost.checkConfig" -}}
+{{- $config := regexReplaceAll `(?m)^\s*#.*$` .config "" }}
+{{- if regexMatch `(?m)^\s*\[\[?[a-z_.]+\]\]? +[^#\s]` $config }}
+  {{- fail (printf "the lines of the config of %s are joined: write `config: |`, not `config: >`" .name) }}
+{{- end }}
+{{- if and (eq .role "publisher") (regexMatch `(?m)^\s*\[\[consumer\]\]` $config) (not (contains "outbox" (regexReplaceAll `(?m)^\s*topic.*$` $config ""))) }}
+  {{- fail (printf "the config of publisher %s has a [[consumer]] and no [[outbox]]: move the entry to consumers" .name) }}
+{{- end }}
+{{- if regexMatch `postgres(ql)?://[^/@:\s]*:[^/@\s]+@` $config }}
+  {{- fail (printf "the config of %s has a password in its url, and becomes a ConfigMap: put it into a Secret, and set password_file" .name) }}
+{{- end }}
+{{- $entry := . }}
+{{- range regexFindAll `/run/secrets/[a-z0-9.-]+` $config -1 }}
+  {{- if not (or (has (base .) $entry.secrets) (contains . (toJson $entry.volumeMounts))) }}
+    {{- fail (printf "the config of %s uses %s: add %s to its secrets, whose files are /run/secrets/SECRET/KEY" $entry.name . (base .)) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Publishers and consumers as one JSON object by name, each entry with the defaults, its `role` and its `fullname`. */}}
 {{- define "walpost.entries" -}}
 {{- $entries := dict }}
@@ -28,6 +48,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
     {{- $entry := dict "role" $role "fullname" $fullname }}
     {{- range $key, $value := $.Values.defaults }}{{ $_ := set $entry $key $value }}{{ end }}
     {{- range $key, $value := . }}{{ $_ := set $entry $key $value }}{{ end }}
+    {{- include "walpost.checkConfig" $entry }}
     {{- $_ := set $entries .name $entry }}
   {{- end }}
 {{- end }}
@@ -40,6 +61,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{/* What the pods of a Deployment and of a Job have in common. Ends inside the container. Takes `root` and `entry`. */}}
 {{- define "walpost.pod" -}}
 {{- $values := .root.Values -}}
+{{- if regexMatch `:[^/]*$` $values.image.repository }}{{ fail "image.repository ends with a tag: move that to image.tag" }}{{ end -}}
 serviceAccountName: {{ include "walpost.serviceAccount" .root }}
 automountServiceAccountToken: false
 # Variables of Services would begin with WALPOST_, and unknown ones are errors.
@@ -61,6 +83,10 @@ volumes:
   - name: secret-{{ $number }}
     secret: {secretName: {{ quote $secret }}, defaultMode: 288}  # 0440
   {{- end }}
+  {{- range .entry.volumes }}
+  - {{ toJson . }}
+  {{- end }}
+initContainers: {{ toJson .entry.initContainers }}
 containers:
   - name: walpost
     image: "{{ required "set image.repository to where you pushed the image" $values.image.repository }}:{{ $values.image.tag | default .root.Chart.AppVersion }}"
@@ -82,5 +108,8 @@ containers:
       - {name: config, mountPath: /etc/walpost, readOnly: true}
       {{- range $number, $secret := .entry.secrets }}
       - {name: secret-{{ $number }}, mountPath: /run/secrets/{{ $secret }}, readOnly: true}
+      {{- end }}
+      {{- range .entry.volumeMounts }}
+      - {{ toJson . }}
       {{- end }}
 {{- end }}
