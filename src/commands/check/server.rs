@@ -59,7 +59,7 @@ fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut 
         0 => {
             let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
             let fix = format!(
-                "`ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}"
+                "`ALTER SYSTEM SET wal_sender_timeout = '60s'`, then `SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}"
             );
             findings.warn(
                 "postgres.wal_sender_timeout",

@@ -28,7 +28,7 @@ fn limit(facts: &SlotFacts, findings: &mut Findings) {
     let Some(limit) = facts.server.slot_limit else {
         let message = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
         let fix = format!(
-            "`ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'; SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}. Beyond this size \
+            "`ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'`, then `SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}. Beyond this size \
              the slot is lost, and `walpost recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes"
         );
         findings.warn(id, subject, message, &fix);
