@@ -49,7 +49,10 @@ impl Source {
     pub async fn fetch(&self) -> anyhow::Result<Token> {
         let token = in_time(async {
             let token = match self {
-                Source::File(path) => Token::parse(&read_file(path).await?)?,
+                Source::File(path) => {
+                    let why = "cannot read it; give the path of a file that holds the token";
+                    Token::parse(&read_file(path).await.context(why)?)?
+                }
                 Source::Command(command) => Token::parse(&command.output().await?)?,
                 Source::AwsMsk(region) => aws::msk_token(region).await?,
             };
@@ -63,7 +66,8 @@ impl Source {
 
     fn name(&self) -> String {
         match self {
-            Source::File(path) => format!("kafka.token.file {}", path.display()),
+            // Without the path, in whose place the token itself may stand.
+            Source::File(_) => "kafka.token.file".into(),
             Source::Command(command) => format!("kafka.token.command {command}"),
             Source::AwsMsk(_) => "kafka.token.aws_msk".into(),
         }
@@ -87,6 +91,12 @@ impl PasswordSource {
                     let output = decode(&command.output().await?)?;
                     let password = text_file::first_line(&output);
                     ensure!(!password.is_empty(), "no password in its first line");
+                    ensure!(
+                        !["{", "["].contains(&password)
+                            && !password.starts_with("{\"")
+                            && !password.starts_with("Bearer "),
+                        "expected only the password: no JSON, no `Bearer`"
+                    );
                     Ok(Secret::new(password))
                 }
                 PasswordSource::AwsIam(region) => aws::rds_token(region, host, port, user).await,
@@ -155,6 +165,8 @@ async fn read_bounded(from: impl AsyncRead + Unpin) -> anyhow::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn shell(script: &str) -> Command {
@@ -196,6 +208,28 @@ mod tests {
             assert!(error.contains(cause), "{error}");
             assert!(!format!("{error} {source:?}").contains("hunter2"));
         }
+    }
+
+    #[tokio::test]
+    async fn a_slip_gets_its_fix_and_shows_no_secret() {
+        let folder = tempfile::tempdir().unwrap();
+        let script = folder.path().join("script");
+        std::fs::write(&script, "#!/bin/sh\r\n").unwrap();
+        std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+        let program = |word: &str| Source::Command(Command::new(vec![word.into()]).unwrap());
+        for (source, fix) in [
+            (Source::File("hunter2".into()), "give the path"),
+            (program("get hunter2"), "an element of its own"),
+            (program("KEY=hunter2"), "an element of its own"),
+            (program(script.to_str().unwrap()), "CRLF"),
+            (program("./missing"), "absolute path"),
+        ] {
+            let error = format!("{:#}", source.fetch().await.unwrap_err());
+            assert!(error.contains(fix) && !error.contains("hunter2"), "{error}");
+        }
+        let json = PasswordSource::Command(shell(r#"echo '{"token":"hunter2"}'"#));
+        let error = format!("{:#}", json.fetch("db", 5432, "app").await.unwrap_err());
+        assert!(error.ends_with("no JSON, no `Bearer`"), "{error}");
     }
 
     #[tokio::test]

@@ -150,7 +150,12 @@ async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
         Ok(client) => client,
         Err(error) => {
             let message = format!("no connection to PostgreSQL: {error:#}");
-            findings.fail("postgres.connect", &server, message, FIX);
+            let source = info.password_source_name();
+            let fix = match source.filter(|source| message.contains(source)) {
+                Some(source) => &format!("repair {source}, as the message says"),
+                None => FIX,
+            };
+            findings.fail("postgres.connect", &server, message, fix);
             return None;
         }
     };

@@ -123,6 +123,11 @@ pub fn login_hint(kafka: &Kafka) -> Option<String> {
     login::hint(&Properties::of(kafka))
 }
 
+/// Whether librdkafka fetches the tokens from an issuer.
+pub fn uses_oidc(kafka: &Kafka) -> bool {
+    Properties::of(kafka).get("sasl.oauthbearer.method") == Some("oidc")
+}
+
 /// The properties of both tables by their canonical names, with what their files hold now.
 struct Properties(Vec<(String, String)>);
 

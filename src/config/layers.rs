@@ -193,7 +193,13 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             };
         let path: Vec<String> = error.path().iter().filter_map(segment).collect();
         let span = error.inner().span();
-        let message = error.inner().message();
+        let message = match error.inner().message() {
+            // `token = "…"` in the place of `[kafka.token]` holds a secret.
+            said if said.starts_with("invalid type: string ") && said.ends_with(" a table") => {
+                "invalid type: string, expected a table"
+            }
+            said => said,
+        };
         let is_new = misspelt.iter().all(|(known, _)| *known != path);
         if is_new && spelling::correct(origins.get_mut(), &path, message) {
             misspelt.push((path, message.to_owned()));

@@ -76,6 +76,11 @@ pub fn is_refused_login(text: &str) -> bool {
     text.contains("SASL authentication error")
 }
 
+/// The issuer of OIDC gave no token that can be used, or could not be asked.
+pub fn is_missing_token(text: &str) -> bool {
+    text.contains("Failed to acquire SASL OAUTHBEARER token")
+}
+
 /// A refused login with its probable cause, if the configuration shows one. Reads the files of secrets.
 pub fn with_login_hint(text: String, kafka: &Kafka) -> String {
     let source = kafka.token.source();

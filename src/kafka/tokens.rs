@@ -49,6 +49,8 @@ struct State {
     token: Option<(Secret, Timestamp)>,
     /// Why the last attempt failed.
     failure: Option<String>,
+    /// The last failure came without a valid token.
+    is_outage_logged: bool,
     clients: Vec<Subscriber>,
 }
 
@@ -198,14 +200,16 @@ impl State {
             }
             Err(error) => {
                 let failure = format!("{error:#}");
-                if self.failure.as_ref() != Some(&failure) {
+                let is_outage = self.valid().is_none();
+                let was_outage = std::mem::replace(&mut self.is_outage_logged, is_outage);
+                if self.failure.as_ref() != Some(&failure) || is_outage && !was_outage {
                     match self.valid() {
                         Some((_, expires)) => {
                             warn!(
                                 "{failure}; retrying, and using the last token until {expires:.0}"
                             );
                         }
-                        None => warn!("{failure}; retrying"),
+                        None => warn!("{failure}; no valid token, retrying"),
                     }
                 }
                 self.failure = Some(failure);

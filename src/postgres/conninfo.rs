@@ -161,7 +161,7 @@ impl ConnInfo {
     pub fn settings(&self, url: Option<&Secret>, env: &Env) -> Result<Vec<Setting>, Stop> {
         let mut settings: Vec<_> = Parameters::collect(url, env)?.settings().collect();
         let stored = |host| Some(self.password(host).ok()??.source);
-        let fetched = self.passwords.source_in_use().map(PasswordSource::name);
+        let fetched = self.password_source_name();
         if let Some(from) = fetched.or_else(|| self.hosts.iter().find_map(stored))
             && !settings.iter().any(|setting| setting.key == "password")
         {
@@ -201,6 +201,11 @@ impl ConnInfo {
             }
         }
         Ok(())
+    }
+
+    /// The key that passwords are fetched by, if they are.
+    pub fn password_source_name(&self) -> Option<String> {
+        self.passwords.source_in_use().map(PasswordSource::name)
     }
 
     /// The password for one connection to this host; `None` when there is none anywhere.

@@ -86,7 +86,14 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
             && (*c == SqlState::INVALID_PASSWORD
                 || *c == SqlState::INVALID_AUTHORIZATION_SPECIFICATION) =>
         {
-            typing_error("check user and password in postgres.url, and pg_hba.conf")
+            typing_error(&match info.password_source_name() {
+                Some(source) => {
+                    format!(
+                        "check the user in postgres.url, the password from {source}, and pg_hba.conf"
+                    )
+                }
+                None => "check user and password in postgres.url, and pg_hba.conf".into(),
+            })
         }
         c if login && *c == SqlState::INVALID_CATALOG_NAME => {
             typing_error("check the database in postgres.url")
@@ -241,9 +248,8 @@ mod tests {
     use crate::docs::Page;
 
     #[test]
-    fn the_heading_for_managed_servers_exists() {
-        let heading = ON_MANAGED.split('"').nth(1).expect("a heading");
-        let line = format!("\n## {heading}\n");
-        assert!(Page::Install.text().contains(&line), "{heading}");
+    fn the_page_for_managed_servers_has_their_commands() {
+        assert!(ON_MANAGED.ends_with("`walpost docs platforms`"));
+        assert!(Page::Platforms.text().contains("GRANT rds_replication"));
     }
 }

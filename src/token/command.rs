@@ -1,8 +1,8 @@
 //! A program that prints a secret.
 
-use std::{fmt, process::Stdio};
+use std::{fmt, io, path::Path, process::Stdio};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::read_bounded;
@@ -34,7 +34,7 @@ impl Command {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .context("cannot start it")?;
+            .map_err(|error| self.not_started(&error))?;
         let mut group = Group(child.id().and_then(|id| Pid::from_raw(id as i32)));
         let output = read_bounded(child.stdout.take().context("no output")?).await?;
         let status = child.wait().await?;
@@ -46,6 +46,25 @@ impl Command {
         );
         Ok(output)
     }
+
+    /// The system has one error for a missing program and for a missing interpreter.
+    fn not_started(&self, error: &io::Error) -> anyhow::Error {
+        let fix = if error.kind() != io::ErrorKind::NotFound {
+            ""
+        } else if Path::new(&self.program).exists() {
+            "; the interpreter in its first line is missing, or that line ends with CRLF"
+        } else if self.program.contains(is_separator) {
+            "; no shell runs it, so give the program first, and each argument an element of its own"
+        } else {
+            "; give a program on walpost's PATH, or an absolute path"
+        };
+        anyhow!("cannot start it: {error}{fix}")
+    }
+}
+
+/// Ends the first word of a shell's command line, or the name of a variable before it.
+fn is_separator(c: char) -> bool {
+    c.is_whitespace() || c == '='
 }
 
 /// Kills a process group when dropped.
@@ -63,7 +82,7 @@ impl Drop for Group {
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A whole command line may have been written as one word.
-        let mut words = self.program.split_whitespace();
+        let mut words = self.program.trim().split(is_separator);
         f.write_str(words.next().unwrap_or_default())?;
         match words.next() {
             Some(_) => f.write_str(" …"),

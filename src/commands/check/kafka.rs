@@ -17,13 +17,13 @@ use super::{
 use crate::{
     config::{
         Config,
-        kafka::{PARTITIONER, producer_settings, read_property_files},
+        kafka::{PARTITIONER, producer_settings, read_property_files, uses_oidc},
     },
     core::send::{lane::TopicState, partitioner::Partitioner},
     kafka::{
         cluster::{Broker, Cluster, Found, Settings},
         factory::Factory,
-        log_line::{is_refused_login, with_login_hint},
+        log_line::{is_missing_token, is_refused_login, with_login_hint},
         newest::newest,
         settings::{main_producer, reader},
         tools::Tools,
@@ -116,10 +116,20 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
                 Some(_) => {
                     "correct `[kafka.token]`, or let the brokers accept the token's issuer, audience and identity"
                 }
+                None if uses_oidc(&config.kafka) => {
+                    "let the brokers accept the token's issuer, audience and identity, or correct sasl.oauthbearer.scope"
+                }
                 None => {
                     "correct sasl.username, sasl.password and sasl.mechanism in `kafka.properties` or `kafka.property_files`"
                 }
             };
+            findings.fail("kafka.connect", brokers, message, fix);
+            return;
+        }
+        Err(error) if is_missing_token(error) && uses_oidc(&config.kafka) => {
+            let message = format!("the issuer of OIDC gave no usable token: {error}");
+            let fix = "correct sasl.oauthbearer.token.endpoint.url, .client.id and .client.secret; for an issuer with a private \
+                certificate authority set https.ca.location";
             findings.fail("kafka.connect", brokers, message, fix);
             return;
         }

@@ -862,6 +862,7 @@ fn a_login_has_one_source_and_the_arguments_of_a_command_are_not_shown() {
             "[kafka.token]\ncommand = 'get hunter2'",
             "an array of strings",
         ),
+        ("[kafka]\ntoken = 'hunter2'", "expected a table"),
         ("[postgres]\npassword_command = ['']", "an array of strings"),
         ("[postgres]\naws_iam = true", "an AWS region"),
         ("[kafka.token]\naws_msk = 'us-east-1a'", "an AWS region"),
