@@ -305,9 +305,9 @@ fn every_example_configuration_works() {
 fn every_block_for_a_platform_is_a_valid_configuration() {
     let folder = tempfile::tempdir().expect("a folder");
     let (folder, env) = (folder.path(), Env::default());
-    fs::create_dir(folder.join("walpost-db")).expect("a folder");
-    for secret in ["kafka", "postgres", "walpost-db/password"] {
-        fs::write(folder.join(secret), "secret").expect("write a secret");
+    for secret in ["kafka", "postgres", "walpost-db"] {
+        fs::create_dir(folder.join(secret)).expect("a folder");
+        fs::write(folder.join(secret).join("password"), "secret").expect("write a secret");
     }
     let examples = blocks_of(PLATFORMS, "toml");
     assert_eq!(examples.len(), 16);
@@ -315,8 +315,9 @@ fn every_block_for_a_platform_is_a_valid_configuration() {
     for example in examples.into_iter().filter(is_built) {
         println!("{example}");
         let example = example
+            .replace("/run/secrets/postgres/ca.crt", "system")
+            .replace("/run/secrets/shop-ca/ca.crt", "system")
             .replace("/run/secrets", &folder.display().to_string())
-            .replace("/etc/walpost/postgres-ca.pem", "system")
             .replace("verify-ca", "verify-full");
         let file = folder.join("walpost.toml");
         let text = format!("{example}[[outbox]]\ntable = \"public.outbox\"\n");
