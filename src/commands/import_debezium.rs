@@ -72,7 +72,7 @@ fn translate(mut keys: Keys) -> Import {
     }
     let has_open_topics = outboxes.iter().any(|one| one.topic.depends_on_row());
     sections.extend(kafka::translate(&mut keys, has_open_topics));
-    remaining::judge(&mut keys, &outboxes, &converters);
+    remaining::judge(&mut keys, &converters);
 
     let mut config = String::from("# Written by `walpost import-debezium`.\n");
     config.extend(sections.iter().map(Section::text));

@@ -4,7 +4,6 @@ use super::{
     chain,
     converters::Converters,
     keys::{Keys, WORKER, nearest},
-    outbox::Outbox,
 };
 
 const SHADOW: &str = "`walpost shadow` shows whether records differ";
@@ -96,10 +95,10 @@ fn is_among(name: &str, names: &str) -> bool {
         })
 }
 
-pub fn judge(keys: &mut Keys, outboxes: &[Outbox], converters: &Converters) {
+pub fn judge(keys: &mut Keys, converters: &Converters) {
     judge_transforms(keys);
     for name in keys.open("") {
-        if judge_types(&name, outboxes, converters, keys) || judge_behavior(&name, keys) {
+        if judge_types(&name, converters, keys) || judge_behavior(&name, keys) {
             continue;
         }
         if let Some(key) = name.strip_prefix(WORKER) {
@@ -171,18 +170,15 @@ fn judge_transforms(keys: &mut Keys) {
 }
 
 /// Judges a key that changes how columns are written. Returns whether it is one.
-fn judge_types(name: &str, outboxes: &[Outbox], converters: &Converters, keys: &mut Keys) -> bool {
+fn judge_types(name: &str, converters: &Converters, keys: &mut Keys) -> bool {
     if let Some((_, default, types)) = TYPE_MODES.iter().find(|(option, ..)| *option == name) {
-        let has_more_columns = outboxes.iter().any(|outbox| !outbox.fields.is_empty());
         if keys.word(name) == *default {
             keys.not_needed(name, "it is the default");
-        } else if has_more_columns || *types == "bytea" {
+        } else {
             let message = format!(
-                "walpost writes columns as mode {default} does, so a record differs if it has a column of type {types}"
+                "walpost writes columns as mode {default} does, so a record differs if its key, id, payload or a further column has type {types}"
             );
             keys.warn("import.types", name, &message, SHADOW);
-        } else {
-            keys.not_needed(name, "records have no additional columns");
         }
     } else if is_among(
         name,

@@ -664,6 +664,7 @@ fn a_key_that_becomes_nothing_says_why() {
         ("plugin.name=wal2json", Level::Warn, "--from-slot"),
         ("skipped.operations=u, c", Level::Fail, "inserts"),
         ("binary.handling.mode=hex", Level::Warn, "bytea"),
+        ("decimal.handling.mode=string", Level::Warn, "key"),
         (
             "exactly.once.support=required",
             Level::Warn,
