@@ -113,8 +113,12 @@ pub async fn find_event(
 
 /// The table cannot be read or is searched for too long. Everything else passes.
 fn is_of_table(error: &Error) -> bool {
-    let code = error.code();
-    code == Some(&SqlState::QUERY_CANCELED) || code.is_some_and(|c| c.code().starts_with("42"))
+    let is_canceled = error.code() == Some(&SqlState::QUERY_CANCELED);
+    is_canceled || is_of_class(error, "42") || is_of_class(error, "22")
+}
+
+fn is_of_class(error: &Error, class: &str) -> bool {
+    error.code().is_some_and(|c| c.code().starts_with(class))
 }
 
 fn nowhere(letter: &DeadLetter) -> String {
@@ -144,6 +148,11 @@ fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
             format!("; it needs an index on the value of {id_column}")
         }
         true => format!("; it needs an index on {}", ident(id_column)),
+        false if is_of_class(error, "22") => {
+            format!(
+                "; PostgreSQL cannot read {id_column} in one of its rows: correct or delete that row"
+            )
+        }
         false => reading::row_security_fix(error, reading::OUR_ROLE)
             .map_or_else(String::new, |fix| format!("; {fix}")),
     };
@@ -200,14 +209,8 @@ async fn in_table(
     };
     client.batch_execute("ROLLBACK").await?;
     match found {
-        // No id of this table looks like this one.
-        Err(error)
-            if error
-                .code()
-                .is_some_and(|code| code.code().starts_with("22")) =>
-        {
-            Ok(None)
-        }
+        // No id of this table looks like this one. A path is compared as text, so there the error is of a row.
+        Err(error) if is_of_class(&error, "22") && Path::parse(id_column).is_none() => Ok(None),
         found => found,
     }
 }
