@@ -10,6 +10,7 @@ mod kafka;
 mod keys;
 pub mod misfits;
 mod origins;
+mod paths;
 mod propose;
 pub(super) mod report;
 mod rights;

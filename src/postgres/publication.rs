@@ -1,7 +1,10 @@
 //! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
 use crate::{
-    core::{position::Lsn, record::path::column_of},
+    core::{
+        position::Lsn,
+        record::path::{column_of, is_malformed},
+    },
     error::{Exit, Stop},
     postgres::{
         condition::{self, Compared, with_filter},
@@ -336,6 +339,12 @@ pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
         }
     }
     let outbox = table(&outbox.table);
+    if let Some(name) = missing.iter().find(|name| is_malformed(name)) {
+        return Err(stop!(
+            Exit::Usage,
+            "table {outbox} has no column {name}, and that is no path: write `column->field->field`, without casts or parentheses"
+        ));
+    }
     match missing.as_slice() {
         [] => Ok(()),
         [one] => Err(stop!(

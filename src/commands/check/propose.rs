@@ -46,7 +46,8 @@ const MOST_MEANT: usize = 3;
 /// The tables whose names are most like the one that doesn't exist; the same name in another schema
 /// comes first.
 pub fn meant(wanted: &TableName, tables: &[TableName]) -> Vec<String> {
-    let alike = |table: &TableName| strsim::jaro_winkler(&wanted.name, &table.name);
+    let wanted = wanted.name.to_lowercase();
+    let alike = |table: &TableName| strsim::jaro_winkler(&wanted, &table.name.to_lowercase());
     let mut alike: Vec<_> = tables.iter().map(|table| (alike(table), table)).collect();
     alike.retain(|(likeness, _)| *likeness > 0.85);
     alike.sort_by(|(a, _), (b, _)| b.total_cmp(a));
@@ -273,5 +274,6 @@ mod tests {
             ["shop.domain_events", "old.domain_event"]
         );
         assert_eq!(meant("shop.outbox"), [""; 0]);
+        assert_eq!(meant("shop.\"ORDERS\""), ["shop.orders"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::keys::Expected;
+use super::{keys::Expected, paths::Paths};
 use crate::core::{
     pgoutput::Tuple,
     position::{Lsn, PgTime, Position},
@@ -65,6 +65,7 @@ pub struct Tried {
     pub faults: BTreeMap<&'static str, Fault>,
     /// The column with their times seems to count in this unit, and not in milliseconds.
     pub unit: Option<(&'static str, String)>,
+    pub paths: Paths,
     mapper: Mapper,
 }
 
@@ -170,6 +171,9 @@ impl Tried {
             return;
         }
         self.rows += 1;
+        if let Ok(row) = &row {
+            self.paths.add(row);
+        }
         let nowhere = Position {
             commit: Lsn::ZERO,
             ordinal: 0,

@@ -148,6 +148,11 @@ fn initialised(
             rights::check(facts, server_settings, &info.user, names, findings);
         }
         let message = match facts.record {
+            None if facts.slot.is_some() && !is_connectors(facts) => format!(
+                "slot {0} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {0}` also keeps a \
+                 copy for going back",
+                names.slot
+            ),
             None => format!("slot {} was never initialised", names.slot),
             Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
         };
@@ -322,7 +327,7 @@ fn publication(
             server_settings.keyless.join(", ")
         );
         let fix = format!(
-            "`ALTER PUBLICATION {} SET (publish = 'insert')`",
+            "`ALTER PUBLICATION {} SET (publish = 'insert')`, unless another program needs its updates or deletes",
             ident(name)
         );
         findings.warn("publication.keyless", name, message, &fix);

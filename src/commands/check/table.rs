@@ -21,7 +21,12 @@ use crate::{
     core::{
         pgoutput::Tuple,
         position::PgTime,
-        record::{column_types::Form, emitted::Messages, mapping::Mapping, path::Path},
+        record::{
+            column_types::Form,
+            emitted::Messages,
+            mapping::Mapping,
+            path::{Path, is_malformed},
+        },
     },
     error::Stop,
     postgres::{
@@ -288,7 +293,8 @@ impl One<'_> {
         findings: &mut Findings,
     ) {
         let (id, name) = ("table.columns", &self.name);
-        let proposal = if self.is_new {
+        // A proposal would drop what was meant as a path.
+        let proposal = if self.is_new && !self.mapping.columns().any(is_malformed) {
             propose(self.info, self.outbox, reader, may_read).await
         } else {
             None
@@ -445,6 +451,7 @@ impl One<'_> {
             };
             findings.pass("table.rows", name, message);
         }
+        tried.paths.judge(name, self.mapping, findings);
         if let Some((unit, column)) = &tried.unit {
             let message = format!(
                 "table {name}: column {column} seems to hold {unit} since 1970, but is read as milliseconds, so records get a wrong time, and \

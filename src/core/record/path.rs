@@ -39,6 +39,11 @@ fn part(text: &str) -> Option<(&str, &str)> {
     (!name.is_empty()).then(|| (name.trim_end(), rest))
 }
 
+/// It has SQL's operators for JSON, but also a cast, parentheses or braces.
+pub fn is_malformed(name: &str) -> bool {
+    (name.contains("->") || name.contains("#>")) && Path::parse(name).is_none()
+}
+
 /// The column that a name reads, whether the table has it or not. One of exactly that name wins.
 pub fn column_of(name: &str, exists: impl Fn(&str) -> bool) -> &str {
     match Path::parse(name) {

@@ -219,6 +219,12 @@ impl Shape {
         self.added.get(added).map(Option::as_deref)
     }
 
+    /// The mapping's paths, each with its index.
+    pub fn paths(&self) -> impl Iterator<Item = (usize, &str)> {
+        let first = self.columns.len() + self.added.len();
+        (first..).zip(self.paths.names.iter().map(String::as_str))
+    }
+
     /// The number of the path that has this index.
     pub(super) fn path_at(&self, index: usize) -> Option<usize> {
         index.checked_sub(self.columns.len() + self.added.len())

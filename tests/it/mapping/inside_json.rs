@@ -120,3 +120,32 @@ fn the_applications_own_messages_are_published_however_long() {
         "{letter}"
     );
 }
+
+#[test]
+fn a_slip_in_a_path_or_in_a_row_is_named() {
+    let scene = Scene::new();
+    let mut walpost = ready(&scene, "order_by = 'seq'");
+    let row = r#"{"kind": "order", "h": {"Id": "a"}, "V": 1}"#;
+    let write = |row: &str| {
+        let insert = format!("INSERT INTO outbox (content) VALUES ('{row}')");
+        scene.sql.run(&insert);
+    };
+    write(row);
+    let told = ["no payload", "write content->V", "write content->h->Id"];
+    walpost.command(&["check"]).expect(3, &told);
+    insert(&scene, "b");
+    walpost.command(&["check"]).expect(0, &[]);
+
+    // PostgreSQL cannot take a field out of this text.
+    write(r#"{"h": {"id": "\u0000"}}"#);
+    walpost.init();
+    let mut run = scene.started(&walpost);
+    walpost.command(&["dead-letters", "resend", "--event-id", "c"]);
+    let error = "SELECT error_text FROM walpost.dead_letter WHERE error_text <> ''";
+    let error = until("a dead letter", 60, || scene.sql.column(error).pop());
+    assert!(error.contains("correct or delete that row"), "{error}");
+    run.stop(0);
+
+    walpost.outbox("[[outbox]]\ntable = 'outbox'\nkey = \"(content->>'k')::text\"\n".to_owned());
+    walpost.command(&["check"]).expect(3, &["without casts"]);
+}

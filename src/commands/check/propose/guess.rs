@@ -138,7 +138,9 @@ fn is_suggested(role: Role, column: &Described) -> bool {
     let ends = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
     let is_headers = ends(&["metadata", "headers"]);
     match role {
-        Role::Payload => !is_headers && ends(&["payload", "body", "data", "content", "json"]),
+        Role::Payload => {
+            !is_headers && ends(&["payload", "body", "data", "content", "json", "base64"])
+        }
         Role::Headers => is_headers,
         Role::OccurredAt => {
             let parts = ["occur", "creat", "insert", "added", "enqueue"];
@@ -272,6 +274,9 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     let mark = |is_guessed: bool| if is_guessed { GUESSED } else { "" };
     let is_guessed = !order.is_empty() && order != outbox.order_by;
     let _ = writeln!(toml, "order_by = {}{}", text(order), mark(is_guessed));
+    if column_of(Role::Payload).is_some_and(|name| plain(name).ends_with("base64")) {
+        let _ = writeln!(toml, "decode_base64 = true{GUESSED}");
+    }
     if column_of(Role::Payload).is_none() {
         toml +=
             "format = \"envelope\"  # no column was found for the payload, so records have none\n";
@@ -300,6 +305,10 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     }
     if !has_key {
         toml += "# aggregate_id is the record's key: without it events have no order\n";
+        if let Some(column) = column_of(Role::Payload).filter(|name| table.holds(name)) {
+            let column = column.escape_debug();
+            let _ = writeln!(toml, "# it can be inside JSON: \"{column}->FIELD\"");
+        }
     }
     Some(toml)
 }

@@ -5,6 +5,7 @@ use crate::{
     commands::check::finding::Findings,
     core::record::{
         mapping::{Mapping, Role},
+        path::Path,
         routing::Route,
         topic_template::Part,
     },
@@ -30,7 +31,10 @@ pub fn check(tables: &[(&Mapping, Uniqueness)], findings: &mut Findings) {
         let column = mapping.column(Role::EventId).unwrap_or_default();
         let message =
             format!("table {name}: column {column} is the event id and {why}: {CONSEQUENCE}");
-        let fix = format!("{ADD_UUID}, or give column {column} a unique index of its own");
+        let fix = match Path::parse(column) {
+            Some(_) => format!("{ADD_UUID}; if the application's ids are unique, nothing is wrong"),
+            None => format!("{ADD_UUID}, or give column {column} a unique index of its own"),
+        };
         findings.warn(ID, &name, message, &fix);
     }
     let collides = |(i, (mapping, ids)): &(usize, &(&Mapping, Uniqueness))| {
