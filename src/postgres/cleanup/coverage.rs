@@ -48,8 +48,6 @@ struct Partition {
     is_new: bool,
     /// A backfill of all rows was requested after it was attached.
     is_backfilled: bool,
-    /// Selects its rows from the outbox table, as SQL.
-    filter: String,
 }
 
 /// Records the coverage of each table, as far as the role may read it: clean-up is optional.
@@ -119,7 +117,6 @@ impl Cleaner {
             let Partition {
                 oid,
                 attached,
-                filter,
                 bound,
                 ..
             } = &partition;
@@ -127,6 +124,7 @@ impl Cleaner {
                 self.record_partition(&partition, "0", Some("")).await?;
                 continue;
             }
+            let filter = &self.partition_filter(*oid, may_read).await?;
             if partition.is_new && may_read {
                 let early =
                     format!("{filter} AND {FIRST_PAGES} AND walpost.writer(xmin) < '{attached}'");
@@ -148,12 +146,9 @@ impl Cleaner {
     /// Partitions that were attached after the slot began and are not recorded as empty then.
     async fn open_partitions(&self) -> anyhow::Result<Vec<Partition>> {
         let (outbox, oid) = (self.outbox(), self.oid);
-        // The role may have rights only on the outbox table. The constraint lets the planner skip
-        // the other partitions.
         let text = format!(
             "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
-               EXISTS (SELECT FROM walpost.backfill b WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached),
-               pg_catalog.format('tableoid = %s AND (%s)', p.partition, coalesce(pg_catalog.pg_get_partition_constraintdef(p.partition), 'true'))
+               EXISTS (SELECT FROM walpost.backfill b WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached)
              FROM walpost.partition_coverage({oid}) p
              WHERE p.attached > (SELECT since_xid FROM walpost.coverage({oid})) AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
         );
@@ -169,10 +164,26 @@ impl Cleaner {
                     },
                     is_new: row.try_get(4)?,
                     is_backfilled: row.try_get(5)?,
-                    filter: row.try_get(6)?,
                 })
             })
             .collect()
+    }
+
+    /// Selects a partition's rows from the outbox table, as SQL: the role may have rights only on
+    /// that table. The partition's constraint lets the planner skip the other partitions.
+    async fn partition_filter(&self, oid: u32, may_read: bool) -> anyhow::Result<String> {
+        if !may_read {
+            return Ok(format!("tableoid = {oid}"));
+        }
+        // The function locks the partition and then its parent, and DETACH PARTITION does it the
+        // other way round. Naming the table locks the parent first, which prevents the deadlock.
+        let text = format!(
+            "SELECT coalesce(pg_catalog.pg_get_partition_constraintdef({oid}), 'true')
+             WHERE NOT EXISTS (SELECT FROM {} WHERE false)",
+            self.reader.source()
+        );
+        let constraint: String = self.query(&text).await?[0].try_get(0)?;
+        Ok(format!("tableoid = {oid} AND ({constraint})"))
     }
 
     /// Also deletes the records of dropped partitions.
