@@ -16,7 +16,7 @@ use std::{
     fmt,
 };
 
-use crate::core::position::Position;
+use crate::core::wal::position::Position;
 
 /// An event whose transaction committed.
 #[derive(Clone, Debug, PartialEq, Eq)]

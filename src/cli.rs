@@ -19,7 +19,7 @@ pub use replay::Replay;
 pub use shadow::{Ignored, Shadow};
 
 use crate::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     docs::Page,
     table_name::TableName,
     time::{parse_duration, parse_time},

@@ -12,7 +12,6 @@ mod deadlocks;
 pub mod driver;
 pub mod group;
 pub mod guard;
-pub mod http;
 mod owner;
 pub mod pool;
 pub mod progress;

@@ -9,25 +9,15 @@
 //! Records go straight into the producer, through the port [`Enqueue`]: there is no command, channel or
 //! allocation for each of them. What may be done follows from [`ownership`] and [`course`].
 
-mod checks;
-pub mod course;
 pub mod dead_letter;
-mod half_closed;
 pub mod ledger;
-pub mod ownership;
-pub mod pgoutput;
-pub mod position;
-mod producers;
-mod questions;
 pub mod quiet;
 mod random;
-mod read;
 pub mod record;
 pub mod send;
-mod session;
-mod stopping;
-pub mod table;
-mod trouble;
+pub mod session;
+pub mod sink;
+pub mod wal;
 
 use std::{
     sync::Arc,
@@ -38,22 +28,26 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use tracing::debug;
 
-pub use self::{
-    checks::{Checked, Note, Progress, RESERVE, SlotNews},
-    producers::{ClientReport, Fatal},
-    questions::TopicQuestion,
-    random::Random,
-    session::{OwnDeadLetters, Start},
-    stopping::Undecodable,
-};
 use self::{
     dead_letter::schedule::Schedule,
-    ownership::Ownership,
-    producers::Producers,
-    questions::Questions,
-    session::Session,
-    table::{Reached, Reading, TableRow},
-    trouble::Kafka,
+    session::{
+        Session,
+        ownership::Ownership,
+        table::{Reached, Reading, TableRow},
+    },
+    sink::kafka::{health::Kafka, metadata::Questions, producers::Producers},
+};
+pub use self::{
+    random::Random,
+    session::{
+        OwnDeadLetters, Start,
+        checks::{Checked, Note, Progress, RESERVE, SlotNews},
+        stopping::Undecodable,
+    },
+    sink::kafka::{
+        metadata::TopicQuestion,
+        producers::{ClientReport, Fatal},
+    },
 };
 use crate::{
     core::{
@@ -63,8 +57,6 @@ use crate::{
             requests::{Reply, Request, RequestError},
         },
         ledger::{ConfirmedLsn, Ledger, Seq},
-        pgoutput::message::StatusUpdate,
-        position::{Lsn, PgTime},
         record::{
             giant::{Conversion, Converted},
             relation::{Mapping, Relations},
@@ -73,7 +65,11 @@ use crate::{
             Enqueue, Report, Sender,
             lane::Answer,
             outcomes::{Settled, Source},
-            topic_settings::TopicSettings,
+        },
+        sink::kafka::topic_settings::TopicSettings,
+        wal::{
+            pgoutput::message::StatusUpdate,
+            position::{Lsn, PgTime},
         },
     },
     error::Failure,
@@ -401,7 +397,7 @@ impl<P: Enqueue> Core<P> {
             && !self.sender.dead_letters.finishes_repeating(&self.ledger)
             && self.session.may(now).read
             // Many messages are read between two turns, and with a backlog hardly any turn falls between two transactions.
-            && (!self.session.course.is_stopping() || stopping::must_read_on(&self.ledger))
+            && (!self.session.course.is_stopping() || session::stopping::must_read_on(&self.ledger))
     }
 
     /// The OID of a table that the stream has described since the last call, and whether its rows are read.

@@ -6,20 +6,20 @@
 //!
 //! | step | gives |
 //! |---|---|
-//! | [`postgres::wire`]: `Stream::next` | a frame: the body of one CopyData message |
-//! | [`core::pgoutput::message`](crate::core::pgoutput::message): `ServerMessage::parse` | `XLogData` or a keepalive |
-//! | [`core::pgoutput`](crate::core::pgoutput): `Change::parse` | `Begin`, `Relation`, `Insert`, `Commit`, … |
+//! | [`postgres::replication::stream`]: `Stream::next` | a frame: the body of one CopyData message |
+//! | [`core::wal::pgoutput::message`](crate::core::wal::pgoutput::message): `ServerMessage::parse` | `XLogData` or a keepalive |
+//! | [`core::wal::pgoutput`](crate::core::wal::pgoutput): `Change::parse` | `Begin`, `Relation`, `Insert`, `Commit`, … |
 //! | [`core::record::relation`](crate::core::record::relation): `Relations::table` | the shape that our table had when the row was written |
 //! | [`core::ledger`](crate::core::ledger): `Ledger::open_row` | `Seq`; the ledger keeps the row's bytes until it is settled |
 //! | [`core::record`](crate::core::record): `Mapper::record` | `Record`: topic, key, headers, timestamp, value |
-//! | [`core::send`](crate::core::send): `Sender::pump` → [`kafka::producer`]: `enqueue` | a copy in librdkafka that carries the `Seq` |
-//! | [`kafka::context`]: the delivery callback | `Settled { seq, outcome }` |
+//! | [`core::send`](crate::core::send): `Sender::pump` → [`sink::kafka::producer`]: `enqueue` | a copy in librdkafka that carries the `Seq` |
+//! | [`sink::kafka::context`]: the delivery callback | `Settled { seq, outcome }` |
 //! | [`core::send`](crate::core::send): `Sender::settled` → `Ledger::settle` | the row is settled, or goes back to be sent again |
-//! | [`mod@core`]'s checks, [`postgres::monitor`], [`postgres::health`] | slot and publication are as they must be up to here |
+//! | [`mod@core`]'s checks, [`postgres::slot::monitor`], [`postgres::slot::health`] | slot and publication are as they must be up to here |
 //! | [`core::ledger`](crate::core::ledger): `Ledger::confirmed` | `ConfirmedLsn` |
-//! | [`core::pgoutput::message`](crate::core::pgoutput::message): `StatusUpdate` → `Stream::queue_status` | the server's `confirmed_flush_lsn` |
+//! | [`core::wal::pgoutput::message`](crate::core::wal::pgoutput::message): `StatusUpdate` → `Stream::queue_status` | the server's `confirmed_flush_lsn` |
 //!
-//! Rows that are read from the table itself ([`postgres::table`]) join this path at the ledger.
+//! Rows that are read from the table itself ([`postgres::outbox::reader`]) join this path at the ledger.
 //!
 //! # The five invariants
 //!
@@ -62,17 +62,19 @@ pub mod consume;
 pub mod core;
 pub mod dead_letters;
 pub mod docs;
-pub mod driver;
 pub mod env;
 pub mod error;
 pub mod faults;
-pub mod kafka;
+pub mod finding;
 pub mod logging;
 pub mod memory;
 pub mod observe;
+pub mod pipeline;
 pub mod postgres;
 mod retry;
+pub mod service;
 pub mod shutdown;
+pub mod sink;
 pub mod table_name;
 pub mod text_file;
 pub mod time;

@@ -1,7 +1,6 @@
 //! What others are told of the publisher: a snapshot, and what `/ready`, `/metrics` and `/api/status` make of it.
 //! Nothing is decided here.
 
-pub mod http;
 pub mod metrics;
 pub mod snapshot;
 pub mod status;

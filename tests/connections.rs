@@ -16,7 +16,10 @@ use walpost::{
     config::Postgres,
     env::{Env, Secret},
     error::{Exit, Failure},
-    postgres::{conninfo::ConnInfo, replication, sql},
+    postgres::{
+        client::{conninfo::ConnInfo, sql},
+        replication::connect,
+    },
 };
 
 const PASSWORD: &str = "s3cr:t/@%";
@@ -179,7 +182,7 @@ impl Server {
         let client = sql::connect(&info, "walpost:it")
             .await
             .map_err(|failure| failure.to_string());
-        let replication = replication::connect(&info, "walpost:it")
+        let replication = connect::connect(&info, "walpost:it")
             .await
             .map_err(|failure| failure.to_string());
         let (client, mut replication) = match (client, replication) {
@@ -578,7 +581,7 @@ async fn the_stream_is_pinned_behind_a_proxy_that_forwards_only_options(server: 
     );
     tokio::spawn(forward_filtered(listener, server.port));
     let info = server.resolve(&server.url("walpost", &query)).unwrap();
-    let mut replication = replication::connect(&info, "walpost:slot").await.unwrap();
+    let mut replication = connect::connect(&info, "walpost:slot").await.unwrap();
     for (name, value) in [
         ("client_encoding", "UTF8"),
         ("TimeZone", "UTC"),
@@ -601,7 +604,7 @@ async fn sessions_are_pinned(server: &Server) {
         ))
         .unwrap();
     let client = sql::connect(&info, "walpost:slot").await.unwrap();
-    let mut replication = replication::connect(&info, "walpost:slot").await.unwrap();
+    let mut replication = connect::connect(&info, "walpost:slot").await.unwrap();
     for (name, value) in [
         ("application_name", "walpost:slot"),
         ("client_encoding", "UTF8"),
@@ -730,7 +733,7 @@ async fn refusals(server: &Server) {
         .resolve(&server.url("plain_only", "sslmode=disable"))
         .unwrap();
     sql::connect(&info, "x").await.unwrap();
-    match replication::connect(&info, "x")
+    match connect::connect(&info, "x")
         .await
         .map(drop)
         .expect_err("no right")

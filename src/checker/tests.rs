@@ -1,7 +1,7 @@
 //! Runs with one fault each, and those without.
 
 use super::*;
-use crate::core::position::Lsn;
+use crate::core::wal::position::Lsn;
 
 fn event(key: &str, seq: u64) -> Committed {
     Committed {

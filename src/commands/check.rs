@@ -5,14 +5,13 @@ mod cleanup;
 mod consumers;
 mod dead_letters;
 mod exposure;
-pub(super) mod finding;
 mod kafka;
 mod keys;
 pub mod misfits;
 mod origins;
 mod paths;
 mod propose;
-pub(super) mod report;
+pub(crate) mod report;
 mod rights;
 mod rows;
 mod server;
@@ -27,11 +26,10 @@ use anyhow::anyhow;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-pub(super) use self::{finding::split, kafka::missing_topics};
-use self::{
-    finding::{Findings, Then},
-    rows::AtHand,
-};
+pub(super) use self::kafka::missing_topics;
+use self::rows::AtHand;
+pub(super) use crate::finding::split;
+use crate::finding::{Findings, Then};
 use crate::{
     cli,
     commands::status,
@@ -39,11 +37,9 @@ use crate::{
     env::{Env, Setting},
     error::Exit,
     postgres::{
-        conninfo::ConnInfo,
-        failure::ON_MANAGED,
-        quote, replication,
-        slot::{Names, SlotFacts},
-        sql,
+        client::{conninfo::ConnInfo, error::ON_MANAGED, quote, sql},
+        replication::connect,
+        slot::facts::{Names, SlotFacts},
     },
 };
 
@@ -128,7 +124,7 @@ async fn connect(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
     let client = log_in(info, findings).await?;
     let hosts: Vec<_> = info.hosts.iter().map(ToString::to_string).collect();
     let server = hosts.join(", ");
-    match within(replication::connect(info, APPLICATION)).await {
+    match within(connect::connect(info, APPLICATION)).await {
         Ok(_) => {
             let message = format!("server {server}: role {} may replicate", info.user);
             findings.pass("postgres.replication", &server, message);

@@ -11,22 +11,25 @@ use super::output::{Out, agreed};
 use crate::{
     cli,
     config::{Config, Mode, Outbox, mappings},
-    core::position::Lsn,
+    core::wal::position::Lsn,
     env::Env,
     error::Exit,
     postgres::{
-        cleanup::{
-            Cleaner, Go, Kept, Limits, Pass, Passed, Which,
-            hold::Hold,
-            vacuum::{self, Advice},
+        admin::install,
+        client::{conninfo::ConnInfo, quote::table, sql},
+        outbox::{
+            cleanup::{
+                Cleaner, Go, Kept, Limits, Pass, Passed, Which,
+                hold::Hold,
+                vacuum::{self, Advice},
+            },
+            reader::Reader,
         },
-        conninfo::ConnInfo,
-        health::{health, unmoved},
-        quote::table,
-        record, setup,
-        slot::Names,
-        sql,
-        table::Reader,
+        slot::{
+            bookkeeping,
+            facts::Names,
+            health::{health, unmoved},
+        },
     },
     shutdown::Shutdown,
     stop,
@@ -71,7 +74,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         .into());
     }
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = setup::query_facts(&client, &names, &info.user).await?;
+    let facts = install::query_facts(&client, &names, &info.user).await?;
     health(&facts, &names)?;
     unmoved(&facts, &names)?;
     let mut cleaners = Vec::new();
@@ -125,7 +128,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
                     return Err(stop!(Exit::Error, "nothing was removed from {name}").into());
                 }
                 let detail = json!({"outbox": outbox.table.to_string(), "rows": rows});
-                record::audit(&client, "cleanup-before-slot", &detail).await?;
+                bookkeeping::audit(&client, "cleanup-before-slot", &detail).await?;
             }
             if !cleaner.lock().await? {
                 out.print_line(&format!(
@@ -159,7 +162,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
 }
 
 /// What the configuration says of a table.
-pub(super) fn limits(config: &Config, outbox: &Outbox) -> Limits {
+pub(crate) fn limits(config: &Config, outbox: &Outbox) -> Limits {
     Limits {
         keep: config.keep(outbox),
         batch_rows: config.cleanup.batch_rows,

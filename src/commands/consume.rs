@@ -10,7 +10,7 @@ use tokio::{
 };
 use tracing::info;
 
-use super::service::Service;
+use crate::service::process::Service;
 use crate::{
     backoff::Backoff,
     cli,
@@ -20,7 +20,6 @@ use crate::{
         consumer::{Consumer, reader},
         driver::{Driver, Ended},
         guard::persist,
-        http::routes,
         progress::{Progress, Source},
         start::{self, agree, check, connect},
     },
@@ -28,9 +27,10 @@ use crate::{
     dead_letters::operator_session::OperatorSession,
     env::Env,
     error::{Exit, Failure},
-    kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
-    postgres::conninfo::ConnInfo,
+    postgres::client::conninfo::ConnInfo,
     retry::{Attempted, Retried, keep_trying},
+    service::consumer_http::routes,
+    sink::kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
 };
 
 /// librdkafka's own.

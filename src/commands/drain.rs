@@ -10,17 +10,18 @@ use super::{output::Out, progress::is_running, status::publisher};
 use crate::{
     cli,
     config::Config,
-    core::position::Lsn,
+    core::wal::position::Lsn,
     dead_letters::operator,
     env::Env,
     error::{Exit, Stop},
     observe::status::{InFlight, PublisherPart},
     postgres::{
-        conninfo::ConnInfo,
-        health::unmoved,
-        setup::{self, explain},
-        slot::{Names, SlotFacts, health},
-        sql,
+        admin::install::{self, explain},
+        client::{conninfo::ConnInfo, sql},
+        slot::{
+            facts::{Names, SlotFacts, health},
+            health::unmoved,
+        },
     },
     stop,
 };
@@ -205,7 +206,7 @@ impl Drain<'_> {
     }
 
     async fn query(&self) -> anyhow::Result<Seen> {
-        let facts = setup::query_facts(&self.client, self.names, self.role).await?;
+        let facts = install::query_facts(&self.client, self.names, self.role).await?;
         if facts.server.in_recovery {
             let text = "the server is a standby: run `walpost drain` against the primary";
             return Err(stop!(Exit::Error, "{text}").into());
@@ -261,7 +262,7 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::slot::tests::{facts, names};
+    use crate::postgres::slot::facts::tests::{facts, names};
 
     #[test]
     fn rows_that_were_committed_later_are_not_waited_for() {

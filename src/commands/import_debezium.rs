@@ -22,12 +22,10 @@ use serde::Serialize;
 
 use self::{converters::Converters, document::Section, keys::Keys};
 use super::{
-    check::{
-        finding::{Finding, Level},
-        report, split,
-    },
+    check::{report, split},
     output::{self, Out, quantity},
 };
+use crate::finding::{Finding, Level};
 use crate::{
     cli,
     config::{self, Config},

@@ -17,30 +17,38 @@ use crate::{
     cli,
     commands::{output::Out, progress::follow},
     config::{Config, mappings},
-    core::{position::Lsn, record::row::Reread},
+    core::{record::row::Reread, wal::position::Lsn},
     dead_letters::operator,
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        backfill::{self, Request, Since},
-        cleanup,
-        conninfo::ConnInfo,
-        create_slot::Within,
-        extent,
-        failure::ON_MANAGED,
-        health::{fit_to_run, health, is_complete, possible_failover, tables},
-        horizon, lock,
-        lost_position::is_recorded,
-        publication::{covers, wider},
-        quote::{literal, table},
-        reading::{self, or_more},
-        record, schema,
-        server_settings::can_decode,
-        setup::{self, Place, explain},
-        slot::{Names, SlotFacts},
-        sql,
-        table::{Order, Reader},
-        timeline::History,
+        admin::{
+            create_slot::Within,
+            install::{self, Place, explain},
+            server_settings::can_decode,
+        },
+        client::{
+            conninfo::ConnInfo,
+            error::ON_MANAGED,
+            quote::{literal, table},
+            sql,
+        },
+        outbox::{
+            cleanup, extent,
+            gap::is_recorded,
+            read_only::{self, or_more},
+            reader::{Order, Reader},
+        },
+        slot::{
+            backfill::{self, Request, Since},
+            bookkeeping,
+            facts::{Names, SlotFacts},
+            health::{fit_to_run, health, is_complete, possible_failover, tables},
+            horizon, lock,
+            publication::{covers, wider},
+            schema_version,
+            timeline::History,
+        },
     },
     stop,
 };
@@ -137,7 +145,7 @@ impl Init {
             false => facts,
         };
         tables(&facts, &self.names)?;
-        setup::check_table(&facts, &self.names)?;
+        install::check_table(&facts, &self.names)?;
         match (&options.from_slot, &facts.record) {
             (Some(from), Some(record)) => self.was_taken_over(from, record).await?,
             (Some(from), None) => {
@@ -323,7 +331,7 @@ impl Init {
             .into());
         }
         self.failover(&facts).await?;
-        record::made(&self.client, &facts, &self.names, at).await
+        bookkeeping::made(&self.client, &facts, &self.names, at).await
     }
 
     /// Counts the rows from before the slot, which are not published. Only once the slot is made: rows were
@@ -331,7 +339,7 @@ impl Init {
     async fn left_out(&self) -> anyhow::Result<Option<i64>> {
         let mut total = None;
         for outbox in &self.names.tables {
-            let rows = reading::count_events(&self.client, outbox).await?;
+            let rows = read_only::count_events(&self.client, outbox).await?;
             if let Some(count @ 1..) = rows {
                 tracing::warn!(
                     "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
@@ -378,7 +386,7 @@ impl Init {
             return Ok(facts);
         }
         for mapping in &missing {
-            setup::create_table(&self.client, mapping, facts.server.version_num, place).await?;
+            install::create_table(&self.client, mapping, facts.server.version_num, place).await?;
             self.out
                 .print_line(&format!("created table {}", table(&mapping.table)))?;
         }
@@ -386,7 +394,8 @@ impl Init {
     }
 
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        let mut facts = setup::query_facts(&self.client, &self.names, &self.conninfo.user).await?;
+        let mut facts =
+            install::query_facts(&self.client, &self.names, &self.conninfo.user).await?;
         History::default()
             .complete(&self.conninfo, &mut facts)
             .await?;
@@ -417,7 +426,7 @@ impl Init {
         if known == facts.fingerprint() || is_missed {
             return Ok(false);
         }
-        record::accept(&self.client, facts, &self.names).await?;
+        bookkeeping::accept(&self.client, facts, &self.names).await?;
         let publication = &self.names.publication;
         self.out
             .print_line(&format!("accepted publication {publication} as it is now"))?;
@@ -428,7 +437,7 @@ impl Init {
                 .zip(oid)
                 .is_some_and(|(record, oid)| !is_recorded(record, oid));
             let rows = match is_new {
-                true => reading::count_events(&self.client, outbox).await?,
+                true => read_only::count_events(&self.client, outbox).await?,
                 false => None,
             };
             if let Some(count @ 1..) = rows {
@@ -447,7 +456,7 @@ impl Init {
     async fn ready(&self, facts: &SlotFacts, migrated: bool) -> anyhow::Result<()> {
         warn_all(health(facts, &self.names)?);
         if !is_complete(facts) {
-            record::accept(&self.client, facts, &self.names).await?;
+            bookkeeping::accept(&self.client, facts, &self.names).await?;
         }
         let also = if migrated { "nothing else" } else { "nothing" };
         self.out.print_line(&format!(
@@ -461,7 +470,7 @@ impl Init {
             warn_all(wider(publication, &self.names));
             return self.covered(facts);
         }
-        setup::make_publication(&self.client, &self.names, place).await?;
+        install::make_publication(&self.client, &self.names, place).await?;
         self.out.print_line(&format!(
             "created publication {} for {}, inserts only",
             self.names.publication,
@@ -481,7 +490,7 @@ impl Init {
 
     /// `false`: the schema is as it must be.
     async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
-        let made = setup::make_schema(&self.client, facts.schema_version, place).await?;
+        let made = install::make_schema(&self.client, facts.schema_version, place).await?;
         if let Some(made) = &made {
             self.out.print_line(made)?;
         }
@@ -515,7 +524,9 @@ pub(super) fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
         ));
     }
     match facts.schema_version {
-        Some(found) if !schema::can_migrate(found) => schema::check(found, &facts.database),
+        Some(found) if !schema_version::can_migrate(found) => {
+            schema_version::check(found, &facts.database)
+        }
         _ => Ok(()),
     }
 }

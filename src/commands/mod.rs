@@ -14,8 +14,6 @@ mod progress;
 pub mod recover;
 pub mod replay;
 pub mod resume;
-pub mod run;
-mod service;
 mod shadow;
 pub mod skip;
 mod slot_copy;
@@ -31,8 +29,8 @@ use crate::{
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        conninfo::ConnInfo,
-        slot::{self, Names},
+        client::conninfo::ConnInfo,
+        slot::facts::{self, Names},
     },
     stop,
 };
@@ -58,7 +56,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Preview(options) => preview::preview(&config, &env, &options).await,
         Command::Shadow(options) => shadow::shadow(&config, &env, &options).await,
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
-        Command::Run(options) => run::run(config, env, &options).await,
+        Command::Run(options) => crate::pipeline::publisher::run(config, env, &options).await,
         Command::Consume(options) => consume::consume(&config, &env, &options).await,
         Command::Resume(options) => resume::resume(&config, &env, &options).await,
         Command::Status(options) => status::status(&config, &env, &options).await,
@@ -92,7 +90,7 @@ impl Names {
             publication: config.postgres.publication.clone(),
             tables: mappings
                 .iter()
-                .map(|mapping| slot::Outbox::of(mapping))
+                .map(|mapping| facts::Outbox::of(mapping))
                 .collect(),
             failover: config.postgres.failover_slot,
             messages: mappings.iter().any(|mapping| mapping.takes_messages()),

@@ -13,16 +13,17 @@ use super::slot_copy::{Row, SlotCopy, ticks};
 use crate::{
     cli,
     config::Config,
-    core::{position::Lsn, record::row::Origin},
+    core::{record::row::Origin, wal::position::Lsn},
     env::Env,
     error::Exit,
     postgres::{
-        conninfo::ConnInfo,
-        health::health,
-        setup::query_facts,
-        slot::{Names, SlotFacts},
-        sql,
-        wire::Event,
+        admin::install::query_facts,
+        client::{conninfo::ConnInfo, sql},
+        replication::stream::Event,
+        slot::{
+            facts::{Names, SlotFacts},
+            health::health,
+        },
     },
     stop,
 };

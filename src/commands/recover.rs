@@ -20,17 +20,20 @@ use crate::{
         progress::follow,
     },
     config::Config,
-    core::position::Lsn,
+    core::wal::position::Lsn,
     env::Env,
     error::Exit,
     postgres::{
-        backfill,
-        conninfo::ConnInfo,
-        horizon::Horizon,
-        quote::{ident, table},
-        record,
-        slot::{Names, SlotFacts},
-        table::Reader,
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, table},
+        },
+        outbox::reader::Reader,
+        slot::{
+            backfill, bookkeeping,
+            facts::{Names, SlotFacts},
+            horizon::Horizon,
+        },
     },
 };
 
@@ -188,18 +191,18 @@ impl Recovery<'_> {
         }
         if self.options.all {
             let detail = json!({"slot": slot, "lost_lsn": lost});
-            record::audit(&self.init.client, "recover-all", &detail).await?;
+            bookkeeping::audit(&self.init.client, "recover-all", &detail).await?;
         }
         if let Some(time) = late_time {
             let detail = json!({"slot": slot, "lost_lsn": lost, "since": time});
-            record::audit(&self.init.client, "recover-since", &detail).await?;
+            bookkeeping::audit(&self.init.client, "recover-since", &detail).await?;
         }
         match gap {
             Some(_) => {
                 let at = self.init.new_slot(facts, Some(&requests)).await?;
                 done.consistent_point = Some(at);
                 if self.options.since.is_some() {
-                    record::begin_anew(&self.init.client, slot).await?;
+                    bookkeeping::begin_anew(&self.init.client, slot).await?;
                 }
             }
             None => backfill::request(&self.init.client, slot, &requests).await?,
@@ -225,7 +228,7 @@ impl Recovery<'_> {
         let slot = &self.init.names.slot;
         let horizon = self.horizon(Some(gap)).await?;
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
-        record::audit(&self.init.client, "accept-gap", &detail).await?;
+        bookkeeping::audit(&self.init.client, "accept-gap", &detail).await?;
         let at = self.init.new_slot(facts, Some(&[])).await?;
         let mut numbers = Vec::new();
         let counted = async {

@@ -19,22 +19,24 @@ use crate::{
         progress::Progress,
     },
     config::{Config, Outbox, kafka::producer_settings, mappings},
-    core::{dead_letter::model::Owner, position::Lsn, record::mapping::OnPoison, table::TableRow},
+    core::{
+        dead_letter::model::Owner, record::mapping::OnPoison, session::table::TableRow,
+        wal::position::Lsn,
+    },
     dead_letters::store::{self, Refused},
-    driver::{Driver, FailureLog, Filter, Pace, Replay, Summary},
     env::Env,
     error::Exit,
     observe::{metrics::Metrics, snapshot::State},
+    pipeline::driver::{Driver, FailureLog, Filter, Pace, Replay, Summary},
     postgres::{
-        conninfo::ConnInfo,
-        health::initialised,
-        quote::table,
-        ranges::Start,
-        sequence_gaps::SequenceGaps,
-        setup::{self, explain},
-        slot::Names,
-        sql,
-        table::{Order, Reader},
+        admin::install::{self, explain},
+        client::{conninfo::ConnInfo, quote::table, sql},
+        outbox::{
+            ranges::Start,
+            reader::{Order, Reader},
+            sequence_gaps::SequenceGaps,
+        },
+        slot::{facts::Names, health::initialised},
     },
     shutdown::Shutdown,
     stop,
@@ -66,7 +68,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     // Also for a dry run: it is to fail where the real one would.
     let settings = producer_settings(&config.kafka)?;
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = setup::query_facts(&client, &names, &info.user).await?;
+    let facts = install::query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
     // A row that fails holds nothing here: it is the publisher's letters that hold keys.
     let mut free = config.clone();

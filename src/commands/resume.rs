@@ -9,7 +9,9 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        conninfo::ConnInfo, halt, health::initialised, setup::query_facts, slot::Names, sql,
+        admin::install::query_facts,
+        client::{conninfo::ConnInfo, sql},
+        slot::{facts::Names, halt, health::initialised},
     },
 };
 

@@ -12,28 +12,31 @@ use crate::{
     commands::output::Out,
     config::{Config, Mode, mappings},
     core::{
-        pgoutput::{
-            Change,
-            message::{ServerMessage, StatusUpdate},
-        },
-        position::Lsn,
         record::{column_types::Types, relation::Relations},
+        wal::{
+            pgoutput::{
+                Change,
+                message::{ServerMessage, StatusUpdate},
+            },
+            position::Lsn,
+        },
     },
     dead_letters::operator::Skipped,
     env::Env,
     error::{Exit, Failure, Stop},
     memory::NoRoom,
     postgres::{
-        conninfo::ConnInfo,
-        lock,
-        quote::literal,
-        replication,
-        server_error::ServerError,
-        setup::{self, explain},
-        slot::{Names, health},
-        sql, tls,
-        today::known_tables,
-        wire::{Event, Stream},
+        admin::install::{self, explain},
+        client::{conninfo::ConnInfo, quote::literal, server_error::ServerError, sql, tls},
+        outbox::columns::known_tables,
+        replication::{
+            connect,
+            stream::{Event, Stream},
+        },
+        slot::{
+            facts::{Names, health},
+            lock,
+        },
     },
     stop,
 };
@@ -49,7 +52,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:skip").await?;
-    let facts = setup::query_facts_at_rest(&client, &names, &info.user).await?;
+    let facts = install::query_facts_at_rest(&client, &names, &info.user).await?;
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost skip` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
@@ -80,7 +83,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     if proof.is_streaming {
         drop(stream);
         skip.lock_again().await?;
-        let facts = setup::query_facts(&skip.client, &skip.names, &info.user).await?;
+        let facts = install::query_facts(&skip.client, &skip.names, &info.user).await?;
         if facts.confirmed() != confirmed {
             return Err(skip
                 .refuse("a publisher has read the slot meanwhile")
@@ -131,7 +134,7 @@ impl Skip {
         relations: Relations,
         longest_message: usize,
     ) -> anyhow::Result<(Stream<tls::Stream>, Proof)> {
-        let mut connection = replication::connect(info, "walpost:skip").await?;
+        let mut connection = connect::connect(info, "walpost:skip").await?;
         let keys = lock::of_slot(&self.names.slot);
         let take = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
         let rows = connection.simple_query(&take).await?;

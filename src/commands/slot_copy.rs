@@ -12,27 +12,31 @@ use crate::{
     config::{Config, mappings},
     core::{
         ledger::ConfirmedLsn,
-        pgoutput::{
-            Change, Relation, Tuple,
-            message::{ServerMessage, StatusUpdate},
-        },
-        position::{Lsn, PgTime, Position},
         quiet::Quiet,
         record::relation::{Relations, Shape, Table},
+        wal::{
+            pgoutput::{
+                Change, Relation, Tuple,
+                message::{ServerMessage, StatusUpdate},
+            },
+            position::{Lsn, PgTime, Position},
+        },
     },
     error::{Exit, Failure, Stop},
     postgres::{
-        conninfo::ConnInfo,
-        publication::Missed,
-        quote::literal,
-        replication,
-        server_error::ServerError,
-        setup::explain,
-        slot::{Names, SlotFacts},
-        table::known_types,
-        tls::Stream as Socket,
-        today::known_tables,
-        wire::{Event, Replication, Stream},
+        admin::install::explain,
+        client::{
+            conninfo::ConnInfo, quote::literal, server_error::ServerError, tls::Stream as Socket,
+        },
+        outbox::{columns::known_tables, reader::known_types},
+        replication::{
+            connect,
+            stream::{Event, Replication, Stream},
+        },
+        slot::{
+            facts::{Names, SlotFacts},
+            publication::Missed,
+        },
     },
     stop,
 };
@@ -85,7 +89,7 @@ impl<'a> SlotCopy<'a> {
         let mut relations = Relations::new(mappings(config)?);
         let tables = known_tables(client, facts).await?;
         relations.restart(tables, known_types(client).await?);
-        let mut connection = replication::connect(info, application).await?;
+        let mut connection = connect::connect(info, application).await?;
         let name = format!("{}_{}", application.replace(':', "_"), connection.pid());
         copy(&mut connection, &names.slot, &name, true, PGOUTPUT).await?;
         let started = connection.start_replication(&name, &names.publication);

@@ -36,14 +36,14 @@ use crate::{
         wal::duration,
     },
     postgres::{
-        conninfo::ConnInfo,
-        health::fit_to_run,
-        quote::ident,
-        schema,
-        setup::{self, explain},
-        slot::{Names, SlotFacts},
-        sql,
-        timeline::History,
+        admin::install::{self, explain},
+        client::{conninfo::ConnInfo, quote::ident, sql},
+        slot::{
+            facts::{Names, SlotFacts},
+            health::fit_to_run,
+            schema_version,
+            timeline::History,
+        },
     },
 };
 
@@ -161,13 +161,13 @@ async fn query(
         *client = Some(sql::connect(info, "walpost:status").await?);
     }
     let client = client.as_ref().expect("connected above");
-    let mut facts = setup::query_facts(client, names, &info.user).await?;
+    let mut facts = install::query_facts(client, names, &info.user).await?;
     if let Err(failure) = History::default().complete(info, &mut facts).await {
         tracing::warn!("cannot compare the slot's position with the timelines: {failure}");
     }
     let (mut letters, mut sizes) = (None, None);
     if let Some(version) = facts.schema_version {
-        schema::check(version, &facts.database)?;
+        schema_version::check(version, &facts.database)?;
         letters = count(client, &names.slot, &operator::holding(config))
             .await
             .map_err(explain)?;
@@ -527,7 +527,7 @@ mod tests {
     use crate::observe::status::WaitingTopic;
     use crate::{
         dead_letters::operator::Counted,
-        postgres::slot::tests::{facts, names},
+        postgres::slot::facts::tests::{facts, names},
     };
 
     /// What `ask` makes of an answer.

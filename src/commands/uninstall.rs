@@ -14,20 +14,27 @@ use super::output::{Out, agreed};
 use crate::{
     cli,
     config::Config,
-    core::{ledger::row_count, position::Lsn},
+    core::{ledger::row_count, wal::position::Lsn},
     dead_letters::operator,
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        conninfo::ConnInfo,
-        health::ours,
-        lock, lost_position,
-        quote::{ident, table},
-        reading::{self, or_more},
-        record, schema,
-        setup::{self, MADE_BY_US, explain},
-        slot::{Names, SlotFacts},
-        sql,
+        admin::install::{self, MADE_BY_US, explain},
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, table},
+            sql,
+        },
+        outbox::{
+            gap,
+            read_only::{self, or_more},
+        },
+        slot::{
+            bookkeeping,
+            facts::{Names, SlotFacts},
+            health::ours,
+            lock, schema_version,
+        },
     },
     stop,
 };
@@ -57,7 +64,7 @@ pub async fn uninstall(
         out: Out::new(options.json),
     };
     let facts =
-        setup::query_facts_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
+        install::query_facts_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
     let plan = uninstall.plan(&facts, options.drop_schema).await?;
     let mut shown = uninstall.show(&facts, &plan).await?;
     if plan.is_empty() {
@@ -191,7 +198,7 @@ impl Plan {
 
 impl Uninstall {
     async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        setup::query_facts(&self.client, &self.names, &self.role).await
+        install::query_facts(&self.client, &self.names, &self.role).await
     }
 
     async fn plan(&self, facts: &SlotFacts, drop_schema: bool) -> anyhow::Result<Plan> {
@@ -200,7 +207,7 @@ impl Uninstall {
             return Err(stop!(Exit::Error, "{text}").into());
         }
         if let Some(version) = facts.schema_version {
-            schema::check(version, &facts.database)?;
+            schema_version::check(version, &facts.database)?;
         }
         if let Some(slot) = &facts.slot {
             ours(slot, &facts.database, &self.names.slot)?;
@@ -319,7 +326,7 @@ impl Uninstall {
             .as_ref()
             .and_then(|slot| slot.confirmed_flush_lsn);
         let events = match confirmed.filter(|_| !self.has_own_messages) {
-            Some(_) => lost_position::events_after(&self.client, &self.names, facts).await,
+            Some(_) => gap::events_after(&self.client, &self.names, facts).await,
             None => None,
         };
         match confirmed {
@@ -352,7 +359,7 @@ impl Uninstall {
             if found.table.is_none() {
                 continue;
             }
-            if let Some(count) = reading::count(&self.client, &outbox.table).await? {
+            if let Some(count) = read_only::count(&self.client, &outbox.table).await? {
                 total = Some(total.unwrap_or(0) + count);
                 let (outbox, more) = (table(&outbox.table), or_more(count));
                 self.print_line(&format!(
@@ -422,7 +429,7 @@ impl Uninstall {
             slot, publication, ..
         } = &self.names;
         if plan.slot {
-            record::drop_slot(&self.client, slot).await?;
+            bookkeeping::drop_slot(&self.client, slot).await?;
             let facts = self.facts().await?;
             if facts.slot.is_some() {
                 return Err(held(slot, &facts).into());
@@ -450,7 +457,7 @@ impl Uninstall {
         let slot = &self.names.slot;
         self.run(&format!("SET lock_timeout = {}", LOCK_WITHIN.as_millis()))
             .await?;
-        match record::remove(&self.client, slot).await {
+        match bookkeeping::remove(&self.client, slot).await {
             Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
                 Exit::Grace,
                 "slot {slot} is gone, but its row in walpost.slot is not, as another session has held a lock in schema walpost for \
@@ -513,7 +520,7 @@ fn the_question_names_only_what_is_dropped() {
             row: true,
             schema,
         };
-        plan.question(&crate::postgres::slot::tests::names())
+        plan.question(&crate::postgres::slot::facts::tests::names())
     };
     assert_eq!(question(true, false, false), "Drop slot walpost?");
     assert_eq!(

@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::{Kafka, Problem};
 use crate::{
-    core::send::partitioner::Partitioner,
+    core::sink::kafka::partitioner::Partitioner,
     error::{Exit, Stop},
     stop, text_file,
 };
@@ -411,7 +411,7 @@ mod tests {
     /// The settings go through a hash map: of two names of one property either could win.
     #[test]
     fn settings_of_a_producer_have_one_name_for_each_property() {
-        let ours = crate::kafka::settings::main_producer(
+        let ours = crate::sink::kafka::settings::main_producer(
             "a:1",
             &producer_settings(&kafka("topic.partitioner", "murmur2")).unwrap(),
             &crate::config::Delivery::default(),

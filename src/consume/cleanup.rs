@@ -17,9 +17,9 @@ use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
     core::dead_letter::model::DeadLetterCounts,
     postgres::{
-        conninfo::ConnInfo,
-        letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
-        setup::explain,
+        admin::install::explain,
+        client::conninfo::ConnInfo,
+        slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
     },
 };
 

@@ -10,8 +10,8 @@ use crate::{
         kafka::{consumer_settings, read_property_files},
     },
     error::{Exit, Stop},
-    kafka::{errors::check_properties, factory::Factory, settings::member},
-    postgres::quote::table,
+    postgres::client::quote::table,
+    sink::kafka::{errors::check_properties, factory::Factory, settings::member},
     stop,
     table_name::TableName,
 };

@@ -34,9 +34,9 @@ use super::{
     start,
 };
 use crate::{
-    core::dead_letter::stored::{headers_from_json, headers_to_json},
+    core::record::stored::{headers_from_json, headers_to_json},
     error::{Exit, Failure},
-    postgres::{conninfo::ConnInfo, setup::explain},
+    postgres::{admin::install::explain, client::conninfo::ConnInfo},
     stop,
 };
 

@@ -32,9 +32,9 @@ use super::{
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Stop},
-    kafka::{bootstrap::Bootstrap, factory::Factory},
-    postgres::conninfo::ConnInfo,
+    postgres::client::conninfo::ConnInfo,
     shutdown::Shutdown,
+    sink::kafka::{bootstrap::Bootstrap, factory::Factory},
     stop,
 };
 

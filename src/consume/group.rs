@@ -22,7 +22,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use super::progress::{Progress, Source};
-use crate::kafka::{
+use crate::sink::kafka::{
     factory::{Client, Factory},
     log_line::{LogLine, failure},
 };

@@ -14,9 +14,9 @@ use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Stop},
     postgres::{
-        conninfo::ConnInfo,
-        letter_status::{OPEN, statement},
-        setup::explain,
+        admin::install::explain,
+        client::conninfo::ConnInfo,
+        slot::letter_status::{OPEN, statement},
     },
     stop,
 };

@@ -17,11 +17,15 @@ use super::{
 use crate::{
     config::consumer::From,
     error::{Exit, Failure, Stop},
-    kafka::{
+    postgres::{
+        admin::install::explain,
+        client::{conninfo::ConnInfo, quote::table, sql},
+        slot::schema_version,
+    },
+    sink::kafka::{
         factory::{self, Factory},
         topic_id::topic_id,
     },
-    postgres::{conninfo::ConnInfo, quote::table, schema, setup::explain, sql},
     stop,
 };
 
@@ -128,7 +132,7 @@ fn is_missing(error: &tokio_postgres::Error) -> bool {
 /// The schema is ours, the guard has not stopped the consumer, and the function is one that can be called.
 pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<()> {
     let database = &info.database;
-    let version = match client.query_typed(&schema::version(), &[]).await {
+    let version = match client.query_typed(&schema_version::version(), &[]).await {
         Ok(rows) => rows.first().map(|row| row.try_get(0)).transpose()?,
         Err(error) if is_missing(&error) => None,
         Err(error) => return Err(explain(error)),
@@ -140,7 +144,7 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         )
         .into());
     };
-    schema::check(version, database)?;
+    schema_version::check(version, database)?;
     let text = "SELECT pg_catalog.getdatabaseencoding()";
     let row = client.query_typed_one(text, &[]).await.map_err(explain)?;
     let encoding: String = row.try_get(0)?;

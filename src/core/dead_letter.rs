@@ -15,5 +15,4 @@ pub mod requests;
 pub mod rule;
 pub(super) mod schedule;
 pub mod state;
-pub mod stored;
 pub(super) mod stored_row;

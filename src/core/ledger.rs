@@ -15,17 +15,15 @@ use std::{
 use bytes::Bytes;
 
 use crate::core::{
-    dead_letter::{
-        hold_key::HoldKey,
-        stored::{LogPosition, StoredRecord},
-    },
-    position::{Lsn, PgTime, Position},
+    dead_letter::hold_key::HoldKey,
     record::{
         GIANT,
         giant::{Conversion, Converted},
         relation::Shape,
         row::Origin,
+        stored::{LogPosition, StoredRecord},
     },
+    wal::position::{Lsn, PgTime, Position},
 };
 
 /// Every row committed at or before it is in Kafka. Only [`Ledger`] makes one for a publisher's slot.

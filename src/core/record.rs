@@ -19,6 +19,7 @@ mod payload;
 pub mod relation;
 pub mod routing;
 pub mod row;
+pub mod stored;
 pub mod today;
 pub mod topic_template;
 mod tracing_context;

@@ -5,16 +5,10 @@
 //! waits in the lane of its topic ([`crate::core::send::lane`]). After a failure the walk begins again at the
 //! oldest open row, and rows that failed by their own or a batch-mate's fault (suspects) go alone.
 
-pub mod fault;
-pub mod health;
 pub mod lane;
 pub(super) mod lives;
 pub mod outcomes;
-pub mod partitioner;
-mod partitions;
 pub(super) mod poison;
-mod suspicion;
-pub mod topic_settings;
 pub(super) mod unavailable;
 
 use std::{sync::Arc, time::Duration};
@@ -25,28 +19,24 @@ use crate::core::{
     Fatal, Now,
     dead_letter::policy::{DeadLetterState, Storing},
     ledger::{Content, Ledger, Row, RowState, Seq},
-    pgoutput::Tuple,
-    position::PgTime,
     record::{
         giant::Conversion,
         mapper::{Mapper, Record},
         relation::Mapping,
         row::{OutboxRow, Unmappable},
     },
-    send::{
-        fault::Code,
-        lane::{Answer, TopicState, Topics, Way},
-        partitioner::Partitioner,
-    },
+    send::lane::{Answer, TopicState, Topics, Way},
+    sink::kafka::{error_code::Code, partitioner::Partitioner},
+    wal::{pgoutput::Tuple, position::PgTime},
 };
 
 pub use self::poison::{MAX_HELD_ROWS, Poison};
 use self::{
     lives::{Main, Second},
     poison::{Refusal, is_size, partition_exists, refusal, setup_fault, unmappable},
-    suspicion::Suspicions,
     unavailable::unavailable,
 };
+use crate::core::sink::kafka::suspicion::Suspicions;
 
 /// What the walk needs of a producer.
 pub trait Enqueue {

@@ -1,22 +1,32 @@
 //! What belongs to one stream.
 
+pub mod checks;
+pub mod course;
+pub mod half_closed;
+pub mod ownership;
+pub mod read;
+pub mod stopping;
+pub mod table;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::{
     Now, Settings, TICK,
-    checks::{PAUSE, PendingCheck},
-    course::{Course, May},
-    ownership::Lease,
     quiet::{self, Quiet},
-    table::{Reading, Requested},
+    session::{
+        checks::{PAUSE, PendingCheck},
+        course::{Course, May},
+        ownership::Lease,
+        table::{Reading, Requested},
+    },
 };
 use crate::core::{
     dead_letter::model::{Loaded, Owner},
     ledger::ConfirmedLsn,
-    position::Lsn,
     record::{relation::Types, today::Today},
+    wal::position::Lsn,
 };
 
 /// Where a stream starts, or the table that is read before it.
@@ -156,7 +166,9 @@ impl Session {
 
     pub fn may(&self, now: Now) -> May {
         if crate::faults::is_on(crate::faults::SEND_UNVERIFIED) {
-            return self.course.may(super::ownership::Ownership::Verified);
+            return self
+                .course
+                .may(super::session::ownership::Ownership::Verified);
         }
         self.course.may(self.lease.ownership(now.instant))
     }

@@ -6,7 +6,7 @@ mod table;
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
-use super::{ownership::Ownership, *};
+use super::{session::ownership::Ownership, *};
 use crate::{
     config::{DeadLetters, Delivery},
     core::{
@@ -15,10 +15,8 @@ use crate::{
             requests::{Reply, Request, Written},
         },
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
-        send::{
-            fault::Code, lane::TopicState, outcomes::Outcome, partitioner::Partitioner,
-            tests::tuple,
-        },
+        send::{lane::TopicState, outcomes::Outcome, tests::tuple},
+        sink::kafka::{error_code::Code, partitioner::Partitioner},
     },
 };
 use bytes::BufMut;
@@ -782,7 +780,7 @@ fn a_stop_reads_on_until_the_slot_may_pass_the_last_dead_letters() {
 
 #[test]
 fn a_stop_does_not_wait_for_the_release_of_a_key() {
-    use crate::core::dead_letter::{hold_key::HoldKey, stored::LogPosition};
+    use crate::core::{dead_letter::hold_key::HoldKey, record::stored::LogPosition};
 
     let mut run = Run::new();
     run.core.use_letters(Some(no_letters()), None);

@@ -1,7 +1,6 @@
 //! Events that cannot be published now: what is kept of them in the database, and the keys whose
 //! later rows wait behind them.
 
-pub mod copies;
 pub mod operator;
 pub mod operator_session;
 pub mod store;

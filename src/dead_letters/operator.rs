@@ -20,7 +20,11 @@ pub use fate::{Fared, fared, held_behind, is_read};
 pub use select::{Selection, content_bytes, ids, page};
 pub use skipped::Skipped;
 
-use crate::postgres::{conninfo::ConnInfo, quote::ident, schema, setup::explain};
+use crate::postgres::{
+    admin::install::explain,
+    client::{conninfo::ConnInfo, quote::ident},
+    slot::schema_version,
+};
 use crate::{
     error::{Exit, Stop},
     stop,
@@ -43,10 +47,10 @@ pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Re
         )
         .await
         .map_err(explain)?;
-    match client.query_typed(&schema::version(), &[]).await {
+    match client.query_typed(&schema_version::version(), &[]).await {
         Ok(rows) => {
             let version = rows.first().map(|row| row.try_get(0)).transpose()?;
-            Ok(schema::check(version.unwrap_or(0), &info.database)?)
+            Ok(schema_version::check(version.unwrap_or(0), &info.database)?)
         }
         // Operators need no right on it.
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(()),
@@ -60,7 +64,7 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     let Some(code) = error.code().cloned() else {
         return error.into();
     };
-    let row_security = crate::postgres::reading::row_security_fix(&error, &user);
+    let row_security = crate::postgres::outbox::read_only::row_security_fix(&error, &user);
     let cause = explain(error);
     let stop: Stop = if let Some(fix) = row_security {
         stop!(Exit::Error, "{cause:#}; {fix}")

@@ -12,7 +12,10 @@ use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     dead_letters::operator::{Book, Counted, count, prepare, trouble},
-    postgres::{conninfo::ConnInfo, setup::explain, sql},
+    postgres::{
+        admin::install::explain,
+        client::{conninfo::ConnInfo, sql},
+    },
 };
 
 /// An idle connection is kept for so long.

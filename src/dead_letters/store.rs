@@ -12,12 +12,12 @@ mod write;
 
 use tokio_postgres::{Client, Transaction};
 
-use crate::core::dead_letter::stored::LogPosition;
+use crate::core::record::stored::LogPosition;
 use crate::core::{
     dead_letter::model::Owner,
-    position::{Lsn, Position},
+    wal::position::{Lsn, Position},
 };
-use crate::postgres::timeline::TIMELINE;
+use crate::postgres::slot::timeline::TIMELINE;
 
 pub use self::{
     fetch::fetch,

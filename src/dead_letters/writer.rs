@@ -22,10 +22,10 @@ use crate::{
             model::{DeadLetter, Fate, Owner},
             requests::{Reply, Request, RequestError, Written},
         },
-        position::Lsn,
+        wal::position::Lsn,
     },
     error::Failure,
-    postgres::{conninfo::ConnInfo, failure::of_statement, sql},
+    postgres::client::{conninfo::ConnInfo, error::of_statement, sql},
     shutdown::Vital,
 };
 

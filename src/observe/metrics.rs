@@ -19,12 +19,12 @@ use prometheus_client::{
 };
 
 use crate::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     observe::{
         snapshot::{Role, Snapshot, State},
         wal::Forecast,
     },
-    postgres::{cleanup::Size, slot::SlotFacts},
+    postgres::{outbox::cleanup::Size, slot::facts::SlotFacts},
 };
 
 /// What `/metrics` answers with.

@@ -17,9 +17,9 @@ use crate::{
     core::{
         dead_letter::model::DeadLetterCounts,
         ledger::{Seq, row_count},
-        position::{Lsn, PgTime},
+        wal::position::{Lsn, PgTime},
     },
-    postgres::slot::{Backfill, SlotFacts},
+    postgres::slot::facts::{Backfill, SlotFacts},
 };
 
 /// The slot is checked every 10 s at least, and a check may take as long.

@@ -6,13 +6,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    core::{dead_letter::model::DeadLetterCounts, position::Lsn},
+    core::{dead_letter::model::DeadLetterCounts, wal::position::Lsn},
     dead_letters::operator::Counted,
     observe::{
         snapshot::{Role, Snapshot, Streaming},
         wal::Wal,
     },
-    postgres::slot::{self, Names, SlotFacts},
+    postgres::slot::facts::{self, Names, SlotFacts},
 };
 
 /// Lags and sizes in bytes; `null` means unknown at the moment.
@@ -116,7 +116,7 @@ pub struct Backfill {
 }
 
 impl Backfill {
-    fn of(backfill: &slot::Backfill) -> Self {
+    fn of(backfill: &facts::Backfill) -> Self {
         Backfill {
             outbox: backfill.outbox.clone(),
             from: backfill.first.clone(),
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
     use crate::{
         observe::snapshot::State,
-        postgres::slot::tests::{facts, names},
+        postgres::slot::facts::tests::{facts, names},
     };
 
     fn publisher() -> PublisherPart {

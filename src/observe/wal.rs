@@ -15,9 +15,9 @@ pub use self::forecast::Forecast;
 use super::snapshot::{Role, Snapshot, State};
 use crate::{
     config::Config,
-    postgres::{
+    postgres::slot::{
+        facts::{Backfill, SlotFacts, Transaction},
         monitor::Seen,
-        slot::{Backfill, SlotFacts, Transaction},
     },
 };
 

@@ -5,13 +5,15 @@ use std::{hint::black_box, sync::Arc};
 
 use walpost::core::{
     ledger::{Ledger, RowState, Seq},
-    pgoutput::{Change, Column, Relation, Tuple, message::ServerMessage},
-    position::{Lsn, PgTime, Position},
     record::{
         mapper::Mapper,
         mapping::Mapping,
         relation::{Relations, Shape, Table},
         row::{Origin, OutboxRow},
+    },
+    wal::{
+        pgoutput::{Change, Column, Relation, Tuple, message::ServerMessage},
+        position::{Lsn, PgTime, Position},
     },
 };
 
@@ -61,7 +63,7 @@ fn shape() -> Arc<Shape> {
             name: "outbox".into(),
             columns: columns.into(),
         },
-        walpost::core::position::Lsn::ZERO,
+        walpost::core::wal::position::Lsn::ZERO,
     );
     assert!(learnt);
     match relations.table(1) {

@@ -6,6 +6,7 @@ mod copies;
 mod hot;
 mod killed;
 mod many;
+pub mod operator;
 mod policies;
 mod races;
 mod rejected;

@@ -691,7 +691,7 @@ impl World {
         let letters = self.postgres.disk.letters.rows.iter();
         let letters = letters.filter(|(_, letter)| letter.status.is_open());
         let letters: Vec<_> = letters.map(|(id, letter)| letter.tell(*id)).collect();
-        let end = walpost::core::position::Lsn::new(end);
+        let end = walpost::core::wal::position::Lsn::new(end);
         format!(
             "slot at {confirmed} of {end}, open letters: {}",
             letters.join(", ")

@@ -15,15 +15,14 @@ use std::{
 use walpost::core::{
     Fatal,
     ledger::Seq,
-    position::Position,
     record::mapper::Record,
     send::{
         Enqueue,
-        fault::Code,
         lane::{Answer, TopicState},
         outcomes::{Outcome, Settled, Source},
-        partitioner::Partitioner,
     },
+    sink::kafka::{error_code::Code, partitioner::Partitioner},
+    wal::position::Position,
 };
 
 use self::{

@@ -17,10 +17,13 @@ use walpost::core::{
         },
         rule::{Candidate, Choice, choose, first_status},
         state::{Change, Status},
+    },
+    record::{
+        column_types::TEXT,
+        row::Origin,
         stored::{LogPosition, Raw, StoredRecord},
     },
-    position::{Lsn, PgTime, Position},
-    record::{column_types::TEXT, row::Origin},
+    wal::position::{Lsn, PgTime, Position},
 };
 
 use self::resend::Resend;

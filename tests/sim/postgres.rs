@@ -17,9 +17,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jiff::SignedDuration;
 use walpost::core::{
     Checked, Note,
-    pgoutput::message::StatusUpdate,
-    position::{Lsn, PgTime},
     record::mapping::Role,
+    wal::{
+        pgoutput::message::StatusUpdate,
+        position::{Lsn, PgTime},
+    },
 };
 
 pub use self::{

@@ -23,15 +23,17 @@ use walpost::{
             requests::{Reply, Request, RequestError, Written},
         },
         ledger::Seq,
-        position::Lsn,
         record::{GIANT, column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         send::{
             Enqueue, Sender,
             lane::TopicState,
             outcomes::{Settled, Source},
+        },
+        sink::kafka::{
             partitioner::Partitioner,
             topic_settings::{Limit, TopicSettings},
         },
+        wal::position::Lsn,
     },
     error::{Exit, Failure},
     stop,

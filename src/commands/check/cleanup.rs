@@ -2,17 +2,19 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::{
     config::{Config, Outbox},
     postgres::{
-        cleanup::{
-            hold::{self, Hold},
-            referring,
-            vacuum::{self, Advice},
+        client::quote::ident,
+        outbox::{
+            cleanup::{
+                hold::{self, Hold},
+                referring,
+                vacuum::{self, Advice},
+            },
+            reader::Order,
         },
-        quote::ident,
-        table::Order,
     },
 };
 

@@ -9,7 +9,8 @@ use rdkafka::consumer::BaseConsumer;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
-use super::{PATIENCE, finding::Findings};
+use super::PATIENCE;
+use crate::finding::Findings;
 use crate::{
     commands::status::consumers::ask_process,
     config::{
@@ -21,12 +22,12 @@ use crate::{
         group::LastFailure,
         start::{self, Topic, compare},
     },
-    kafka::{
+    postgres::client::conninfo::ConnInfo,
+    sink::kafka::{
         cluster::{Cluster, Settings},
         factory::{self, Factory},
         settings::main_producer,
     },
-    postgres::conninfo::ConnInfo,
 };
 
 /// `client`: of the consumers' database, if it answers.

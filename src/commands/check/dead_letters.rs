@@ -2,11 +2,12 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use super::{finding::Findings, rows::AtHand, within};
+use super::{rows::AtHand, within};
+use crate::finding::Findings;
 use crate::{
     commands::status::unpublished,
     dead_letters::operator::count,
-    postgres::{letter_status::IGNORED, schema, slot::SlotFacts},
+    postgres::slot::{facts::SlotFacts, letter_status::IGNORED, schema_version},
 };
 
 /// The newest ignored events that are looked up. Only the newest rows of a table are sampled.
@@ -21,7 +22,7 @@ pub async fn check(
     at_hand: &mut AtHand,
     findings: &mut Findings,
 ) {
-    if facts.schema_version != Some(schema::VERSION) {
+    if facts.schema_version != Some(schema_version::VERSION) {
         return;
     }
     let Ok(Some(counted)) = within(count(client, slot, &[])).await else {

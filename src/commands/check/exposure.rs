@@ -9,14 +9,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::{
     config::Config,
     env::Setting,
     postgres::{
-        conninfo::{Address, ConnInfo, Root, SslMode},
-        quote::ident,
-        server_settings::ServerSettings,
+        admin::server_settings::ServerSettings,
+        client::{
+            conninfo::{Address, ConnInfo, Root, SslMode},
+            quote::ident,
+        },
     },
 };
 

@@ -9,18 +9,18 @@ use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout
 
 use super::{
     PATIENCE,
-    finding::{Findings, Then},
     keys::Compared,
     rows::{AtHand, Unknown},
     topic::Topic,
 };
+use crate::finding::{Findings, Then};
 use crate::{
     config::{
         Config,
         kafka::{PARTITIONER, producer_settings, read_property_files, uses_oidc},
     },
-    core::send::{lane::TopicState, partitioner::Partitioner},
-    kafka::{
+    core::{send::lane::TopicState, sink::kafka::partitioner::Partitioner},
+    sink::kafka::{
         cluster::{Broker, Cluster, Found, Settings},
         factory::Factory,
         log_line::{is_missing_token, is_refused_login, with_login_hint},

@@ -7,16 +7,16 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::{
     core::{
         record::{
             mapper::Record,
             mapping::{Encoding, Mapping, Placement, Role},
         },
-        send::partitioner::Partitioner,
+        sink::kafka::partitioner::Partitioner,
     },
-    kafka::newest::{MAX_BYTES, Sampled},
+    sink::kafka::newest::{MAX_BYTES, Sampled},
 };
 
 const ID: &str = "kafka.keys";
@@ -234,7 +234,8 @@ impl Compared<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::finding::Level, *};
+    use super::*;
+    use crate::finding::Level;
 
     const PARTITIONS: usize = 6;
     const JAVA: &str = "murmur2_random";

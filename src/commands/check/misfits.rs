@@ -186,12 +186,12 @@ fn partition(form: Form) -> Option<Verdict> {
 mod tests {
     use super::*;
     use crate::core::{
-        pgoutput::{Column, Relation},
         record::{
             column_types::{BOOL, BYTEA, INT4, JSONB, TEXT, TIMESTAMP, TIMESTAMPTZ},
             relation::Types,
             tests::mapping,
         },
+        wal::pgoutput::{Column, Relation},
     };
 
     /// The misfits of the one column `c`, as never or not.

@@ -1,11 +1,11 @@
 //! Which values are in force, and where each came from.
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::{
     config::{Config, kafka},
     env::{Env, Setting},
     error::Stop,
-    postgres::conninfo::ConnInfo,
+    postgres::client::conninfo::ConnInfo,
 };
 
 pub fn report(

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
-use super::finding::Findings;
 use crate::core::record::{
     mapping::{Mapping, Role},
     path::Path,
     row::OutboxRow,
 };
+use crate::finding::Findings;
 
 #[derive(Default)]
 pub struct Paths {

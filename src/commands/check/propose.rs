@@ -19,10 +19,9 @@ use crate::{
         topic_template::{Template, is_of_topic},
     },
     postgres::{
-        catalogue::{self, Described, Objects},
-        conninfo::ConnInfo,
-        quote,
-        table::Reader,
+        admin::catalogue::{self, Described, Objects},
+        client::{conninfo::ConnInfo, quote},
+        outbox::reader::Reader,
     },
     table_name::TableName,
 };

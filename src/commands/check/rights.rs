@@ -1,12 +1,14 @@
 //! What `walpost init` will create, and the rights that are missing for it: all at once, so that one
 //! request to each administrator is enough.
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::postgres::{
-    publication::create_publication,
-    quote::ident,
-    server_settings::{Owner, ServerSettings},
-    slot::{Names, SlotFacts},
+    admin::server_settings::{Owner, ServerSettings},
+    client::quote::ident,
+    slot::{
+        facts::{Names, SlotFacts},
+        publication::create_publication,
+    },
 };
 
 /// Of a slot that was never initialised.
@@ -120,8 +122,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        commands::check::finding::Level,
-        postgres::slot::tests::{good, names},
+        finding::Level,
+        postgres::slot::facts::tests::{good, names},
     };
 
     fn missing(

@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, HashSet};
 
 use super::{keys::Expected, paths::Paths};
 use crate::core::{
-    pgoutput::Tuple,
-    position::{Lsn, PgTime, Position},
     record::{
         event_time::other_unit,
         mapper::Mapper,
@@ -13,6 +11,10 @@ use crate::core::{
         relation::Shape,
         row::{Origin, OutboxRow},
         topic_template::is_valid_topic,
+    },
+    wal::{
+        pgoutput::Tuple,
+        position::{Lsn, PgTime, Position},
     },
 };
 
@@ -231,12 +233,12 @@ pub fn is_of_route(code: &str) -> bool {
 mod tests {
     use super::*;
     use crate::core::{
-        pgoutput::{Column, Relation},
         record::{
             column_types::{INT4, TEXT},
             relation::Types,
             tests::mapping,
         },
+        wal::pgoutput::{Column, Relation},
     };
 
     #[test]

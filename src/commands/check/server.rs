@@ -1,11 +1,13 @@
 //! The server: its version, and its settings that concern us.
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::postgres::{
-    failure::ON_MANAGED,
-    health,
-    server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM, can_decode},
-    slot::{Names, SlotFacts},
+    admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM, can_decode},
+    client::error::ON_MANAGED,
+    slot::{
+        facts::{Names, SlotFacts},
+        health,
+    },
 };
 
 /// Below it the stream's protocol is another one.

@@ -5,22 +5,25 @@ mod failover;
 use bytesize::ByteSize;
 use tokio_postgres::Client;
 
-use super::{
-    exposure,
-    finding::{Findings, Then},
-    rights, server, wal, within,
-};
+use super::{exposure, rights, server, wal, within};
 use crate::commands::progress::is_running;
+use crate::finding::{Findings, Then};
 use crate::postgres::{
-    conninfo::ConnInfo,
-    health,
-    publication::{create_publication, wider},
-    quote::{ident, table},
-    schema,
-    server_settings::ServerSettings,
-    setup::{explain, query_facts},
-    slot::{Names, Record, SlotFacts},
-    timeline::History,
+    admin::{
+        install::{explain, query_facts},
+        server_settings::ServerSettings,
+    },
+    client::{
+        conninfo::ConnInfo,
+        quote::{ident, table},
+    },
+    slot::{
+        facts::{Names, Record, SlotFacts},
+        health,
+        publication::{create_publication, wider},
+        schema_version,
+        timeline::History,
+    },
 };
 
 /// What the server says of our things; `None` if it doesn't.
@@ -117,7 +120,7 @@ fn initialised(
         let version = findings.judge(
             "schema.version",
             schema,
-            schema::check(version, &facts.database),
+            schema_version::check(version, &facts.database),
             |()| format!("{schema}: version {version}, as required"),
         );
         if version.is_none() {

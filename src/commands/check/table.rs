@@ -9,38 +9,38 @@ use tokio_postgres::Client;
 
 use super::{
     APPLICATION, cleanup,
-    finding::{Findings, split},
     propose::{meant, propose},
     rows::{AtHand, Tried, is_of_route},
     slot::is_to_be_made,
     within,
 };
+use crate::finding::{Findings, split};
 use crate::{
     commands::check::misfits::misfits,
     config::{Config, Mode, Outbox, mappings},
     core::{
-        pgoutput::Tuple,
-        position::PgTime,
         record::{
             column_types::Form,
             emitted::Messages,
             mapping::Mapping,
             path::{Path, is_malformed},
         },
+        wal::{pgoutput::Tuple, position::PgTime},
     },
     error::Stop,
     postgres::{
-        catalogue,
-        condition::{self, Compared},
-        conninfo::ConnInfo,
-        event_ids::Uniqueness,
-        health::missing_table,
-        publication::{columns_are_there, covers_table},
-        quote::table,
-        setup::is_table,
-        slot::{self, Found, Names, SlotFacts},
-        sql,
-        table::{COLLATE, Order, Reader},
+        admin::{catalogue, install::is_table},
+        client::{conninfo::ConnInfo, quote::table, sql},
+        outbox::{
+            event_ids::Uniqueness,
+            reader::{COLLATE, Order, Reader},
+        },
+        slot::{
+            condition::{self, Compared},
+            facts::{self, Found, Names, SlotFacts},
+            health::missing_table,
+            publication::{columns_are_there, covers_table},
+        },
     },
 };
 
@@ -115,7 +115,12 @@ struct One<'a> {
 }
 
 impl One<'_> {
-    async fn is_there(&self, names: &slot::Outbox, found: &Found, findings: &mut Findings) -> bool {
+    async fn is_there(
+        &self,
+        names: &facts::Outbox,
+        found: &Found,
+        findings: &mut Findings,
+    ) -> bool {
         let (id, name) = ("table.there", &self.name);
         let Some(found) = &found.table else {
             let error = missing_table(&names.table);
@@ -145,7 +150,7 @@ impl One<'_> {
     async fn condition(
         &self,
         facts: &SlotFacts,
-        names: &slot::Outbox,
+        names: &facts::Outbox,
         found: &Found,
         findings: &mut Findings,
     ) -> bool {
@@ -177,7 +182,7 @@ impl One<'_> {
     /// Returns how far the table's event ids are unique, if it has any.
     async fn columns(
         &self,
-        names: &slot::Outbox,
+        names: &facts::Outbox,
         found: &Found,
         at_hand: &mut AtHand,
         findings: &mut Findings,

@@ -2,10 +2,11 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::{finding::Findings, rows::Use};
+use super::rows::Use;
+use crate::finding::Findings;
 use crate::{
-    core::send::{lane::TopicState, topic_settings::Window},
-    kafka::{
+    core::{send::lane::TopicState, sink::kafka::topic_settings::Window},
+    sink::kafka::{
         cluster::{Found, Settings},
         tools::Tools,
     },
@@ -218,7 +219,7 @@ fn length(millis: i64) -> String {
 mod tests {
     use super::*;
     use crate::{
-        commands::check::finding::Level, config::Kafka, core::send::health::tests::health,
+        config::Kafka, core::sink::kafka::partition_health::tests::health, finding::Level,
     };
 
     /// Warnings and failures of a topic with two replicas, of which so many are in sync in each partition.

@@ -4,10 +4,10 @@ use bytesize::ByteSize;
 use indicatif::HumanCount;
 use jiff::SignedDuration;
 
-use super::finding::Findings;
+use crate::finding::Findings;
 use crate::postgres::{
-    server_settings::WITHOUT_ALTER_SYSTEM,
-    slot::{Names, OtherSlot, SlotFacts},
+    admin::server_settings::WITHOUT_ALTER_SYSTEM,
+    slot::facts::{Names, OtherSlot, SlotFacts},
 };
 
 /// A slot that no process reads may keep this many bytes, and be idle for so long, before it counts as forgotten.
@@ -102,8 +102,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        commands::check::finding::Level,
-        postgres::slot::tests::{good, names},
+        finding::Level,
+        postgres::slot::facts::tests::{good, names},
     };
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
             check(&facts, &names(), &mut findings);
             let found = findings.found().iter();
             let warned = found.filter(|found| found.level == Level::Warn);
-            let told = |found: &super::super::finding::Finding| (found.id, found.subject.clone());
+            let told = |found: &crate::finding::Finding| (found.id, found.subject.clone());
             warned.map(told).collect::<Vec<_>>()
         };
         let mut facts = good();

@@ -15,7 +15,7 @@ use crate::{
     dead_letters::operator::{Book, Selection, prepare, trouble},
     env::Env,
     error::Exit,
-    postgres::{conninfo::ConnInfo, sql},
+    postgres::client::{conninfo::ConnInfo, sql},
     stop,
 };
 

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::LazyLock};
 
 use regex::Regex;
 
-use crate::commands::check::finding::{Finding, Level};
+use crate::finding::{Finding, Level};
 
 /// The prefix of a worker's keys.
 pub const WORKER: &str = "worker:";

@@ -7,7 +7,7 @@ use super::{
     keys::{Keys, nearest},
     topic::{Topic, literal},
 };
-use crate::{core::record::mapping::Placement, postgres::quote::ident};
+use crate::{core::record::mapping::Placement, postgres::client::quote::ident};
 
 /// The router's options that name a column: the option, its default, and walpost's role.
 const ROLES: [(&str, &str, &str); 4] = [

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{env::Env, postgres::conninfo::ConnInfo};
+use crate::{env::Env, postgres::client::conninfo::ConnInfo};
 
 const SECRET: &str = "hunter2";
 const STRING: &str = "org.apache.kafka.connect.storage.StringConverter";

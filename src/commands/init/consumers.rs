@@ -10,12 +10,13 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        conninfo::ConnInfo,
-        lock,
-        quote::{ident, table},
-        schema,
-        setup::{Place, explain, make_schema},
-        sql,
+        admin::install::{Place, explain, make_schema},
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, table},
+            sql,
+        },
+        slot::{lock, schema_version},
     },
     stop,
 };
@@ -50,7 +51,9 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let row = client.query_typed_one(there, &[]).await.map_err(explain)?;
     let version = match row.try_get(0)? {
         true => {
-            let row = client.query_typed_one(&schema::version(), &[]).await;
+            let row = client
+                .query_typed_one(&schema_version::version(), &[])
+                .await;
             Some(row.map_err(explain)?.try_get(0)?)
         }
         false => None,
@@ -84,7 +87,7 @@ fn script(role: &str, database: &str, print_as: Option<cli::Who>) -> String {
     );
     let tables = format!(
         "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {role};\n{}\nRESET ROLE;",
-        schema::migration(schema::MIGRATIONS, 0, true)
+        schema_version::migration(schema_version::MIGRATIONS, 0, true)
     );
     match print_as {
         Some(cli::Who::Walpost) => tables,

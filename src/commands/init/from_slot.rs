@@ -15,17 +15,22 @@ use super::{Init, warn_all};
 use crate::{
     commands::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
     config::Config,
-    core::position::Lsn,
+    core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        create_slot::sessions,
-        health::ours,
-        horizon,
-        publication::{covers, wider},
-        quote::literal,
-        record, replication,
-        setup::{Place, explain, query_facts},
-        slot::{Names, Record, SlotFacts},
+        admin::{
+            create_slot::sessions,
+            install::{Place, explain, query_facts},
+        },
+        client::quote::literal,
+        replication::connect,
+        slot::{
+            bookkeeping,
+            facts::{Names, Record, SlotFacts},
+            health::ours,
+            horizon,
+            publication::{covers, wider},
+        },
     },
     stop,
 };
@@ -91,12 +96,12 @@ impl Init {
         if source != kept {
             at = self.copy(source, at, &kept, &plugin).await?;
             if plugin != PGOUTPUT {
-                record::drop_slot(&self.client, source).await?;
+                bookkeeping::drop_slot(&self.client, source).await?;
             }
         }
         let at = self.copy(&kept, at, name, PGOUTPUT).await?;
         let detail = json!({"slot": name, "from": from, "position": at});
-        record::audit(&self.client, VERB, &detail).await?;
+        bookkeeping::audit(&self.client, VERB, &detail).await?;
         self.finish(&before, at).await?;
         self.out.print_line(&format!(
             "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
@@ -259,7 +264,7 @@ impl Init {
     async fn copy(&self, slot: &str, at: Lsn, name: &str, plugin: &str) -> anyhow::Result<Lsn> {
         let facts = self.facts_of(name).await?;
         let Some(there) = &facts.slot else {
-            let mut connection = replication::connect(&self.conninfo, APPLICATION).await?;
+            let mut connection = connect::connect(&self.conninfo, APPLICATION).await?;
             return slot_copy::copy(&mut connection, slot, name, false, plugin).await;
         };
         if there.active {

@@ -10,15 +10,18 @@ use crate::{
     config::{Config, mappings},
     error::Stop,
     postgres::{
-        condition,
-        conninfo::ConnInfo,
-        publication::create_publication,
-        quote::{ident, literal},
-        schema,
-        server_settings::can_decode,
-        setup::outbox_sql,
-        slot::{self, Names, SlotFacts},
-        sql,
+        admin::{install::outbox_sql, server_settings::can_decode},
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, literal},
+            sql,
+        },
+        slot::{
+            condition,
+            facts::{self, Names, SlotFacts},
+            publication::create_publication,
+            schema_version,
+        },
     },
 };
 
@@ -55,7 +58,7 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
         let row = client.query_typed_one(text, &values).await.ok()?;
         let level: String = row.try_get(0).ok()?;
         let facts = match names.tables.iter().any(|one| one.condition.is_some()) {
-            true => slot::facts(&client, names).await.ok(),
+            true => facts::facts(&client, names).await.ok(),
             false => None,
         };
         Some(Server {
@@ -135,7 +138,7 @@ pub fn script(
             // Whoever makes the tables owns them, and the publisher writes to them.
             "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {};\n{}\nRESET ROLE;",
             ident(&conninfo.user),
-            schema::migration(schema::MIGRATIONS, 0, true)
+            schema_version::migration(schema_version::MIGRATIONS, 0, true)
         ),
     ));
     parts.push((

@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use crate::{
-    core::position::Lsn,
-    postgres::slot::{Names, SlotFacts},
+    core::wal::position::Lsn,
+    postgres::slot::facts::{Names, SlotFacts},
 };
 
 /// What `--json` prints.

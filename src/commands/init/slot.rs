@@ -6,18 +6,22 @@ use tokio::time::{Instant, sleep};
 
 use super::Init;
 use crate::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        backfill::Request,
-        create_slot::{Made, blamed, blockers, create_slot, make_failover},
-        health::{lacks_failover, ours, without_two_phase},
-        horizon,
-        publication::create_publication,
-        quote::literal,
-        record,
-        setup::query_facts_at_rest,
-        slot::{Slot, SlotFacts},
+        admin::{
+            create_slot::{Made, blamed, blockers, create_slot, make_failover},
+            install::query_facts_at_rest,
+        },
+        client::quote::literal,
+        slot::{
+            backfill::Request,
+            bookkeeping,
+            facts::{Slot, SlotFacts},
+            health::{lacks_failover, ours, without_two_phase},
+            horizon,
+            publication::create_publication,
+        },
     },
     stop,
 };
@@ -67,7 +71,7 @@ impl Init {
         let name = &self.names.slot;
         ours(slot, database, name)?;
         loop {
-            record::drop_slot(&self.client, name).await?;
+            bookkeeping::drop_slot(&self.client, name).await?;
             let facts = self.facts().await?;
             if facts.slot.is_none() {
                 return Ok(());
@@ -101,7 +105,7 @@ impl Init {
         requests: Option<&[Request]>,
     ) -> anyhow::Result<Made> {
         let name = &self.names.slot;
-        record::creating(&self.client, name, requests).await?;
+        bookkeeping::creating(&self.client, name, requests).await?;
         if let Some(slot) = &facts.slot {
             // Half-made, or of no use any more. Perhaps the server is still at work on it.
             self.drop_old(slot, &facts.database).await?;
@@ -162,14 +166,14 @@ impl Init {
     /// nevertheless is ours too.
     async fn undo(&self, ended: bool, begun: bool) -> anyhow::Result<()> {
         if ended {
-            record::drop_slot(&self.client, &self.names.slot).await?;
+            bookkeeping::drop_slot(&self.client, &self.names.slot).await?;
             let slot = self.facts().await?.slot;
             anyhow::ensure!(slot.is_none(), "the server is still creating it");
         }
         // A row of an earlier attempt stays, with its generation.
         match begun {
             true => Ok(()),
-            false => record::forget(&self.client, &self.names.slot).await,
+            false => bookkeeping::forget(&self.client, &self.names.slot).await,
         }
     }
 }

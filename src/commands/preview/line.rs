@@ -3,8 +3,6 @@
 use crate::{
     config::{Config, kafka::largest_record},
     core::{
-        pgoutput::Tuple,
-        position::{PgTime, Position},
         record::{
             event_time::own_time,
             headers::Headers,
@@ -13,9 +11,13 @@ use crate::{
             relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
         },
-        send::{
-            fault::{Code, over_client_limit},
+        sink::kafka::{
+            error_code::{Code, over_client_limit},
             topic_settings::Limit,
+        },
+        wal::{
+            pgoutput::Tuple,
+            position::{PgTime, Position},
         },
     },
 };
@@ -174,9 +176,11 @@ mod tests {
 
     use super::*;
     use crate::core::{
-        pgoutput::{Column, Relation},
-        position::Lsn,
         record::{relation::Relations, tests::mapping},
+        wal::{
+            pgoutput::{Column, Relation},
+            position::Lsn,
+        },
     };
 
     fn line(values: &[(&str, u32, Option<&str>)], max_bytes: usize) -> Value {
@@ -196,7 +200,7 @@ mod tests {
                 name: "outbox".into(),
                 columns: values.iter().map(column).collect(),
             },
-            crate::core::position::Lsn::ZERO,
+            crate::core::wal::position::Lsn::ZERO,
         );
         let Some(crate::core::record::relation::Table::Ours(shape)) = relations.table(1) else {
             panic!()

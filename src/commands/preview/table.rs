@@ -11,17 +11,17 @@ use crate::{
     commands::output::print,
     config::{Config, mappings},
     core::{
-        pgoutput::Tuple,
-        position::{Lsn, PgTime, Position},
         record::row::{Origin, Reread},
+        wal::{
+            pgoutput::Tuple,
+            position::{Lsn, PgTime, Position},
+        },
     },
     postgres::{
-        conninfo::ConnInfo,
-        health::tables,
-        quote::table,
-        setup::{check_table, query_facts},
-        slot::Names,
-        table::{Order, Reader},
+        admin::install::{check_table, query_facts},
+        client::{conninfo::ConnInfo, quote::table},
+        outbox::reader::{Order, Reader},
+        slot::{facts::Names, health::tables},
     },
 };
 

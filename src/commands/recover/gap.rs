@@ -9,20 +9,24 @@ use crate::{
         init::{self, warn_all},
         output::quantity,
     },
-    core::{position::Lsn, record::row::Reread},
+    core::{record::row::Reread, wal::position::Lsn},
     error::{Exit, Stop},
     postgres::{
-        backfill::{Request, Since},
-        extent::count,
-        health::{health, initialised, ours, publication, tables, unfinished, unmoved},
-        horizon::{self, Horizon},
-        lost_position::{is_recorded, lost_position},
-        publication::{covers, wider},
-        quote::table,
-        ranges::Start,
-        schema,
-        slot::SlotFacts,
-        table::Reader,
+        client::quote::table,
+        outbox::{
+            extent::count,
+            gap::{is_recorded, lost_position},
+            ranges::Start,
+            reader::Reader,
+        },
+        slot::{
+            backfill::{Request, Since},
+            facts::SlotFacts,
+            health::{health, initialised, ours, publication, tables, unfinished, unmoved},
+            horizon::{self, Horizon},
+            publication::{covers, wider},
+            schema_version,
+        },
     },
     stop,
     time::in_utc,
@@ -42,7 +46,7 @@ impl Recovery<'_> {
     pub(super) fn gap(&self, facts: &SlotFacts) -> anyhow::Result<Option<Gap>> {
         let names = &self.init.names;
         if let Some(version) = facts.schema_version {
-            schema::check(version, &facts.database)?;
+            schema_version::check(version, &facts.database)?;
         }
         let Some(record) = &facts.record else {
             return initialised(facts, names).map(|_| None).map_err(Into::into);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::{commands::output::quantity, postgres::sequence_gaps::SequenceGaps};
+use crate::{commands::output::quantity, postgres::outbox::sequence_gaps::SequenceGaps};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]

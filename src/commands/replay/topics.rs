@@ -9,8 +9,8 @@ use crate::{
     commands::{check::missing_topics, output::quantity},
     config::Config,
     core::{
-        pgoutput::Tuple,
         record::{mapper::Mapper, relation::Shape, row::OutboxRow},
+        wal::pgoutput::Tuple,
     },
 };
 

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     cli::{self, Ignored},
     commands::output::{Out, print, quantity},
-    core::position::Position,
+    core::wal::position::Position,
     error::Exit,
     stop,
 };

@@ -23,8 +23,8 @@ use crate::{
         kafka::{PARTITIONER, producer_settings, read_property_files},
     },
     consume::group::LastFailure,
-    core::send::partitioner::Partitioner,
-    kafka::{
+    core::sink::kafka::partitioner::Partitioner,
+    sink::kafka::{
         errors::check_properties,
         factory::{Client, Factory},
         settings,

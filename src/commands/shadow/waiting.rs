@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::compare::Record;
-use crate::core::position::Position;
+use crate::core::wal::position::Position;
 
 /// No more events are read while those that wait take this much memory.
 const MAX_BYTES: usize = 32 << 20;
@@ -180,7 +180,7 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{commands::shadow::compare::tests::record, core::position::Lsn};
+    use crate::{commands::shadow::compare::tests::record, core::wal::position::Lsn};
 
     fn waiting(records: impl IntoIterator<Item = Record>) -> Waiting {
         let mut waiting = Waiting::default();

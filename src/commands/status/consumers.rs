@@ -22,7 +22,7 @@ use crate::{
     core::dead_letter::model::DeadLetterCounts,
     env::Env,
     error::Exit,
-    postgres::{conninfo::ConnInfo, setup::explain},
+    postgres::{admin::install::explain, client::conninfo::ConnInfo},
 };
 
 /// One consumer, as `status --json` has it.

@@ -7,7 +7,7 @@ use tokio_postgres::error::{Severity, SqlState};
 
 use crate::{
     consume::core::{Answer, Record},
-    core::dead_letter::{model::Fault, stored::headers_to_json},
+    core::{dead_letter::model::Fault, record::stored::headers_to_json},
 };
 
 /// Returns a key as text. One that PostgreSQL's `text` cannot hold is written as `bytea` is.

@@ -3,7 +3,7 @@
 
 use crate::{
     core::dead_letter::{rule::first_status, state::Change},
-    postgres::letter_status::{
+    postgres::slot::letter_status::{
         MAY_RUN, OPEN, REPLAYING, SCHEDULED, allows, quoted, statement, target,
     },
 };

@@ -25,8 +25,8 @@ use crate::{
         start::{self, Topic},
     },
     error::{Exit, Failure, Stop},
-    kafka::factory::Factory,
-    postgres::conninfo::ConnInfo,
+    postgres::client::conninfo::ConnInfo,
+    sink::kafka::factory::Factory,
     stop,
 };
 

@@ -8,12 +8,12 @@
 use std::{cmp::Ordering, collections::HashMap};
 
 use crate::core::{
-    dead_letter::stored::LogPosition,
-    position::{Lsn, PgTime, Position},
     record::{
         event_time::{is_later, own_time},
         row::OutboxRow,
+        stored::LogPosition,
     },
+    wal::position::{Lsn, PgTime, Position},
 };
 
 /// Events with an open or ignored dead letter.
@@ -243,13 +243,13 @@ impl Course {
 mod tests {
     use super::*;
     use crate::core::{
-        pgoutput::{Column, Relation, Tuple},
         record::{
             mapping::Role,
             relation::{Shape, Types},
             tests::mapping,
         },
         send::tests::tuple,
+        wal::pgoutput::{Column, Relation, Tuple},
     };
 
     #[test]

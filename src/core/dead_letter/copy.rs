@@ -5,8 +5,8 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use super::model::{Fault, Noted};
-use crate::core::dead_letter::stored::{Header, LogPosition, StoredRecord};
 use crate::core::record::headers::{Headers, trace_id};
+use crate::core::record::stored::{Header, LogPosition, StoredRecord};
 
 /// A record for the topic of copies.
 #[derive(Debug, PartialEq, Eq)]
@@ -106,7 +106,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::position::{Lsn, Position};
+    use crate::core::wal::position::{Lsn, Position};
 
     fn fault() -> Fault {
         Fault {

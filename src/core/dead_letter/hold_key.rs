@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use super::again::Cause;
-use crate::core::dead_letter::stored::LogPosition;
+use crate::core::record::stored::LogPosition;
 
 /// Letters of a key that are taken at once, at most.
 pub const BATCH: usize = 500;

@@ -9,10 +9,10 @@ use super::{
     rule,
     state::{Change, Status},
 };
-use crate::core::dead_letter::stored::{LogPosition, Raw, StoredRecord};
+use crate::core::record::stored::{LogPosition, Raw, StoredRecord};
 use crate::core::{
-    position::{Lsn, PgTime, Position},
     record::row::{Origin, Reread},
+    wal::position::{Lsn, PgTime, Position},
 };
 
 /// Whose letters, and in whose epoch.

@@ -7,8 +7,9 @@ use crate::core::{
         model::{Failure, Fault, Write},
     },
     ledger::{Ledger, Row, RowState, Seq},
-    position::Lsn,
-    send::{Enqueue, Sender, fault::Class, unavailable::next_try},
+    send::{Enqueue, Sender, unavailable::next_try},
+    sink::kafka::error_code::Class,
+    wal::position::Lsn,
 };
 
 impl<P: Enqueue> Sender<P> {

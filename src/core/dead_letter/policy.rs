@@ -15,17 +15,19 @@ use crate::core::{
         hold_key::{BATCH, Held, HoldKey},
         model::{Fault, Loaded, NewDeadLetter, Tables, Write},
         rule,
-        stored::{LogPosition, StoredRecord},
     },
     ledger::{Content, Ledger, Row, RowState, Seq},
-    pgoutput::Tuple,
-    position::{Lsn, Position},
     record::{
         mapping::OnPoison,
         relation::Shape,
         row::{Origin, OutboxRow},
+        stored::{LogPosition, StoredRecord},
     },
     send::{Enqueue, MAX_HELD_ROWS, Sender, lane::Topic, poison},
+    wal::{
+        pgoutput::Tuple,
+        position::{Lsn, Position},
+    },
 };
 
 /// Keys named when too many rows are held.

@@ -8,10 +8,9 @@ use crate::core::{
     dead_letter::{
         hold_key::{HoldKey, Turn},
         model::{self, Body, Poll, Polled, Take, Taken, Wanted, Write},
-        stored::LogPosition,
     },
     ledger::{self, Content, DeadLetter, Ledger, RowState},
-    record::{relation::Relations, row::Origin},
+    record::{relation::Relations, row::Origin, stored::LogPosition},
     send::{
         Enqueue, Sender,
         lane::{TopicState, Topics},

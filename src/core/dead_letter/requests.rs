@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::core::{
     dead_letter::model::{DeadLetter, Fate, Loaded, Poll, Polled, Take, Taken, Write},
-    position::Lsn,
+    wal::position::Lsn,
 };
 
 /// What is asked of the task; one request at a time.

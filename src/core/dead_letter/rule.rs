@@ -10,11 +10,9 @@
 
 use std::time::Duration;
 
-use super::{
-    state::{Change, Status},
-    stored::LogPosition,
-};
+use super::state::{Change, Status};
 use crate::core::Random;
+use crate::core::record::stored::LogPosition;
 
 /// What an event waits behind. `holder` looks for an earlier open letter of a key.
 pub fn behind<L>(key: Option<&[u8]>, holder: impl FnOnce(&[u8]) -> Option<L>) -> Option<L> {

@@ -1,15 +1,15 @@
 //! A row as its dead letter stores it: the record that it became, or its columns.
 
 use crate::core::{
-    dead_letter::stored::{Raw, StoredRecord},
     ledger::{Content, Ledger, Row, Seq},
-    pgoutput::Tuple,
     record::{
         giant::Converted,
         mapper,
         row::{OutboxRow, Unmappable},
+        stored::{Raw, StoredRecord},
     },
     send::{Enqueue, Sender, map},
+    wal::pgoutput::Tuple,
 };
 
 /// What is stored of a row: a record, or the raw row where none could be made of it.

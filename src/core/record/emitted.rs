@@ -17,8 +17,8 @@ use super::{
     row::{OutboxRow, Unmappable},
     today::Today,
 };
-use crate::core::pgoutput::{self, Column, Relation};
 use crate::core::record::column_types::{BYTES, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ, Types, UUID};
+use crate::core::wal::pgoutput::{self, Column, Relation};
 
 /// Of messages that are events.
 pub const PREFIX: &[u8] = b"walpost";

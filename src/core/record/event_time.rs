@@ -8,8 +8,8 @@ use super::{
     relation::{Field, Mapping, Role},
     row::{OutboxRow, Unmappable},
 };
-use crate::core::position::PgTime;
 use crate::core::record::column_types::Form;
+use crate::core::wal::position::PgTime;
 
 /// Clocks of applications and of the server may differ by less, in milliseconds.
 const CLOCKS_DIFFER: i64 = 60_000;

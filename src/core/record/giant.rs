@@ -13,7 +13,7 @@ use super::{
     relation::{Form, Role, Shape},
     row::{Origin, OutboxRow, Unmappable},
 };
-use crate::core::{
+use crate::core::wal::{
     pgoutput::{Tuple, Value},
     position::{PgTime, Position},
 };

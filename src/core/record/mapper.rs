@@ -24,9 +24,11 @@ use crate::core::record::{
     topic_template::{TOPIC_NAMES, is_valid_topic},
 };
 use crate::core::{
-    dead_letter::stored::{DEAD_LETTER, StoredRecord, put_headers},
-    position::{PgTime, Position},
-    record::mapping::{Format, Placement},
+    record::{
+        mapping::{Format, Placement},
+        stored::{DEAD_LETTER, StoredRecord, put_headers},
+    },
+    wal::position::{PgTime, Position},
 };
 
 /// What librdkafka adds to a record's own bytes at most.

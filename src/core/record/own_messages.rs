@@ -10,7 +10,7 @@ use super::{
     relation::Shape,
     row::Unmappable,
 };
-use crate::core::pgoutput::{Column, Relation};
+use crate::core::wal::pgoutput::{Column, Relation};
 
 /// The name of that column, also in a dead letter.
 pub const CONTENT: &str = "walpost.own_message";

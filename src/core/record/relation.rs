@@ -22,7 +22,7 @@ use crate::core::record::{
     emitted::{self, Messages},
     topic_template::{Part, Template},
 };
-use crate::core::{
+use crate::core::wal::{
     pgoutput::{Column, Relation},
     position::Lsn,
 };

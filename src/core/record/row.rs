@@ -8,7 +8,7 @@ use super::{
     inner::Found,
     relation::{Field, Form, Role, Shape},
 };
-use crate::core::pgoutput::{Place, Tuple, Value};
+use crate::core::wal::pgoutput::{Place, Tuple, Value};
 
 /// A row that no record can be made from, or that no topic will take.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

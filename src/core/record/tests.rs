@@ -12,9 +12,11 @@ use crate::core::record::mapper::{Mapper, Record};
 use crate::{
     config::Outbox,
     core::{
-        dead_letter::stored::StoredRecord,
-        pgoutput::{Column, Relation, Tuple},
-        position::{Lsn, PgTime, Position},
+        record::stored::StoredRecord,
+        wal::{
+            pgoutput::{Column, Relation, Tuple},
+            position::{Lsn, PgTime, Position},
+        },
     },
 };
 
@@ -87,7 +89,7 @@ fn shape(mapping: &Arc<Mapping>, cells: &[Cell<'_>]) -> Arc<Shape> {
             name: "outbox".into(),
             columns: columns.collect(),
         },
-        crate::core::position::Lsn::ZERO,
+        crate::core::wal::position::Lsn::ZERO,
     );
     match relations.table(1) {
         Some(Table::Ours(shape)) => shape.clone(),

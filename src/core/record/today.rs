@@ -2,9 +2,11 @@
 //! since is still the same one, and one that was added since has the value that a read of the table gives.
 
 use crate::core::{
-    pgoutput::{Column, Relation},
-    position::Lsn,
     record::connect::column::Declared,
+    wal::{
+        pgoutput::{Column, Relation},
+        position::Lsn,
+    },
 };
 
 #[derive(Clone, Debug)]

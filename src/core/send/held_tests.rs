@@ -27,15 +27,17 @@ use crate::{
             release::Named,
             rule::{self, Candidate, Choice},
             state::{Change, Status},
+        },
+        record::{
+            relation::{Relations, Shape},
             stored::{LogPosition, StoredRecord},
         },
-        position::{Lsn, PgTime, Position},
-        record::relation::{Relations, Shape},
         send::{
             lane::Answer,
             outcomes::{Outcome, Settled, Source},
-            topic_settings::TopicSettings,
         },
+        sink::kafka::topic_settings::TopicSettings,
+        wal::position::{Lsn, PgTime, Position},
     },
 };
 

@@ -19,15 +19,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::core::send::{
-    health::Health,
-    outcomes::Source,
-    partitioner::Partitioner,
-    partitions::{Partitions, STALLED_AFTER, Stall},
-    topic_settings::{Limit, TopicSettings, Window},
-    unavailable::Unavailable,
-};
 use crate::core::{Now, ledger::Seq, record::mapper::Record};
+use crate::core::{
+    send::{outcomes::Source, unavailable::Unavailable},
+    sink::kafka::{
+        partition_health::Health,
+        partitioner::Partitioner,
+        partitions::{Partitions, STALLED_AFTER, Stall},
+        topic_settings::{Limit, TopicSettings, Window},
+    },
+};
 
 /// What the brokers say of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::core::{
     ledger::{Ledger, RowState, Seq},
-    send::fault::{Class, Code},
+    sink::kafka::error_code::{Class, Code},
 };
 use crate::faults;
 

@@ -6,16 +6,16 @@ use std::{fmt, time::Instant};
 use crate::core::{
     dead_letter::{model::Fault, stored_row::event_id_of},
     ledger::{Row, Seq},
-    position::Position,
     record::{
         mapper::Record,
         row::{Origin, Unmappable},
     },
-    send::{
-        fault::{Class, Code, over_client_limit},
-        lane::{Topic, TopicState, Topics},
+    send::lane::{Topic, TopicState, Topics},
+    sink::kafka::{
+        error_code::{Class, Code, over_client_limit},
         topic_settings::Limit,
     },
+    wal::position::Position,
 };
 
 /// The code of a row that stops the publisher because too many others are held.
@@ -118,7 +118,7 @@ pub(super) fn refusal(code: Code, record: &Record<'_>, largest: usize, limit: &L
     }
 }
 
-pub(super) fn is_size(code: Code) -> bool {
+pub(in crate::core) fn is_size(code: Code) -> bool {
     matches!(
         code,
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge | Code::InvalidMessageSize

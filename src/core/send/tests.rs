@@ -18,14 +18,16 @@ use crate::{
             circuit_breaker::Guard,
             model::{self, Write},
             policy::Task,
+        },
+        record::{
+            relation::{Relations, Role, Shape, Table},
             stored::StoredRecord,
         },
-        pgoutput::{Column, Relation},
-        position::{Lsn, PgTime},
-        record::relation::{Relations, Role, Shape, Table},
-        send::{
-            outcomes::{Outcome, Settled, Source},
-            topic_settings::{TopicSettings, Window},
+        send::outcomes::{Outcome, Settled, Source},
+        sink::kafka::topic_settings::{TopicSettings, Window},
+        wal::{
+            pgoutput::{Column, Relation},
+            position::{Lsn, PgTime},
         },
     },
 };

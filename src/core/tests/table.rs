@@ -4,7 +4,7 @@ use super::*;
 use crate::core::{
     record::row::Reread,
     send::tests::shape_of,
-    table::{Reached, Requested, RowPlace, TableRow},
+    session::table::{Reached, Requested, RowPlace, TableRow},
 };
 
 /// The server ends the session with the locks after this.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::book::Book;
-use crate::postgres::{
+use crate::postgres::slot::{
     letter_status::{HELD, PENDING, REPLAYING},
     lock,
 };

@@ -6,14 +6,14 @@ use tokio_postgres::{Client, GenericClient, Row};
 use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
 use crate::{
     core::{
-        dead_letter::{
-            model::{Body, DeadLetter, Owner},
+        dead_letter::model::{Body, DeadLetter, Owner},
+        record::{
+            row::{Origin, Reread},
             stored::{Raw, StoredRecord, headers_from_json},
         },
-        position::PgTime,
-        record::row::{Origin, Reread},
+        wal::position::PgTime,
     },
-    postgres::letter_status::{REPLAYING, statement},
+    postgres::slot::letter_status::{REPLAYING, statement},
 };
 
 /// Letters that are still `replaying`, with their bytes: the first of these that fit `max_bytes`, a

@@ -13,10 +13,9 @@ use crate::{
         },
     },
     postgres::{
-        condition,
-        copy::Rows,
-        quote::{ident, literal, table, value},
-        reading,
+        client::quote::{ident, literal, table, value},
+        outbox::{copy::Rows, read_only},
+        slot::condition,
     },
     table_name::TableName,
 };
@@ -153,7 +152,7 @@ fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
                 "; PostgreSQL cannot read {id_column} in one of its rows: correct or delete that row"
             )
         }
-        false => reading::row_security_fix(error, reading::OUR_ROLE)
+        false => read_only::row_security_fix(error, read_only::OUR_ROLE)
             .map_or_else(String::new, |fix| format!("; {fix}")),
     };
     let outbox = &source.outbox;
@@ -202,7 +201,7 @@ async fn in_table(
         schema: source.schema.clone(),
         name: source.table.clone(),
     };
-    let found = match reading::begin(client, &name).await {
+    let found = match read_only::begin(client, &name).await {
         Ok(true) => row_of(client, source, &name, id_column, event).await,
         Ok(false) => Ok(None),
         Err(error) => Err(error),
@@ -253,7 +252,7 @@ async fn row_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::server_error::tests::error;
+    use crate::postgres::client::server_error::tests::error;
 
     #[tokio::test]
     async fn only_what_the_table_is_at_fault_for_ends_a_letter() {

@@ -12,13 +12,13 @@ use crate::{
             again::{Cause, Known, Left, Rank, WithDeadLetter},
             model::{DeadLetterCounts, HeldKey, Loaded, Owner},
             state::Status,
-            stored::LogPosition,
         },
-        position::{Lsn, PgTime, Position},
+        record::stored::LogPosition,
+        wal::position::{Lsn, PgTime, Position},
     },
     postgres::{
-        letter_status::{Condition, IGNORED, OPEN, statement},
-        table::{RISES, UNIQUE},
+        outbox::reader::{RISES, UNIQUE},
+        slot::letter_status::{Condition, IGNORED, OPEN, statement},
     },
 };
 

@@ -12,7 +12,7 @@ use crate::{
         model::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
         state::Change,
     },
-    postgres::letter_status::{CLOSED, IGNORED, OPEN, REPLAYING, allows, statement, target},
+    postgres::slot::letter_status::{CLOSED, IGNORED, OPEN, REPLAYING, allows, statement, target},
 };
 
 /// Letters whose time has come that are sent at once, at most.

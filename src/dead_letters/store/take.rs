@@ -9,7 +9,7 @@ use crate::{
         rule::{Candidate, Choice, choose},
         state::Change,
     },
-    postgres::letter_status::{OPEN, statement, target},
+    postgres::slot::letter_status::{OPEN, statement, target},
 };
 
 /// By the index: keys may be longer than an index takes.

@@ -13,12 +13,14 @@ use crate::{
             model::{Failure, Fate, NewDeadLetter, Noted, Owner, Write},
             rule,
             state::Change,
+        },
+        record::{
+            mapping::WALPOST_REPLAY,
             stored::{LogPosition, as_ascii, headers_to_json},
         },
-        position::Lsn,
-        record::mapping::WALPOST_REPLAY,
+        wal::position::Lsn,
     },
-    postgres::letter_status::{HELD, OPEN, allows, statement, target},
+    postgres::slot::letter_status::{HELD, OPEN, allows, statement, target},
 };
 
 /// Writes all that the database takes, in order, and tells what became of each. One that it refuses
@@ -308,7 +310,7 @@ async fn write_failure(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::server_error::tests::error;
+    use crate::postgres::client::server_error::tests::error;
 
     #[tokio::test]
     async fn a_batch_is_halved_also_when_the_first_answer_is_of_a_later_statement() {

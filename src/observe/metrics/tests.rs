@@ -4,9 +4,9 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    core::{dead_letter::model::DeadLetterCounts, position::Lsn},
+    core::{dead_letter::model::DeadLetterCounts, wal::position::Lsn},
     observe::snapshot::Streaming,
-    postgres::slot::tests::{facts, good},
+    postgres::slot::facts::tests::{facts, good},
 };
 
 #[test]

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    core::position::{Lsn, PgTime},
-    postgres::slot::SlotFacts,
+    core::wal::position::{Lsn, PgTime},
+    postgres::slot::facts::SlotFacts,
 };
 
 /// Ends that are remembered. Beyond it every other one is forgotten: after hours seconds don't matter.
@@ -129,7 +129,7 @@ impl Behind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::slot::tests::facts;
+    use crate::postgres::slot::facts::tests::facts;
 
     #[test]
     fn what_waits_is_as_old_as_the_first_look_that_saw_it() {

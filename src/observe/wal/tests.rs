@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     observe::snapshot::{Streaming, WaitingTopic},
-    postgres::slot::tests::good,
+    postgres::slot::facts::tests::good,
 };
 
 /// A publisher at work; the server keeps `retained` MiB for its slot, `lag` of them behind the confirmed position.

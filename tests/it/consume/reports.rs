@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::{FUNCTION, Shop};
 use crate::{
-    alerts::check_consumer_metrics,
     harness::{services, until},
+    manual::alerts::check_consumer_metrics,
 };
 
 /// Why the consumer isn't ready, once the reason has these words.

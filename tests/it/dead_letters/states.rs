@@ -5,7 +5,7 @@ use walpost::{
         rule,
         state::{Change, Status},
     },
-    postgres::letter_status::{OPEN, SCHEDULED, allows},
+    postgres::slot::letter_status::{OPEN, SCHEDULED, allows},
 };
 
 use crate::harness::{Scene, sql::Sql};

@@ -12,7 +12,7 @@ use rdkafka::{
     error::KafkaError,
     message::Headers,
 };
-use walpost::{checker::Arrived, core::position::Position};
+use walpost::{checker::Arrived, core::wal::position::Position};
 
 /// A record as the broker has it; null and empty stay apart.
 #[derive(Clone, Debug, PartialEq)]

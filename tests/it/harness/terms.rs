@@ -5,7 +5,7 @@ use std::{collections::HashMap, fs, path::PathBuf};
 
 use walpost::{
     checker::{Arrived, Committed, Fault, Verdict, judge},
-    core::position::Lsn,
+    core::wal::position::Lsn,
 };
 
 use super::{Walpost, batches::Batches};

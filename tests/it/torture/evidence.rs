@@ -9,7 +9,7 @@ use std::{
 
 use walpost::{
     checker::{Arrived, Committed, Fault, Verdict, judge},
-    core::position::Position,
+    core::wal::position::Position,
 };
 
 use super::{

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use walpost::core::position::{Lsn, Position};
+use walpost::core::wal::position::{Lsn, Position};
 
 use super::{
     history::{History, Moment},

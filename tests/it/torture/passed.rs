@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use walpost::{
     checker::Committed,
-    core::position::{Lsn, Position},
+    core::wal::position::{Lsn, Position},
 };
 
 use super::{evidence::Evidence, history::History, observer::Sample, publication::Gap};

@@ -1,7 +1,7 @@
 //! The table is taken out of the publication and put back: rows written meanwhile are not in the
 //! stream. Both publishers say so and stop; the operator has the rows published, or accepts.
 
-use walpost::core::position::{Lsn, Position};
+use walpost::core::wal::position::{Lsn, Position};
 
 use super::keeper::Keeper;
 use crate::harness::Dice;

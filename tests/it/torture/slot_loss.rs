@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use walpost::core::position::Lsn;
+use walpost::core::wal::position::Lsn;
 
 use super::keeper::Keeper;
 use crate::harness::{Dice, postgres::Cluster};

@@ -1,6 +1,8 @@
 //! `walpost drain`, as `src/commands/drain.rs`. It has no timeout here: it must end in the quiet hour at the latest.
 
-use walpost::{commands::drain::is_drained, core::position::Lsn, postgres::health::health};
+use walpost::{
+    commands::drain::is_drained, core::wal::position::Lsn, postgres::slot::health::health,
+};
 
 use super::*;
 use crate::postgres::{Change, NAMES};

@@ -1,6 +1,6 @@
 //! `walpost init`, as `Init::go` of `src/commands/init.rs`.
 
-use walpost::postgres::health::health;
+use walpost::postgres::slot::health::health;
 
 use super::{new_slot::NewSlot, *};
 use crate::postgres::{NAMES, Rows};

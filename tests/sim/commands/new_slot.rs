@@ -1,9 +1,9 @@
 //! What `init` and `recover` share: `Init::new_slot` of `src/commands/init.rs`, and `init/slot.rs`.
 
 use walpost::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     error::Exit,
-    postgres::{publication::covers, slot::SlotFacts},
+    postgres::slot::{facts::SlotFacts, publication::covers},
     stop,
 };
 

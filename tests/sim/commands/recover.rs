@@ -1,13 +1,15 @@
 //! `walpost recover`, as `src/commands/recover.rs` and `recover/gap.rs`.
 
 use walpost::{
-    core::position::Lsn,
+    core::wal::position::Lsn,
     error::Exit,
     postgres::{
-        health::{health, initialised, publication, unfinished, unmoved},
-        lost_position::lost_position,
-        publication::covers,
-        slot::SlotFacts,
+        outbox::gap::lost_position,
+        slot::{
+            facts::SlotFacts,
+            health::{health, initialised, publication, unfinished, unmoved},
+            publication::covers,
+        },
     },
     stop,
 };

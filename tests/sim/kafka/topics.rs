@@ -1,7 +1,7 @@
 //! Topics change under their producers: partitions are added, a topic is deleted and created again, its limit moves.
 
-use walpost::core::send::{
-    health::{Health, Leader},
+use walpost::core::sink::kafka::{
+    partition_health::{Health, Leader},
     topic_settings::Limit,
 };
 

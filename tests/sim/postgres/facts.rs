@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde_json::json;
 use walpost::{
-    postgres::slot::{Names, Outbox, SlotFacts},
+    postgres::slot::facts::{Names, Outbox, SlotFacts},
     table_name::TableName,
 };
 

@@ -1,6 +1,6 @@
 //! A slot that is lost and made again, and rows of the table that are published before it is read.
 
-use walpost::core::{position::Lsn, table::Reached};
+use walpost::core::{session::table::Reached, wal::position::Lsn};
 
 use super::{Postgres, Row};
 

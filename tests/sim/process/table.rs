@@ -3,9 +3,9 @@
 use std::sync::{Arc, LazyLock};
 
 use walpost::core::{
-    pgoutput::{Column, Relation},
     record::{column_types::Types, mapping::Role, relation::Shape, row::Reread},
-    table::{Reached, Requested, RowPlace, TableRow},
+    session::table::{Reached, Requested, RowPlace, TableRow},
+    wal::pgoutput::{Column, Relation},
 };
 
 use super::*;

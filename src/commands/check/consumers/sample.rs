@@ -24,7 +24,7 @@ use crate::{
         group::LastFailure,
         start::{Ends, Topic},
     },
-    kafka::tools::Tools,
+    sink::kafka::tools::Tools,
 };
 
 /// The sample: so many records of each of so many partitions, as far as they come in time.

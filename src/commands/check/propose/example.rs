@@ -10,16 +10,18 @@ use jiff::Timestamp;
 use crate::{
     commands::{check::APPLICATION, output::quantity},
     core::{
-        pgoutput::Tuple,
-        position::{Lsn, PgTime, Position},
         record::{
             mapper::Mapper,
             mapping::Mapping,
             relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
         },
+        wal::{
+            pgoutput::Tuple,
+            position::{Lsn, PgTime, Position},
+        },
     },
-    postgres::{conninfo::ConnInfo, table::Reader},
+    postgres::{client::conninfo::ConnInfo, outbox::reader::Reader},
 };
 
 const READ_WITHIN: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use super::{GUESSED, Table, kept, plain, text, topic_of};
 use crate::{
     config::Outbox,
     core::record::{column_types::Form, mapping::Role},
-    postgres::{catalogue::Described, quote},
+    postgres::{admin::catalogue::Described, client::quote},
 };
 
 /// Names of a column that holds the topic's name.

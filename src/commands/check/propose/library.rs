@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use super::{GUESSED, Table, kept, plain, text, topic_of};
-use crate::{config::Outbox, core::record::mapping::Role, postgres::quote};
+use crate::{config::Outbox, core::record::mapping::Role, postgres::client::quote};
 
 const PAGE: &str = include_str!("../../../../docs/libraries.md");
 

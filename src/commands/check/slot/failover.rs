@@ -5,14 +5,16 @@ use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
-    commands::check::{APPLICATION, finding::Findings, within},
+    commands::check::{APPLICATION, within},
+    finding::Findings,
     postgres::{
-        conninfo::{ConnInfo, Host, SessionAttrs},
-        quote::literal,
-        server_settings::WITHOUT_ALTER_SYSTEM,
-        setup::explain,
-        slot::{FromJson, Names, SlotFacts},
-        sql,
+        admin::{install::explain, server_settings::WITHOUT_ALTER_SYSTEM},
+        client::{
+            conninfo::{ConnInfo, Host, SessionAttrs},
+            quote::literal,
+            sql,
+        },
+        slot::facts::{FromJson, Names, SlotFacts},
     },
 };
 
@@ -151,7 +153,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::check::finding::Level;
+    use crate::finding::Level;
 
     #[test]
     fn only_a_synchronised_and_usable_copy_passes() {

@@ -2,14 +2,14 @@
 //! duplicate.
 
 use crate::{
-    commands::check::finding::Findings,
     core::record::{
         mapping::{Mapping, Role},
         path::Path,
         routing::Route,
         topic_template::Part,
     },
-    postgres::{event_ids::Uniqueness, quote::table},
+    finding::Findings,
+    postgres::{client::quote::table, outbox::event_ids::Uniqueness},
 };
 
 pub const ID: &str = "table.event_id";

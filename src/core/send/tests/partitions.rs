@@ -1,7 +1,7 @@
 //! Which partition a record goes to, what its report settles, and what is asked of the brokers meanwhile.
 
 use super::*;
-use crate::core::send::{health::tests::health, outcomes::UNCONFIRMED};
+use crate::core::{send::outcomes::UNCONFIRMED, sink::kafka::partition_health::tests::health};
 
 const KEYLESS: usize = KEYS.len() - 1;
 

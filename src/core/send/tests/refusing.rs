@@ -2,9 +2,8 @@
 
 use super::*;
 use crate::core::{
-    dead_letter::{hold_key::HoldKey, stored::LogPosition},
-    ledger::Taken,
-    position::Position,
+    dead_letter::hold_key::HoldKey, ledger::Taken, record::stored::LogPosition,
+    wal::position::Position,
 };
 
 fn place(id: i64) -> LogPosition {

@@ -7,7 +7,7 @@ use std::{
 
 use walpost::{
     checker::{Committed, Verdict, judge},
-    core::position::{Lsn, Position},
+    core::wal::position::{Lsn, Position},
 };
 
 use super::Scene;

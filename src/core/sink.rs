@@ -1,0 +1,3 @@
+//! What the engine needs from a broker.
+
+pub mod kafka;

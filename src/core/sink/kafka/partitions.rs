@@ -1,0 +1,257 @@
+//! The partitions of one topic: which know the present producer, which are stalled, and which gets the next record
+//! without a key. No socket, no clock.
+//!
+//! A broker that knows nothing of a producer accepts any first sequence number from it. So if a producer's first batch of
+//! a partition is refused, the next one, already in flight, is appended and overtakes it. Until a partition has
+//! acknowledged a record of the producer (it is warm), only one record is in flight there.
+
+use std::time::{Duration, Instant};
+
+use super::partition_health::Health;
+use crate::core::ledger::Seq;
+
+/// A partition that has records in flight and acknowledges none for so long is stalled.
+pub const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, Default)]
+struct Partition {
+    warm: bool,
+    /// The record that goes alone.
+    trying: Option<Seq>,
+    /// The earliest record that the present main producer did not deliver.
+    failed: Option<Seq>,
+    /// Its records in either producer.
+    in_flight: usize,
+    /// Since when they wait for its next report.
+    since: Option<Instant>,
+    health: Option<Health>,
+}
+
+impl Partition {
+    fn accepts_more(&self) -> bool {
+        self.warm || self.trying.is_none()
+    }
+
+    fn stalled_since(&self, now: Instant) -> Option<Instant> {
+        self.since
+            .filter(|since| now.saturating_duration_since(*since) >= STALLED_AFTER)
+    }
+}
+
+/// A partition whose records are not acknowledged.
+pub struct Stall<'a> {
+    pub partition: usize,
+    pub since: Instant,
+    pub health: Option<&'a Health>,
+}
+
+#[derive(Debug)]
+pub struct Partitions {
+    partitions: Vec<Partition>,
+    /// Where records without a key go, and since when.
+    sticky: Option<(usize, Instant)>,
+}
+
+impl Default for Partitions {
+    /// One, until the brokers say how many there are.
+    fn default() -> Self {
+        Partitions {
+            partitions: vec![Partition::default()],
+            sticky: None,
+        }
+    }
+}
+
+impl Partitions {
+    pub fn count(&self) -> usize {
+        self.partitions.len()
+    }
+
+    /// The brokers said how many there are, and how each is.
+    pub fn describe(&mut self, count: usize, health: Vec<Health>) {
+        self.partitions.resize(count.max(1), Partition::default());
+        let mut health = health.into_iter();
+        for partition in &mut self.partitions {
+            partition.health = health.next();
+        }
+    }
+
+    /// The partition of a record without a key. It stays the same for `linger`, so that batches fill, and is one that
+    /// accepts records, if any does. `needed`: the topic's `min.insync.replicas`.
+    pub fn choose(&mut self, now: Instant, linger: Duration, needed: Option<usize>) -> usize {
+        let drawbacks = |number: &usize| {
+            let partition = &self.partitions[*number];
+            let health = partition.health.as_ref();
+            [
+                health.is_some_and(|health| health.is_unavailable(needed)),
+                partition.stalled_since(now).is_some(),
+                !partition.accepts_more(),
+            ]
+        };
+        let is_fine = |number: &usize| drawbacks(number) == [false; 3];
+        let count = self.count();
+        let first = match self.sticky.filter(|(last, _)| *last < count) {
+            Some((last, at)) if now.saturating_duration_since(at) < linger && is_fine(&last) => {
+                return last;
+            }
+            Some((last, _)) => last + 1,
+            None => 0,
+        };
+        let turn = (first..count).chain(0..first);
+        let fine = turn.clone().find(is_fine);
+        let chosen = fine.or_else(|| turn.min_by_key(drawbacks)).unwrap_or(0);
+        self.sticky = Some((chosen, now));
+        chosen
+    }
+
+    /// When a partition was last chosen for records without a key.
+    pub fn chosen_at(&self) -> Option<Instant> {
+        self.sticky.map(|(_, at)| at)
+    }
+
+    /// One more record may go into the main producer.
+    pub fn accepts_more(&self, partition: usize) -> bool {
+        let partition = self.partitions.get(partition);
+        partition.is_none_or(Partition::accepts_more)
+    }
+
+    /// A record went into either producer.
+    pub fn sent(&mut self, partition: usize, now: Instant) {
+        if let Some(partition) = self.partitions.get_mut(partition) {
+            partition.in_flight += 1;
+            partition.since.get_or_insert(now);
+        }
+    }
+
+    /// Either producer reported one.
+    pub fn reported(&mut self, partition: usize, now: Instant) {
+        if let Some(partition) = self.partitions.get_mut(partition) {
+            partition.in_flight = partition.in_flight.saturating_sub(1);
+            partition.since = (partition.in_flight > 0).then_some(now);
+        }
+    }
+
+    /// A record went into the main producer.
+    pub fn enqueued(&mut self, partition: usize, seq: Seq) {
+        if let Some(partition) = self.partitions.get_mut(partition)
+            && !partition.warm
+        {
+            partition.trying = Some(seq);
+        }
+    }
+
+    /// The main producer delivered one.
+    pub fn delivered(&mut self, partition: usize, seq: Seq) {
+        if let Some(partition) = self.partitions.get_mut(partition) {
+            partition.warm = true;
+            partition.trying.take_if(|tried| *tried == seq);
+        }
+    }
+
+    /// The main producer did not deliver one, and ends.
+    pub fn failed(&mut self, partition: usize, seq: Seq) {
+        if let Some(partition) = self.partitions.get_mut(partition) {
+            partition.failed = Some(partition.failed.map_or(seq, |known| known.min(seq)));
+        }
+    }
+
+    /// An earlier record of its partition will be sent again.
+    pub fn is_behind_failure(&self, partition: usize, seq: Seq) -> bool {
+        let failed = self.partitions.get(partition).and_then(|p| p.failed);
+        failed.is_some_and(|failed| failed < seq)
+    }
+
+    /// The partition that is stalled for longest.
+    pub fn stall(&self, now: Instant) -> Option<Stall<'_>> {
+        let partitions = self.partitions.iter().enumerate();
+        let stalls = partitions.filter_map(|(number, partition)| {
+            Some(Stall {
+                partition: number,
+                since: partition.stalled_since(now)?,
+                health: partition.health.as_ref(),
+            })
+        });
+        stalls.min_by_key(|stall| stall.since)
+    }
+
+    /// The brokers may know nothing of the producer any more; what is in flight stays so.
+    pub fn cool(&mut self) {
+        for partition in &mut self.partitions {
+            partition.warm = false;
+        }
+    }
+
+    /// No report will come for a row that is open now.
+    pub fn forget_rows(&mut self) {
+        for partition in &mut self.partitions {
+            (partition.trying, partition.failed) = (None, None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::sink::kafka::partition_health::tests::health;
+
+    #[test]
+    fn one_record_goes_alone_until_its_partition_has_acknowledged_one() {
+        let mut partitions = Partitions::default();
+        partitions.describe(2, Vec::new());
+        partitions.enqueued(0, Seq(1));
+        assert!(!partitions.accepts_more(0) && partitions.accepts_more(1));
+        partitions.delivered(0, Seq(1));
+        partitions.enqueued(0, Seq(2));
+        assert!(partitions.accepts_more(0));
+        partitions.cool();
+        partitions.enqueued(0, Seq(3));
+        assert!(!partitions.accepts_more(0));
+        partitions.describe(3, Vec::new());
+        partitions.enqueued(2, Seq(4));
+        assert!(!partitions.accepts_more(2), "an added one is cold");
+    }
+
+    #[test]
+    fn a_partition_that_another_record_warmed_and_time_cooled_is_not_blocked() {
+        let mut partitions = Partitions::default();
+        partitions.enqueued(0, Seq(1));
+        partitions.delivered(0, Seq(2));
+        partitions.delivered(0, Seq(1));
+        partitions.cool();
+        assert!(partitions.accepts_more(0));
+    }
+
+    #[test]
+    fn records_without_a_key_go_in_turn_to_the_partitions_that_accept_them() {
+        let start = Instant::now();
+        let choose = |partitions: &mut Partitions, millis: u64| {
+            let now = start + Duration::from_millis(millis);
+            partitions.choose(now, Duration::from_millis(10), Some(2))
+        };
+        let mut partitions = Partitions::default();
+        partitions.describe(5, [2, 0, 2, 1, 2].map(health).into());
+        let chosen = [0, 9, 10, 20, 30].map(|at| choose(&mut partitions, at));
+        assert_eq!(chosen, [0, 0, 2, 4, 0]);
+        // One has its first record in flight, and one is stalled.
+        partitions.enqueued(0, Seq(1));
+        partitions.sent(2, start);
+        let chosen = [3000, 3010].map(|at| choose(&mut partitions, at));
+        assert_eq!(chosen, [4, 4]);
+        partitions.enqueued(4, Seq(2));
+        assert_eq!(choose(&mut partitions, 3011), 0, "its wait is short");
+    }
+
+    #[test]
+    fn a_partition_is_stalled_while_it_reports_nothing() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut partitions = Partitions::default();
+        partitions.sent(0, at(0));
+        partitions.sent(0, at(1));
+        assert_eq!(partitions.stall(at(2)).map(|s| s.since), Some(at(0)));
+        partitions.reported(0, at(3));
+        assert!(partitions.stall(at(4)).is_none() && partitions.stall(at(5)).is_some());
+        partitions.reported(0, at(6));
+        assert!(partitions.stall(at(100)).is_none());
+    }
+}

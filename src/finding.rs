@@ -1,0 +1,336 @@
+//! What was found: each finding with what repairs it, and what comes next.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::Context as _;
+use serde::Serialize;
+
+use crate::commands::check::report::report;
+use crate::commands::output::shown;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    /// It does not work.
+    Fail,
+    /// It works, and may do harm.
+    Warn,
+    /// Nothing is wrong: the next command makes it.
+    #[serde(rename = "warn")]
+    Next,
+    Pass,
+}
+
+/// The message stands for itself; the subject is for filters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// Stable, one for each kind of finding.
+    pub id: &'static str,
+    pub level: Level,
+    /// Whom it concerns: a slot, a table, a topic, a key of the configuration.
+    pub subject: String,
+    pub message: String,
+    /// What repairs it, commands in back-quotes; always there unless it passes.
+    pub fix: Option<String>,
+}
+
+/// What comes after `check`, if nothing is wrong.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Then {
+    /// PostgreSQL was not seen, or is a standby.
+    #[default]
+    Unknown,
+    Init,
+    /// The slot is that of a connector which walpost replaces.
+    TakeOver,
+    Run,
+    /// A publisher is at work.
+    Nothing,
+    /// There are only consumers.
+    Consume,
+}
+
+/// All that was found.
+pub struct Findings {
+    json: bool,
+    found: Vec<Finding>,
+    pub then: Then,
+}
+
+impl Findings {
+    pub fn new(json: bool) -> Findings {
+        Findings {
+            json,
+            found: Vec::new(),
+            then: Then::default(),
+        }
+    }
+
+    /// Findings are printed at the end, and a server that does not answer takes time.
+    pub fn looking(&self, at: &str) {
+        let mut err = io::stderr();
+        if !self.json && err.is_terminal() {
+            // Without it nothing is lost.
+            let _ = writeln!(err, "checking {} …", shown(at));
+        }
+    }
+
+    #[cfg(test)]
+    pub fn found(&self) -> &[Finding] {
+        &self.found
+    }
+
+    fn add(&mut self, finding: Finding) {
+        self.found.push(finding);
+    }
+
+    pub fn pass(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
+        self.add(Finding {
+            id,
+            level: Level::Pass,
+            subject: subject.into(),
+            message: message.into(),
+            fix: None,
+        });
+    }
+
+    pub fn warn(&mut self, id: &'static str, subject: &str, message: impl Into<String>, fix: &str) {
+        self.add(Finding {
+            id,
+            level: Level::Warn,
+            subject: subject.into(),
+            message: message.into(),
+            fix: Some(fix.into()),
+        });
+    }
+
+    pub fn fail(&mut self, id: &'static str, subject: &str, message: impl Into<String>, fix: &str) {
+        self.add(Finding {
+            id,
+            level: Level::Fail,
+            subject: subject.into(),
+            message: message.into(),
+            fix: Some(fix.into()),
+        });
+    }
+
+    /// What `walpost init` is there for.
+    pub fn init(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
+        self.then = Then::Init;
+        self.add(Finding {
+            id,
+            level: Level::Next,
+            subject: subject.into(),
+            message: message.into(),
+            fix: Some("run `walpost init`".into()),
+        });
+    }
+
+    /// The same where `init` must begin at the position of a connector's slot.
+    pub fn take_over(&mut self, id: &'static str, slot: &str, message: String) {
+        self.then = Then::TakeOver;
+        self.add(Finding {
+            id,
+            level: Level::Next,
+            subject: slot.into(),
+            message: format!("{message}, and belongs to another program"),
+            fix: Some(format!(
+                "if walpost replaces it, run `walpost init --from-slot {slot}`; otherwise set `postgres.slot` to another name"
+            )),
+        });
+    }
+
+    /// An error that says what to do about it.
+    pub fn error(&mut self, id: &'static str, subject: &str, error: &impl std::fmt::Display) {
+        let (message, fix) = split(&error.to_string());
+        self.fail(id, subject, message, &fix);
+    }
+
+    /// A warning that says what to do about it.
+    pub fn warning(&mut self, id: &'static str, subject: &str, warning: &str) {
+        let (message, fix) = split(warning);
+        self.warn(id, subject, message, &fix);
+    }
+
+    /// The error, or that all is well.
+    pub fn judge<T, E: std::fmt::Display>(
+        &mut self,
+        id: &'static str,
+        subject: &str,
+        result: Result<T, E>,
+        well: impl FnOnce(&T) -> String,
+    ) -> Option<T> {
+        match result {
+            Ok(value) => {
+                let message = well(&value);
+                self.pass(id, subject, message);
+                Some(value)
+            }
+            Err(error) => {
+                self.error(id, subject, &error);
+                None
+            }
+        }
+    }
+
+    /// Prints all; `true`: something does not work.
+    pub fn end(self, all: bool) -> anyhow::Result<bool> {
+        let Findings { json, found, then } = self;
+        let mut out = anstream::stdout();
+        if json {
+            let text = serde_json::to_string(&found)?;
+            writeln!(out, "{}", shown(&text)).context("write to stdout")?;
+        } else {
+            write!(out, "{}", report(&found, then, all)).context("write to stdout")?;
+        }
+        Ok(found.iter().any(|one| one.level == Level::Fail))
+    }
+}
+
+/// An error's text in two: what is wrong, and what to do, which is the part with the first command
+/// or key in back-quotes, or else the last one.
+pub fn split(text: &str) -> (String, String) {
+    const MARKS: [&str; 3] = [": ", "; ", ". "];
+    let last_mark = |part: &str| {
+        let marks = MARKS.iter().filter_map(|mark| part.rfind(mark));
+        marks.max().map(|at| at + 2)
+    };
+    let quotes = text.match_indices('`').step_by(2).map(|(at, _)| at);
+    let mut parts = quotes.map(|at| &text[..at]).chain([text]);
+    match parts.find_map(last_mark) {
+        Some(at) => {
+            let message = text[..at].trim_end().trim_end_matches([':', ';', '.']);
+            (message.into(), text[at..].into())
+        }
+        None => (text.into(), text.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::slot::{
+        facts::tests::{facts, good, names},
+        health::{health, not_waited_for, possible_failover, recover},
+        schema_version,
+    };
+
+    #[test]
+    fn an_error_is_split_before_its_advice() {
+        for (text, message, fix) in [
+            (
+                "x is gone: run `walpost init`",
+                "x is gone",
+                "run `walpost init`",
+            ),
+            (
+                "x is gone. It was there. Run `a`; `b` counts them",
+                "x is gone. It was there",
+                "Run `a`; `b` counts them",
+            ),
+            (
+                "p leaves it out: `ALTER`; y",
+                "p leaves it out",
+                "`ALTER`; y",
+            ),
+            (
+                "it is not as `init` left it: moved. `recover` mends it",
+                "it is not as `init` left it: moved",
+                "`recover` mends it",
+            ),
+            ("a: b; name it", "a: b", "name it"),
+        ] {
+            assert_eq!(split(text), (message.into(), fix.into()));
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_slot_has_its_own_fix() {
+        let with = |pointer: &str, value: serde_json::Value| {
+            let mut facts = good();
+            *facts.pointer_mut(pointer).expect("a fact") = value;
+            serde_json::from_value(facts).expect("facts")
+        };
+        let null = serde_json::Value::Null;
+        let yes = serde_json::Value::from(true);
+        for (facts, says, mends) in [
+            (
+                with("/record", null.clone()),
+                "never initialised",
+                "run `walpost init`",
+            ),
+            (
+                with("/record/state", "creating".into()),
+                "its creation was interrupted",
+                "run `walpost init`",
+            ),
+            (with("/slot", null.clone()), "is missing", recover()),
+            (
+                with("/slot/plugin", "x".into()),
+                "another program",
+                "choose another name (`postgres.slot`)",
+            ),
+            (
+                with("/slot/wal_status", "lost".into()),
+                "is lost",
+                recover(),
+            ),
+            (
+                with("/tables/0/table", null.clone()),
+                "does not exist",
+                "set `outbox.table`",
+            ),
+            (
+                with("/publication", null),
+                "is missing",
+                "set `postgres.publication`",
+            ),
+            (
+                with("/publication/insert", false.into()),
+                "leaves out inserts",
+                "`ALTER PUBLICATION",
+            ),
+            (
+                with("/tables/0/table/columns", serde_json::json!([])),
+                "no columns",
+                "add them, or map others in its `[[outbox]]`",
+            ),
+            (
+                with("/tables/0/published/names_table", false.into()),
+                "does not cover",
+                "`ALTER PUBLICATION",
+            ),
+            (
+                with("/tables/0/published/filter", "(x > 1)".into()),
+                "row filter",
+                "`BEGIN; ALTER",
+            ),
+            (
+                with("/record/publication", serde_json::json!({"table": yes})),
+                "dropped and created again",
+                "`walpost recover` creates",
+            ),
+            (
+                with("/schema_version", (schema_version::VERSION - 1).into()),
+                "has version",
+                "run `walpost init`",
+            ),
+        ] {
+            let stop = health(&facts, &names()).expect_err(says);
+            let (message, fix) = split(&stop.to_string());
+            assert!(message.contains(says), "{message}");
+            assert!(fix.starts_with(mends), "{fix}");
+        }
+        let synchronous = with("/holder/sync_state", "sync".into());
+        let stop = not_waited_for(&synchronous, &names()).expect_err("it is waited for");
+        assert!(
+            split(&stop.to_string())
+                .1
+                .starts_with("name the real standbys")
+        );
+        let mut wanted = names();
+        wanted.failover = true;
+        let stop = possible_failover(&facts(), &wanted).expect_err("it is old");
+        assert_eq!(split(&stop.to_string()).1, "set failover_slot = false");
+    }
+}

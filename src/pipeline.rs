@@ -1,0 +1,4 @@
+//! One slot published to one sink.
+
+pub mod driver;
+pub mod publisher;

@@ -1,0 +1,553 @@
+//! The loop around the core: it gives the core what PostgreSQL, Kafka and the tasks beside it say, and does
+//! what the core decides. While rows flow, only this file and its folder know that both servers exist.
+//!
+//! The loop never waits for Kafka or for SQL: a full producer leaves its row in the ledger, checks are made
+//! by a task of their own, and status updates go on while reading is paused.
+
+mod dead_letters;
+mod filter;
+mod notices;
+mod observe;
+mod pace;
+mod rate;
+mod replay;
+mod rows;
+mod stalls;
+mod table;
+mod time_limit;
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use anyhow::anyhow;
+use jiff::Timestamp;
+use tokio::{
+    task::JoinSet,
+    time::{Interval, MissedTickBehavior, interval},
+};
+
+pub use self::{
+    filter::Filter,
+    pace::Pace,
+    replay::{FailureLog, Replay, Summary},
+    table::{Locks, Table},
+    time_limit::TimeLimit,
+};
+use self::{
+    observe::Observer,
+    rows::{Given, Rows},
+};
+use crate::{
+    config::{Config, kafka::PARTITIONER},
+    core::{
+        Checked, ClientReport, Command, Core, Event, Now, Settings, SlotNews, Start, TICK,
+        Undecodable,
+        record::relation::Mapping,
+        send::{
+            Sender,
+            outcomes::{Settled, Source},
+        },
+        sink::kafka::partitioner::Partitioner,
+        wal::position::Lsn,
+    },
+    dead_letters::writer::Writer,
+    error::{Exit, Failure, Stop},
+    memory,
+    observe::{metrics::Metrics, snapshot::State},
+    postgres::{
+        client::server_error::ServerError,
+        slot::{
+            facts::SlotFacts,
+            monitor::{Answer, Monitor, Question},
+            publication::Missed,
+        },
+    },
+    shutdown::Shutdown,
+    sink::kafka::{
+        clients::{Clients, discard},
+        contact::wait_for_answer,
+        context::Deliveries,
+        copies::{Copies, ROOM_KIBIBYTES},
+        log_line::{with_login_hint, with_origin},
+        metadata::{Metadata, Response},
+        producer::{Producer, Queue},
+        settings,
+        tools::Tools,
+        topic_limits::TopicLimits,
+    },
+    stop,
+};
+
+/// Messages taken from the read buffer before reports of Kafka are looked at again.
+const BATCH: usize = 512;
+
+/// Without a stream unsent records are dropped this often: before the client library sends what came back into its queue again, which
+/// it does after 80 ms at the earliest.
+const DROP_AGAIN: Duration = Duration::from_millis(50);
+
+/// How long a publisher that ends waits for copies of dead letters.
+const COPIES_WITHIN: Duration = Duration::from_secs(2);
+
+/// The core and what it works with. Outlives each stream.
+pub struct Driver {
+    config: Arc<Config>,
+    core: Core<Producer>,
+    deliveries: Arc<Deliveries>,
+    clients: Clients,
+    metadata: Metadata,
+    limits: TopicLimits,
+    writer: Writer,
+    /// Of dead letters, where a topic for them is configured.
+    copies: Option<Copies>,
+    ticks: Interval,
+    /// What drops unsent records while there is no stream.
+    dropping: JoinSet<()>,
+    /// What waits for the first answer of a broker, once it was started.
+    contact: JoinSet<()>,
+    /// Of giant payloads: one, and those that earlier streams left.
+    conversions: JoinSet<Event<Producer>>,
+    observer: Observer,
+    /// Empty between two turns; keeps its memory.
+    reports: Vec<Settled>,
+}
+
+fn clock() -> Now {
+    Now {
+        instant: Instant::now(),
+        time: Timestamp::now(),
+    }
+}
+
+impl Driver {
+    /// `properties` are the user's for Kafka, checked. Fails when librdkafka doesn't take them.
+    pub fn new(
+        config: Arc<Config>,
+        state: Arc<State>,
+        metrics: Arc<Metrics>,
+        mappings: Vec<Arc<Mapping>>,
+        properties: &[(String, String)],
+        writer: Writer,
+    ) -> anyhow::Result<Self> {
+        let deliveries = Arc::new(Deliveries::default());
+        let clients = Clients::new(config.clone(), properties, deliveries.clone());
+        let make = |source| {
+            let made = clients.make(source, None);
+            made.map_err(|error| stop!(Exit::Usage, "kafka.properties: {error:#}"))
+        };
+        let property = |name: &str| {
+            let mut properties = properties.iter();
+            properties.find_map(|(known, value)| (known == name).then_some(value.as_str()))
+        };
+        let sender = Sender::new(
+            make(Source::Main)?,
+            make(Source::Probe)?,
+            Partitioner::configured(property("partitioner").unwrap_or(PARTITIONER), property),
+            config.dead_letters.dead_letters(&config.delivery),
+            clock(),
+        );
+        let copies = &config.dead_letters.topic;
+        let copies = (!copies.is_empty()).then(|| {
+            let settings = Box::new(clients.copy_settings(ROOM_KIBIBYTES));
+            let metrics = metrics.clone();
+            let failed = move |reason: &str| metrics.copy_failure(reason);
+            Copies::to(copies, settings, Box::new(failed))
+        });
+        let batch_size = property("batch.size").and_then(|size| size.parse().ok());
+        let (postgres, delivery) = (&config.postgres, &config.delivery);
+        let settings = Settings {
+            slot: postgres.slot.clone(),
+            brokers: config.kafka.brokers.clone(),
+            status_interval: postgres.status_interval,
+            receive_timeout: postgres.receive_timeout,
+            server_shutdown_grace: postgres.server_shutdown_grace,
+            shutdown_grace: delivery.shutdown_grace,
+            in_flight_rows: delivery.in_flight_rows,
+            in_flight_bytes: delivery.in_flight_bytes,
+            setup_retry_for: delivery.setup_retry_for,
+            keep_resolved: config.dead_letters.keep_resolved,
+            copies: copies.is_some(),
+            batch_size: batch_size.unwrap_or(settings::DEFAULT_BATCH_SIZE),
+        };
+        let metadata = Metadata::default();
+        let (used, brokers) = (config.clone(), metadata.brokers());
+        let tools = Box::new(move || Tools::new(&used.kafka, brokers.load(Relaxed)));
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Driver {
+            core: Core::new(clock(), settings, mappings, sender, rand::random()),
+            deliveries,
+            clients,
+            metadata,
+            limits: TopicLimits::default(),
+            writer,
+            copies,
+            ticks,
+            dropping: JoinSet::new(),
+            contact: JoinSet::new(),
+            conversions: JoinSet::new(),
+            observer: Observer::new(state, metrics, config.http.not_ready_after, tools),
+            reports: Vec::new(),
+            config,
+        })
+    }
+
+    /// From the first call on, the process is neither ready nor a healthy standby until a broker has answered.
+    pub fn contact_brokers(&mut self) {
+        if self.contact.is_empty() {
+            let contact = self.observer.contact(&self.config.kafka.brokers);
+            let settings = self.clients.contact_settings();
+            let config = self.config.clone();
+            self.contact.spawn(async move {
+                let failed = |reason| contact.failed(&with_login_hint(reason, &config.kafka));
+                wait_for_answer(settings, failed).await;
+                contact.answered();
+            });
+        }
+    }
+
+    /// Publishes until the source fails, a stop is done, or a table is: then returns where the slot stands.
+    pub async fn run(
+        &mut self,
+        source: impl Rows,
+        start: Start,
+        monitor: &mut Monitor,
+        shutdown: &Shutdown,
+    ) -> Result<Lsn, Failure> {
+        // A check of an older stream says nothing of this one.
+        while monitor.is_waiting() {
+            if let (false, Answer::Broken(stop)) = monitor.answer().await {
+                return Err(stop.into());
+            }
+        }
+        // To its end: what it still drops may be a record of this stream.
+        self.dropping.shutdown().await;
+        let now = clock();
+        self.observer.begin(&self.core, now);
+        self.core.begin(now, start);
+        let result = self.publish(source, Some(monitor), shutdown).await;
+        self.core.end();
+        self.drop_unsent();
+        self.observer.end(&mut self.core);
+        result
+    }
+
+    async fn publish(
+        &mut self,
+        mut source: impl Rows,
+        mut monitor: Option<&mut Monitor>,
+        shutdown: &Shutdown,
+    ) -> Result<Lsn, Failure> {
+        let mut commands = Vec::new();
+        loop {
+            let now = clock();
+            let done = self.core.turn(now, &mut commands);
+            for command in commands.drain(..) {
+                match command {
+                    Command::Confirm(update) => {
+                        self.observer.confirms(&update);
+                        source.confirm(&update);
+                    }
+                    Command::NoteRows(reached) => source.note(reached),
+                    Command::Check(note) => {
+                        if let Some(monitor) = &mut monitor {
+                            monitor.ask(Question::Check(Some(note)));
+                        }
+                    }
+                    command => self.carry_out(command),
+                }
+            }
+            self.observer.turn(&mut self.core, now);
+            if let Some(confirmed) = done? {
+                return Ok(confirmed);
+            }
+            let (reading, has_stream) = (self.core.is_reading(now), self.core.has_stream());
+            let is_stop_requested = self.core.is_stop_requested();
+            tokio::select! {
+                biased; // The order below is the priority: memory falls before it rises.
+                () = shutdown.forced.cancelled() => return Err(self.core.unconfirmed("second stop signal")),
+                () = shutdown.requested.cancelled(), if !is_stop_requested => self.handle(Event::Stop)?,
+                () = self.deliveries.ready() => self.take_reports(clock())?,
+                (of, made) = self.clients.made() => self.handle(Event::Producer(of, Box::new(made)))?,
+                response = self.metadata.answered() => self.take_metadata(response)?,
+                answers = self.limits.answered() => self.handle(Event::Limits(answers))?,
+                done = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(done)))?,
+                Some(done) = self.conversions.join_next() => self.handle(done.expect("a conversion does not panic"))?,
+                _ = self.ticks.tick() => self.tick(&source)?,
+                (asked, answer) = answer(&mut monitor) => self.handle(Event::Slot { asked, news: Box::new(news(answer)) })?,
+                given = source.next(reading), if has_stream => self.read(&mut source, given)?,
+            }
+        }
+    }
+
+    fn take_metadata(&mut self, response: Response) -> Result<(), Failure> {
+        let (is_answered, event) = match response {
+            Response::Topics(topics) => {
+                let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
+                (is_answered, Event::Topics(topics))
+            }
+            Response::Reached(reached) => (reached, Event::Reached(reached)),
+        };
+        if is_answered {
+            self.deliveries.answered();
+            self.observer.kafka_answered();
+        }
+        self.handle(event)
+    }
+
+    fn handle(&mut self, event: Event<Producer>) -> Result<(), Failure> {
+        self.core.handle(clock(), event)
+    }
+
+    fn tick(&mut self, source: &impl Rows) -> Result<(), Failure> {
+        let now = clock();
+        self.tend_clients(now)?;
+        let (heard, is_sent) = source.state();
+        self.core.handle(now, Event::Tick { heard, is_sent })?;
+        self.observer.tick(&mut self.core, now);
+        Ok(())
+    }
+
+    /// Outcomes of records, and what the client library says of itself.
+    fn take_reports(&mut self, now: Now) -> Result<(), Failure> {
+        let mut reports = std::mem::take(&mut self.reports);
+        let news = self.deliveries.take(&mut reports);
+        for settled in reports.drain(..) {
+            let report = self.core.settled(settled);
+            self.observer.reported(&self.core, settled, &report, now);
+        }
+        self.reports = reports;
+        for mut report in news {
+            if let ClientReport::Down(reason) | ClientReport::Refused(reason) = &mut report {
+                let kafka = &self.config.kafka;
+                *reason =
+                    with_login_hint(with_origin(std::mem::take(reason), &kafka.brokers), kafka);
+                self.clients.locked_out();
+            }
+            self.core.handle(now, Event::Client(report))?;
+        }
+        Ok(())
+    }
+
+    fn tend_clients(&mut self, now: Now) -> Result<(), Failure> {
+        let sender = &self.core.sender;
+        if sender.probe().is_deaf() || sender.main().is_some_and(Producer::is_deaf) {
+            return Err(stop!(
+                Exit::Error,
+                "internal error: the thread that polls Kafka's delivery reports ended"
+            )
+            .into());
+        }
+        match self.clients.could_log_in() {
+            true => self.core.handle(now, Event::Credentials),
+            false => Ok(()),
+        }
+    }
+
+    /// Messages of the stream, or rows of the table, as many as are here.
+    fn read(
+        &mut self,
+        source: &mut impl Rows,
+        first: Result<Given, Failure>,
+    ) -> Result<(), Failure> {
+        let now = clock();
+        let mut given = first;
+        for _ in 1..BATCH {
+            self.take_given(source, now, given)?;
+            if !self.core.is_reading(now) {
+                return Ok(());
+            }
+            match source.buffered() {
+                Some(next) => given = next,
+                None => return Ok(()),
+            }
+        }
+        self.take_given(source, now, given)
+    }
+
+    fn take_given(
+        &mut self,
+        source: &mut impl Rows,
+        now: Now,
+        given: Result<Given, Failure>,
+    ) -> Result<(), Failure> {
+        let event = match given {
+            Ok(Given::Event(event)) => event,
+            Ok(Given::Notice(notice)) => {
+                self.observer.notice(&notice, now);
+                match notice.routine.as_deref() {
+                    _ if notice.severity != "WARNING" => return Ok(()),
+                    // From 18 on rows are skipped with this warning alone.
+                    Some("LoadPublications") => return Err(self.missed()),
+                    // The walsender waits for a standby that must have the WAL first.
+                    Some("StandbySlotsHaveCaughtup") => return Ok(()),
+                    _ => Event::Warning,
+                }
+            }
+            Err(failure) => {
+                let by_content = match &failure {
+                    Failure::Passing(error) => {
+                        let server = error.chain().find_map(|e| e.downcast_ref());
+                        server.is_some_and(ServerError::is_of_content)
+                            || error.is::<memory::NoRoom>()
+                    }
+                    Failure::Stop(_) => false,
+                };
+                Event::StreamFailed {
+                    by_content,
+                    failure,
+                }
+            }
+        };
+        self.core.handle(now, event)?;
+        if let Some((table, is_read)) = self.core.take_described() {
+            source.reads(table, is_read);
+        }
+        Ok(())
+    }
+
+    fn missed(&self) -> Failure {
+        let missed = Missed {
+            publication: self.config.postgres.publication.clone(),
+            after: self.core.ledger.received(),
+        };
+        Stop::new(Exit::Slot, missed).into()
+    }
+
+    fn carry_out(&mut self, command: Command<Producer>) {
+        match command {
+            Command::Letters(owner, request) => self.writer.request(owner, request),
+            Command::Convert(seq, conversion) => {
+                let run = move || Event::Converted(seq, Box::new(conversion.run(memory::buffer)));
+                self.conversions.spawn_blocking(run);
+            }
+            Command::Copy(copy) => {
+                if let Some(copies) = &self.copies {
+                    copies.publish(copy);
+                }
+            }
+            Command::MakeProducer {
+                source,
+                after,
+                batch_size,
+            } => self.clients.start(source, after, batch_size),
+            Command::EndProducer(source, producer) => {
+                self.observer.producer_ends(source);
+                discard(producer);
+            }
+            Command::AskTopics(topics) => {
+                let sender = &self.core.sender;
+                if let Some(main) = sender.main() {
+                    let probe = sender.probe().inquiry();
+                    self.metadata.ask(main.inquiry(), probe, topics);
+                }
+            }
+            Command::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
+            Command::Confirm(_) | Command::Check(_) | Command::NoteRows(_) => {
+                unreachable!("they are the source's")
+            }
+        }
+    }
+
+    /// Until the next stream. Another publisher may take over meanwhile: what the client library still holds
+    /// would arrive behind what that one sends, as soon as Kafka can be reached. More than once, as a request
+    /// whose connection breaks goes back into the queue.
+    fn drop_unsent(&mut self) {
+        let queues: Vec<_> = self.core.sender.producers().map(Producer::queue).collect();
+        queues.iter().for_each(Queue::purge);
+        self.dropping.spawn(async move {
+            loop {
+                tokio::time::sleep(DROP_AGAIN).await;
+                queues.iter().for_each(Queue::purge);
+            }
+        });
+    }
+
+    /// An operator has seen that too many events failed.
+    pub fn forget_failures(&mut self) {
+        self.core.sender.dead_letters.forget_failures();
+    }
+
+    /// How far the last stream confirmed, at most.
+    pub fn confirmed(&mut self) -> Lsn {
+        self.core.confirmed()
+    }
+
+    /// Rows that were read and not settled when the last stream ended.
+    pub fn in_flight(&self) -> usize {
+        self.core.ledger.rows()
+    }
+
+    /// Without a stream: the slot was brought there.
+    pub fn slot_stands(&mut self, at: Lsn) {
+        self.core.slot_stands(at);
+    }
+
+    /// Without a stream: rows of the last one come again.
+    pub fn has_left_rows(&self) -> bool {
+        self.core.has_left_rows()
+    }
+
+    /// In bytes: longer messages of `walpost.emit` are cut.
+    pub fn longest_message(&self) -> usize {
+        self.config.longest_message()
+    }
+
+    /// What the last stream left, if it ended at a transaction that the server cannot decode.
+    pub fn take_undecodable(&mut self) -> Option<Undecodable> {
+        self.core.take_undecodable()
+    }
+
+    /// Waits for copies of dead letters that are on their way, for at most a moment.
+    pub async fn finish_copies(&self) {
+        if let Some(copies) = &self.copies {
+            copies.finish(COPIES_WITHIN).await;
+        }
+    }
+}
+
+/// What the side connection says; without one nothing ever.
+async fn answer(monitor: &mut Option<&mut Monitor>) -> (bool, Answer) {
+    match monitor {
+        Some(monitor) => monitor.answer().await,
+        None => std::future::pending().await,
+    }
+}
+
+fn news(answer: Answer) -> SlotNews {
+    match answer {
+        Answer::Fine(facts) => SlotNews::Fine(checked(&facts)),
+        Answer::Broken(stop) => SlotNews::Broken(stop),
+        Answer::Lost(error) => SlotNews::Unknown(error),
+        Answer::ServerStopping => SlotNews::ServerStopping,
+        Answer::Heard(epoch) => SlotNews::TakenOver(epoch),
+        Answer::Reconnected => SlotNews::Reconnected,
+        // These are asked for only without a stream.
+        Answer::TakenOver { .. }
+        | Answer::Released
+        | Answer::Advanced
+        | Answer::StandbyBehind(_)
+        | Answer::Noted => SlotNews::Unknown(anyhow!(
+            "internal error: the reply does not match the request"
+        )),
+    }
+}
+
+fn checked(facts: &SlotFacts) -> Checked {
+    let (slot, record) = (facts.slot.as_ref(), facts.record.as_ref());
+    Checked {
+        server: facts.server.identity(),
+        reader: slot.and_then(|slot| slot.active_pid),
+        is_at_work: facts.holder.as_ref().is_some_and(|holder| holder.at_work),
+        epoch: record.and_then(|record| record.epoch),
+        reserved: record.and_then(|record| record.reserved_lsn),
+        noted: record.and_then(|record| record.confirmed_lsn),
+        stands: slot.and_then(|slot| slot.confirmed_flush_lsn),
+        is_changing: facts.is_changing,
+        has_backfill: facts.to_publish().is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

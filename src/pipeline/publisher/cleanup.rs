@@ -1,0 +1,231 @@
+//! Passes of clean-up beside the publisher, which goes first.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, info, warn};
+
+use crate::{
+    commands::cleanup::limits,
+    config::{Config, Mode, Outbox},
+    core::record::relation::Mapping,
+    observe::{
+        metrics::Metrics,
+        snapshot::{Role, Snapshot, State},
+    },
+    postgres::{
+        client::conninfo::ConnInfo,
+        outbox::{
+            cleanup::{Cleaner, Go, Which, hold::Hold},
+            reader::Reader,
+        },
+    },
+};
+
+/// Sizes and new partitions of the tables are looked at this often, whoever removes their rows.
+const POLL_EVERY: Duration = Duration::from_secs(600);
+
+/// Between two looks of a standby whether it is the publisher.
+const STANDBY: Duration = Duration::from_secs(1);
+
+/// More unconfirmed WAL, or an older event that is not published: the publisher is behind.
+const LAG_BYTES: u64 = 64 << 20;
+const LAG: Duration = Duration::from_secs(5);
+
+pub struct Cleanup {
+    pub config: Arc<Config>,
+    pub info: ConnInfo,
+    pub mappings: Vec<Arc<Mapping>>,
+    pub state: Arc<State>,
+    pub metrics: Arc<Metrics>,
+}
+
+impl Cleanup {
+    /// Until the task is dropped. What fails is tried again by the next pass.
+    pub async fn work(self) {
+        let every = self
+            .config
+            .cleanup
+            .every
+            .filter(|_| self.config.cleanup.mode == Mode::Delete);
+        let mut schedule = Schedule::new(every, Instant::now());
+        let mut logged = vec![None; self.mappings.len()];
+        loop {
+            sleep_until(schedule.next()).await;
+            // A standby leaves it to the publisher.
+            while self.state.lock().role != Role::Publisher {
+                self.metrics.forget_tables();
+                sleep(STANDBY).await;
+            }
+            let removes = schedule.begin_round(Instant::now());
+            let tables = self.config.outbox.iter().zip(&self.mappings);
+            for ((outbox, mapping), logged) in tables.zip(&mut logged) {
+                let visited = self.visit(outbox, mapping, removes).await;
+                if self.config.cleanup.mode == Mode::Delete {
+                    // Starts the metrics also where the database could not be read.
+                    self.metrics.cleans(&outbox.table.to_string());
+                }
+                let trouble = match visited {
+                    // The publisher reports the state of its own slot.
+                    Ok(Some(Hold::OwnSlot(..))) => None,
+                    Ok(Some(hold)) => Some(format!("{}: {hold}", outbox.table)),
+                    Ok(None) => None,
+                    Err(error) => Some(format!("{error:#}")),
+                };
+                match &trouble {
+                    Some(text) if trouble == *logged => debug!("cleanup: {text}"),
+                    Some(text) => warn!("cleanup: {text}"),
+                    None => {}
+                }
+                *logged = trouble;
+            }
+        }
+    }
+
+    /// Updates a table's metrics and coverage, and makes a pass if it `removes`.
+    async fn visit(
+        &self,
+        outbox: &Outbox,
+        mapping: &Arc<Mapping>,
+        removes: bool,
+    ) -> anyhow::Result<Option<Hold>> {
+        let name = outbox.table.to_string();
+        let reader = Reader::describe(&self.info, mapping, "walpost:cleanup").await?;
+        let cleaner = Cleaner::new(
+            reader,
+            outbox.columns.event_id.as_deref(),
+            limits(&self.config, outbox),
+        )
+        .await?;
+        let is_on = self.config.cleanup.mode == Mode::Delete;
+        if is_on {
+            let at = cleaner.last_success().await?;
+            self.metrics.set_cleanup_success(&name, at);
+            self.metrics.cleans(&name);
+        }
+        let hold = if removes {
+            self.pass(&cleaner, &name).await?
+        } else {
+            // Jobs of the operator need the coverage too. Reading a table can run code of its
+            // owner, which the operator accepts by letting the publisher clean up.
+            let cleans = is_on && self.config.cleanup.every.is_some();
+            let may_read = cleans || cleaner.is_owned_by_us().await;
+            if let Err(error) = cleaner.record_coverage(may_read).await {
+                debug!("the coverage of {name} is not recorded yet: {error:#}");
+            }
+            if is_on {
+                cleaner.hold(&self.config.postgres.slot).await?
+            } else {
+                None
+            }
+        };
+        self.metrics.table_size(&name, cleaner.size().await?);
+        Ok(hold)
+    }
+
+    async fn pass(&self, cleaner: &Cleaner, name: &str) -> anyhow::Result<Option<Hold>> {
+        cleaner.check().await?;
+        if !cleaner.lock().await? {
+            debug!("{name} is being cleaned up by another walpost");
+            return Ok(None);
+        }
+        let (slot, go) = (&self.config.postgres.slot, || self.may_go());
+        let pass = cleaner.pass(Which::Published, slot, &go).await?;
+        self.metrics.cleaned(name, pass.removed);
+        if pass.removed > 0 {
+            info!(
+                rows = pass.removed,
+                locked = pass.locked,
+                "cleaned up {name}"
+            );
+        }
+        let at = cleaner.last_success().await?;
+        self.metrics.set_cleanup_success(name, at);
+        Ok(pass.hold)
+    }
+
+    fn may_go(&self) -> Go {
+        let state = self.state.lock();
+        match state.role {
+            Role::Publisher if is_behind(&state, &self.config) => Go::Later,
+            Role::Publisher => Go::Now,
+            _ => Go::Never,
+        }
+    }
+}
+
+/// When the tables are visited: for each pass, and at least every [`POLL_EVERY`].
+struct Schedule {
+    every: Option<Duration>,
+    next_pass: Option<Instant>,
+    next_poll: Instant,
+}
+
+impl Schedule {
+    fn new(every: Option<Duration>, now: Instant) -> Schedule {
+        Schedule {
+            every,
+            next_pass: every.map(|_| now),
+            next_poll: now,
+        }
+    }
+
+    fn next(&self) -> Instant {
+        self.next_poll.min(self.next_pass.unwrap_or(self.next_poll))
+    }
+
+    /// Returns whether this round makes a pass.
+    fn begin_round(&mut self, now: Instant) -> bool {
+        self.next_poll = now + POLL_EVERY;
+        let is_due = self.next_pass.is_some_and(|at| at <= now);
+        if is_due {
+            self.next_pass = self.every.and_then(|every| now.checked_add(every));
+        }
+        is_due
+    }
+}
+
+/// Publishing goes first.
+fn is_behind(state: &Snapshot, config: &Config) -> bool {
+    let Some(stream) = &state.stream else {
+        return true;
+    };
+    let end = state
+        .slot
+        .as_ref()
+        .and_then(|(facts, _)| facts.server.wal_lsn);
+    let lag = end.zip(stream.confirmed).map_or(0, |(end, confirmed)| {
+        end.bytes().saturating_sub(confirmed.bytes())
+    });
+    lag > LAG_BYTES
+        || stream.in_flight_rows >= config.delivery.in_flight_rows
+        || state
+            .oldest_unpublished()
+            .is_none_or(|age| age > LAG.as_secs_f64())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The minutes of the first rounds, and whether each makes a pass.
+    fn rounds(every_minutes: Option<u64>) -> [(u64, bool); 5] {
+        let start = Instant::now();
+        let every = every_minutes.map(|minutes| Duration::from_secs(60 * minutes));
+        let mut schedule = Schedule::new(every, start);
+        std::array::from_fn(|_| {
+            let now = schedule.next();
+            ((now - start).as_secs() / 60, schedule.begin_round(now))
+        })
+    }
+
+    #[test]
+    fn passes_keep_their_distance_while_sizes_are_polled() {
+        assert_eq!(
+            rounds(Some(25)),
+            [(0, true), (10, false), (20, false), (25, true), (35, false)]
+        );
+        assert_eq!(rounds(Some(1)), [0, 1, 2, 3, 4].map(|at| (at, true)));
+        assert_eq!(rounds(None), [0, 10, 20, 30, 40].map(|at| (at, false)));
+    }
+}

@@ -1,0 +1,292 @@
+//! What `init` makes by plain SQL: table, publication, schema, our row. Each statement's missing
+//! right becomes the command that gives it.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_postgres::{Client, error::SqlState};
+
+use crate::{
+    core::record::mapping::{Mapping, Preset},
+    error::{Exit, Stop},
+    postgres::{
+        client::quote::{ident, literal, table},
+        outbox::read_only,
+        slot::{
+            condition,
+            facts::{Names, SlotFacts, Table, facts, missing_function_grant},
+            publication::{columns_are_there, create_publication},
+            schema_version,
+        },
+    },
+    stop,
+    table_name::TableName,
+};
+
+/// Who we are there, for the commands in messages.
+pub struct Place<'a> {
+    pub role: &'a str,
+    pub database: &'a str,
+}
+
+/// A server's error with its SQLSTATE and detail, which tokio-postgres' own text leaves out.
+pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
+    let Some(db) = error.as_db_error() else {
+        return error.into();
+    };
+    let detail = db
+        .detail()
+        .map_or_else(String::new, |detail| format!(": {detail}"));
+    anyhow::anyhow!("{} ({}){detail}", db.message(), db.code().code())
+}
+
+/// An error whose cause is a missing right, with the command that gives it.
+pub(in crate::postgres) fn unless_denied(
+    error: tokio_postgres::Error,
+    doing: &str,
+    fix: impl FnOnce() -> String,
+) -> anyhow::Error {
+    let row_security = read_only::row_security_fix(&error, read_only::OUR_ROLE);
+    match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
+            Exit::Error,
+            "cannot {doing}: {:#}; {}",
+            explain(error),
+            row_security.unwrap_or_else(fix)
+        )
+        .into(),
+        Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
+            Exit::Grace,
+            "cannot {doing}: another session holds the table for longer than --timeout"
+        )
+        .into(),
+        _ => explain(error).context(format!("cannot {doing}")),
+    }
+}
+
+/// `slot::facts` for a command that ends when it may not look.
+pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
+    let error = match facts(client, names).await {
+        Ok(facts) => return Ok(facts),
+        Err(error) => error,
+    };
+    let grant = match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_function_grant(client, role).await,
+        _ => None,
+    };
+    let doing = format!("read the state of slot {}", names.slot);
+    Err(unless_denied(error, &doing, || {
+        if let Some(grant) = grant {
+            return format!("let a superuser run `{grant}` in this database");
+        }
+        let role = ident(role);
+        format!(
+            "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
+             GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
+        )
+    }))
+}
+
+/// The server lets go of a slot a moment after its reader ended.
+const AT_REST_WITHIN: Duration = Duration::from_secs(3);
+
+/// `query_facts` for a command that needs a slot which no process reads. One that is read for longer is shown
+/// so.
+pub async fn query_facts_at_rest(
+    client: &Client,
+    names: &Names,
+    role: &str,
+) -> anyhow::Result<SlotFacts> {
+    let deadline = Instant::now() + AT_REST_WITHIN;
+    loop {
+        let facts = query_facts(client, names, role).await?;
+        let active = facts.slot.as_ref().is_some_and(|slot| slot.active);
+        if !active || Instant::now() >= deadline {
+            return Ok(facts);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// The statements that make this table as its preset has it. An error where columns are mapped that
+/// it would not have.
+pub fn outbox_sql(mapping: &Mapping, version_num: Option<i32>) -> Result<String, Stop> {
+    let text = match mapping.preset {
+        Preset::Walpost => include_str!("../../../sql/outbox.sql"),
+        Preset::Debezium => include_str!("../../../sql/outbox-debezium.sql"),
+    };
+    let makes = |column: &str| text.contains(&format!("\n  {column} "));
+    if let Some(column) = mapping.lacking(makes).next() {
+        return Err(stop!(
+            Exit::Usage,
+            "table {} does not exist, and its preset's table has no column {column}, which is mapped: create the table yourself",
+            table(&mapping.table)
+        ));
+    }
+    // Time-ordered ids keep the unique index's writes together.
+    let event_id = match version_num {
+        Some(180_000..) => "pg_catalog.uuidv7()",
+        _ => "pg_catalog.gen_random_uuid()",
+    };
+    Ok(text
+        .replace("{table}", &table(&mapping.table))
+        .replace("{event_id}", event_id))
+}
+
+pub async fn create_table(
+    client: &Client,
+    mapping: &Mapping,
+    version_num: i32,
+    place: &Place<'_>,
+) -> anyhow::Result<()> {
+    let (outbox, statements) = (&mapping.table, outbox_sql(mapping, Some(version_num))?);
+    if let Some(condition) = &mapping.condition {
+        condition::has_row_filters(version_num, outbox)?;
+        condition::try_as_filter(client, outbox, condition, &statements).await?;
+    }
+    let made = client.batch_execute(&statements).await;
+    made.map_err(|error| match error.code() {
+        Some(&SqlState::INVALID_SCHEMA_NAME) => stop!(
+            Exit::Usage,
+            "schema {} of `outbox.table` does not exist in database {}: create it with `CREATE SCHEMA {}`",
+            outbox.schema,
+            place.database,
+            ident(&outbox.schema)
+        )
+        .into(),
+        _ => unless_denied(error, &format!("create table {}", table(outbox)), || {
+            format!("let its owner create it, or `GRANT CREATE ON SCHEMA {} TO {}`", ident(&outbox.schema), ident(place.role))
+        }),
+    })
+}
+
+/// Each table that is there can be published from and has every column that becomes something.
+pub fn check_table(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+        let Some(there) = &found.table else { continue };
+        is_table(there, &outbox.table)?;
+        columns_are_there(there, outbox)?;
+        condition::possible(facts, outbox, found)?;
+    }
+    Ok(())
+}
+
+pub fn is_table(found: &Table, outbox: &TableName) -> Result<(), Stop> {
+    if matches!(found.kind, 'r' | 'p') {
+        return Ok(());
+    }
+    Err(no_table(outbox))
+}
+
+pub fn no_table(outbox: &TableName) -> Stop {
+    stop!(
+        Exit::Usage,
+        "{} is not a table, so it has no rows in the WAL: set `outbox.table`",
+        table(outbox)
+    )
+}
+
+/// The comment on a publication that `init` made, so that `uninstall` drops no other. It lasts as long
+/// as the publication does, through upgrades and attempts of `init` that ended half-way.
+pub const MADE_BY_US: &str = "made by walpost init";
+
+pub async fn make_publication(
+    client: &Client,
+    names: &Names,
+    place: &Place<'_>,
+) -> anyhow::Result<()> {
+    for outbox in &names.tables {
+        if let Some(condition) = outbox.condition() {
+            condition::try_as_filter(client, &outbox.table, condition, "").await?;
+        }
+    }
+    let statement = create_publication(names);
+    let comment = format!(
+        "COMMENT ON PUBLICATION {} IS {}",
+        ident(&names.publication),
+        literal(MADE_BY_US)
+    );
+    let both = format!("{statement}; {comment}");
+    client.batch_execute(&both).await.map_err(|error| {
+        unless_denied(error, &format!("create publication {}", names.publication), || {
+            format!(
+                "let the owner of {}, who also needs `GRANT CREATE ON DATABASE {}`, run `{statement}`, then run `walpost init` again",
+                names.listed(),
+                ident(place.database)
+            )
+        })
+    })
+}
+
+/// Brings the schema to our version; returns what was done, or `None` if it had that version.
+pub async fn make_schema(
+    client: &Client,
+    from: Option<i32>,
+    place: &Place<'_>,
+) -> anyhow::Result<Option<String>> {
+    let from = from.unwrap_or(0);
+    if !schema_version::can_migrate(from) {
+        schema_version::check(from, place.database)?;
+    }
+    let rows = client
+        .query_typed(
+            "SELECT pg_catalog.pg_has_role(n.nspowner, 'USAGE') OR r.rolsuper, r.rolname::text
+             FROM pg_catalog.pg_namespace n JOIN pg_catalog.pg_roles r ON r.oid = n.nspowner WHERE n.nspname = 'walpost'",
+            &[],
+        )
+        .await
+        .map_err(explain)?;
+    let exists = !rows.is_empty();
+    if let Some(row) = rows.first()
+        && !row.try_get::<_, bool>(0)?
+    {
+        // Its owner could put functions into it, which would run with our rights.
+        let (owner, role): (String, _) = (row.try_get(1)?, ident(place.role));
+        return Err(stop!(
+            Exit::Error,
+            "schema walpost belongs to role {owner}, which could have this role run its code: if you trust what is in it, give it to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run \
+             `walpost init` again"
+        )
+        .into());
+    }
+    if from == schema_version::VERSION {
+        return Ok(None);
+    }
+    let migration = schema_version::migration(schema_version::MIGRATIONS, from, exists);
+    if let Err(error) = client.batch_execute(&migration).await {
+        // The connection is left in the failed transaction.
+        let _ = client.batch_execute("ROLLBACK").await;
+        let role = ident(place.role);
+        let (doing, fix) = match (from, exists) {
+            (0, false) => (
+                "create",
+                format!(
+                    "let a superuser or a member of {role} run `CREATE SCHEMA walpost AUTHORIZATION {role}`, then run `walpost init` again"
+                ),
+            ),
+            (0, true) => (
+                "create",
+                format!(
+                    "give the schema to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run `walpost init` again"
+                ),
+            ),
+            _ => (
+                "migrate",
+                "run `walpost init` as the role that owns its tables".into(),
+            ),
+        };
+        return Err(unless_denied(
+            error,
+            &format!("{doing} schema walpost"),
+            || fix,
+        ));
+    }
+    let version = schema_version::VERSION;
+    Ok(Some(match from {
+        0 => format!("created schema walpost, version {version}"),
+        _ => format!(
+            "migrated schema walpost from {} to version {version}",
+            schema_version::name(from)
+        ),
+    }))
+}

@@ -1,0 +1,85 @@
+//! Server settings that can endanger the slot; read by `check` alone.
+
+use serde::Deserialize;
+use tokio_postgres::{Client, types::Type};
+
+use crate::postgres::slot::facts::{FromJson, Names};
+
+/// Follows an `ALTER SYSTEM` in advice: managed servers refuse it, and Patroni overrides some settings.
+pub const WITHOUT_ALTER_SYSTEM: &str = "on a managed server change the provider's parameter instead, and under Patroni use `patronictl edit-config`";
+
+/// Whether a logical slot can be created. From 19 on, the first one raises `replica` to `logical`.
+pub fn can_decode(wal_level: &str, version_num: i32) -> bool {
+    wal_level == "logical" || (wal_level == "replica" && version_num >= 190_000)
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct ServerSettings {
+    pub wal_level: String,
+    pub max_replication_slots: i64,
+    /// Those that are there.
+    pub slots: i64,
+    /// In milliseconds; 0: none.
+    pub wal_sender_timeout: i64,
+    /// What every role may write messages into the log with.
+    pub public_messages: Vec<String>,
+    /// Outbox tables with rows that were updated.
+    pub updated: Vec<String>,
+    /// By table; flags and statuses first.
+    pub moving: Vec<PartitionKey>,
+    /// This role may create schemas and publications in the database.
+    pub creates: bool,
+    /// Of schema `walpost`.
+    pub schema_owner: Option<String>,
+    /// This role may create tables in schema `walpost`; `None`: there is no such schema.
+    pub schema: Option<bool>,
+    /// Of the outbox tables that exist.
+    pub owners: Vec<Owner>,
+    /// Tables of schema `walpost` that this role may not read and write.
+    pub denied: Vec<String>,
+    /// Tables whose updates and deletes are refused because of the publication; the first twenty.
+    pub keyless: Vec<String>,
+}
+
+/// A role that owns an outbox table.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Owner {
+    pub name: String,
+    /// Our own role has its rights.
+    pub is_us: bool,
+    /// It may create publications in the database.
+    pub creates: bool,
+}
+
+/// A column that chooses a row's partition and may change: a flag or a status, one of a list of values, or one that
+/// can be filled later.
+#[derive(Clone, Debug, Deserialize)]
+pub struct PartitionKey {
+    /// The outbox table's place in `Names`.
+    pub table: usize,
+    pub column: String,
+    pub is_status: bool,
+}
+
+impl ServerSettings {
+    pub async fn query(
+        client: &Client,
+        names: &Names,
+    ) -> Result<ServerSettings, tokio_postgres::Error> {
+        let text = include_str!("../../../sql/server-settings.sql");
+        let (schemas, tables) = names.schemas_and_tables();
+        let rows = client
+            .query_typed(
+                text,
+                &[
+                    (&names.publication, Type::TEXT),
+                    (&schemas, Type::TEXT_ARRAY),
+                    (&tables, Type::TEXT_ARRAY),
+                ],
+            )
+            .await?;
+        rows[0]
+            .try_get(0)
+            .map(|FromJson(server_settings)| server_settings)
+    }
+}

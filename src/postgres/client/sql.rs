@@ -1,0 +1,163 @@
+//! Connections for SQL.
+
+use std::future::poll_fn;
+
+use tokio::task::AbortHandle;
+use tokio_postgres::{
+    AsyncMessage, Client, Notification,
+    config::{SslMode, SslNegotiation},
+};
+use tracing::debug;
+
+use super::{
+    connect::{Attempt, Opened, open},
+    conninfo::ConnInfo,
+    copy_chunks::Pieces,
+    error::Refused,
+    socket::Reading,
+    tls::Done,
+};
+use crate::error::{Exit, Failure, Stop};
+
+/// Besides what every connection pins: a paused publisher must not hold row locks for ever.
+const IDLE_IN_TRANSACTION: &str = "-c idle_in_transaction_session_timeout=5s";
+/// Whether that option has reached the server. A pooler that drops it also shares the session, so
+/// what we set there would stay for the application's clients.
+const HAS_OPTIONS: &str = "SELECT FROM pg_catalog.pg_settings \
+    WHERE name = 'idle_in_transaction_session_timeout' AND source = 'client'";
+/// What lets a position pass must be on disk before it passes. Stronger settings stay.
+const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', false) \
+    WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
+/// A view in the place of an outbox table would run its owner's functions with our rights. As in
+/// pg_dump; servers since August 2024 have the setting (14.13, 15.8, 16.4, 17).
+const NO_VIEWS: &str = "SELECT pg_catalog.set_config('restrict_nonsystem_relation_kind', 'view, foreign-table', false) \
+    WHERE pg_catalog.current_setting('restrict_nonsystem_relation_kind', true) IS NOT NULL";
+
+/// Not every version has each of them.
+const TIME_LIMITS: &str =
+    "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings
+    WHERE name IN ('statement_timeout', 'transaction_timeout', 'idle_session_timeout')";
+
+/// A session that reads a large table, or waits while its rows are published, must not end half-way
+/// because of a limit of its role.
+pub async fn without_time_limits(client: &Client) -> Result<(), tokio_postgres::Error> {
+    client.simple_query(TIME_LIMITS).await.map(drop)
+}
+
+/// A connection whose values are written the same way whatever the role's settings are, with
+/// `search_path = pg_catalog`: names are qualified everywhere. It ends when the client is dropped.
+pub async fn connect(info: &ConnInfo, application_name: &str) -> Result<Client, Failure> {
+    connect_and_hear(info, application_name, "", |_| {}).await
+}
+
+/// The same with more settings, each as `-c name=value`; `hear` is called with each notification of what
+/// the session listens to.
+pub async fn connect_and_hear(
+    info: &ConnInfo,
+    application_name: &str,
+    settings: &str,
+    hear: impl Fn(Notification) + Clone + Send + 'static,
+) -> Result<Client, Failure> {
+    let connected = open(info, Reading::AtOnce, |opened| {
+        log_in(opened, application_name, settings, hear.clone())
+    });
+    connected.await.map(|(client, _)| client)
+}
+
+/// The same with the task that has the socket. It lives on while an answer is to come, also when the client is dropped.
+pub async fn connect_to_abort(
+    info: &ConnInfo,
+    application_name: &str,
+    settings: &str,
+) -> Result<(Client, AbortHandle), Failure> {
+    let connected = open(info, Reading::AtOnce, |opened| {
+        log_in(opened, application_name, settings, |_| {})
+    });
+    connected.await
+}
+
+async fn log_in(
+    opened: Opened,
+    application_name: &str,
+    settings: &str,
+    hear: impl Fn(Notification) + Send + 'static,
+) -> Result<(Client, AbortHandle), Refused> {
+    let Opened { stream, attempt } = opened;
+    let info = &attempt.info;
+    let mut config = tokio_postgres::Config::new();
+    config
+        .user(&info.user)
+        .dbname(&info.database)
+        .application_name(application_name)
+        .options(format!(
+            "{} {IDLE_IN_TRANSACTION} {settings}",
+            info.startup_options()
+        ))
+        .channel_binding(info.channel_binding)
+        // TLS is done: `Direct` keeps tokio_postgres from asking the server for it once more.
+        .ssl_negotiation(SslNegotiation::Direct)
+        .ssl_mode(if stream.is_tls() {
+            SslMode::Require
+        } else {
+            SslMode::Disable
+        });
+    if let Some(password) = &attempt.password {
+        config.password(password.text.reveal());
+    }
+    let (client, mut connection) = config
+        .connect_raw(Pieces::new(stream), Done)
+        .await
+        .map_err(|error| attempt.sql_refused(error))?;
+    attempt.accepts(
+        connection.parameter("in_hot_standby"),
+        connection.parameter("default_transaction_read_only"),
+    )?;
+    let name = application_name.to_string();
+    let host = attempt.host.clone();
+    let task = tokio::spawn(async move {
+        while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
+            match message {
+                Ok(AsyncMessage::Notification(notification)) => hear(notification),
+                Ok(_) => {}
+                Err(error) => {
+                    debug!(%host, application_name = name, "connection ended: {:#}", anyhow::Error::from(error));
+                    return;
+                }
+            }
+            // A flood of notifications would keep this thread, and with it all timers and sockets of the process.
+            tokio::task::coop::consume_budget().await;
+        }
+    });
+    let has_options = client.query_typed(HAS_OPTIONS, &[]).await;
+    let has_options = has_options.map_err(|error| attempt.sql_refused(error))?;
+    if has_options.is_empty() {
+        return Err(behind_pooler(&attempt));
+    }
+    let settings = match info.calls_functions() {
+        true => DURABLE.to_owned(),
+        false => format!("{DURABLE}; {NO_VIEWS}"),
+    };
+    client
+        .simple_query(&settings)
+        .await
+        .map_err(|error| attempt.sql_refused(error))?;
+    Ok((client, task.abort_handle()))
+}
+
+/// Like a refused login, this ends only a process that has never been connected.
+fn behind_pooler(attempt: &Attempt) -> Refused {
+    let error = anyhow::anyhow!(
+        "{}: the session's start-up options did not reach the server; connect to PostgreSQL itself, \
+        not to a connection pooler such as PgBouncer: walpost needs sessions of its own",
+        attempt.who()
+    );
+    let failure = if attempt.info.is_first() {
+        Failure::Stop(Stop::new(Exit::Error, error))
+    } else {
+        Failure::Passing(error)
+    };
+    Refused {
+        failure,
+        other_way: false,
+    }
+}

@@ -1,0 +1,16 @@
+//! Reads the outbox tables themselves, and removes their published rows.
+
+pub mod cleanup;
+pub mod column;
+pub mod columns;
+pub mod copy;
+pub mod event_ids;
+pub mod extent;
+pub mod gap;
+pub mod order_by;
+pub mod ranges;
+pub mod read_only;
+pub mod reader;
+pub mod rewritten;
+pub mod sequence_gaps;
+pub mod slices;

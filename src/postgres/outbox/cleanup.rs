@@ -1,0 +1,354 @@
+//! Which rows of an outbox table may be removed, as they were published long enough ago; [`batches`] removes them.
+//!
+//! The proof is part of each DELETE (`walpost.verdict`): whoever runs it, whenever and however often, it removes
+//! no row that a slot has yet to bring, and none of an event that has an open dead letter.
+
+mod batches;
+mod coverage;
+pub mod hold;
+pub mod vacuum;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio_postgres::{Client, Row, error::SqlState, types::Type};
+
+use self::hold::Hold;
+pub use self::{
+    batches::{Go, Pass},
+    coverage::note_before,
+};
+use super::{
+    read_only,
+    reader::{Order, Reader},
+};
+use crate::postgres::{
+    admin::install::{explain, no_table},
+    client::quote::{ident, literal, table},
+};
+use crate::{core::wal::position::Lsn, error::Exit, stop};
+
+/// What takes longer is given up; a batch is then tried in smaller parts.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// True of a row `o` that every slot has passed, as SQL. A row from before the slot may still be
+/// due: by a backfill, or because the publication was accepted under a backlog.
+const IS_PASSED: &str = "walpost.writer(o.xmin) < p.published_xid::text::pg_catalog.xid8";
+
+pub struct Limits {
+    pub keep: Duration,
+    pub batch_rows: u32,
+    pub lock_timeout: Duration,
+}
+
+/// Which rows go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Which {
+    /// What every slot of the table confirmed long enough ago.
+    Published,
+    /// What may have been there before the slot. An operator decides.
+    BeforeSlot,
+}
+
+/// Rows that stay, and why.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Kept {
+    /// These could go.
+    pub removable: u64,
+    pub with_letter: u64,
+    pub not_old_enough: u64,
+    pub before_slot: u64,
+    /// The part of `before_slot` that every slot has passed, so that an operator may remove it.
+    pub before_slot_passed: u64,
+    /// They don't meet the table's `where`, and stay for good.
+    pub no_event: u64,
+}
+
+/// Where a slot of the table stood `keep` ago.
+#[derive(Clone, Debug)]
+pub struct Passed {
+    pub slot: String,
+    /// `None`: it holds all rows back.
+    pub at: Option<(Lsn, Timestamp)>,
+}
+
+/// Rows and bytes of a table with its partitions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Size {
+    pub rows: u64,
+    pub dead_rows: u64,
+    pub bytes: u64,
+}
+
+pub struct Cleaner {
+    reader: Reader,
+    limits: Limits,
+    /// The table's OID. Unlike its name, it needs no right on the schema.
+    oid: u32,
+    /// The result of `walpost.verdict` for row `o` with proof `p`, as SQL; `no_event` for a row that is none.
+    verdict: String,
+}
+
+impl Cleaner {
+    /// `event_id`: the column with the events' ids.
+    pub async fn new(
+        reader: Reader,
+        event_id: Option<&str>,
+        limits: Limits,
+    ) -> anyhow::Result<Cleaner> {
+        let settings = format!(
+            // Rows that come back after a crash are removed again.
+            "SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off; SET jit = off",
+            limits.lock_timeout.as_millis(),
+            STATEMENT_TIMEOUT.as_millis()
+        );
+        let client = reader.client();
+        client.batch_execute(&settings).await.map_err(explain)?;
+        let text = "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname = $1 AND c.relname = $2";
+        let values = [&reader.name.schema, &reader.name.name].map(|name| (name as _, Type::TEXT));
+        let rows = client.query_typed(text, &values).await.map_err(explain)?;
+        let row = rows.first().ok_or_else(|| no_table(&reader.name))?;
+        // As the stream has them, which for some types is not what a cast to text gives.
+        let as_text = |column: Option<&str>| match column.map(|name| reader.value("o.", name)) {
+            Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
+            None => "NULL".into(),
+        };
+        let order_by = (reader.order != Order::None).then_some(reader.order_by.as_str());
+        let is_path = event_id.is_some_and(|name| reader.base_type(name).is_none());
+        let (order_by, mut event_id) = (as_text(order_by), as_text(event_id));
+        if is_path {
+            // A dead letter is found by either. Parsing each row is slow, and fails at one that is not JSON.
+            event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
+        }
+        let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
+        let verdict = match &reader.shape.mapping.condition {
+            // In a query of its own, where a name cannot be taken for a column of the proof.
+            Some(condition) => format!(
+                "CASE WHEN EXISTS (SELECT FROM (SELECT o.*) AS {} WHERE ({condition})) THEN {verdict} ELSE 'no_event' END",
+                ident(&reader.name.name)
+            ),
+            None => verdict,
+        };
+        Ok(Cleaner {
+            oid: row.try_get(0)?,
+            reader,
+            limits,
+            verdict,
+        })
+    }
+
+    fn client(&self) -> &Client {
+        self.reader.client()
+    }
+
+    fn name(&self) -> String {
+        table(&self.reader.name)
+    }
+
+    /// The table's name in schema `walpost`, as an SQL literal.
+    fn outbox(&self) -> String {
+        literal(&self.reader.name.to_string())
+    }
+
+    /// The name of column `order_by`, as an SQL literal.
+    fn order_by(&self) -> String {
+        literal(&self.reader.order_by)
+    }
+
+    /// One row `p` for each partition, as SQL.
+    fn proof(&self) -> String {
+        format!(
+            "walpost.proof({}, interval '{} milliseconds', {}) AS p",
+            self.oid,
+            self.limits.keep.as_millis(),
+            self.order_by()
+        )
+    }
+
+    /// True of a row `o` that may be removed, as SQL.
+    fn may_remove(&self, which: Which) -> String {
+        match which {
+            Which::Published => format!("{} = 'removable'", self.verdict),
+            Which::BeforeSlot => format!("{} = 'before_slot' AND {IS_PASSED}", self.verdict),
+        }
+    }
+
+    async fn query(&self, text: &str) -> anyhow::Result<Vec<Row>> {
+        let rows = self.client().query_typed(text, &[]).await;
+        rows.map_err(|error| self.explain(error))
+    }
+
+    /// Whether the table's owner can act as this role anyway, so that reading needs no consent.
+    pub async fn is_owned_by_us(&self) -> bool {
+        let (client, name) = (self.client(), &self.reader.name);
+        read_only::may_read(client, name).await
+            && matches!(read_only::is_owned_by_us(client, name).await, Ok(true))
+    }
+
+    /// What keeps published rows in the table beyond `keep`. `slot` is the caller's own.
+    pub async fn hold(&self, slot: &str) -> anyhow::Result<Option<Hold>> {
+        let (name, order_by) = (&self.reader.name, &self.reader.order_by);
+        let hold = hold::find(self.client(), name, order_by, self.limits.keep, slot).await;
+        hold.map_err(|error| self.explain(error))
+    }
+
+    /// When the last successful pass ended, in seconds since 1970. The first call starts the clock.
+    pub async fn last_success(&self) -> anyhow::Result<i64> {
+        let outbox = self.outbox();
+        let insert = format!(
+            "INSERT INTO walpost.cleanup (outbox) VALUES ({outbox}) ON CONFLICT DO NOTHING"
+        );
+        self.query(&insert).await?;
+        let text = format!(
+            "SELECT pg_catalog.floor(extract(epoch FROM succeeded_at))::int8 FROM walpost.cleanup WHERE outbox = {outbox}"
+        );
+        let row = self.client().query_typed_one(&text, &[]).await;
+        Ok(row.map_err(|error| self.explain(error))?.try_get(0)?)
+    }
+
+    /// Only one at a time cleans a table. `false`: somebody does. The server takes the lock from a process that falls silent.
+    pub async fn lock(&self) -> anyhow::Result<bool> {
+        let text = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtext('walpost.cleanup'), $1::pg_catalog.regclass::oid::bigint::bit(32)::int4),
+            pg_catalog.set_config('idle_session_timeout', '5min', false)";
+        let rows = self
+            .client()
+            .query_typed(text, &[(&self.name(), Type::TEXT)])
+            .await;
+        Ok(rows.map_err(explain)?[0].try_get(0)?)
+    }
+
+    /// Refuses what is no table, and one whose rows cannot go without others.
+    pub async fn check(&self) -> anyhow::Result<()> {
+        self.reader.begin().await?;
+        self.reader.end().await?;
+        match referring(self.client(), &self.name()).await? {
+            Some(why) => Err(stop!(Exit::Usage, "{why}").into()),
+            None => Ok(()),
+        }
+    }
+
+    /// What would go, and what stays. Reads the whole table; `None`: that took longer than `within`.
+    pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<Kept>> {
+        self.record_coverage(true).await?;
+        // OFFSET has the verdict computed once for a row.
+        let text = format!(
+            "SELECT count(*) FILTER (WHERE verdict = 'removable'), count(*) FILTER (WHERE verdict = 'with_letter'),
+               count(*) FILTER (WHERE verdict = 'not_old_enough'), count(*) FILTER (WHERE verdict = 'before_slot'),
+               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(xmin) < published_xid::text::pg_catalog.xid8),
+               count(*) FILTER (WHERE verdict = 'no_event')
+             FROM (SELECT {verdict} AS verdict, o.xmin, p.published_xid FROM {source} AS o LEFT JOIN {proof} ON p.partition = o.tableoid OFFSET 0) AS r",
+            verdict = self.verdict,
+            source = self.reader.source(),
+            proof = self.proof(),
+        );
+        let client = self.client();
+        let limit = |limit: Duration| format!("SET statement_timeout = {}", limit.as_millis());
+        let counting = limit(within.unwrap_or_default());
+        client.batch_execute(&counting).await.map_err(explain)?;
+        let counted = client.query_typed_one(&text, &[]).await;
+        let usual = limit(STATEMENT_TIMEOUT);
+        client.batch_execute(&usual).await.map_err(explain)?;
+        let row = match counted {
+            Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => return Ok(None),
+            counted => counted.map_err(|error| self.explain(error))?,
+        };
+        let count = |n| -> anyhow::Result<u64> { Ok(row.try_get::<_, i64>(n)?.try_into()?) };
+        Ok(Some(Kept {
+            removable: count(0)?,
+            with_letter: count(1)?,
+            not_old_enough: count(2)?,
+            before_slot: count(3)?,
+            before_slot_passed: count(4)?,
+            no_event: count(5)?,
+        }))
+    }
+
+    /// Where the table's slots stood `keep` ago, the one that is furthest behind first.
+    pub async fn horizon(&self) -> anyhow::Result<Vec<Passed>> {
+        let text = format!(
+            "SELECT slot, lsn::text, extract(epoch FROM at)::float8 FROM walpost.horizon({}, interval '{} milliseconds') ORDER BY lsn NULLS FIRST",
+            literal(&self.name()),
+            self.limits.keep.as_millis()
+        );
+        let rows = self.client().query_typed(&text, &[]).await;
+        let rows = rows.map_err(explain)?;
+        rows.iter()
+            .map(|row| {
+                let (lsn, at): (Option<&str>, Option<f64>) = (row.try_get(1)?, row.try_get(2)?);
+                let at = match lsn.zip(at) {
+                    Some((lsn, at)) => {
+                        let at = Timestamp::from_millisecond((at * 1000.0) as i64)?;
+                        Some((lsn.parse()?, at))
+                    }
+                    None => None,
+                };
+                let slot = row.try_get(0)?;
+                Ok(Passed { slot, at })
+            })
+            .collect()
+    }
+
+    /// As the server estimates them.
+    pub async fn size(&self) -> anyhow::Result<Size> {
+        let text = "SELECT coalesce(sum(greatest(c.reltuples, 0)), 0)::int8, coalesce(sum(pg_catalog.pg_stat_get_dead_tuples(c.oid)), 0)::int8,
+              coalesce(sum(pg_catalog.pg_total_relation_size(c.oid)), 0)::int8
+            FROM pg_catalog.pg_class c WHERE c.relkind = 'r'
+              AND c.oid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))";
+        let rows = self
+            .client()
+            .query_typed(text, &[(&self.name(), Type::TEXT)])
+            .await;
+        let rows = rows.map_err(explain)?;
+        let number = |n| -> anyhow::Result<u64> { Ok(rows[0].try_get::<_, i64>(n)?.try_into()?) };
+        Ok(Size {
+            rows: number(0)?,
+            dead_rows: number(1)?,
+            bytes: number(2)?,
+        })
+    }
+
+    /// What to do about an error of a statement that removes rows.
+    fn explain(&self, error: tokio_postgres::Error) -> anyhow::Error {
+        let name = self.name();
+        let Some(db) = error.as_db_error() else {
+            return error.into();
+        };
+        if *db.code() != SqlState::INSUFFICIENT_PRIVILEGE {
+            return explain(error).context(format!("cannot remove rows of {name}"));
+        }
+        let fix = match read_only::row_security_fix(&error, read_only::OUR_ROLE) {
+            Some(fix) => format!(
+                "it has row-level security, which would hide rows: let its owner clean up, or {fix}"
+            ),
+            None => format!(
+                "let its owner run `GRANT SELECT, DELETE ON {name} TO` the role that cleans up, and the owner of schema walpost `GRANT EXECUTE ON \
+                 ALL FUNCTIONS IN SCHEMA walpost`, `GRANT SELECT ON ALL TABLES IN SCHEMA walpost` and `GRANT INSERT, UPDATE, DELETE ON walpost.cleanup, \
+                 walpost.covered, walpost.covered_partition`"
+            ),
+        };
+        stop!(
+            Exit::Error,
+            "cannot remove rows of {name}: {}; {fix}",
+            db.message()
+        )
+        .into()
+    }
+}
+
+/// A foreign key that refers to the table: the server would change the other table, too, with the rights of its
+/// owner.
+pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
+    let text = "SELECT conrelid::pg_catalog.regclass::text, conname::text FROM pg_catalog.pg_constraint
+        WHERE contype = 'f' AND confrelid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) LIMIT 1";
+    let rows = client.query_typed(text, &[(&name, Type::TEXT)]).await;
+    let rows = rows.map_err(explain)?;
+    let Some(row) = rows.first() else {
+        return Ok(None);
+    };
+    let (other, key): (String, String) = (row.try_get(0)?, row.try_get(1)?);
+    Ok(Some(format!(
+        "foreign key {key} of table {other} refers to {name}, so removing rows of {name} would change {other}: drop the foreign key, or set \
+         `cleanup.mode = \"none\"` and remove the rows of both yourself"
+    )))
+}

@@ -1,0 +1,313 @@
+//! Records which rows the stream never contained: those of a table before its slot, and those of
+//! a partition before it was attached.
+//!
+//! An UPDATE or a rewrite gives such a row a new `xmin`, but no new `order_by`. So the highest
+//! `order_by` is recorded as early as possible, and rows up to it stay. A late record keeps too
+//! many rows, never too few.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio_postgres::types::Type;
+
+use super::{Cleaner, Limits};
+use crate::{
+    core::record::relation::Mapping,
+    postgres::{
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, literal},
+        },
+        outbox::{read_only, reader::Reader},
+    },
+};
+
+/// The types of `order_by` that `walpost.proof` compares. Others may hold random values.
+const NUMBERS: [u32; 4] = [20, 21, 23, 1700];
+const TIMES: [u32; 2] = [1114, 1184];
+
+/// Rows that were written into a new table before it was attached begin in these pages.
+const FIRST_PAGES: &str = "ctid < '(32,0)'";
+
+const REPLACE: &str = "ON CONFLICT (partition) DO UPDATE
+    SET (attached, since_xid, above, order_by) = (excluded.attached, excluded.since_xid, excluded.above, excluded.order_by)";
+
+/// Columns `above` and `order_by` of `walpost.covered` or `walpost.covered_partition`.
+struct Bound {
+    /// Empty: there was no row. `None`: unknown.
+    above: Option<String>,
+    column: Option<String>,
+}
+
+/// A table that stores rows of the outbox.
+struct Partition {
+    oid: u32,
+    /// The first transaction after the one that attached it.
+    attached: String,
+    bound: Bound,
+    /// It is not recorded yet, and the transaction that created it attached it. Usually that one
+    /// wrote no row into it.
+    is_new: bool,
+    /// A backfill of all rows was requested after it was attached.
+    is_backfilled: bool,
+}
+
+/// Records the coverage of each table, as far as the role may read it: clean-up is optional.
+pub async fn note_before(
+    info: &ConnInfo,
+    mappings: &[Arc<Mapping>],
+    application: &str,
+) -> anyhow::Result<()> {
+    for mapping in mappings {
+        let reader = Reader::describe(info, mapping, application).await?;
+        let may_read = read_only::may_read(reader.client(), &mapping.table).await;
+        let limits = Limits {
+            keep: Duration::ZERO,
+            batch_rows: 1,
+            lock_timeout: Duration::from_secs(1),
+        };
+        let cleaner = Cleaner::new(reader, None, limits).await?;
+        cleaner.record_coverage(may_read).await?;
+    }
+    Ok(())
+}
+
+impl Cleaner {
+    /// Records what is still unknown, or was recorded for another `order_by`. Unless it `may_read`
+    /// the rows, it records only that a table or partition is empty.
+    pub async fn record_coverage(&self, may_read: bool) -> anyhow::Result<()> {
+        self.record_table(may_read).await?;
+        self.record_partitions(may_read).await
+    }
+
+    async fn record_table(&self, may_read: bool) -> anyhow::Result<()> {
+        let (outbox, oid) = (self.outbox(), self.oid);
+        let covered = format!("SELECT FROM walpost.covered WHERE outbox = {outbox}");
+        if self.query(&covered).await?.is_empty() {
+            // The table was renamed, or an early release set it up: only later rows count.
+            self.query(&format!(
+                "INSERT INTO walpost.covered (slot, outbox, since_xid)
+                 SELECT slot, {outbox}, pg_catalog.pg_current_xact_id() FROM walpost.horizon({oid}) ON CONFLICT DO NOTHING"
+            ))
+            .await?;
+        }
+        let text = format!(
+            "SELECT slot, since_xid::text, above, order_by FROM walpost.covered
+             WHERE outbox = {outbox} AND since_xid <> '0' AND above IS DISTINCT FROM ''"
+        );
+        for row in self.query(&text).await? {
+            let (slot, since): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
+            let bound = Bound {
+                above: row.try_get(2)?,
+                column: row.try_get(3)?,
+            };
+            if let Some(above) = self.new_bound(oid, "true", &bound, may_read).await? {
+                self.query(&format!(
+                    "UPDATE walpost.covered SET above = {}, order_by = {} WHERE slot = {} AND outbox = {outbox} AND since_xid = '{since}'",
+                    literal(&above),
+                    self.order_by(),
+                    literal(slot),
+                ))
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_partitions(&self, may_read: bool) -> anyhow::Result<()> {
+        for partition in self.open_partitions().await? {
+            let Partition {
+                oid,
+                attached,
+                bound,
+                ..
+            } = &partition;
+            if partition.is_backfilled {
+                self.record_partition(&partition, "0", Some("")).await?;
+                continue;
+            }
+            let filter = &self.partition_filter(*oid, may_read).await?;
+            if partition.is_new && may_read {
+                let early =
+                    format!("{filter} AND {FIRST_PAGES} AND walpost.writer(xmin) < '{attached}'");
+                let above = if self.has_rows(&early).await? {
+                    self.new_bound(*oid, filter, bound, may_read).await?
+                } else {
+                    Some(String::new())
+                };
+                self.record_partition(&partition, attached, above.as_deref())
+                    .await?;
+            } else if let Some(above) = self.new_bound(*oid, filter, bound, may_read).await? {
+                self.record_partition(&partition, attached, Some(&above))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Partitions that were attached after the slot began and are not recorded as empty then.
+    async fn open_partitions(&self) -> anyhow::Result<Vec<Partition>> {
+        let (outbox, oid) = (self.outbox(), self.oid);
+        let text = format!(
+            "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
+               EXISTS (SELECT FROM walpost.backfill b WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached)
+             FROM walpost.partition_coverage({oid}) p
+             WHERE p.attached > (SELECT since_xid FROM walpost.coverage({oid})) AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
+        );
+        let rows = self.query(&text).await?;
+        rows.iter()
+            .map(|row| {
+                Ok(Partition {
+                    oid: row.try_get(0)?,
+                    attached: row.try_get(1)?,
+                    bound: Bound {
+                        above: row.try_get(2)?,
+                        column: row.try_get(3)?,
+                    },
+                    is_new: row.try_get(4)?,
+                    is_backfilled: row.try_get(5)?,
+                })
+            })
+            .collect()
+    }
+
+    /// Selects a partition's rows from the outbox table, as SQL: the role may have rights only on
+    /// that table. The partition's constraint lets the planner skip the other partitions.
+    async fn partition_filter(&self, oid: u32, may_read: bool) -> anyhow::Result<String> {
+        if !may_read {
+            return Ok(format!("tableoid = {oid}"));
+        }
+        // The function locks the partition and then its parent, and DETACH PARTITION does it the
+        // other way round. Naming the table locks the parent first, which prevents the deadlock.
+        let text = format!(
+            "SELECT coalesce(pg_catalog.pg_get_partition_constraintdef({oid}), 'true')
+             WHERE NOT EXISTS (SELECT FROM {} WHERE false)",
+            self.reader.source()
+        );
+        let constraint: String = self.query(&text).await?[0].try_get(0)?;
+        Ok(format!("tableoid = {oid} AND ({constraint})"))
+    }
+
+    /// Also deletes the records of dropped partitions.
+    async fn record_partition(
+        &self,
+        partition: &Partition,
+        since: &str,
+        above: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let Partition { oid, attached, .. } = partition;
+        let text = format!(
+            "WITH dropped AS (DELETE FROM walpost.covered_partition r WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.oid = r.partition))
+             INSERT INTO walpost.covered_partition VALUES ({oid}, '{attached}', '{since}', {}, {}) {REPLACE}",
+            above.map_or("NULL".into(), literal),
+            self.order_by(),
+        );
+        self.query(&text).await.map(drop)
+    }
+
+    /// The value of `above` to record for the rows of `relation`, which `filter` selects from the
+    /// outbox table. `None`: the record is up to date, or nothing better is known.
+    async fn new_bound(
+        &self,
+        relation: u32,
+        filter: &str,
+        bound: &Bound,
+        may_read: bool,
+    ) -> anyhow::Result<Option<String>> {
+        let (column, order_type) = (&self.reader.order_by, self.reader.order_type);
+        let recorded = bound.above.as_deref();
+        if recorded.is_some_and(|above| is_value_of(above, order_type)) {
+            match &bound.column {
+                Some(recorded) if recorded == column => return Ok(None),
+                // Version 1 of the schema did not record the column.
+                None => return Ok(bound.above.clone()),
+                Some(_) => {}
+            }
+        }
+        if self.has_no_pages(relation).await? {
+            return Ok(Some(String::new()));
+        }
+        if !may_read {
+            return Ok(None);
+        }
+        let earlier = self.rows_up_to(bound).await?;
+        let filter = format!("{filter} AND {}", earlier.as_deref().unwrap_or("true"));
+        if !self.has_rows(&filter).await? {
+            return Ok(Some(String::new()));
+        }
+        if !rises(order_type) {
+            return Ok(None);
+        }
+        // OFFSET makes the planner use the index of the earlier column.
+        let text = format!(
+            "SELECT pg_catalog.max(n)::text FROM (SELECT {} FROM {} WHERE {filter} {}) AS r (n)",
+            ident(column),
+            self.reader.source(),
+            if earlier.is_some() { "OFFSET 0" } else { "" },
+        );
+        Ok(self.read(&text).await?[0].try_get(0)?)
+    }
+
+    /// Selects the rows up to a bound, as SQL. `None`: it is unknown, or its column is gone.
+    async fn rows_up_to(&self, bound: &Bound) -> anyhow::Result<Option<String>> {
+        let (Some(above), Some(column)) = (&bound.above, &bound.column) else {
+            return Ok(None);
+        };
+        let text =
+            "SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attname = $2";
+        let values = [(&self.oid as _, Type::OID), (column as _, Type::TEXT)];
+        let rows = self.client().query_typed(text, &values).await;
+        let rows = rows.map_err(|error| self.explain(error))?;
+        let fits = rows.iter().any(|row| is_value_of(above, row.get(0)));
+        let column = ident(column);
+        Ok(fits.then(|| format!("({column} <= {} OR {column} IS NULL)", literal(above))))
+    }
+
+    /// Whether a table and its partitions are certainly empty. Needs no right on them.
+    async fn has_no_pages(&self, relation: u32) -> anyhow::Result<bool> {
+        let text = format!(
+            "SELECT FROM walpost.partition_coverage({relation}) WHERE pg_catalog.pg_relation_size(partition) > 0 LIMIT 1"
+        );
+        Ok(self.query(&text).await?.is_empty())
+    }
+
+    async fn has_rows(&self, filter: &str) -> anyhow::Result<bool> {
+        let source = self.reader.source();
+        let text = format!("SELECT FROM {source} WHERE {filter} LIMIT 1");
+        Ok(!self.read(&text).await?.is_empty())
+    }
+
+    async fn read(&self, text: &str) -> anyhow::Result<Vec<tokio_postgres::Row>> {
+        let rows = match self.reader.begin().await {
+            Ok(()) => self.query(text).await,
+            Err(error) => Err(error),
+        };
+        self.reader.end().await?;
+        rows
+    }
+
+    /// Records that an operator has given up the rows from before the slot. `published` is
+    /// `published_xid` at the start of the pass that removed them: it missed rows of later
+    /// transactions.
+    pub(super) async fn give_up_earlier_rows(&self, published: i64) -> anyhow::Result<()> {
+        let (outbox, oid) = (self.outbox(), self.oid);
+        let text = format!(
+            "WITH partitions AS (INSERT INTO walpost.covered_partition
+               SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= '{published}' {REPLACE})
+             UPDATE walpost.covered SET since_xid = '0', above = NULL WHERE outbox = {outbox} AND since_xid <= '{published}'"
+        );
+        self.query(&text).await.map(drop)
+    }
+}
+
+fn rises(order_type: u32) -> bool {
+    NUMBERS.contains(&order_type) || TIMES.contains(&order_type)
+}
+
+/// Whether a recorded value, which is a number or a time, is of the same kind as a column's type.
+fn is_value_of(value: &str, order_type: u32) -> bool {
+    if value.contains(':') {
+        TIMES.contains(&order_type)
+    } else {
+        NUMBERS.contains(&order_type)
+    }
+}

@@ -1,0 +1,184 @@
+//! Where the requested rows of a table begin, and how many they are.
+//!
+//! No index finds rows by their transaction, so only a [`Pass`] over all rows is exact. The
+//! publisher makes that pass. `recover` only needs a count and reads the two ends of the index:
+//! in a table that is only appended to, the rows of recent transactions are the last ones.
+
+use tokio_postgres::types::Type;
+
+use crate::postgres::{
+    admin::install::explain,
+    client::quote::{ident, literal, table},
+    outbox::{
+        ranges::Start,
+        reader::{Order, Reader},
+        slices::Window,
+    },
+    slot::{backfill::Since, horizon},
+};
+
+pub struct Extent {
+    pub start: Start,
+    /// From there on. Others may commit meanwhile.
+    pub rows: u64,
+}
+
+/// How many rows of these tables that are now.
+pub async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u64> {
+    let mut rows = 0;
+    for reader in readers {
+        rows += reader.pass(since)?.count().await?;
+    }
+    Ok(rows)
+}
+
+/// Finds the first wanted row and counts the rows from there on. It reads each row once.
+pub struct Pass<'a> {
+    reader: &'a Reader,
+    /// As SQL.
+    wanted: String,
+    /// The rows that are left begin at this place, or above this value of `order_by`.
+    left: Option<Left>,
+    extent: Option<Extent>,
+}
+
+enum Left {
+    From(Start),
+    Above(String),
+}
+
+impl Pass<'_> {
+    /// Reads one slice, so that the caller can limit the time of each. `false`: none was left.
+    pub async fn step(&mut self) -> anyhow::Result<bool> {
+        let reader = self.reader;
+        let Some(left) = self.left.take() else {
+            return Ok(false);
+        };
+        let is_last = matches!(left, Left::From(Start::Nulls));
+        let among = match left {
+            Left::From(start) => reader.from(&start),
+            Left::Above(value) => format!("{} > {}", ident(&reader.order_by), literal(&value)),
+        };
+        let window = if is_last { Window::All } else { Window::Next };
+        let scanned = reader.scan(&among, &self.wanted, window).await?;
+        if let Some(start) = scanned.first {
+            self.extent.get_or_insert(Extent { start, rows: 0 }).rows += scanned.rows;
+            self.wanted = "true".into();
+        }
+        self.left = match scanned.edge {
+            Some(edge) => Some(Left::Above(edge)),
+            None => (reader.has_nulls && !is_last).then_some(Left::From(Start::Nulls)),
+        };
+        Ok(true)
+    }
+
+    /// Returns what the steps so far have found; `None`: no wanted row.
+    pub fn extent(self) -> Option<Extent> {
+        self.extent
+    }
+
+    async fn count(mut self) -> anyhow::Result<u64> {
+        while self.step().await? {}
+        Ok(self.extent.map_or(0, |extent| extent.rows))
+    }
+
+    async fn start(mut self) -> anyhow::Result<Option<Start>> {
+        while self.extent.is_none() && self.step().await? {}
+        Ok(self.extent.map(|extent| extent.start))
+    }
+}
+
+impl Reader {
+    pub fn pass(&self, since: Since) -> anyhow::Result<Pass<'_>> {
+        Ok(self.pass_from(Start::First, self.wanted(since)?))
+    }
+
+    fn pass_from(&self, start: Start, wanted: String) -> Pass<'_> {
+        Pass {
+            reader: self,
+            wanted,
+            left: Some(Left::From(start)),
+            extent: None,
+        }
+    }
+
+    /// Finds where the rows begin, without a pass unless the ends of the index are not enough.
+    pub async fn find_start(&self, since: Since) -> anyhow::Result<Option<Start>> {
+        let xid = since.transaction.filter(|_| since.time.is_none());
+        let needs_pass = match xid {
+            Some(xid) => self.order != Order::Indexed || self.may_have_changed_rows(xid).await?,
+            // The application chooses a row's time, so any row may have a recent one.
+            None => true,
+        };
+        if needs_pass {
+            return self.pass(since)?.start().await;
+        }
+        // A rewrite of the table gives a recent transaction to its oldest rows too.
+        let (among, wanted) = (self.from(&Start::First), self.wanted(since)?);
+        match self.scan(&among, &wanted, Window::Lowest).await?.first {
+            None => self.extend_down(None, &wanted).await,
+            first => Ok(first),
+        }
+    }
+
+    /// Counts the rows from an earlier result of [`Reader::find_start`] on, with those that have
+    /// committed since.
+    pub async fn count_from(&self, start: Option<Start>, since: Since) -> anyhow::Result<u64> {
+        match self.extend_down(start, &self.wanted(since)?).await? {
+            Some(start) => self.pass_from(start, "true".into()).count().await,
+            None => Ok(0),
+        }
+    }
+
+    /// Lowers `start` for as long as the rows just below it include wanted ones. Without a start
+    /// it begins at the end of the table.
+    pub(in crate::postgres) async fn extend_down(
+        &self,
+        mut start: Option<Start>,
+        wanted: &str,
+    ) -> anyhow::Result<Option<Start>> {
+        let below = |value: &str| format!("{} < {}", ident(&self.order_by), literal(value));
+        let mut left = Some(match &start {
+            Some(Start::At(value)) => below(value),
+            _ => self.from(&Start::First),
+        });
+        while let Some(among) = left.take() {
+            let scanned = self.scan(&among, wanted, Window::Highest).await?;
+            if scanned.first.is_some() {
+                start = scanned.first;
+                left = scanned.edge.as_deref().map(below);
+            }
+        }
+        if start.is_none() && self.has_nulls {
+            let nulls = self.from(&Start::Nulls);
+            start = self.scan(&nulls, wanted, Window::All).await?.first;
+        }
+        Ok(start)
+    }
+
+    /// Whether rows in the middle of the table may be of this transaction or a later one: the
+    /// server has counted updates, or a partition was changed since.
+    async fn may_have_changed_rows(&self, xid: u64) -> anyhow::Result<bool> {
+        let text = format!(
+            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
+               WHERE oid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))
+                 AND (pg_catalog.pg_stat_get_tuples_updated(oid) > 0 OR relispartition AND {}))",
+            horizon::is_recent(xid)
+        );
+        let name = table(&self.name);
+        let values = [(&name as _, Type::TEXT)];
+        let row = self.client.query_typed_one(&text, &values).await;
+        Ok(row.map_err(explain)?.try_get(0)?)
+    }
+
+    /// True of a row at which these rows may begin, as SQL.
+    fn wanted(&self, since: Since) -> anyhow::Result<String> {
+        let time = since.time.map(|at| self.since_time(at)).transpose()?;
+        let either = since.transaction.map(horizon::is_recent).into_iter();
+        let either: Vec<_> = either.chain(time).collect();
+        Ok(match either.as_slice() {
+            [] => "true".into(),
+            either => either.join(" OR "),
+        })
+    }
+}

@@ -1,0 +1,237 @@
+//! From which position on something was not published, and how much that is.
+
+use std::{fmt, time::Duration};
+
+use tokio::time::timeout;
+use tokio_postgres::{Client, types::Type};
+use tracing::debug;
+
+use crate::{
+    core::wal::position::Lsn,
+    postgres::{
+        admin::install::{explain, no_table},
+        client::{
+            conninfo::ConnInfo,
+            quote::{ident, table},
+            sql,
+        },
+        outbox::read_only::{self, COUNT_TO, is_owned_by_us, may_read},
+        slot::{
+            facts::{Names, Record, SlotFacts},
+            horizon::{self, Horizon},
+        },
+    },
+};
+
+/// Counting takes no longer; somebody waits for the last words.
+const COUNT_WITHIN: Duration = Duration::from_secs(3);
+
+/// All that committed before it was published.
+pub fn lost_position(facts: &SlotFacts, record: &Record) -> Lsn {
+    let noted = record.confirmed_lsn.max(record.consistent_point);
+    // The slot knows better than our notes, unless it was moved or made again.
+    let stands = facts.confirmed().filter(|_| !is_elsewhere(facts, record));
+    let stands = stands.filter(|stands| Some(*stands) <= facts.reserved());
+    noted.max(stands).unwrap_or(Lsn::ZERO)
+}
+
+/// The database is in another cluster now: upgraded, restored or copied.
+pub fn is_elsewhere(facts: &SlotFacts, record: &Record) -> bool {
+    let was = record.system_identifier.as_ref();
+    was.is_some_and(|was| *was != facts.server.system_identifier)
+}
+
+/// The publication covered the table when it was recorded. A fingerprint that is none covers every table.
+pub fn is_recorded(record: &Record, oid: u32) -> bool {
+    let Some(publication) = &record.publication else {
+        return true;
+    };
+    let is_it =
+        |print: &serde_json::Value| print["table"].as_u64().is_none_or(|t| t == u64::from(oid));
+    match publication.as_array() {
+        Some(prints) => prints.iter().any(is_it),
+        None => is_it(publication),
+    }
+}
+
+/// What may be unpublished, for the last words of a publisher: a stretch of the log, and rows where
+/// they can be counted. `None` when nothing is known.
+pub async fn at_stake(info: &ConnInfo, names: &Names, facts: &SlotFacts) -> Option<String> {
+    let record = facts.record.as_ref().filter(|r| r.state == "ready")?;
+    let position = lost_position(facts, record);
+    let is_known = position > Lsn::ZERO && !is_elsewhere(facts, record);
+    let wal = facts.server.wal_lsn.filter(|_| is_known);
+    let wal = wal.map(|end| {
+        let bytes = end.bytes().saturating_sub(position.bytes());
+        format!("the WAL from {position} to {end} ({bytes} bytes)")
+    });
+    let rows = match timeout(COUNT_WITHIN, count(info, facts, record, names, position)).await {
+        Ok(Ok(rows)) => rows,
+        Ok(Err(error)) => {
+            debug!("cannot count the rows at stake: {error:#}");
+            Vec::new()
+        }
+        Err(_) => Vec::new(),
+    };
+    let rows = rows.iter().map(Counted::to_string);
+    // They are in the log alone.
+    let messages = names
+        .messages
+        .then(|| "events of walpost.emit or message_prefixes, which have no row".to_owned());
+    let parts: Vec<_> = wal.into_iter().chain(rows).chain(messages).collect();
+    (!parts.is_empty()).then(|| format!("At stake: {}", parts.join(", ")))
+}
+
+/// Rows of a table since a horizon.
+struct Counted {
+    outbox: String,
+    /// Counted to [`COUNT_TO`].
+    rows: i64,
+    /// Numbers that the table's sequence gave out since and no row has; `None` where that is not known.
+    without_row: Option<i64>,
+}
+
+impl fmt::Display for Counted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Counted {
+            outbox,
+            rows,
+            without_row,
+        } = self;
+        match *rows {
+            0 => write!(f, "no row of table {outbox}")?,
+            COUNT_TO => {
+                return write!(
+                    f,
+                    "at least {rows} rows of table {outbox}, published ones included"
+                );
+            }
+            1 => write!(f, "at most 1 row of table {outbox}")?,
+            _ => write!(f, "at most {rows} rows of table {outbox}")?,
+        }
+        match without_row.unwrap_or(0) {
+            ..=0 => Ok(()),
+            1 => write!(f, ", at most 1 row that was deleted from it"),
+            deleted => write!(f, ", at most {deleted} rows that were deleted from it"),
+        }
+    }
+}
+
+/// More than this is not decoded only to count its events.
+const DECODE_TO: u64 = 64 << 20;
+
+/// How many events the log has behind the slot's position. No process may read the slot meanwhile. `None` where that
+/// cannot be said, or not soon.
+pub async fn events_after(client: &Client, names: &Names, facts: &SlotFacts) -> Option<i64> {
+    facts.retained_bytes().filter(|bytes| *bytes <= DECODE_TO)?;
+    let oids = facts
+        .tables
+        .iter()
+        .filter_map(|found| Some(found.table.as_ref()?.oid));
+    let oids: Vec<String> = oids.map(|oid| format!("{oid:08x}")).collect();
+    // Of pgoutput's changes: an Insert begins with its table, a transactional Message has a prefix behind its position.
+    let text = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_logical_slot_peek_binary_changes($1, NULL, NULL,
+          'proto_version', '1', 'publication_names', $2, 'messages', 'true')
+        WHERE pg_catalog.get_byte(data, 0) = 73 AND pg_catalog.encode(pg_catalog.substr(data, 2, 4), 'hex') = ANY ($3)
+          OR $4 AND pg_catalog.get_byte(data, 0) = 77 AND pg_catalog.get_byte(data, 1) = 1
+            AND pg_catalog.substr(data, 11, 8) = 'walpost\\000'::bytea";
+    let publication = ident(&names.publication);
+    let values = [
+        (&names.slot as _, Type::NAME),
+        (&publication as _, Type::TEXT),
+        (&oids as _, Type::TEXT_ARRAY),
+        (&names.messages as _, Type::BOOL),
+    ];
+    let counted = client.query_typed(text, &values).await;
+    let counted = counted.and_then(|rows| rows[0].try_get(0));
+    counted
+        .inspect_err(|error| debug!("cannot count the events after the slot's position: {error}"))
+        .ok()
+}
+
+/// Each table's rows since the newest horizon below the position, of those that may be looked at. No
+/// operator asks for it, so a table whose owner could have a function run with our rights is left
+/// out: `walpost recover --dry-run` counts its rows.
+async fn count(
+    info: &ConnInfo,
+    facts: &SlotFacts,
+    record: &Record,
+    names: &Names,
+    position: Lsn,
+) -> anyhow::Result<Vec<Counted>> {
+    let client = sql::connect(info, "walpost:run").await?;
+    let horizon = horizon::newest(&client, position).await?;
+    let limit = format!("SET statement_timeout = {}", COUNT_WITHIN.as_millis());
+    client.batch_execute(&limit).await.map_err(explain)?;
+    let mut counted = Vec::new();
+    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+        let (condition, outbox) = (outbox.condition(), &outbox.table);
+        let oid = found.table.as_ref().map(|table| table.oid);
+        // Of a table that the slot never published, all rows are.
+        let horizon = horizon
+            .as_ref()
+            .filter(|_| oid.is_none_or(|oid| is_recorded(record, oid)));
+        let since = horizon.map_or("true".into(), Horizon::is_recent);
+        let since = crate::postgres::slot::condition::and(&since, condition);
+        if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
+            continue;
+        }
+        let is_table = read_only::begin(&client, outbox).await;
+        anyhow::ensure!(is_table.map_err(explain)?, no_table(outbox));
+        let outbox = table(outbox);
+        let text = format!(
+            "SELECT pg_catalog.count(*) FROM (SELECT FROM {outbox} WHERE {since} LIMIT $1) AS rows"
+        );
+        let values = [(&COUNT_TO as _, Type::INT8)];
+        let rows = client.query_typed(&text, &values).await.map_err(explain)?;
+        let rows = rows[0].try_get(0)?;
+        let without_row = match horizon {
+            Some(horizon) => horizon.numbers_without_row(&client, &outbox).await?,
+            None => None,
+        };
+        counted.push(Counted {
+            outbox,
+            rows,
+            without_row,
+        });
+        client.batch_execute("ROLLBACK").await.map_err(explain)?;
+    }
+    Ok(counted)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn deleted_rows_are_at_stake_too() {
+        let told = |rows, without_row| {
+            let outbox = "t".to_owned();
+            Counted {
+                outbox,
+                rows,
+                without_row,
+            }
+            .to_string()
+        };
+        assert_eq!(told(0, None), "no row of table t");
+        assert_eq!(told(5, Some(0)), "at most 5 rows of table t");
+        let deleted = "no row of table t, at most 137 rows that were deleted from it";
+        assert_eq!(told(0, Some(137)), deleted);
+    }
+
+    #[test]
+    fn a_table_that_joined_the_publication_later_is_known() {
+        let is_recorded = |publication: serde_json::Value, oid| {
+            let record = serde_json::from_value(json!({ "publication": publication })).unwrap();
+            is_recorded(&record, oid)
+        };
+        let one = json!({"table": 5});
+        assert!(is_recorded(one.clone(), 5) && !is_recorded(one, 6));
+        let two = json!([{"table": 5}, {"table": 6}]);
+        assert!(is_recorded(two.clone(), 6) && !is_recorded(two, 7));
+        assert!(is_recorded(json!({"missed_after": "0/5"}), 7), "unknown");
+    }
+}

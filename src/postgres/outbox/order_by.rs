@@ -1,0 +1,143 @@
+//! Whether the column `order_by` tells the order of a table's events.
+
+mod sample;
+
+use jiff::Timestamp;
+
+use self::sample::{Row, Sample};
+use crate::{
+    error::Exit,
+    postgres::{
+        admin::install::explain,
+        client::quote::{ident, table},
+        outbox::{
+            column::Sequence,
+            reader::{Order, Reader},
+        },
+        slot::horizon,
+    },
+    stop,
+};
+
+/// uuid, text, varchar and char.
+const MAY_HOLD_UUIDS: [u32; 4] = [2950, 25, 1043, 1042];
+
+const SAMPLE_ROWS: usize = 1000;
+
+const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
+
+impl Reader {
+    /// Refuses a column whose order is not that of the events, and tells what else is wrong with it. Unless the role
+    /// `may_read` the rows, only the catalogue tells.
+    pub async fn check_order(&self, may_read: bool) -> anyhow::Result<Option<String>> {
+        let (name, column) = (table(&self.name), &self.order_by);
+        let sample = if may_read {
+            self.sample().await?
+        } else {
+            Sample::default()
+        };
+        if sample.has_random_uuids(Timestamp::now()) {
+            return Err(stop!(
+                Exit::Usage,
+                "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a \
+                 column that rises with each row, such as an identity. Without one (`order_by = \"\"`) rows are only streamed, and a lost \
+                 slot loses events"
+            )
+            .into());
+        }
+        let facts = self.column_facts(column).await?;
+        let of_sequence = facts.sequence.as_ref();
+        let doubt = if facts.has_random_default() && !sample.has_uuids() {
+            "its default is a random uuid, which tells no order: have each event get one of version 7, or set `outbox.order_by` to a \
+             column that rises"
+                .into()
+        } else if let Some(doubt) = of_sequence.and_then(|s| doubt_of_sequence(s, &sample)) {
+            doubt
+        } else if let Some((first, second)) = sample.misplaced_number() {
+            format!("sorts its numbers as text, {first:?} before {second:?}: {CONSEQUENCE}")
+        } else if sample.is_disordered() {
+            format!("does not rise in the order in which they were written: {CONSEQUENCE}")
+        } else if !self.is_unique {
+            "is not unique: rows with the same value are published in the order of the primary key"
+                .into()
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(format!(
+            "column {column} orders the rows of {name} and {doubt}"
+        )))
+    }
+
+    /// Only then can the rows be a reason to refuse the column.
+    pub fn may_hold_uuids(&self) -> bool {
+        MAY_HOLD_UUIDS.contains(&self.order_type)
+    }
+
+    /// Prefers the highest values, which are the newest rows if the column rises. If it is random,
+    /// those rows share no page, and the table's first pages are taken instead.
+    async fn sample(&self) -> anyhow::Result<Sample> {
+        if self.order == Order::Indexed {
+            let rows = self.sample_rows("ORDER BY 1 DESC").await?;
+            let is_whole_table = rows.len() < SAMPLE_ROWS;
+            let sample = Sample::new(rows);
+            if is_whole_table || sample.has_enough_pairs() {
+                return Ok(sample);
+            }
+        }
+        Ok(Sample::new(self.sample_rows("").await?))
+    }
+
+    async fn sample_rows(&self, order: &str) -> anyhow::Result<Vec<Row>> {
+        let (n, source) = (ident(&self.order_by), self.source());
+        let events = self.events(&format!("{n} IS NOT NULL"));
+        let time = self.time_column.as_deref();
+        // A column is no witness of its own order.
+        let time = time.filter(|column| *column != self.order_by);
+        let time = time.and_then(|column| self.time(column).ok());
+        let text = format!(
+            "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
+               CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
+             FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
+             ORDER BY r.part, r.place",
+            horizon::writer("xmin"),
+            time.as_deref().unwrap_or("0"),
+        );
+        self.begin().await?;
+        let rows = self.client.query_typed(&text, &[]).await;
+        self.end().await?;
+        let row = |row: &tokio_postgres::Row| {
+            Ok(Row {
+                page: (row.try_get(0)?, row.try_get(1)?),
+                rank: row.try_get(2)?,
+                writer: row.try_get(3)?,
+                time: row.try_get(4)?,
+                text: row.try_get(5)?,
+            })
+        };
+        rows.map_err(explain)?.iter().map(row).collect()
+    }
+}
+
+fn doubt_of_sequence(sequence: &Sequence, sample: &Sample) -> Option<String> {
+    let Sequence {
+        name,
+        increment,
+        cache,
+        ..
+    } = sequence;
+    if *increment < 0 {
+        Some(format!("its sequence {name} counts down: {CONSEQUENCE}"))
+    } else if *cache > 1 {
+        Some(format!(
+            "its sequence has CACHE {cache}, so each connection uses a range of numbers of its own: {CONSEQUENCE}. `ALTER SEQUENCE {name} \
+             CACHE 1` corrects that for new rows"
+        ))
+    } else if *increment > 1 && !sample.steps_by(*increment) {
+        Some(format!(
+            "its sequence {name} has INCREMENT BY {increment}. If each process of the application takes a pool of numbers, as Hibernate \
+             does, {CONSEQUENCE}"
+        ))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads of an outbox table itself, each in a transaction that writes nothing.
+//!
+//! The table may belong to another role, and functions that its owner attaches to it would run with
+//! our rights. Policies and views are refused by settings of every session
+//! ([`conninfo`](crate::postgres::client::conninfo), [`sql`](crate::postgres::client::sql)); older servers have no such setting for
+//! views, so each transaction looks at what it reads. The planner still evaluates constant parts of
+//! index expressions: nothing reads a table without an operator's command, unless its owner has our
+//! rights anyway ([`is_owned_by_us`]).
+
+use tokio_postgres::{Client, Error, SimpleQueryMessage, types::Type};
+use tracing::warn;
+
+use crate::{
+    postgres::{
+        admin::install::{explain, no_table},
+        client::quote::{literal, table},
+        slot::{condition, facts::Outbox},
+    },
+    table_name::TableName,
+};
+
+/// Rows are counted this far; counting on would take long on a large table.
+pub const COUNT_TO: i64 = 1_000_000;
+
+/// Begins a transaction that sees one snapshot. `false`: the name is no table's (any more), and
+/// nothing may be read.
+#[must_use = "only a table may be read"]
+pub async fn begin(client: &Client, outbox: &TableName) -> Result<bool, Error> {
+    // The lock comes before the snapshot: to an older one, a table that ALTER TABLE has rewritten is empty.
+    // The name is looked up as of now, its kind as of the snapshot: what came later has none.
+    let name = table(outbox);
+    let text = format!(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
+         LOCK TABLE {name} IN ACCESS SHARE MODE;
+         SELECT 1 FROM pg_catalog.pg_class WHERE oid = {}::pg_catalog.regclass AND relkind IN ('r', 'p')",
+        literal(&name)
+    );
+    let answer = client.simple_query(&text).await?;
+    let is_row = |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(_));
+    Ok(answer.iter().any(is_row))
+}
+
+/// Whether the rows may be looked at.
+pub async fn may_read(client: &Client, outbox: &TableName) -> bool {
+    let name = table(outbox);
+    let allowed = client
+        .query_typed(
+            "SELECT pg_catalog.has_schema_privilege($1, 'USAGE') AND pg_catalog.has_table_privilege($2, 'SELECT')",
+            &[(&outbox.schema, Type::TEXT), (&name, Type::TEXT)],
+        )
+        .await;
+    // has_table_privilege is itself refused without USAGE on the schema.
+    allowed.is_ok_and(|rows| rows[0].get(0))
+}
+
+/// Stands for the role in a message whose writer does not know its name.
+pub const OUR_ROLE: &str = "<role of postgres.url>";
+
+/// Returns the repair if row security refused the statement. That error has the SQLSTATE of a
+/// missing right and its text may be translated, so the server's routine identifies it.
+pub fn row_security_fix(error: &Error, role: &str) -> Option<String> {
+    let routine = error.as_db_error()?.routine()?;
+    (routine == "check_enable_rls")
+        .then(|| format!("let a superuser run `ALTER ROLE {role} BYPASSRLS`"))
+}
+
+/// Whether the owner of the table, and of each of its partitions, can act as our role anyway.
+pub async fn is_owned_by_us(client: &Client, outbox: &TableName) -> anyhow::Result<bool> {
+    let text = "SELECT pg_catalog.bool_and(pg_catalog.pg_has_role(c.relowner, current_user, 'MEMBER'))
+        FROM pg_catalog.pg_class c
+        WHERE c.oid = $1::pg_catalog.regclass OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))";
+    let name = table(outbox);
+    let rows = client.query_typed(text, &[(&name, Type::TEXT)]).await;
+    Ok(rows.map_err(explain)?[0]
+        .try_get::<_, Option<bool>>(0)?
+        .unwrap_or(false))
+}
+
+/// Behind a count that may have ended early.
+pub fn or_more(count: i64) -> &'static str {
+    if count == COUNT_TO { " or more" } else { "" }
+}
+
+/// How many rows the table holds, counted to [`COUNT_TO`]; `None` where they may not be looked at.
+pub async fn count(client: &Client, outbox: &TableName) -> anyhow::Result<Option<i64>> {
+    count_where(client, outbox, "true").await
+}
+
+/// The same of the rows that are events.
+pub async fn count_events(client: &Client, outbox: &Outbox) -> anyhow::Result<Option<i64>> {
+    let events = condition::and("true", outbox.condition());
+    count_where(client, &outbox.table, &events).await
+}
+
+async fn count_where(
+    client: &Client,
+    outbox: &TableName,
+    rows: &str,
+) -> anyhow::Result<Option<i64>> {
+    if !may_read(client, outbox).await {
+        return Ok(None);
+    }
+    let counted = count_rows(client, outbox, rows).await;
+    client.batch_execute("ROLLBACK").await.map_err(explain)?;
+    if let Err(error) = &counted {
+        warn!("the rows of {} cannot be counted: {error:#}", table(outbox));
+    }
+    Ok(counted.ok())
+}
+
+async fn count_rows(client: &Client, outbox: &TableName, rows: &str) -> anyhow::Result<i64> {
+    let is_table = begin(client, outbox).await;
+    if !is_table.map_err(explain)? {
+        return Err(no_table(outbox).into());
+    }
+    let text = format!(
+        "SELECT pg_catalog.count(*) FROM (SELECT FROM {} WHERE {rows} LIMIT $1) AS rows",
+        table(outbox)
+    );
+    let counted = client.query_typed(&text, &[(&COUNT_TO, Type::INT8)]).await;
+    Ok(counted.map_err(explain)?[0].try_get(0)?)
+}

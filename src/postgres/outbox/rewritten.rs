@@ -1,0 +1,157 @@
+//! Detects a row whose transaction is newer than its event.
+//!
+//! An UPDATE, `ALTER COLUMN … TYPE` or pg_repack gives rows a new `xmin`, so they look unpublished
+//! beside any horizon. Their value of `order_by` and their time stay. These are only evidence (an
+//! application may insert a low number late), so the caller asks the operator and skips nothing.
+
+use jiff::SignedDuration;
+use tokio_postgres::types::Type;
+
+use crate::postgres::{
+    admin::install::explain,
+    client::quote::{ident, literal},
+    outbox::{column::Sequence, reader::Reader, sequence_gaps::OF_COLUMN},
+    slot::horizon::{self, Horizon},
+};
+
+/// An application may take a number well before it inserts the row, and may backdate an event.
+/// Repeating up to this many published rows is cheaper than a question.
+const TOLERATED_ROWS: i64 = 1000;
+
+/// More than the offset of any time zone, which a column without one hides.
+const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
+
+impl Reader {
+    /// Whether the row with this value of `order_by`, which is recent by `horizon`, existed before
+    /// the transaction in its `xmin`.
+    pub async fn is_rewritten(
+        &self,
+        slot: &str,
+        value: &str,
+        horizon: &Horizon,
+    ) -> anyhow::Result<bool> {
+        let row = self.events(&format!("{} = {}", ident(&self.order_by), literal(value)));
+        let text = format!(
+            "SELECT pg_catalog.max({}) FROM {} WHERE {row} AND {}",
+            horizon::writer("xmin"),
+            self.source(),
+            horizon.is_recent()
+        );
+        let Some(writer) = self.read_one(&text).await?.try_get::<_, Option<i64>>(0)? else {
+            return Ok(false);
+        };
+        let sequence = self.column_facts(&self.order_by).await?.sequence;
+        if let Some(above) = self.left_out_up_to(slot, writer).await?
+            && !above
+                .parse()
+                .is_ok_and(|above| has_restarted(sequence.as_ref(), above))
+            && self.is_at_most(&row, &above).await?
+        {
+            return Ok(true);
+        }
+        let Some(earlier) = horizon::written_before(&self.client, writer.cast_unsigned()).await?
+        else {
+            return Ok(false);
+        };
+        let taken = sequence.as_ref().and_then(|s| earlier.number(s.oid));
+        match (sequence, taken, value.parse()) {
+            (Some(sequence), Some(taken), Ok(number)) => {
+                let removed_to = self.removed_to().await?;
+                Ok(is_old_number(number, &sequence, taken, removed_to))
+            }
+            _ => self.begins_old_events(value, &earlier).await,
+        }
+    }
+
+    /// Returns the highest `order_by` from before the slot, if it was noted before this transaction.
+    async fn left_out_up_to(&self, slot: &str, writer: i64) -> anyhow::Result<Option<String>> {
+        let text = format!(
+            "SELECT above FROM walpost.covered c WHERE outbox = $1 AND {OF_COLUMN} AND slot = $3 AND above <> '' AND {} < {writer}",
+            horizon::writer("xmin")
+        );
+        let name = self.name.to_string();
+        let values = [
+            (&name as _, Type::TEXT),
+            (&self.order_by as _, Type::TEXT),
+            (&slot as _, Type::TEXT),
+        ];
+        let rows = self.client.query_typed(&text, &values).await;
+        let rows = rows.map_err(explain)?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+    }
+
+    async fn is_at_most(&self, row: &str, bound: &str) -> anyhow::Result<bool> {
+        let (n, source, bound) = (ident(&self.order_by), self.source(), literal(bound));
+        let text = format!("SELECT FROM {source} WHERE {row} AND {n} <= {bound} LIMIT 1");
+        self.begin().await?;
+        let rows = self.client.query_typed(&text, &[]).await;
+        self.end().await?;
+        match rows {
+            // A data exception: the bound was noted for another column, of another type.
+            Err(error) if error.code().is_some_and(|c| c.code().starts_with("22")) => Ok(false),
+            rows => Ok(!rows.map_err(explain)?.is_empty()),
+        }
+    }
+
+    /// Whether many rows from this value on all have a time long before the horizon.
+    async fn begins_old_events(&self, value: &str, horizon: &Horizon) -> anyhow::Result<bool> {
+        let Ok(is_new) = self.since_time(horizon.at - TOLERATED_AGE) else {
+            return Ok(false);
+        };
+        let (n, source, value) = (ident(&self.order_by), self.source(), literal(value));
+        let events = self.events(&format!("{n} >= {value}"));
+        let text = format!(
+            "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS}
+             FROM (SELECT {n}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
+        );
+        Ok(self.read_one(&text).await?.try_get(0)?)
+    }
+}
+
+/// Whether the sequence is below a number that it had reached, as after `RESTART IDENTITY`.
+fn has_restarted(sequence: Option<&Sequence>, reached: i64) -> bool {
+    sequence
+        .and_then(|s| s.last)
+        .is_some_and(|last| last < reached)
+}
+
+/// `taken`: the sequence's last number before the row's transaction began. Below `removed_to` even
+/// one row does harm, because the later events of its key may be gone from the table.
+fn is_old_number(number: i64, sequence: &Sequence, taken: i64, removed_to: Option<i64>) -> bool {
+    if sequence.increment < 0 || has_restarted(Some(sequence), taken) {
+        return false;
+    }
+    let pool = sequence.increment.saturating_mul(sequence.cache);
+    let far_below = taken.saturating_sub(pool.saturating_mul(TOLERATED_ROWS));
+    number <= far_below || removed_to.is_some_and(|removed| number <= removed.min(taken))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_is_old_far_below_the_mark_or_among_removed_rows() {
+        for (number, cache, last, removed_to, is_old) in [
+            (1, 1, 5010, None, true),
+            (4990, 1, 5010, None, false),
+            (4990, 1, 5010, Some(4995), true),
+            (5001, 1, 5010, Some(5005), false),
+            // A connection has kept its cached numbers.
+            (1, 50, 5050, None, false),
+            // The numbers began again.
+            (1, 1, 10, Some(4995), false),
+        ] {
+            let sequence = Sequence {
+                oid: 1,
+                name: "s".into(),
+                increment: 1,
+                cache,
+                is_readable: true,
+                last: Some(last),
+            };
+            let found = is_old_number(number, &sequence, 5000, removed_to);
+            assert_eq!(found, is_old, "{number}, {sequence:?}, {removed_to:?}");
+        }
+    }
+}

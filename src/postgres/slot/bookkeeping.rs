@@ -1,0 +1,185 @@
+//! Our row in `walpost.slot`, as `init` writes it.
+
+use serde_json::{Value, json};
+use tokio_postgres::{
+    Client,
+    types::{ToSql, Type},
+};
+
+use super::backfill::{self, REQUEST, Request, VISIBLE};
+use crate::{
+    core::wal::position::Lsn,
+    postgres::{
+        admin::install::{explain, unless_denied},
+        slot::{
+            condition::has_new_filters,
+            facts::{Names, SlotFacts},
+            health::has_kept_coverage,
+        },
+    },
+};
+
+/// Letters outlive the slot's row (`uninstall`) and its cluster (an upgrade). They come before all
+/// that a new slot brings, so its generation is above theirs; above those of other slots too, whose letters
+/// an operator may hand over.
+pub(in crate::postgres) const NEW_GENERATION: &str =
+    "(SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter)";
+
+/// Above those of an earlier row of this name: a publisher of then must not take it for its own.
+const NEW_EPOCH: &str = "(extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint";
+
+/// From here on the slot counts as half-made until `made`. What `run` is to publish before it reads the slot
+/// is written down with that: whatever ends this, the next `init` or `recover` goes on with it. `None`:
+/// leaves the requests as they are.
+pub async fn creating(
+    client: &Client,
+    slot: &str,
+    requests: Option<&[Request]>,
+) -> anyhow::Result<()> {
+    // Another generation: positions of an earlier slot of this name may come again. Another epoch: a publisher that connects again
+    // compares the new slot with nothing of the old one.
+    let text = format!(
+        "WITH {REQUEST}, {}
+        INSERT INTO walpost.slot AS s (slot, state, life, epoch) VALUES ($1, 'creating', {NEW_GENERATION}, {NEW_EPOCH})
+        ON CONFLICT (slot) DO UPDATE SET state = 'creating', life = greatest(s.life + 1, excluded.life, (SELECT pg_catalog.max(life) + 1 FROM ranked)),
+          confirmed_lsn = NULL, committed_at = NULL, epoch = s.epoch + 1, updated_at = pg_catalog.now()",
+        backfill::rank_unfinished()
+    );
+    let requests = requests.map(backfill::as_json);
+    let values: &[(&(dyn ToSql + Sync), Type)] = &[(&slot, Type::TEXT), (&requests, Type::TEXT)];
+    execute(client, &text, values).await
+}
+
+/// Undoes `creating` where there was no row before.
+pub async fn forget(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text = "WITH gone AS (DELETE FROM walpost.slot WHERE slot = $1 AND state = 'creating' RETURNING slot)
+        DELETE FROM walpost.backfill b USING gone WHERE b.slot = gone.slot";
+    execute(client, text, &[(&slot, Type::TEXT)]).await
+}
+
+/// After the slot was dropped on purpose.
+pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text = format!(
+        "WITH {}, line AS (DELETE FROM walpost.timeline WHERE slot = $1), backfill AS (DELETE FROM walpost.backfill WHERE slot = $1),
+          passed AS (DELETE FROM walpost.passed WHERE slot = $1), covered AS (DELETE FROM walpost.covered WHERE slot = $1)
+        DELETE FROM walpost.slot WHERE slot = $1",
+        backfill::rank_unfinished()
+    );
+    execute(client, &text, &[(&slot, Type::TEXT)]).await
+}
+
+/// From which transaction on the slot in `$1`, which was just made or whose publication was accepted, brings
+/// the rows of each table: every younger one began behind the slot's beginning. `tables`: an array of names. A
+/// table that is published again from a horizon on keeps its beginning; one that is published from its first row on
+/// has none. `moves`: whether a beginning that is recorded is replaced. Another row filter always replaces it: older rows
+/// may meet only the new one.
+fn covers(tables: &str, moves: bool, facts: &SlotFacts) -> String {
+    let has_new_filters = has_new_filters(facts);
+    format!(
+        "covers AS (INSERT INTO walpost.covered AS c (slot, outbox, since_xid)
+          SELECT $1, t.name, CASE WHEN b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at IS NOT NULL THEN '0' ELSE pg_catalog.pg_current_xact_id() END
+          FROM pg_catalog.unnest({tables}::text[]) AS t (name) LEFT JOIN walpost.backfill b ON b.slot = $1 AND b.outbox = t.name AND b.read_to IS NULL
+          ON CONFLICT (slot, outbox) DO UPDATE SET since_xid = excluded.since_xid, above = NULL
+          WHERE {has_new_filters} OR {moves} AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = c.slot AND b.outbox = c.outbox AND b.read_to IS NULL
+            AND b.since_xid IS NOT NULL AND b.since_time IS NULL))"
+    )
+}
+
+/// An operator named the place from where on rows are published again: what lies before it may never have been.
+pub async fn begin_anew(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text = "UPDATE walpost.covered SET since_xid = pg_catalog.pg_current_xact_id(), above = NULL WHERE slot = $1";
+    execute(client, text, &[(&slot, Type::TEXT)]).await
+}
+
+/// The slot's identity, and its state. Nothing was confirmed in this generation yet.
+pub async fn made(
+    client: &Client,
+    facts: &SlotFacts,
+    names: &Names,
+    consistent_point: Lsn,
+) -> anyhow::Result<()> {
+    let fingerprint = facts.fingerprint().map(|print| print.to_string());
+    let (database, system) = (&facts.database, &facts.server.system_identifier);
+    // There is no row yet for a slot that was made by hand.
+    let text = format!("WITH line AS (INSERT INTO walpost.timeline (slot, timeline) VALUES ($1, $6)
+          ON CONFLICT (slot) DO UPDATE SET timeline = $6), {VISIBLE}, {}
+        INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch)
+        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH})
+        ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
+          consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb,
+          confirmed_lsn = NULL, committed_at = NULL,
+          reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true, facts));
+    let timeline = facts.server.timeline.cast_signed();
+    let at = consistent_point.to_string();
+    let values: &[(&(dyn ToSql + Sync), Type)] = &[
+        (&names.slot, Type::TEXT),
+        (system, Type::TEXT),
+        (database, Type::TEXT),
+        (&at, Type::TEXT),
+        (&fingerprint, Type::TEXT),
+        (&timeline, Type::INT4),
+        (&tables(names), Type::TEXT_ARRAY),
+    ];
+    execute(client, &text, values).await
+}
+
+/// What an operator accepts that may cost events. Written before it is done: an entry for what was
+/// not done in the end does no harm.
+pub async fn audit(client: &Client, verb: &str, detail: &Value) -> anyhow::Result<()> {
+    let text = "INSERT INTO walpost.audit_log (verb, detail) VALUES ($1, $2::text::jsonb)";
+    let detail = detail.to_string();
+    let values: &[(&(dyn ToSql + Sync), Type)] = &[(&verb, Type::TEXT), (&detail, Type::TEXT)];
+    execute(client, text, values).await
+}
+
+/// The publication as it is now was reviewed by an operator. After a mere rewrite, clean-up still counts
+/// the rows that were published before it.
+pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
+    let was = facts.record.as_ref().map(|record| &record.publication);
+    let detail = json!({
+        "slot": names.slot, "publication": names.publication, "was": was, "is": facts.fingerprint(),
+        "confirmed_lsn": facts.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn),
+    });
+    audit(client, "accept-publication", &detail).await?;
+    let fingerprint = facts.fingerprint().map(|print| print.to_string());
+    let text = format!(
+        "WITH {} UPDATE walpost.slot SET publication = $2::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
+        covers("$3", !has_kept_coverage(facts, names), facts)
+    );
+    let values: &[(&(dyn ToSql + Sync), Type)] = &[
+        (&names.slot, Type::TEXT),
+        (&fingerprint, Type::TEXT),
+        (&tables(names), Type::TEXT_ARRAY),
+    ];
+    execute(client, &text, values).await
+}
+
+fn tables(names: &Names) -> Vec<String> {
+    let tables = names.tables.iter();
+    tables.map(|outbox| outbox.table.to_string()).collect()
+}
+
+/// Drops the slot if it is there and no process reads it.
+pub async fn drop_slot(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text =
+        "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
+        WHERE slot_name = $1 AND NOT active";
+    client
+        .query_typed(text, &[(&slot, Type::TEXT)])
+        .await
+        .map_err(explain)?;
+    Ok(())
+}
+
+pub(in crate::postgres) async fn execute(
+    client: &Client,
+    text: &str,
+    values: &[(&(dyn ToSql + Sync), Type)],
+) -> anyhow::Result<()> {
+    client.query_typed(text, values).await.map_err(|error| {
+        unless_denied(error, "write to schema walpost", || {
+            "its owner is another role: let that role run init, or `GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA walpost`".into()
+        })
+    })?;
+    Ok(())
+}

@@ -1,0 +1,683 @@
+//! What the server says about our slot, publication, table and bookkeeping: one query.
+//! `status`, the metrics and the publisher's regular check all read it.
+
+use indicatif::HumanCount;
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio_postgres::{
+    Client, Statement,
+    types::{FromSql, ToSql, Type},
+};
+
+pub use super::health::health;
+use super::{
+    backfill::Since,
+    condition::{self, Compared, Condition},
+    halt::Halt,
+    health::MISSED_AFTER,
+    schema_version,
+    timeline::TIMELINE,
+};
+use crate::postgres::{
+    admin::server_settings::can_decode,
+    client::quote::{ident, table},
+};
+use crate::{
+    core::{quiet, record::mapping::Mapping, wal::position::Lsn},
+    table_name::TableName,
+};
+
+/// What the configuration calls the things that are watched.
+#[derive(Clone, Debug)]
+pub struct Names {
+    pub slot: String,
+    pub publication: String,
+    /// The outbox tables, in the order of the configuration.
+    pub tables: Vec<Outbox>,
+    /// The slot is to be one that standbys keep in step.
+    pub failover: bool,
+    /// Events of `walpost.emit` are published, too.
+    pub messages: bool,
+}
+
+/// A configured table.
+#[derive(Clone, Debug)]
+pub struct Outbox {
+    pub table: TableName,
+    /// Its columns that become something, by name.
+    pub columns: Vec<String>,
+    /// More such columns, which the table may lack (`missing = "ignore"`).
+    pub optional: Vec<String>,
+    /// Only rows that meet it are events.
+    pub condition: Option<Condition>,
+}
+
+impl Outbox {
+    pub fn of(mapping: &Mapping) -> Outbox {
+        let (mut columns, mut optional) = (Vec::new(), Vec::new());
+        for column in mapping.columns().map(str::to_owned) {
+            if !columns.contains(&column) {
+                columns.push(column);
+            }
+        }
+        for column in mapping.all_columns().map(str::to_owned) {
+            if !columns.contains(&column) && !optional.contains(&column) {
+                optional.push(column);
+            }
+        }
+        Outbox {
+            table: mapping.table.clone(),
+            columns,
+            optional,
+            condition: mapping.condition.as_deref().map(Condition::new),
+        }
+    }
+
+    /// The text of key `where`.
+    pub fn condition(&self) -> Option<&str> {
+        Some(&self.condition.as_ref()?.text)
+    }
+}
+
+impl Names {
+    /// The tables' names as SQL and people read them.
+    pub fn tables(&self) -> Vec<String> {
+        let tables = self.tables.iter();
+        tables.map(|outbox| table(&outbox.table)).collect()
+    }
+
+    /// As arrays for a query.
+    pub fn schemas_and_tables(&self) -> (Vec<&str>, Vec<&str>) {
+        let tables = self.tables.iter().map(|outbox| &outbox.table);
+        tables
+            .map(|table| (table.schema.as_str(), table.name.as_str()))
+            .unzip()
+    }
+
+    /// All of them in one text.
+    pub fn listed(&self) -> String {
+        self.tables().join(", ")
+    }
+}
+
+/// One look at the server; everything in it is of the same moment but for `pg_stat_*`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct SlotFacts {
+    /// The server's clock.
+    pub now: Timestamp,
+    pub database: String,
+    pub server: Server,
+    /// `None`: there is no slot of that name in the cluster.
+    pub slot: Option<Slot>,
+    /// Who reads the slot.
+    pub holder: Option<Holder>,
+    /// The configured tables, in the order of `Names`.
+    pub tables: Vec<Found>,
+    /// `None`: no publication of that name in the database.
+    pub publication: Option<Publication>,
+    /// Of the `walpost` schema; `None` where `init` never ran.
+    pub schema_version: Option<i32>,
+    /// Our row in `walpost.slot`.
+    pub record: Option<Record>,
+    /// A transaction that changes the publication is not visible yet. Its commit may lie below
+    /// positions that were received already: it waits for a synchronous standby.
+    #[serde(default)]
+    pub is_changing: bool,
+    /// Where the timeline that the slot was last read on ended, if the server is on another one now
+    /// and the slot has not been read there.
+    #[serde(default)]
+    pub parted: Option<Lsn>,
+    /// One entry a table, where such were requested.
+    #[serde(default)]
+    pub backfill: Option<Vec<Backfill>>,
+    /// Further slots of the cluster that keep WAL, those that keep the most first; at most 20.
+    #[serde(default)]
+    pub other_slots: Vec<OtherSlot>,
+    /// The oldest one that writes, while the slot keeps WAL for such.
+    #[serde(default)]
+    pub oldest_transaction: Option<Transaction>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Server {
+    /// Such as `15.18`.
+    pub version: String,
+    /// Such as 150018.
+    pub version_num: i32,
+    pub system_identifier: String,
+    pub timeline: u32,
+    pub in_recovery: bool,
+    /// Where WAL is written; on a standby, up to where it was received. `None` while `wal_level`
+    /// allows no logical decoding.
+    pub wal_lsn: Option<Lsn>,
+    pub synchronous_standby_names: String,
+    /// Bytes of WAL that a slot may keep; `None` without a limit.
+    #[serde(default)]
+    pub slot_limit: Option<u64>,
+}
+
+impl Server {
+    /// System identifier and timeline: another server differs in one of them.
+    pub fn identity(&self) -> (String, u32) {
+        (self.system_identifier.clone(), self.timeline)
+    }
+}
+
+/// A row of `pg_replication_slots`.
+/// <https://www.postgresql.org/docs/current/view-pg-replication-slots.html>
+#[derive(Clone, Debug, Deserialize)]
+pub struct Slot {
+    /// `None` on a physical slot.
+    pub plugin: Option<String>,
+    pub database: Option<String>,
+    pub active: bool,
+    pub active_pid: Option<i32>,
+    pub confirmed_flush_lsn: Option<Lsn>,
+    pub restart_lsn: Option<Lsn>,
+    /// `reserved`, `extended`, `unreserved` or `lost`; `None` on a slot whose WAL was never reserved.
+    pub wal_status: Option<String>,
+    /// Bytes that may still be written before the slot is in danger; `None` without a limit, or once it is lost.
+    pub safe_wal_size: Option<i64>,
+    /// PostgreSQL 17+.
+    pub invalidation_reason: Option<String>,
+    /// Standbys keep the slot in step. PostgreSQL 17+.
+    pub failover: Option<bool>,
+    /// Prepared transactions are decoded when they are prepared.
+    #[serde(default)]
+    pub two_phase: bool,
+    /// Transactions since the oldest one whose changes to the catalogue vacuum must leave for the slot.
+    #[serde(default)]
+    pub catalog_xmin_age: Option<i64>,
+}
+
+/// A slot that is not ours.
+#[derive(Clone, Debug, Deserialize)]
+pub struct OtherSlot {
+    #[serde(rename = "slot_name")]
+    pub name: String,
+    /// `None` on a physical slot.
+    pub plugin: Option<String>,
+    pub active: bool,
+    pub restart_lsn: Lsn,
+    pub catalog_xmin_age: Option<i64>,
+    /// PostgreSQL 17+.
+    pub inactive_since: Option<Timestamp>,
+}
+
+/// An open transaction.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Transaction {
+    pub xid: String,
+    pub pid: Option<i32>,
+    pub application: Option<String>,
+    pub role: Option<String>,
+    /// Its name, if it is a prepared one.
+    pub prepared: Option<String>,
+    /// `None` where we may not see it.
+    pub since: Option<Timestamp>,
+    /// By the server's clock, when we first saw it.
+    #[serde(default)]
+    pub seen: Option<Timestamp>,
+}
+
+/// The process that reads the slot. Without `pg_read_all_stats` only the pid and the application of
+/// a process of another role are visible.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Holder {
+    pub pid: i32,
+    pub client: Option<String>,
+    pub application: Option<String>,
+    pub since: Option<Timestamp>,
+    /// `async`, `potential`, `sync` or `quorum`.
+    pub sync_state: Option<String>,
+    /// It waits neither for WAL nor for its client. Known of processes of our own role.
+    #[serde(default)]
+    pub at_work: bool,
+}
+
+/// What there is of a configured table.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Found {
+    /// `None`: no table of that name in the database.
+    pub table: Option<Table>,
+    /// `None` without a publication.
+    pub published: Option<Published>,
+    /// Says nothing of a table without key `where`.
+    #[serde(skip)]
+    pub condition: Compared,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Table {
+    pub oid: u32,
+    /// `pg_class.relkind`: `r` a table, `p` a partitioned one.
+    pub kind: char,
+    /// Is itself a partition of another table.
+    pub partition: bool,
+    pub columns: Vec<Column>,
+    /// The table and partitions of it whose rows are not in the log.
+    #[serde(default)]
+    pub unlogged: Vec<String>,
+    /// Partitions on other servers.
+    #[serde(default)]
+    pub foreign: Vec<String>,
+    /// Tables that inherit from it and are no partitions. Their rows are in the log under their own names.
+    #[serde(default)]
+    pub children: Vec<Child>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Child {
+    pub oid: u32,
+    pub name: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Column {
+    pub name: String,
+    /// `pg_attribute.attgenerated`: empty, `s` stored, `v` virtual (PostgreSQL 18+).
+    pub generated: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Publication {
+    pub insert: bool,
+    pub update: bool,
+    pub delete: bool,
+    pub truncate: bool,
+    /// `FOR ALL TABLES`.
+    pub all_tables: bool,
+    /// `publish_via_partition_root`.
+    pub via_root: bool,
+    /// Publishes stored generated columns (`publish_generated_columns`, PostgreSQL 18+).
+    pub generated: bool,
+}
+
+/// The publication's hold on one table.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Published {
+    /// Lists the table, or one that it is a partition of, in `EXCEPT`. PostgreSQL 19+.
+    #[serde(default)]
+    pub excepted: bool,
+    /// Has the table in it, by name, by schema or with all.
+    pub names_table: bool,
+    /// Has a table in it that ours is a partition of.
+    pub names_root: bool,
+    /// The row filter's expression.
+    pub filter: Option<String>,
+    /// The column list's names.
+    pub columns: Option<Vec<String>>,
+    /// Changes when anybody touches the publication's hold on the table, even if it is put back.
+    pub fingerprint: Value,
+}
+
+/// Our row in `walpost.slot`; a column that another version of the schema lacks is `None`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Record {
+    /// `creating` or `ready`.
+    #[serde(default)]
+    pub state: String,
+    pub system_identifier: Option<String>,
+    pub consistent_point: Option<Lsn>,
+    /// The fingerprint when `init` looked.
+    pub publication: Option<Value>,
+    /// The slot generation: it rises when the slot is created again and when a table is read, as positions may
+    /// repeat then. SQL columns, JSON fields and messages call it `life`.
+    #[serde(rename = "life")]
+    pub generation: Option<i32>,
+    pub epoch: Option<i64>,
+    pub confirmed_lsn: Option<Lsn>,
+    /// Of the newest row that was published when that was written.
+    pub committed_at: Option<Timestamp>,
+    pub reserved_lsn: Option<Lsn>,
+    /// Of the server when a publisher last took the slot over.
+    pub timeline: Option<u32>,
+    /// The publisher stands still until an operator lifts that.
+    pub halted: Option<Halt>,
+    pub quiet_key: Option<quiet::Key>,
+}
+
+/// Rows of an outbox table that a publisher publishes before it reads the slot, or has published.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Backfill {
+    /// The table, with its schema.
+    pub outbox: String,
+    /// `backfill` or `recover`.
+    pub reason: String,
+    since_xid: Option<String>,
+    since_time: Option<Timestamp>,
+    pub requested_at: Timestamp,
+    /// The first row's value of the column that orders them; `None` until the table was looked at.
+    pub first: Option<String>,
+    pub rows_sent: u64,
+    pub rows_left: Option<u64>,
+    /// Where the WAL ended when the table was read to its end; `None`: rows are left.
+    pub read_to: Option<Lsn>,
+}
+
+impl Backfill {
+    /// For people.
+    pub fn progress(&self) -> String {
+        let Some(left) = self.rows_left else {
+            return "rows of the table are to be published first, once transactions that were open at the request have ended and the rows are counted".into();
+        };
+        let (sent, all) = (self.rows_sent, self.rows_sent + left);
+        format!(
+            "publishing rows of the table: {} of about {}",
+            HumanCount(sent),
+            HumanCount(all)
+        )
+    }
+
+    /// Where its rows begin.
+    pub fn since(&self) -> Since {
+        Since {
+            transaction: self.since_xid.as_ref().and_then(|xid| xid.parse().ok()),
+            time: self.since_time,
+        }
+    }
+}
+
+impl Record {
+    /// Behind this position the stream showed that the publication was missing.
+    pub fn missed_after(&self) -> Option<&str> {
+        self.publication.as_ref()?.get(MISSED_AFTER)?.as_str()
+    }
+}
+
+impl SlotFacts {
+    /// Of the publication's hold on all the tables: changes when anybody touches it. `None` without
+    /// a publication.
+    pub fn fingerprint(&self) -> Option<Value> {
+        let published = |found: &Found| Some(found.published.as_ref()?.fingerprint.clone());
+        let mut prints = self
+            .tables
+            .iter()
+            .map(published)
+            .collect::<Option<Vec<_>>>()?;
+        if prints.len() == 1 {
+            return prints.pop();
+        }
+        // The order of the configuration is of no matter.
+        prints.sort_by_key(|print| print["table"].as_u64());
+        Some(Value::Array(prints))
+    }
+
+    /// Rows of a table are to be published before the slot is read.
+    pub fn to_publish(&self) -> Option<&Backfill> {
+        self.unfinished().next()
+    }
+
+    /// The slot is read, or would not be even if a publisher ran: that has the rows of a table to publish first.
+    pub fn may_have_publisher(&self) -> bool {
+        self.holder.is_some() || self.to_publish().is_some()
+    }
+
+    /// Requests of which rows are left.
+    pub fn unfinished(&self) -> impl Iterator<Item = &Backfill> {
+        let backfill = self.backfill.iter().flatten();
+        backfill.filter(|backfill| backfill.read_to.is_none())
+    }
+
+    /// What was read from the tables comes again from the slot, up to this position.
+    pub fn repeats_to(&self) -> Option<Lsn> {
+        let read = self.backfill.iter().flatten();
+        let read = read.filter_map(|backfill| backfill.read_to);
+        read.max().filter(|to| Some(*to) > self.confirmed())
+    }
+
+    /// Where the slot stands.
+    pub fn confirmed(&self) -> Option<Lsn> {
+        self.slot.as_ref()?.confirmed_flush_lsn
+    }
+
+    /// WAL written since the confirmed position, in bytes.
+    pub fn confirmed_lag_bytes(&self) -> Option<u64> {
+        self.behind(self.confirmed()?)
+    }
+
+    /// WAL that the server keeps for the slot, in bytes.
+    pub fn retained_bytes(&self) -> Option<u64> {
+        self.behind(self.slot.as_ref()?.restart_lsn?)
+    }
+
+    /// WAL that may still be written before the slot is lost; `None` without a limit, or once it is lost.
+    pub fn headroom(&self) -> Option<u64> {
+        let left = self.slot.as_ref()?.safe_wal_size?;
+        Some(left.max(0).cast_unsigned())
+    }
+
+    /// The timeline that the slot was last read on, where the server has left it since.
+    pub fn former_timeline(&self) -> Option<u32> {
+        let was = self.record.as_ref()?.timeline?;
+        (was < self.server.timeline && !self.server.in_recovery).then_some(was)
+    }
+
+    /// No position beyond this one was confirmed by walpost. Of another timeline only what both have
+    /// in common counts: the record of it may be older than the slot, or reach beyond the end.
+    pub fn reserved(&self) -> Option<Lsn> {
+        self.parted.or(self.record.as_ref()?.reserved_lsn)
+    }
+
+    /// WAL written since this position, in bytes.
+    pub fn behind(&self, lsn: Lsn) -> Option<u64> {
+        Some(self.server.wal_lsn?.bytes().saturating_sub(lsn.bytes()))
+    }
+}
+
+/// Reads the facts: two round trips, the second one a single statement; more to compare a condition with its row filter.
+pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
+    let shape = shape(client, names, None).await?;
+    facts_in(client, names, &shape, None).await
+}
+
+/// The second round trip of [`facts`]. `prepared`: by [`prepare`], for this shape and connection.
+pub async fn facts_in(
+    client: &Client,
+    names: &Names,
+    shape: &Shape,
+    prepared: Option<&Prepared>,
+) -> Result<SlotFacts, tokio_postgres::Error> {
+    let (schemas, tables) = names.schemas_and_tables();
+    let values: [&(dyn ToSql + Sync); 4] = [&names.slot, &names.publication, &schemas, &tables];
+    let row = match prepared {
+        Some(prepared) => client.query_one(&prepared.facts, &values).await?,
+        None => {
+            let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
+            client.query_typed_one(&query(shape), &typed).await?
+        }
+    };
+    let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
+    facts.is_changing = shape.is_changing;
+    condition::compare_all(client, names, &mut facts).await?;
+    Ok(facts)
+}
+
+/// The `GRANT` that lets `role`, the session's own, call the functions behind the facts that
+/// hardened servers revoke from `PUBLIC`. `None`: it may call them all.
+pub async fn missing_function_grant(client: &Client, role: &str) -> Option<String> {
+    let text = "SELECT pg_catalog.string_agg(oid::pg_catalog.regprocedure::text, ', ' ORDER BY proname) FROM pg_catalog.pg_proc
+        WHERE pronamespace = 'pg_catalog'::pg_catalog.regnamespace AND NOT pg_catalog.has_function_privilege(oid, 'EXECUTE')
+          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn')";
+    let row = client.query_typed_one(text, &[]).await.ok()?;
+    let functions: &str = row.try_get(0).ok()?;
+    Some(format!(
+        "GRANT EXECUTE ON FUNCTION {functions} TO {}",
+        ident(role)
+    ))
+}
+
+const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
+
+/// For regular checks: the server takes longer to plan each of these statements than to run it.
+#[derive(Clone)]
+pub struct Prepared {
+    shape: Statement,
+    facts: Statement,
+}
+
+pub async fn prepare(client: &Client, shape: &Shape) -> Result<Prepared, tokio_postgres::Error> {
+    let (of_shape, of_facts) = (shape_query(), query(shape));
+    let (shape, facts) = tokio::try_join!(
+        client.prepare_typed(&of_shape, &[Type::TEXT]),
+        client.prepare_typed(&of_facts, &PARAMETERS)
+    )?;
+    Ok(Prepared { shape, facts })
+}
+
+/// What the query may name on this server and in this database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shape {
+    version_num: i32,
+    can_decode: bool,
+    has_meta: bool,
+    has_record: bool,
+    has_backfill: bool,
+    is_changing: bool,
+}
+
+/// A row of the publication, or one that ties something to it or a partition to a table of it, that is visible and was changed by a
+/// transaction that did not fail: that one has not ended for others. Asked before the facts are
+/// read: what ends in between is in the facts. Numbers of transactions have 32 bits in a row. Other changes
+/// lock the table until they are visible, so that no row comes in between.
+const IS_CHANGING: &str = "EXISTS (
+    SELECT FROM (
+        SELECT xmax FROM pg_catalog.pg_publication WHERE pubname = $1
+        UNION ALL SELECT d.xmax FROM pg_catalog.pg_publication p
+          JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_publication'::pg_catalog.regclass AND d.refobjid = p.oid
+        WHERE p.pubname = $1
+        UNION ALL SELECT i.xmax FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
+          JOIN pg_catalog.pg_inherits i ON i.inhparent = r.prrelid
+        WHERE p.pubname = $1) c (short),
+      pg_catalog.pg_current_snapshot() s,
+      LATERAL (SELECT pg_catalog.pg_snapshot_xmax(s)::text::bigint AS next) n,
+      LATERAL (SELECT n.next + ((c.short::text::bigint - n.next + 2147483648) & 4294967295) - 2147483648 AS xid) x
+    WHERE c.short::text <> '0' AND CASE WHEN x.xid >= pg_catalog.pg_snapshot_xmin(s)::text::bigint
+      THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' END)";
+
+/// The first round trip of [`facts`].
+pub async fn shape(
+    client: &Client,
+    names: &Names,
+    prepared: Option<&Prepared>,
+) -> Result<Shape, tokio_postgres::Error> {
+    let name = &names.publication;
+    let row = match prepared {
+        Some(prepared) => client.query_one(&prepared.shape, &[name]).await?,
+        None => {
+            let text = shape_query();
+            client.query_typed_one(&text, &[(name, Type::TEXT)]).await?
+        }
+    };
+    let tables: Vec<String> = row.try_get::<_, Option<_>>(1)?.unwrap_or_default();
+    let has = |name: &str| tables.iter().any(|t| t == name);
+    let version_num = row.try_get(0)?;
+    Ok(Shape {
+        version_num,
+        can_decode: can_decode(row.try_get(3)?, version_num),
+        has_meta: has("meta"),
+        has_record: has("slot"),
+        has_backfill: has("backfill"),
+        is_changing: row.try_get(2)?,
+    })
+}
+
+/// By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
+fn shape_query() -> String {
+    format!(
+        "SELECT pg_catalog.current_setting('server_version_num')::int,
+           (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
+            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot', 'backfill') AND c.relkind = 'r'),
+           {IS_CHANGING}, pg_catalog.current_setting('wal_level')"
+    )
+}
+
+fn query(shape: &Shape) -> String {
+    let (filter, columns, schemas) = if shape.version_num >= 150_000 {
+        (
+            "pg_catalog.pg_get_expr(r.prqual, r.prrelid)",
+            "(SELECT pg_catalog.jsonb_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
+              WHERE a.attrelid = r.prrelid AND a.attnum = ANY (r.prattrs::int2[]))",
+            "SELECT DISTINCT line.number, n.oid, n.xmin::text AS version, n.pnnspid AS schema
+             FROM pub JOIN pg_catalog.pg_publication_namespace n ON n.pnpubid = pub.oid
+               JOIN line ON line.relnamespace = n.pnnspid",
+        )
+    } else {
+        (
+            "NULL::text",
+            "NULL::jsonb",
+            "SELECT NULL::bigint AS number, NULL::oid AS oid, NULL::text AS version, NULL::oid AS schema WHERE false",
+        )
+    };
+    // Older servers do not notice that a table became a partition: those that were not made as one
+    // are listed. Attaching rewrites every column, so none is of the command that made the
+    // table, as its system columns are. `cmin` is overwritten as soon as a DETACH begins to replace
+    // the row, so it counts only where `xmax` is not set.
+    let attached = match shape.version_num {
+        150_000.. => "",
+        _ => {
+            ", 'attached', (SELECT pg_catalog.json_object_agg(a.attrelid, a.attrelid::pg_catalog.regclass::text)
+               FROM tab JOIN below b USING (number)
+                 JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = -1
+               WHERE tab.number = w.number AND tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
+                 WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND (c.cmin = a.cmin OR c.xmax <> 0)))"
+        }
+    };
+    // Without logical decoding Aurora refuses these functions, and the error would hide the cause.
+    let wal_lsn = if shape.can_decode {
+        "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END"
+    } else {
+        "NULL"
+    };
+    let generated = match shape.version_num {
+        180_000.. => "pubgencols = 's'",
+        _ => "false",
+    };
+    let version = match shape.has_meta {
+        true => format!("({})", schema_version::version()),
+        false => "NULL".into(),
+    };
+    let record = if shape.has_record {
+        "(SELECT pg_catalog.to_jsonb(s) || pg_catalog.jsonb_build_object('timeline', t.timeline)
+          FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot) WHERE s.slot = $1)"
+    } else {
+        "NULL"
+    };
+    let backfill = if shape.has_backfill {
+        "(SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b) ORDER BY b.outbox) FROM walpost.backfill b WHERE b.slot = $1)"
+    } else {
+        "NULL"
+    };
+    include_str!("../../../sql/facts.sql")
+        .replace("{timeline}", TIMELINE)
+        .replace("{wal_lsn}", wal_lsn)
+        .replace("{filter}", filter)
+        .replace("{columns}", columns)
+        .replace("{schemas}", schemas)
+        .replace("{generated}", generated)
+        .replace("{attached}", attached)
+        .replace("{version}", &version)
+        .replace("{backfill}", backfill)
+        .replace("{record}", record)
+}
+
+/// A value read from one column of type json.
+pub struct FromJson<T>(pub T);
+
+impl<'a, T: serde::de::DeserializeOwned> FromSql<'a> for FromJson<T> {
+    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
+        // An SQL_ASCII database sends its names' bytes as they are.
+        Ok(FromJson(serde_json::from_str(&String::from_utf8_lossy(
+            raw,
+        ))?))
+    }
+
+    fn accepts(ty: &Type) -> bool {
+        *ty == Type::JSON
+    }
+}
+
+#[cfg(test)]
+pub mod tests;

@@ -1,0 +1,509 @@
+//! May the publisher read this slot? What is lost or waiting, and the command that fixes it.
+
+use bytesize::ByteSize;
+use serde_json::Value;
+
+use crate::{
+    error::{Exit, Stop},
+    postgres::{
+        client::quote::{literal, table},
+        slot::{
+            facts::{Names, Publication, Record, Slot, SlotFacts},
+            publication::{columns_are_there, covers, create_publication, wider},
+            schema_version,
+        },
+    },
+    stop,
+    table_name::TableName,
+};
+
+/// The check before and during publishing. `Ok` carries warnings; an error is an end with exit
+/// code 4, or 2 for a schema of another version and a missing table.
+///
+/// Says nothing sensible on a standby, where slots and their states are those of the past: callers
+/// look at `server.in_recovery` first and wait.
+pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
+    let record = initialised(facts, names)?;
+    let slot = slot(facts, names, record)?;
+    tables(facts, names)?;
+    let publication = publication(facts, names)?;
+    for (found, outbox) in facts.tables.iter().zip(&names.tables) {
+        found
+            .table
+            .as_ref()
+            .map_or(Ok(()), |table| columns_are_there(table, outbox))?;
+    }
+    covers(facts, names)?;
+    unchanged(facts, record, slot, names)?;
+    not_waited_for(facts, names)?;
+    possible_failover(facts, names)?;
+    Ok(pressure(slot, names)
+        .into_iter()
+        .chain(unsynchronised(facts, names))
+        .chain(wider(publication, names))
+        .chain(changing(facts, names))
+        .chain(rewritten(facts, names))
+        .collect())
+}
+
+/// The bookkeeping of `init`, whole and of this cluster.
+pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Record, Stop> {
+    let Names { slot, .. } = names;
+    let database = &facts.database;
+    if let Some(version) = facts.schema_version {
+        schema_version::check(version, database)?;
+    }
+    let Some(record) = &facts.record else {
+        return Err(stop!(
+            Exit::Slot,
+            "slot {slot} was never initialised in database {database}: run `walpost init`"
+        ));
+    };
+    unfinished(record, slot)?;
+    match &record.system_identifier {
+        Some(was) if *was != facts.server.system_identifier => Err(stop!(
+            Exit::Slot,
+            "slot {slot} was initialised on the cluster with system identifier {was}, this one has {}: the database was upgraded, restored \
+             or copied to another cluster, and it is unknown which rows were published. {}",
+            facts.server.system_identifier,
+            recover()
+        )),
+        _ => Ok(record),
+    }
+}
+
+/// A slot that is still being made, or an attempt that ended half-way.
+pub fn unfinished(record: &Record, slot: &str) -> Result<(), Stop> {
+    let state = record.state.as_str();
+    if state == "ready" {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Slot,
+        "slot {slot} is not ready (its creation was interrupted, state {state} in walpost.slot): run `walpost init` if that or \
+         `walpost recover --accept-gap` was interrupted, otherwise `walpost recover` again"
+    ))
+}
+
+/// The slot is there, ours, and its WAL is.
+pub fn slot<'a>(facts: &'a SlotFacts, names: &Names, record: &Record) -> Result<&'a Slot, Stop> {
+    let name = &names.slot;
+    let Some(slot) = &facts.slot else {
+        let from = record.confirmed_lsn.max(record.consistent_point);
+        let last = from.map_or_else(String::new, |lsn| format!(", last known position {lsn}"));
+        let cause = match record.timeline {
+            Some(was) if was != facts.server.timeline => format!(
+                "new server (timeline changed), slot missing: slot {name} was read on timeline {was}, this server is on timeline {}, \
+                 so it is a promoted standby or a restored backup, which did not have the slot{last}",
+                facts.server.timeline
+            ),
+            _ => {
+                format!("slot {name} is missing: it was dropped, or this server never had it{last}")
+            }
+        };
+        return Err(stop!(
+            Exit::Slot,
+            "{cause}. Rows committed after its position were not published. {}. Patroni drops a slot that is not in its `slots:` \
+             setting: see `walpost docs failover`",
+            recover()
+        ));
+    };
+    ours(slot, &facts.database, name)?;
+    without_two_phase(slot, name)?;
+    if slot.wal_status.as_deref() == Some("lost") {
+        let cause = match slot.invalidation_reason.as_deref() {
+            Some("idle_timeout") => "the slot was idle longer than idle_replication_slot_timeout",
+            Some("wal_level_insufficient") => "wal_level was lowered below logical",
+            Some("rows_removed") => "the server removed catalogue rows that it needed",
+            _ => "the slot fell behind by more than max_slot_wal_keep_size",
+        };
+        let at = slot
+            .confirmed_flush_lsn
+            .map_or_else(String::new, |lsn| format!(" after {lsn}"));
+        return Err(stop!(
+            Exit::Slot,
+            "slot {name} is lost: {cause}, and the server removed the WAL. Rows committed{at} were not \
+             published. {}",
+            recover()
+        ));
+    }
+    Ok(slot)
+}
+
+/// The slot is one that pgoutput of this database can be read from.
+pub fn ours(slot: &Slot, database: &str, name: &str) -> Result<(), Stop> {
+    let other = "choose another name (`postgres.slot`), or drop it if nothing reads it";
+    match (&slot.plugin, &slot.database) {
+        (None, _) => Err(stop!(
+            Exit::Slot,
+            "slot {name} is a physical slot, not a logical one with plugin pgoutput: {other}"
+        )),
+        (Some(plugin), _) if plugin != "pgoutput" => Err(stop!(
+            Exit::Slot,
+            "slot {name} has plugin {plugin}, not pgoutput: it belongs to another program; {other}"
+        )),
+        (_, Some(theirs)) if theirs != database => Err(stop!(
+            Exit::Slot,
+            "slot {name} belongs to database {theirs}, not to {database}: {other}"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Such a slot gives prepared transactions when they are prepared, whatever its reader asks for.
+pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
+    if !slot.two_phase {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Slot,
+        "slot {name} was created with two_phase, and walpost cannot read prepared transactions from it. If it is in use, `walpost recover` \
+         creates a new one; otherwise drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init`",
+        literal(name)
+    ))
+}
+
+/// Each configured table exists.
+pub fn tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let mut tables = names.tables.iter().zip(&facts.tables);
+    match tables.find(|(_, found)| found.table.is_none()) {
+        None => Ok(()),
+        Some((outbox, _)) => Err(missing_table(&outbox.table)),
+    }
+}
+
+pub fn missing_table(outbox: &TableName) -> Stop {
+    stop!(
+        Exit::Usage,
+        "table {} does not exist: set `outbox.table`, or let `walpost init --create-table` create it",
+        table(outbox)
+    )
+}
+
+pub fn publication<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Publication, Stop> {
+    facts.publication.as_ref().ok_or_else(|| {
+        stop!(
+            Exit::Slot,
+            "publication {} is missing in database {}: set `postgres.publication`, or create it with `{}`; rows that were written without \
+             it are not in the stream",
+            names.publication,
+            facts.database,
+            create_publication(names)
+        )
+    })
+}
+
+/// The key that a record has in the place of the fingerprint, once the stream showed that the
+/// publication was missing.
+pub const MISSED_AFTER: &str = "missed_after";
+
+/// The publication's hold on the table is the one that `init` recorded. One that was taken away and
+/// put back looks the same, and rows written meanwhile are not in the stream.
+pub fn unchanged(
+    facts: &SlotFacts,
+    record: &Record,
+    slot: &Slot,
+    names: &Names,
+) -> Result<(), Stop> {
+    if let Some(after) = record.missed_after() {
+        return Err(stop!(
+            Exit::Slot,
+            "rows that were written after {after} are not in the stream: publication {} was missing then, or a table was unlogged. This \
+             slot cannot pass that position without losing them. {}",
+            names.publication,
+            recover()
+        ));
+    }
+    if let Some((rewritten, outbox)) = new_since(record, facts, names, REWRITTEN)
+        && !is_streaming(facts, names)
+    {
+        return Err(stop!(
+            Exit::Slot,
+            "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the slot. If it was UNLOGGED until then, rows \
+             that were written meanwhile are not in the WAL. Nothing after {after} is confirmed. If it never was, run `walpost init \
+             --accept-publication`; otherwise `walpost recover`, after which `walpost run` publishes its rows again",
+            outbox = table(outbox),
+            after = after(slot),
+        ));
+    }
+    if let Some((attached, outbox)) = new_since(record, facts, names, ATTACHED) {
+        return Err(stop!(
+            Exit::Slot,
+            "{attached} became a partition of table {}: PostgreSQL 14 does not stream its rows if it was written to before that. Nothing \
+             after {} is confirmed. If it was never written to before, run `walpost init --accept-publication`; otherwise `walpost \
+             recover`, after which `walpost run` publishes the rows of the gap again",
+            table(outbox),
+            after(slot),
+        ));
+    }
+    let today = facts.fingerprint().unwrap_or_default();
+    match &record.publication {
+        Some(was) if !is_same(was, &today) => Err(stop!(
+            Exit::Slot,
+            "publication {} has changed since init recorded it: it was altered, or dropped and created again, and rows written meanwhile \
+             may be missing from the stream. Nothing after {} is confirmed. `walpost recover` creates a new slot, after which `walpost run` publishes the rows of the gap again \
+             and records the publication as it is now; if you know that nothing is missing, `walpost init --accept-publication` \
+             only records it",
+            names.publication,
+            after(slot),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// A publisher reads the slot. It checks every few seconds that the tables are logged.
+fn is_streaming(facts: &SlotFacts, names: &Names) -> bool {
+    let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
+    reader == Some(&application(names))
+}
+
+/// The server cuts an `application_name` to this length.
+const NAME_BYTES: usize = 63;
+
+/// The `application_name` of a publisher's connections, as the server shows it.
+fn application(names: &Names) -> String {
+    let name = format!("walpost:{}", names.slot);
+    name.chars().take(NAME_BYTES).collect()
+}
+
+/// A warning: a table was rewritten since the fingerprint was recorded. Migrations and pg_repack do
+/// that routinely. It hides rows only if the table was unlogged until then, which the last check of a
+/// running publisher would have found.
+pub fn rewritten(facts: &SlotFacts, names: &Names) -> Option<String> {
+    let (rewritten, outbox) = new_since(facts.record.as_ref()?, facts, names, REWRITTEN)?;
+    Some(format!(
+        "an ALTER TABLE or pg_repack rewrote {rewritten} (table {}); publishing goes on. Only if it was UNLOGGED in the seconds before \
+         that are rows missing from the stream: then run `walpost recover --since {}`",
+        table(outbox),
+        facts.confirmed()?,
+    ))
+}
+
+/// The publication has covered the same tables since it was recorded, though they may have been
+/// rewritten.
+pub fn has_kept_coverage(facts: &SlotFacts, names: &Names) -> bool {
+    let Some(record) = &facts.record else {
+        return false;
+    };
+    let prints = record.publication.as_ref().zip(facts.fingerprint());
+    prints.is_some_and(|(was, today)| is_same(was, &today))
+        && new_since(record, facts, names, ATTACHED).is_none()
+}
+
+fn after(slot: &Slot) -> String {
+    let stands = slot.confirmed_flush_lsn;
+    stands.map_or("the slot's position".into(), |lsn| lsn.to_string())
+}
+
+/// Parts of a fingerprint that list partitions, which come and go. What is new in them may have cost rows.
+const ATTACHED: &str = "attached";
+const REWRITTEN: &str = "rewritten";
+
+/// All else of a fingerprint stays as it was. What an earlier version did not
+/// record is not compared.
+fn is_same(recorded: &Value, today: &Value) -> bool {
+    let (recorded, today) = (of_tables(recorded), of_tables(today));
+    let same = |(was, now): (&Value, &Value)| match was.as_object() {
+        Some(was) => was.iter().all(|(part, was)| {
+            [ATTACHED, REWRITTEN].contains(&&**part) || now.get(part) == Some(was)
+        }),
+        None => was == now,
+    };
+    recorded.len() == today.len() && recorded.iter().zip(today).all(same)
+}
+
+/// A fingerprint of several tables is an array.
+fn of_tables(fingerprint: &Value) -> &[Value] {
+    match fingerprint {
+        Value::Array(tables) => tables,
+        one => std::slice::from_ref(one),
+    }
+}
+
+/// The record has each part that this version compares: `init` completes one of an earlier version.
+pub fn is_complete(facts: &SlotFacts) -> bool {
+    let recorded = facts.record.as_ref().and_then(|r| r.publication.as_ref());
+    recorded.is_none_or(|recorded| {
+        of_tables(recorded)
+            .iter()
+            .all(|was| was.get("reach").is_some() && was.get(REWRITTEN).is_some())
+    })
+}
+
+/// A warning: what the catalogue shows of the publication is about to be out of date.
+pub fn changing(facts: &SlotFacts, names: &Names) -> Option<String> {
+    facts.is_changing.then(|| {
+        format!(
+            "publication {} is being changed by a transaction that has not ended, or waits for a synchronous standby: no position is \
+             confirmed until that transaction ends",
+            names.publication
+        )
+    })
+}
+
+/// What a part lists of an outbox table that it did not when the fingerprint was recorded.
+fn new_since<'a>(
+    record: &Record,
+    facts: &SlotFacts,
+    names: &'a Names,
+    part: &str,
+) -> Option<(String, &'a TableName)> {
+    let recorded = record.publication.as_ref()?;
+    let recorded = of_tables(recorded);
+    let mut tables = names.tables.iter().zip(&facts.tables);
+    tables.find_map(|(outbox, found)| {
+        let print = &found.published.as_ref()?.fingerprint;
+        let was = recorded.iter().find(|was| was["table"] == print["table"])?;
+        let was = was.get(part)?;
+        let now = print.get(part)?.as_object()?;
+        let new = now
+            .iter()
+            .filter(|(oid, _)| was.get(oid).is_none())
+            .filter_map(|(_, name)| name.as_str());
+        let new: Vec<_> = new.collect();
+        (!new.is_empty()).then(|| (new.join(", "), &outbox.table))
+    })
+}
+
+/// At start: the slot stands where we left it, or before. Beyond what was recorded ahead of
+/// confirming it, it was moved, or dropped and made again, by somebody else.
+pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    match (facts.confirmed(), facts.reserved()) {
+        (Some(stands), Some(reserved)) if stands > reserved => Err(stop!(
+            Exit::Slot,
+            "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost never confirmed a position after \
+             {reserved}. Rows committed in between are not in it. {recover}",
+            slot = names.slot,
+            recover = recover(),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// What keeps `run` from starting, or from going on. A publisher looks whether the slot was moved when it takes over, and
+/// moves it afterwards.
+pub fn fit_to_run(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
+    let warnings = health(facts, names)?;
+    if facts.holder.is_none() {
+        unmoved(facts, names)?;
+    }
+    Ok(warnings)
+}
+
+/// The server takes the slot's reader for a synchronous standby.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct WaitedFor(String);
+
+/// `synchronous_standby_names` matches a publisher's replication connection.
+pub fn may_be_waited_for(facts: &SlotFacts, names: &Names) -> bool {
+    let listed = facts.server.synchronous_standby_names.to_lowercase();
+    listed.contains('*') || listed.contains(&application(names))
+}
+
+/// How to keep the connection named `application` out of `synchronous_standby_names`.
+pub fn name_real_standbys(application: &str) -> String {
+    format!(
+        "name the real standbys there, without * and without {application} (Patroni's synchronous_mode_strict sets * only until a \
+         standby is back)"
+    )
+}
+
+/// As a synchronous standby we would keep the application's commits waiting.
+pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let holder = facts.holder.as_ref();
+    let waited_for = match holder.and_then(|h| h.sync_state.as_deref()) {
+        Some(state) => matches!(state, "sync" | "quorum"),
+        // Hidden without pg_read_all_stats: then by the list of names alone.
+        None => holder.is_some() && may_be_waited_for(facts, names),
+    };
+    if !waited_for {
+        return Ok(());
+    }
+    let reader = holder.and_then(|h| h.application.as_deref());
+    let text = format!(
+        "the server treats the reader of slot {} as a synchronous standby, so commits wait for it: synchronous_standby_names is {:?}; {}",
+        names.slot,
+        facts.server.synchronous_standby_names,
+        name_real_standbys(reader.unwrap_or("ours")),
+    );
+    Err(Stop::new(Exit::Slot, WaitedFor(text)))
+}
+
+/// A failover slot is asked for where there are such slots.
+pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    if !names.failover || facts.server.version_num >= 170_000 {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Usage,
+        "postgres.failover_slot (or --failover) needs PostgreSQL 17 or later, and the server is {}: set failover_slot = false",
+        facts.server.version
+    ))
+}
+
+/// A failover slot is asked for, and the one that is there is none.
+pub fn lacks_failover(facts: &SlotFacts, names: &Names) -> bool {
+    let slot = facts.slot.as_ref();
+    names.failover && slot.is_some_and(|slot| slot.failover == Some(false))
+}
+
+pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<String> {
+    lacks_failover(facts, names).then(|| {
+        format!(
+            "postgres.failover_slot is set, but slot {} is not a failover slot, so a promoted standby will not have it: stop the publisher \
+             and run `walpost init`",
+            names.slot
+        )
+    })
+}
+
+/// A slot that went back by less than this on the same server has lost only its last moves.
+const FAR_BEHIND: u64 = 16 << 20;
+
+/// A warning at start: the slot stands before the position that walpost recorded as confirmed.
+pub fn behind_record(facts: &SlotFacts, names: &Names) -> Option<String> {
+    let (stands, recorded) = (facts.confirmed()?, facts.record.as_ref()?.confirmed_lsn?);
+    let bytes = recorded.bytes().saturating_sub(stands.bytes());
+    let cause = match (facts.former_timeline(), bytes) {
+        (Some(_), 1..) => {
+            "After a failover the copy of the slot is a few seconds behind; if it is more, this server kept its own slot from when it was \
+             the primary: see `walpost docs failover`"
+        }
+        (None, FAR_BEHIND..) => {
+            "The server saves the position only at checkpoints, so this is normal after a crash or restart"
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "slot {} stands at {stands}, {} of WAL behind the recorded position {recorded}: the events in between are published again, as \
+         duplicates. {cause}",
+        names.slot,
+        ByteSize(bytes),
+    ))
+}
+
+/// The slot comes near the limit at which the server drops its WAL.
+pub fn pressure(slot: &Slot, names: &Names) -> Option<String> {
+    let left = slot.safe_wal_size.unwrap_or(0).max(0);
+    match (slot.wal_status.as_deref()?, slot.safe_wal_size) {
+        ("unreserved", _) => Some(format!(
+            "slot {} is about to be lost: it is beyond max_slot_wal_keep_size",
+            names.slot
+        )),
+        ("extended", Some(_)) => Some(format!(
+            "slot {} holds more WAL than max_wal_size; {left} bytes until max_slot_wal_keep_size",
+            names.slot
+        )),
+        _ => None,
+    }
+}
+
+/// What can be done when the slot's position is gone for good.
+pub fn recover() -> &'static str {
+    "Run `walpost recover`, which creates a new slot; `walpost run` then publishes the rows of the gap again. \
+     `walpost recover --dry-run` counts them"
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,243 @@
+//! Xid horizons: WAL positions, each with the oldest transaction that was open there. A row that an older
+//! transaction wrote was committed below the position. That separates published rows from the others when
+//! the slot is lost. Each is a row of `walpost.mark`; messages and the manual call it a "mark".
+
+use jiff::Timestamp;
+use tokio_postgres::{Client, types::Type};
+use tracing::debug;
+
+use crate::{
+    core::wal::position::Lsn,
+    postgres::{admin::install::explain, client::quote::literal},
+};
+
+/// The last numbers that the sequences of the outbox tables gave out, by the sequences' oids: after
+/// the loss of a slot they tell how many rows were written since, also of those that are deleted. A
+/// sequence that is locked is not waited for.
+const NUMBERS: &str = "WITH soon AS MATERIALIZED (SELECT pg_catalog.set_config('lock_timeout', '100ms', true)),
+      outbox AS (SELECT DISTINCT (o.oid #>> '{}')::pg_catalog.oid AS oid
+        FROM walpost.slot s, pg_catalog.jsonb_path_query(s.publication, '$.**.table') AS o (oid)
+        UNION SELECT oid::pg_catalog.oid FROM pg_catalog.unnest($1) AS o (oid)),
+      sequence AS MATERIALIZED (SELECT q.* FROM soon, outbox o
+        JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refobjid = o.oid
+          AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
+        JOIN pg_catalog.pg_sequence q ON q.seqrelid = d.objid)
+    SELECT pg_catalog.jsonb_object_agg(seqrelid::text, coalesce(pg_catalog.pg_sequence_last_value(seqrelid), seqstart - seqincrement))::text
+    FROM sequence WHERE pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')";
+
+/// Writes a horizon of this moment. Of use although nothing of the log was read up to it yet.
+///
+/// The statement's snapshot is taken before the position is read, so each transaction that had
+/// ended in the snapshot has its commit record below the position. `tables`: oids of outbox tables
+/// that no row of `walpost.slot` has yet.
+pub async fn write_sql(client: &Client, tables: &[i64]) -> String {
+    let values = [(&tables as _, Type::INT8_ARRAY)];
+    let numbers = match client.query_typed(NUMBERS, &values).await {
+        Ok(rows) => rows[0].try_get::<_, Option<String>>(0).ok().flatten(),
+        Err(error) => {
+            debug!("mark without sequence values: {:#}", explain(error));
+            None
+        }
+    };
+    let numbers = numbers.map_or("NULL".into(), |numbers| literal(&numbers));
+    format!(
+        "INSERT INTO walpost.mark (lsn, xid, at, numbers)
+         SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(), {numbers}
+         ON CONFLICT DO NOTHING"
+    )
+}
+
+/// Writes down where the slot stands, once a minute at most: how long rows have been published follows
+/// from that.
+pub fn passed(slot: &str, epoch: i64) -> String {
+    format!(
+        "INSERT INTO walpost.passed (slot, life, at, lsn) SELECT slot, life, pg_catalog.now(), confirmed_lsn FROM walpost.slot s
+         WHERE slot = {} AND epoch = {epoch} AND confirmed_lsn IS NOT NULL
+           AND NOT EXISTS (SELECT FROM walpost.passed p WHERE p.slot = s.slot AND p.life = s.life AND p.at > pg_catalog.now() - interval '1 minute' AND p.at <= pg_catalog.now())
+         ON CONFLICT DO NOTHING",
+        literal(slot)
+    )
+}
+
+/// Keeps one horizon, and one place of each slot, a minute for a day, one an hour for a month, one a day for ten
+/// years. Never deletes the newest horizon that every slot of the database has passed, nor one above it.
+pub fn prune() -> String {
+    let is_old = "t.next IS NOT NULL AND CASE
+        WHEN t.at > pg_catalog.now() - interval '1 hour' THEN false
+        WHEN t.at > pg_catalog.now() - interval '1 day' THEN pg_catalog.date_trunc('minute', t.at) = pg_catalog.date_trunc('minute', t.next)
+        WHEN t.at > pg_catalog.now() - interval '30 days' THEN pg_catalog.date_trunc('hour', t.at) = pg_catalog.date_trunc('hour', t.next)
+        WHEN t.at > pg_catalog.now() - interval '3650 days' THEN pg_catalog.date_trunc('day', t.at) = pg_catalog.date_trunc('day', t.next)
+        ELSE true END";
+    format!(
+        "WITH t AS (SELECT lsn, at, pg_catalog.lead(at) OVER (ORDER BY lsn) AS next FROM walpost.mark
+           WHERE lsn <= (SELECT pg_catalog.min(coalesce(s.confirmed_lsn, s.consistent_point)) FROM walpost.slot s))
+         DELETE FROM walpost.mark m USING t WHERE m.lsn = t.lsn AND {is_old};
+         WITH t AS (SELECT slot, at, pg_catalog.lead(at) OVER (PARTITION BY slot ORDER BY at) AS next FROM walpost.passed)
+         DELETE FROM walpost.passed p USING t WHERE p.slot = t.slot AND p.at = t.at AND {is_old}"
+    )
+}
+
+pub async fn write(client: &Client, tables: &[i64]) -> anyhow::Result<()> {
+    let write = write_sql(client, tables).await;
+    client.batch_execute(&write).await.map_err(explain)?;
+    Ok(())
+}
+
+/// Rows that transactions before `xid` wrote were committed below `lsn`.
+#[derive(Clone, Debug)]
+pub struct Horizon {
+    pub lsn: Lsn,
+    /// Of 64 bits, as decimal digits.
+    pub xid: u64,
+    pub at: Timestamp,
+    /// A JSON object: the last number of each sequence, by its oid; `None` of older horizons.
+    pub numbers: Option<String>,
+}
+
+impl Horizon {
+    /// True of a row that may have been committed at or above the horizon, as SQL.
+    pub fn is_recent(&self) -> String {
+        is_recent(self.xid)
+    }
+
+    /// The last number that the sequence with this OID had given out.
+    pub fn number(&self, sequence: u32) -> Option<i64> {
+        let numbers: serde_json::Value = serde_json::from_str(self.numbers.as_deref()?).ok()?;
+        numbers[sequence.to_string()].as_i64()
+    }
+
+    /// How many numbers the table's sequence gave out since that no row has, but for those that clean-up removed;
+    /// `None` where that is not known. The name is one in SQL.
+    pub async fn numbers_without_row(
+        &self,
+        client: &Client,
+        outbox: &str,
+    ) -> anyhow::Result<Option<i64>> {
+        let text = "SELECT pg_catalog.quote_ident(a.attname), greatest(($2::text::jsonb ->> q.seqrelid::text)::int8, c.removed_to), pg_catalog.pg_sequence_last_value(q.seqrelid)
+            FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_sequence q ON q.seqrelid = d.objid
+              JOIN pg_catalog.pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
+              JOIN pg_catalog.pg_class t ON t.oid = d.refobjid JOIN pg_catalog.pg_namespace n ON n.oid = t.relnamespace
+              LEFT JOIN walpost.cleanup c ON c.outbox = n.nspname || '.' || t.relname
+            WHERE d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refobjid = $1::text::pg_catalog.regclass
+              AND d.classid = d.refclassid AND d.deptype IN ('a', 'i') AND q.seqincrement = 1 AND $2::text::jsonb ? q.seqrelid::text
+              AND pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE') LIMIT 1";
+        let values = [(&outbox as _, Type::TEXT), (&self.numbers as _, Type::TEXT)];
+        let rows = client.query_typed(text, &values).await.map_err(explain)?;
+        let Some(row) = rows.first() else {
+            return Ok(None);
+        };
+        let (column, at): (String, i64) = (row.try_get(0)?, row.try_get(1)?);
+        // The sequence may have given out none yet, or have begun again.
+        let last: Option<i64> = row.try_get(2)?;
+        let given = last.map_or(0, |last| (last - at).max(0));
+        let text = format!(
+            "SELECT pg_catalog.count(*) FROM (SELECT FROM {outbox} WHERE {column} > $1 LIMIT $2) AS r"
+        );
+        let values = [(&at as _, Type::INT8), (&given as _, Type::INT8)];
+        let there = client.query_typed(&text, &values).await.map_err(explain)?;
+        Ok(Some(given - there[0].try_get::<_, i64>(0)?))
+    }
+}
+
+/// The transaction in a row's `xmin` with all 64 bits, as SQL. A row has the last 32 bits of a
+/// number; none is newer than the server's next number. One that is 2^32 transactions old looks newer than
+/// it is, and is only sent once more.
+pub fn writer(xmin: &str) -> String {
+    let next =
+        "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint)";
+    format!("{next} - (({next} - {xmin}::text::bigint) & 4294967295)")
+}
+
+/// True of a row that this transaction or a later one wrote, as SQL.
+pub fn is_recent(xid: u64) -> String {
+    format!("{} >= {xid}", writer("xmin"))
+}
+
+/// The newest horizon at or below a position.
+///
+/// Horizons outlive an upgrade by `pg_upgrade` and a copy of the server's files, which keep the numbers of
+/// transactions. After a dump and restore the rows of the table were written by another transaction, all
+/// of them by the same one.
+pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("lsn <= '{position}'")).await
+}
+
+/// The newest horizon that was written before this transaction wrote anything.
+pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("written_by < '{xid}'")).await
+}
+
+async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
+    let text = format!(
+        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",
+        newest_where(condition)
+    );
+    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
+    let Some(row) = rows.first() else {
+        return Ok(None);
+    };
+    let at: f64 = row.try_get(2)?;
+    Ok(Some(Horizon {
+        lsn: row.try_get::<_, &str>(0)?.parse()?,
+        xid: row.try_get::<_, &str>(1)?.parse()?,
+        at: Timestamp::from_millisecond((at * 1000.0) as i64)?,
+        numbers: row.try_get(3)?,
+    }))
+}
+
+fn newest_where(condition: &str) -> String {
+    format!(
+        "FROM walpost.mark m WHERE {condition} AND m.xmin = m.written_by::pg_catalog.xid
+           AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
+         ORDER BY m.lsn DESC LIMIT 1"
+    )
+}
+
+/// True of a row of the catalogue, by its `xmin`, that was written before a position was, as SQL.
+pub fn was_before(xmin: &str, position: Lsn) -> String {
+    let newest = newest_where(&format!("lsn <= '{position}'"));
+    format!(
+        "coalesce({} < (SELECT m.xid::text::bigint {newest}), false)",
+        writer(xmin)
+    )
+}
+
+/// Deletes horizons that mean nothing in this cluster, see [`newest`].
+pub async fn forget_foreign(client: &Client) -> anyhow::Result<()> {
+    let text = "DELETE FROM walpost.mark WHERE xmin <> written_by::pg_catalog.xid";
+    client.query_typed(text, &[]).await.map_err(explain)?;
+    Ok(())
+}
+
+/// A horizon that is not written yet.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingHorizon {
+    pub lsn: Lsn,
+    xid: u64,
+}
+
+/// The end of the WAL with the oldest transaction that is open there.
+pub async fn current(client: &Client) -> Result<PendingHorizon, tokio_postgres::Error> {
+    let text = "SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint,
+        pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
+    let row = client.query_typed_one(text, &[]).await?;
+    Ok(PendingHorizon {
+        lsn: Lsn::new(row.try_get::<_, i64>(0)?.cast_unsigned()),
+        xid: row.try_get::<_, i64>(1)?.cast_unsigned(),
+    })
+}
+
+/// Writes a horizon of an earlier moment. Sequences are taken as of the horizon before it: they count rather
+/// too many deleted rows than too few.
+pub async fn write_pending(
+    client: &Client,
+    of: PendingHorizon,
+) -> Result<(), tokio_postgres::Error> {
+    let PendingHorizon { lsn, xid } = of;
+    let text = format!(
+        "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
+           (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
+         ON CONFLICT DO NOTHING"
+    );
+    client.batch_execute(&text).await
+}

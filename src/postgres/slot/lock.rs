@@ -1,0 +1,96 @@
+//! The advisory locks of walpost, and who has one. Such locks have no rights: any role of the database may take them.
+
+use std::time::Duration;
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, sleep},
+};
+use tokio_postgres::Client;
+
+use crate::postgres::{
+    admin::install::explain, client::quote::literal, replication::stream::Replication,
+};
+use crate::{
+    error::{Exit, Failure},
+    stop,
+};
+
+/// The two keys of the lock that `init`, `recover` and `uninstall` hold, as SQL.
+const OF_SETUP: &str = "pg_catalog.hashtext('walpost.init'), 0";
+
+const TRY_EVERY: Duration = Duration::from_millis(200);
+
+/// Takes the lock with these two keys until the connection ends, or tells who still has it at the deadline. Waiting for it by
+/// trying keeps no snapshot open.
+pub async fn take(
+    client: &Client,
+    keys: &str,
+    deadline: Instant,
+) -> anyhow::Result<Result<(), String>> {
+    let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
+    loop {
+        let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
+        if row.try_get(0)? {
+            return Ok(Ok(()));
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+        sleep(TRY_EVERY).await;
+    }
+    let rows = client.query_typed(&holder(keys), &[]).await;
+    let rows = rows.map_err(explain)?;
+    let holder = rows.first().map(|row| row.try_get(0)).transpose()?;
+    Ok(Err(holder.unwrap_or("it ended just now".to_owned())))
+}
+
+/// One command at a time creates or drops things in a database. `limit` names the deadline for people.
+pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
+    let Err(holder) = take(client, OF_SETUP, deadline).await? else {
+        return Ok(());
+    };
+    Err(stop!(
+        Exit::Grace,
+        "another `walpost init`, `walpost recover` or `walpost uninstall` is running in this database and did not end within {limit}: {holder}. \
+         Nothing was changed; run the command again when it has ended"
+    )
+    .into())
+}
+
+/// The command has changed all that it changes, and stays to watch.
+pub async fn release_for_setup(client: &Client) -> anyhow::Result<()> {
+    let text = format!("SELECT pg_catalog.pg_advisory_unlock({OF_SETUP})");
+    client.batch_execute(&text).await.map_err(explain)
+}
+
+/// The two keys of the lock that a slot's reader holds, as SQL.
+pub fn of_slot(slot: &str) -> String {
+    let slot = literal(slot);
+    format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})")
+}
+
+/// Gives one row, or none while no session has the lock with these two keys: the session, and whether its role is ours.
+pub fn holder(keys: &str) -> String {
+    format!(
+        "SELECT pg_catalog.format('pid %s (%s, role %s)', a.pid, a.application_name, a.usename) || CASE WHEN a.usename <> current_user THEN
+            pg_catalog.format(', which is no walpost of this role: `SELECT pg_terminate_backend(%s)` ends it', a.pid) ELSE '' END,
+          (a.usename = current_user)::text
+         FROM (SELECT {keys}) k (class, object), pg_catalog.pg_locks l JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+         WHERE l.locktype = 'advisory' AND l.granted AND l.classid = k.class::int4::oid AND l.objid = k.object::int4::oid AND l.objsubid = 2
+           AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())"
+    )
+}
+
+/// Who has the lock, and whether its role is ours.
+pub async fn read_holder<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut Replication<S>,
+    keys: &str,
+) -> Result<(String, bool), Failure> {
+    let rows = connection.simple_query(&holder(keys)).await?;
+    let row = rows.into_iter().next().unwrap_or_default();
+    match &row[..] {
+        [Some(holder), is_ours] => Ok((holder.clone(), is_ours.as_deref() == Some("true"))),
+        _ => Ok(("another walpost that is starting".into(), true)),
+    }
+}

@@ -1,0 +1,402 @@
+//! What the publication must carry: every insert into our tables that is an event, whole and under its name.
+
+use crate::{
+    core::{
+        record::path::{column_of, is_malformed},
+        wal::position::Lsn,
+    },
+    error::{Exit, Stop},
+    postgres::{
+        client::quote::{ident, table},
+        slot::{
+            condition::{self, Compared, with_filter},
+            facts::{
+                Child, Column, Found, Names, Outbox, Publication, Published, SlotFacts, Table,
+            },
+            health::{has_kept_coverage, recover},
+        },
+    },
+    stop,
+};
+
+/// Told by the stream alone: the publication did not exist at a position of it, whatever the
+/// catalogue says now.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "publication {publication} did not exist at this position of the stream (after {after}): rows written while it was missing are not \
+     streamed, and nothing after that position was confirmed. {}",
+    recover()
+)]
+pub struct Missed {
+    pub publication: String,
+    pub after: Lsn,
+}
+
+/// Rows of a table never came into the log, whatever becomes of the table now.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unlogged(String);
+
+/// Every insert into each of the tables comes through the publication, whole and under the table's
+/// name. Tables and publication are there.
+pub fn covers(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let mut tables = names.tables.iter().zip(&facts.tables);
+    tables.try_for_each(|(outbox, found)| covers_table(facts, names, outbox, found))
+}
+
+/// The same of one of them.
+pub fn covers_table(
+    facts: &SlotFacts,
+    names: &Names,
+    outbox: &Outbox,
+    found: &Found,
+) -> Result<(), Stop> {
+    condition::possible(facts, outbox, found)?;
+    let (Some(publication), Some(table), Some(published)) =
+        (&facts.publication, &found.table, &found.published)
+    else {
+        return Ok(());
+    };
+    all_in_the_log(facts, table, outbox)?;
+    let coverage = Coverage {
+        publication,
+        published,
+        table,
+        name: &names.publication,
+        outbox,
+        version_num: facts.server.version_num,
+    };
+    coverage.is_whole()?;
+    coverage.has_our_filter(&found.condition, facts, names)
+}
+
+/// Every row that a read of the table gives is in the log, under the name of a table that is
+/// configured.
+fn all_in_the_log(facts: &SlotFacts, found: &Table, outbox: &Outbox) -> Result<(), Stop> {
+    let outbox = table(&outbox.table);
+    if !found.unlogged.is_empty() {
+        let alter = |name: &String| format!("`ALTER TABLE {name} SET LOGGED`");
+        let text = format!(
+            "rows of {} are not in the WAL, so they are never published (table {outbox}): {}. `walpost recover` then publishes the rows \
+             that it has",
+            found.unlogged.join(", "),
+            found
+                .unlogged
+                .iter()
+                .map(alter)
+                .collect::<Vec<_>>()
+                .join(", ")
+        );
+        return Err(Stop::new(Exit::Slot, Unlogged(text)));
+    }
+    if let Some(foreign) = found.foreign.first() {
+        return Err(stop!(
+            Exit::Slot,
+            "partition {foreign} of {outbox} is a foreign table, whose rows are not in this server's WAL and are never published: `ALTER \
+             TABLE {outbox} DETACH PARTITION {foreign}`"
+        ));
+    }
+    let is_configured =
+        |oid| (facts.tables.iter()).any(|f| f.table.as_ref().is_some_and(|t| t.oid == oid));
+    match found
+        .children
+        .iter()
+        .find(|child| !is_configured(child.oid))
+    {
+        None => Ok(()),
+        Some(Child { name, .. }) => Err(stop!(
+            Exit::Slot,
+            "table {name} inherits from {outbox}, but the server streams its rows as those of another table, so they are not published: \
+             give it an `[[outbox]]` of its own, or `ALTER TABLE {name} NO INHERIT {outbox}`"
+        )),
+    }
+}
+
+/// One table and the publication's hold on it.
+struct Coverage<'a> {
+    publication: &'a Publication,
+    published: &'a Published,
+    table: &'a Table,
+    name: &'a str,
+    outbox: &'a Outbox,
+    version_num: i32,
+}
+
+impl Coverage<'_> {
+    fn is_whole(&self) -> Result<(), Stop> {
+        let Coverage {
+            publication,
+            published,
+            table: found,
+            name,
+            ..
+        } = self;
+        let outbox = &self.outbox.table;
+        let (alter, outbox) = (format!("ALTER PUBLICATION {}", ident(name)), table(outbox));
+        let missed = "rows that were written meanwhile are not in the stream";
+        self.has_no_exceptions()?;
+        if !publication.insert {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} leaves out inserts: `{alter} SET (publish = 'insert')`; {missed}"
+            ));
+        }
+        if !published.names_table && !published.names_root {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} does not cover table {outbox}: `{}`; {missed}",
+                self.add_table()
+            ));
+        }
+        if found.kind == 'p' && !publication.via_root {
+            return Err(stop!(
+                Exit::Slot,
+                "table {outbox} is partitioned and publication {name} publishes its partitions under their \
+             own names: `{alter} SET (publish_via_partition_root = true)`"
+            ));
+        }
+        if found.partition && publication.via_root && published.names_root {
+            return Err(stop!(
+                Exit::Slot,
+                "table {outbox} is a partition and publication {name} publishes its rows under the \
+             partitioned table's name: set `outbox.table` to that table"
+            ));
+        }
+        let left_out: Vec<_> = match &published.columns {
+            Some(list) => self
+                .mapped()
+                .filter(|column| !list.contains(&column.name))
+                .map(|column| column.name.as_str())
+                .collect(),
+            None => Vec::new(),
+        };
+        if !left_out.is_empty() {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} has a column list on table {outbox} without {}: `{}`",
+                left_out.join(", "),
+                self.add_table_again()
+            ));
+        }
+        self.generated_are_published()
+    }
+
+    /// The statements that put the table into the publication.
+    fn add_table(&self) -> String {
+        let alter = format!("ALTER PUBLICATION {}", ident(self.name));
+        let add = format!("{alter} ADD TABLE {}", with_filter(self.outbox));
+        // The server would reject the application's updates and deletes, unless the filter uses only columns of the key.
+        if self.outbox.condition.is_some() && (self.publication.update || self.publication.delete) {
+            return format!("{alter} SET (publish = 'insert'); {add}");
+        }
+        add
+    }
+
+    /// In one transaction, so that no row is written in between.
+    fn add_table_again(&self) -> String {
+        format!(
+            "BEGIN; ALTER PUBLICATION {} DROP TABLE {}; {}; COMMIT",
+            ident(self.name),
+            table(&self.outbox.table),
+            self.add_table()
+        )
+    }
+
+    /// The row filter is the table's `where`, and the server applies it; without that key there is none.
+    fn has_our_filter(
+        &self,
+        compared: &Compared,
+        facts: &SlotFacts,
+        names: &Names,
+    ) -> Result<(), Stop> {
+        let (name, outbox) = (self.name, table(&self.outbox.table));
+        let filter = self.published.filter.as_ref();
+        let Some(condition) = self.outbox.condition() else {
+            let Some(filter) = filter else {
+                return Ok(());
+            };
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} has the row filter {filter} on table {outbox}, so rows are left out silently: `{}`; or, if only \
+                 those rows are events, set `where` in its `[[outbox]]` to the filter",
+                self.add_table_again()
+            ));
+        };
+        let schemas = self.published.fingerprint["schemas"].as_array();
+        if self.publication.all_tables || schemas.is_some_and(|schemas| !schemas.is_empty()) {
+            return Err(stop!(
+                Exit::Slot,
+                "publication {name} has all tables of the database or of a schema, so the server applies no row filter to table \
+                 {outbox}: set `postgres.publication` to a publication FOR TABLE {} WITH (publish = 'insert'), then run `walpost init`, \
+                 or `walpost recover` if the slot was initialised before",
+                with_filter(self.outbox)
+            ));
+        }
+        if *compared == Compared::Same {
+            return Ok(());
+        }
+        let has = filter.map_or("no row filter".into(), |f| format!("the row filter {f}"));
+        let then = if facts.record.is_none() {
+            "`walpost init`"
+        } else if has_kept_coverage(facts, names) {
+            "`walpost init --accept-publication`. The new filter applies to rows that are inserted after that transaction"
+        } else {
+            "`walpost recover`, because the publication was changed and may have left events out. If that change was meant, set \
+             `where` to its filter instead and run `walpost init --accept-publication`"
+        };
+        Err(stop!(
+            Exit::Slot,
+            "publication {name} has {has} on table {outbox}, but the configuration says where ({condition}): `{}`, then {then}",
+            self.add_table_again()
+        ))
+    }
+
+    /// From 19 on a publication of all tables can exclude some. An exception that is set and removed
+    /// again leaves no trace in the catalogue, so such a publication is refused even without one.
+    fn has_no_exceptions(&self) -> Result<(), Stop> {
+        if !self.publication.all_tables || self.version_num < 190_000 {
+            return Ok(());
+        }
+        let (name, outbox) = (self.name, table(&self.outbox.table));
+        let cause = if self.published.excepted {
+            format!(
+                "does not cover table {outbox}, as it is FOR ALL TABLES and its EXCEPT clause excludes that table, so rows that were \
+                 written meanwhile are not in the stream"
+            )
+        } else {
+            format!(
+                "is FOR ALL TABLES, and from PostgreSQL 19 on an EXCEPT clause can exclude table {outbox} for a while without a trace, \
+                 which would lose events"
+            )
+        };
+        Err(stop!(
+            Exit::Slot,
+            "publication {name} {cause}: set `postgres.publication` to a publication FOR TABLE {outbox}, or to a new name, then run \
+             `walpost init`, or `walpost recover` if the slot was initialised before"
+        ))
+    }
+
+    /// The table's columns that become something. `missing = "ignore"` is for a column that the table
+    /// lacks: one that only the stream lacks would make two records of one event.
+    fn mapped(&self) -> impl Iterator<Item = &Column> {
+        let Outbox {
+            columns, optional, ..
+        } = self.outbox;
+        let is_mapped = move |column: &String| {
+            let mut names = columns.iter().chain(optional);
+            names.any(|name| column_of(name, |name| has_column(self.table, name)) == column)
+        };
+        let all = self.table.columns.iter();
+        all.filter(move |column| is_mapped(&column.name))
+    }
+
+    /// No column that becomes something is left out because the server computes it.
+    fn generated_are_published(&self) -> Result<(), Stop> {
+        let Coverage {
+            publication,
+            published,
+            version_num,
+            ..
+        } = self;
+        for column in self.mapped() {
+            let (name, outbox) = (&column.name, table(&self.outbox.table));
+            // From 18 on a column list, if there is one, decides for stored columns.
+            let listed = *version_num >= 180_000 && published.columns.is_some();
+            match column.generated.as_str() {
+                "" => {}
+                "s" if publication.generated || listed => {}
+                "s" if *version_num >= 180_000 => {
+                    return Err(stop!(
+                        Exit::Slot,
+                        "column {name} of table {outbox} is generated, and publication {} leaves such columns out: \
+                     `ALTER PUBLICATION {} SET (publish_generated_columns = stored)`; rows that were written meanwhile lack it",
+                        self.name,
+                        ident(self.name)
+                    ));
+                }
+                _ => {
+                    return Err(stop!(
+                        Exit::Slot,
+                        "column {name} of table {outbox} is mapped and generated, and this server does not publish such a column: \
+                     make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} DROP EXPRESSION` (stored ones only) and \
+                     let the application write it",
+                        ident(name)
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_column(table: &Table, name: &str) -> bool {
+    table.columns.iter().any(|column| column.name == name)
+}
+
+/// The table has every column that becomes something.
+pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
+    let mut missing = Vec::new();
+    for name in &outbox.columns {
+        let column = column_of(name, |name| has_column(found, name));
+        if !has_column(found, column) && !missing.contains(&column) {
+            missing.push(column);
+        }
+    }
+    let outbox = table(&outbox.table);
+    if let Some(name) = missing.iter().find(|name| is_malformed(name)) {
+        return Err(stop!(
+            Exit::Usage,
+            "table {outbox} has no column {name}, and that is no path: write `column->field->field`, without casts or parentheses"
+        ));
+    }
+    match missing.as_slice() {
+        [] => Ok(()),
+        [one] => Err(stop!(
+            Exit::Usage,
+            "table {outbox} has no column {one}, which is mapped: add it, or map another one in its `[[outbox]]`"
+        )),
+        more => Err(stop!(
+            Exit::Usage,
+            "table {outbox} has no columns {}, which are mapped: add them, or map others in its `[[outbox]]`",
+            more.join(", ")
+        )),
+    }
+}
+
+/// The publication carries more than it must.
+pub fn wider(publication: &Publication, names: &Names) -> Vec<String> {
+    let name = &names.publication;
+    let mut warnings = Vec::new();
+    if publication.all_tables {
+        warnings.push(format!(
+            "publication {name} is FOR ALL TABLES: the server decodes and sends every table's inserts; \
+             they are read and ignored"
+        ));
+    }
+    let more: Vec<_> = [
+        ("update", publication.update),
+        ("delete", publication.delete),
+        ("truncate", publication.truncate),
+    ]
+    .into_iter()
+    .filter_map(|(verb, on)| on.then_some(verb))
+    .collect();
+    if !more.is_empty() {
+        warnings.push(format!(
+            "publication {name} publishes {} too, which walpost ignores, and with update or delete a table without primary key refuses \
+             those: unless another program needs them, run `ALTER PUBLICATION {} SET (publish = 'insert')`",
+            more.join(", "),
+            ident(name)
+        ));
+    }
+    warnings
+}
+
+pub fn create_publication(names: &Names) -> String {
+    let tables: Vec<_> = names.tables.iter().map(with_filter).collect();
+    format!(
+        "CREATE PUBLICATION {} FOR TABLE {} WITH (publish = 'insert', publish_via_partition_root = true)",
+        ident(&names.publication),
+        tables.join(", ")
+    )
+}

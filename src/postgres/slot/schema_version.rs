@@ -1,0 +1,145 @@
+//! The `walpost` schema: its version and the statements that bring it there.
+
+use crate::{
+    error::{Exit, Stop},
+    stop,
+};
+
+/// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
+/// never changes.
+pub const MIGRATIONS: &[&str] = &[
+    include_str!("../../../sql/walpost.sql"),
+    concat!(
+        include_str!("../../../sql/walpost-2/cleanup.sql"),
+        include_str!("../../../sql/walpost-2/consumer.sql"),
+        include_str!("../../../sql/walpost-2/quiet.sql"),
+    ),
+];
+
+/// What this binary works with.
+pub const VERSION: i32 = MIGRATIONS.len() as i32;
+
+/// The one released version of the older numbering, which had no column `readable_from`. [`version`]
+/// returns versions of that numbering as negative numbers, so that they come before version 1.
+pub const OLDER_6: i32 = -6;
+
+/// The schema's version, as SQL. A newer one that this binary can work with counts as its own: a publisher goes on
+/// while `walpost init` of a newer version migrates the schema, and an older binary can be put back.
+pub fn version() -> String {
+    format!(
+        "SELECT CASE WHEN j -> 'readable_from' IS NULL THEN -version
+           WHEN {VERSION} BETWEEN coalesce((j ->> 'readable_from')::int, version) AND version THEN {VERSION} ELSE version END
+         FROM walpost.meta m, pg_catalog.to_jsonb(m) j"
+    )
+}
+
+/// Returns a version as messages name it.
+pub fn name(version: i32) -> String {
+    if version < 0 {
+        format!("version {} of the older numbering", -version)
+    } else {
+        format!("version {version}")
+    }
+}
+
+/// Whether [`migration`] leads from this version to ours, or it is ours.
+pub fn can_migrate(found: i32) -> bool {
+    found == OLDER_6 || (0..=VERSION).contains(&found)
+}
+
+/// Another version than ours is the end, for every command but `init`.
+pub fn check(found: i32, database: &str) -> Result<(), Stop> {
+    if found == VERSION {
+        return Ok(());
+    }
+    let what = if can_migrate(found) {
+        "run `walpost init`, which migrates it"
+    } else if found > VERSION {
+        "use a newer walpost"
+    } else {
+        "no release had that version; publish its dead letters with the build that made it, then `DROP SCHEMA walpost CASCADE` and \
+         `walpost init`, which keeps the slot"
+    };
+    Err(stop!(
+        Exit::Usage,
+        "schema walpost in database {database} has {}, this walpost works with version {VERSION}: {what}",
+        name(found)
+    ))
+}
+
+/// The objects of a migration belong to the owner of those that exist, also when a superuser runs it.
+const AS_OWNER: &str =
+    "SELECT pg_catalog.set_config('role', pg_catalog.pg_get_userbyid(relowner), true)
+FROM pg_catalog.pg_class WHERE oid = 'walpost.meta'::pg_catalog.regclass;";
+
+/// Returns the one transaction that brings schema `walpost` from a version (0: none) to the last one of
+/// `migrations`. `exists`: the schema is there, perhaps empty.
+pub fn migration(migrations: &[&str], from: i32, exists: bool) -> String {
+    let mut parts = vec!["BEGIN;".to_owned()];
+    match from {
+        0 if exists => {}
+        0 => parts.push("CREATE SCHEMA walpost;".into()),
+        _ => parts.push(AS_OWNER.into()),
+    }
+    let done = if from == OLDER_6 {
+        parts.push(from_older_6());
+        1
+    } else {
+        from
+    };
+    let pending = migrations.iter().skip(done as usize);
+    parts.extend(pending.map(|statements| (*statements).to_owned()));
+    let version = migrations.len();
+    parts.push(if from == 0 {
+        format!("INSERT INTO walpost.meta (version) VALUES ({version});")
+    } else {
+        format!(
+            "UPDATE walpost.meta SET version = {version}, readable_from = coalesce(readable_from, version);"
+        )
+    });
+    parts.push("COMMIT;".into());
+    parts.join("\n")
+}
+
+/// Version 1 is released, so these replacements find the same statements for good.
+fn from_older_6() -> String {
+    let version_1 = [
+        ("CREATE TABLE ", "CREATE TABLE IF NOT EXISTS "),
+        ("CREATE INDEX ", "CREATE INDEX IF NOT EXISTS "),
+        ("CREATE UNIQUE INDEX ", "CREATE UNIQUE INDEX IF NOT EXISTS "),
+        ("CREATE FUNCTION ", "CREATE OR REPLACE FUNCTION "),
+        (
+            "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA walpost FROM PUBLIC;",
+            "",
+        ),
+    ]
+    .into_iter()
+    .fold(MIGRATIONS[0].to_owned(), |text, (from, to)| {
+        text.replace(from, to)
+    });
+    include_str!("../../../sql/walpost-from-6.sql").replace("{version_1}", &version_1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_statements_are_understood_in_every_encoding() {
+        assert!(migration(MIGRATIONS, OLDER_6, true).is_ascii());
+    }
+
+    #[test]
+    fn each_other_version_gets_the_advice_that_helps() {
+        for (found, advice) in [
+            (1, "has version 1, this walpost"),
+            (OLDER_6, "version 6 of the older numbering"),
+            (OLDER_6, "run `walpost init`, which migrates it"),
+            (-5, "no release had that version"),
+            (VERSION + 1, "use a newer walpost"),
+        ] {
+            let text = check(found, "app").expect_err("not ours").to_string();
+            assert!(text.contains(advice), "{text}");
+        }
+    }
+}

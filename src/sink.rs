@@ -1,0 +1,3 @@
+//! The I/O half of each sink.
+
+pub mod kafka;

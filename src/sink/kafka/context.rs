@@ -1,0 +1,424 @@
+//! What the client library reports from its own thread: outcomes of records, and its state. The
+//! driver collects both; nothing here waits, and nothing here panics.
+
+use std::{
+    collections::{HashMap, HashSet},
+    mem::discriminant,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use rdkafka::{
+    ClientContext, Message as _,
+    config::RDKafkaLogLevel,
+    error::KafkaError,
+    message::DeliveryResult,
+    producer::{NoCustomPartitioner, ProducerContext},
+    types::RDKafkaErrorCode as Code,
+};
+use tokio::sync::Notify;
+use tracing::{debug, warn};
+
+use super::log_line::{LogLine, failure, learned_broker};
+use crate::core::{
+    ClientReport,
+    ledger::Seq,
+    record::GIANT,
+    send::outcomes::{Outcome, Settled, Source, UNCONFIRMED},
+};
+
+/// librdkafka's `RD_KAFKA_OFFSET_INVALID`.
+const NO_OFFSET: i64 = -1001;
+
+/// The client library repeats a connection's failure after 30 s, or as long as an attempt takes beyond that.
+const FAILURE_HOLDS: Duration = Duration::from_secs(65);
+
+#[derive(Default)]
+struct Inbox {
+    settled: Vec<Settled>,
+    /// The newest of each kind: while there is no stream they are not taken for long.
+    reports: Vec<ClientReport>,
+    /// The newest connection error: the reason when no broker is left. None since a record or an
+    /// answer arrived.
+    last_error: Option<String>,
+    /// The newest connection error of each broker, by its number.
+    failures: HashMap<i32, (Instant, String)>,
+    /// Warnings about the configuration, each told once: every new producer repeats them.
+    warned: HashSet<String>,
+}
+
+impl Inbox {
+    fn report(&mut self, new: ClientReport) {
+        let is_same = |old: &ClientReport| match (old, &new) {
+            (ClientReport::Error(old), ClientReport::Error(new)) => old == new,
+            (old, new) => discriminant(old) == discriminant(new),
+        };
+        self.reports.retain(|old| !is_same(old));
+        self.reports.push(new);
+    }
+}
+
+/// Where all producers of the process leave their reports.
+#[derive(Default)]
+pub struct Deliveries {
+    inbox: Mutex<Inbox>,
+    wake: Notify,
+}
+
+impl Deliveries {
+    fn lock(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn settled(&self, settled: Settled) {
+        let mut inbox = self.lock();
+        if settled.outcome == Outcome::Delivered {
+            inbox.last_error = None;
+        }
+        inbox.settled.push(settled);
+        // One wake-up for all that arrives before the driver looks.
+        let first = inbox.settled.len() == 1;
+        drop(inbox);
+        if first {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Waits until something was reported; cancel-safe.
+    pub async fn ready(&self) {
+        self.wake.notified().await;
+    }
+
+    /// The brokers answered: what was wrong before explains nothing any more.
+    pub fn answered(&self) {
+        self.lock().last_error = None;
+    }
+
+    /// Swaps `settled`, which must be empty, for what was reported; both keep their memory.
+    pub fn take(&self, settled: &mut Vec<Settled>) -> Vec<ClientReport> {
+        let mut inbox = self.lock();
+        std::mem::swap(&mut inbox.settled, settled);
+        std::mem::take(&mut inbox.reports)
+    }
+}
+
+/// One producer's context.
+pub struct Context {
+    source: Source,
+    deliveries: Arc<Deliveries>,
+    /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
+    lent: Mutex<Vec<Bytes>>,
+}
+
+impl Context {
+    pub fn new(source: Source, deliveries: Arc<Deliveries>) -> Self {
+        Context {
+            source,
+            deliveries,
+            lent: Mutex::default(),
+        }
+    }
+
+    /// Why a recent connection to this broker failed.
+    pub fn failure_of(&self, broker: i32) -> Option<String> {
+        let inbox = self.deliveries.lock();
+        let (at, text) = inbox.failures.get(&broker)?;
+        (at.elapsed() < FAILURE_HOLDS).then(|| text.clone())
+    }
+
+    /// Keeps the value until its record is reported, or the client is destroyed.
+    pub fn lend(&self, value: &Bytes) {
+        self.lent().push(value.clone());
+    }
+
+    /// Ends one loan of these bytes, if there is one.
+    pub fn take_back(&self, value: *const [u8]) {
+        let mut lent = self.lent();
+        if let Some(index) = lent.iter().position(|lent| std::ptr::eq(&lent[..], value)) {
+            lent.swap_remove(index);
+        }
+    }
+
+    fn lent(&self) -> MutexGuard<'_, Vec<Bytes>> {
+        self.lent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ClientContext for Context {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        match LogLine::of(facility, message) {
+            LogLine::Warning(text) => {
+                if self.deliveries.lock().warned.insert(text.to_owned()) {
+                    warn!("kafka.properties: {text}");
+                }
+                return;
+            }
+            LogLine::Failure(text) => self.deliveries.lock().last_error = Some(text.into_owned()),
+            LogLine::Detail => {}
+        }
+        // The library repeats itself with every attempt to connect, and each new producer repeats a fatal error; the core
+        // logs changes of state.
+        match level {
+            RDKafkaLogLevel::Emerg | RDKafkaLogLevel::Alert if facility != "FATAL" => {
+                warn!(facility, "{message}");
+            }
+            _ => debug!(facility, "{message}"),
+        }
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        debug!(%error, "{reason}");
+        let mut inbox = self.deliveries.lock();
+        let news = match error.rdkafka_error_code() {
+            Some(Code::AllBrokersDown) => {
+                let last = inbox.last_error.clone();
+                Some(ClientReport::Down(
+                    last.unwrap_or_else(|| reason.to_owned()),
+                ))
+            }
+            code => {
+                let text = failure(reason).into_owned();
+                if let Some((_, broker)) = learned_broker(reason) {
+                    inbox
+                        .failures
+                        .insert(broker, (Instant::now(), text.clone()));
+                }
+                inbox.last_error = Some(text);
+                // A login that is refused is told at once: other brokers will refuse it too.
+                let refused = [
+                    Code::Authentication,
+                    Code::SSL,
+                    Code::SaslAuthenticationFailed,
+                ];
+                let is_refusal = code.is_some_and(|code| refused.contains(&code));
+                is_refusal.then(|| ClientReport::Refused(reason.to_owned()))
+            }
+        };
+        for report in news.into_iter().chain([ClientReport::Error(self.source)]) {
+            inbox.report(report);
+        }
+        drop(inbox);
+        self.deliveries.wake.notify_one();
+    }
+}
+
+impl ProducerContext<NoCustomPartitioner> for Context {
+    /// The row's sequence number itself: no allocation.
+    type DeliveryOpaque = usize;
+
+    fn delivery(&self, result: &DeliveryResult<'_>, seq: usize) {
+        let (message, outcome) = match result {
+            // The library infers this success from that of a later batch (`rd_kafka_dr_implicit_ack`), which proves nothing
+            // if the broker did not know the producer. A broker's own word that it has a batch already
+            // (DUPLICATE_SEQUENCE_NUMBER) comes with offsets from -1 on, and counts.
+            Ok(message) if message.offset() == NO_OFFSET => (message, UNCONFIRMED),
+            Ok(message) => (message, Outcome::Delivered),
+            Err((error, message)) => {
+                let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
+                (message, Outcome::Failed(code.into()))
+            }
+        };
+        if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
+            self.take_back(value);
+        }
+        self.deliveries.settled(Settled {
+            source: self.source,
+            seq: Seq(seq as u64),
+            partition: message.partition(),
+            outcome,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Read as _, net::TcpListener};
+
+    use rdkafka::{
+        mocking::MockCluster,
+        types::{RDKafkaApiKey, RDKafkaRespErr},
+    };
+
+    use super::*;
+    use crate::{
+        config::Delivery,
+        core::{
+            record::{headers::Headers, mapper::Record},
+            send::Enqueue as _,
+        },
+        sink::kafka::{
+            factory::Factory,
+            producer::Producer,
+            settings::{main_producer, probe_producer},
+        },
+    };
+
+    const DOWN: KafkaError = KafkaError::Global(Code::AllBrokersDown);
+
+    fn down(deliveries: &Deliveries) -> Option<String> {
+        let mut reports = deliveries.take(&mut Vec::new()).into_iter();
+        reports.find_map(|report| match report {
+            ClientReport::Down(reason) => Some(reason),
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn a_reason_is_forgotten_when_a_record_or_an_answer_arrives() {
+        let deliveries = Arc::new(Deliveries::default());
+        let context = Context::new(Source::Main, deliveries.clone());
+        let wrong_password = "[thrd:a:1/1]: a:1/1: SASL authentication error";
+        let delivered = Settled {
+            source: Source::Main,
+            seq: Seq(1),
+            partition: 0,
+            outcome: Outcome::Delivered,
+        };
+        let news: [fn(&Deliveries, Settled); 2] = [Deliveries::settled, |d, _| d.answered()];
+        for arrives in news {
+            context.log(RDKafkaLogLevel::Error, "FAIL", wrong_password);
+            context.error(DOWN, "1/1 brokers are down");
+            let reason = down(&deliveries).unwrap();
+            assert_eq!(reason, "a:1/1: SASL authentication error");
+            arrives(&deliveries, delivered);
+            context.error(DOWN, "1/1 brokers are down");
+            assert_eq!(down(&deliveries).unwrap(), "1/1 brokers are down");
+        }
+    }
+
+    #[test]
+    fn reports_do_not_pile_up_while_nobody_takes_them() {
+        let deliveries = Arc::new(Deliveries::default());
+        for (source, attempt) in [Source::Main, Source::Probe]
+            .into_iter()
+            .cycle()
+            .zip(1..100)
+        {
+            let context = Context::new(source, deliveries.clone());
+            context.error(DOWN, &format!("attempt {attempt}"));
+        }
+        let reports = deliveries.take(&mut Vec::new());
+        assert_eq!(reports.len(), 3);
+        let newest = |report: &ClientReport| matches!(report, ClientReport::Down(why) if why == "attempt 99");
+        assert!(reports.iter().any(newest));
+    }
+
+    /// The core relies on it: a letter does not wait for such a partition.
+    #[tokio::test]
+    async fn a_record_whose_partition_has_no_leader_comes_back_from_a_purged_queue() {
+        let kafka = MockCluster::new(1).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        kafka.partition_leader("t", 0, None).unwrap();
+        let deliveries = Arc::new(Deliveries::default());
+        let settings = probe_producer(&kafka.bootstrap_servers(), &[], "test");
+        let mut producer = Producer::new(
+            &Factory::without_token(settings),
+            Source::Probe,
+            &deliveries,
+        )
+        .unwrap();
+        let record = Record {
+            topic: "t",
+            key: Some(b"k"),
+            headers: &mut Headers::default(),
+            timestamp: 1,
+            partition: None,
+            payload: None,
+        };
+        producer.enqueue(&record, Seq(1)).unwrap();
+        // From then on the client knows the partition, and that it has no leader.
+        let inquiry = producer.inquiry();
+        let asked = tokio::task::spawn_blocking(move || inquiry.ask("t", Duration::from_secs(5)));
+        assert_eq!(asked.await.unwrap().unwrap().0.partitions, 1);
+        producer.purge_queue();
+        let mut settled = Vec::new();
+        while settled.is_empty() {
+            deliveries.ready().await;
+            deliveries.take(&mut settled);
+        }
+        let purged = Outcome::Failed(crate::core::sink::kafka::error_code::Code::PurgeQueue);
+        assert_eq!(settled[0].outcome, purged);
+    }
+
+    /// What the main producer reports of two batches in flight, if the broker answers the first with `error`.
+    async fn outcomes_after(error: RDKafkaRespErr) -> Vec<Outcome> {
+        let kafka = MockCluster::new(1).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        kafka
+            .broker_round_trip_time(1, Duration::from_millis(100))
+            .unwrap();
+        kafka.request_errors(RDKafkaApiKey::Produce, &[error]);
+        let deliveries = Arc::new(Deliveries::default());
+        let single = ("batch.num.messages".to_owned(), "1".to_owned());
+        let brokers = kafka.bootstrap_servers();
+        let settings = main_producer(&brokers, &[single], &Delivery::default(), "test");
+        let mut producer =
+            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
+        let record = Record {
+            topic: "t",
+            key: None,
+            headers: &mut Headers::default(),
+            timestamp: 1,
+            partition: Some(0),
+            payload: None,
+        };
+        for seq in [Seq(1), Seq(2)] {
+            producer.enqueue(&record, seq).unwrap();
+        }
+        let mut outcomes = Vec::new();
+        while outcomes.len() < 2 {
+            deliveries.ready().await;
+            let mut settled = Vec::new();
+            deliveries.take(&mut settled);
+            outcomes.extend(settled.iter().map(|settled| settled.outcome));
+        }
+        outcomes
+    }
+
+    #[tokio::test]
+    async fn a_success_that_the_client_only_infers_is_no_delivery() {
+        let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS;
+        assert_eq!(
+            outcomes_after(refused).await,
+            [UNCONFIRMED, Outcome::Delivered]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_batch_that_the_broker_calls_a_duplicate_is_delivered() {
+        let duplicate = RDKafkaRespErr::RD_KAFKA_RESP_ERR_DUPLICATE_SEQUENCE_NUMBER;
+        assert_eq!(outcomes_after(duplicate).await, [Outcome::Delivered; 2]);
+    }
+
+    /// With the library's own words, so that an upgrade that changes them is noticed.
+    #[tokio::test]
+    async fn a_broker_that_hangs_up_on_a_plain_connection_probably_expects_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let broker = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            for stream in listener.incoming() {
+                let _ = stream.unwrap().read(&mut [0; 64]);
+            }
+        });
+        let deliveries = Arc::new(Deliveries::default());
+        let mechanism = ("sasl.mechanism".to_owned(), "PLAIN".to_owned());
+        let settings = main_producer(&broker, &[mechanism], &Delivery::default(), "test");
+        let _producer =
+            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
+        let reason = loop {
+            deliveries.ready().await;
+            if let Some(reason) = down(&deliveries) {
+                break reason;
+            }
+        };
+        let expected = format!(
+            r#"{broker} closed the connection at once: it probably expects TLS; set "security.protocol" = "SASL_SSL" (or "SSL") in [kafka.properties]"#
+        );
+        assert_eq!(reason, expected);
+        let warned = deliveries.lock().warned.clone();
+        let warned: Vec<_> = warned.into_iter().collect();
+        assert_eq!(warned.len(), 1, "{warned:?}");
+        assert!(warned[0].contains("not configured for SASL"), "{warned:?}");
+    }
+}

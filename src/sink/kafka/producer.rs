@@ -1,0 +1,236 @@
+//! A producer with the thread that polls its reports. `enqueue` copies a record into librdkafka
+//! and nothing else; each enqueued record is reported exactly once.
+//!
+//! Why librdkafka's own calls: rdkafka's `send` allocates the topic's name and each header's name
+//! for every record and looks the topic up by name; here a topic is looked up once.
+
+use std::{
+    collections::HashMap,
+    ffi::{CString, c_void},
+    ptr,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use rdkafka::{
+    bindings::{
+        RD_KAFKA_MSG_F_COPY, rd_kafka_header_add, rd_kafka_headers_destroy, rd_kafka_headers_new,
+        rd_kafka_producev, rd_kafka_topic_destroy, rd_kafka_topic_new, rd_kafka_topic_t,
+        rd_kafka_vtype_t as V,
+    },
+    error::KafkaResult,
+    producer::{BaseProducer, Producer as _, PurgeConfig},
+    types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
+};
+
+use super::{
+    bootstrap::Bootstrap,
+    context::{Context, Deliveries},
+    factory::{Client, Factory},
+    inquiry::Inquiry,
+    poller::Poller,
+};
+use crate::config::kafka::DEFAULT_MESSAGE_MAX_BYTES;
+use crate::core::{
+    Fatal,
+    ledger::Seq,
+    record::mapper::Record,
+    send::{Enqueue, outcomes::Source},
+    sink::kafka::error_code::Code,
+};
+
+/// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.
+const UNASSIGNED: i32 = -1;
+
+/// A topic's handle inside librdkafka.
+struct NativeTopic(*mut rd_kafka_topic_t);
+
+// SAFETY: librdkafka's handles may be used from any thread.
+unsafe impl Send for NativeTopic {}
+
+impl Drop for NativeTopic {
+    fn drop(&mut self) {
+        // SAFETY: made by rd_kafka_topic_new and destroyed once; the client outlives it, see `Producer`.
+        unsafe { rd_kafka_topic_destroy(self.0) };
+    }
+}
+
+pub struct Producer {
+    /// Before the client: handles must go first.
+    topics: HashMap<Box<str>, NativeTopic>,
+    /// Before the client, as the handles.
+    poller: Poller,
+    client: Arc<Client<BaseProducer<Context>>>,
+    /// As configured.
+    brokers: Arc<str>,
+    /// In bytes.
+    largest: usize,
+}
+
+impl Producer {
+    /// Takes about a millisecond and no connection; unknown properties and values are errors.
+    pub fn new(
+        factory: &Factory,
+        source: Source,
+        deliveries: &Arc<Deliveries>,
+    ) -> KafkaResult<Self> {
+        let context = Context::new(source, deliveries.clone());
+        let client: Arc<Client<BaseProducer<Context>>> = Arc::new(factory.create(context)?);
+        let settings = &factory.settings;
+        Ok(Producer {
+            topics: HashMap::new(),
+            poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
+            client,
+            brokers: settings.get("bootstrap.servers").unwrap_or_default().into(),
+            largest: settings
+                .get("message.max.bytes")
+                .and_then(|bytes| bytes.parse().ok())
+                .unwrap_or(DEFAULT_MESSAGE_MAX_BYTES as usize),
+        })
+    }
+}
+
+impl Enqueue for Producer {
+    /// Copies the record into the producer's queue. Refused with `QueueFull`, with the record's own
+    /// fault, or with `Fatal` when this producer can't go on; a refused record has no report.
+    fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
+        // SAFETY: the payload is copied.
+        unsafe { self.produce(record, seq, RD_KAFKA_MSG_F_COPY) }
+    }
+
+    fn enqueue_giant(&mut self, record: &Record<'_>, value: &Bytes, seq: Seq) -> Result<(), Code> {
+        let is_value = |payload: &[u8]| ptr::eq(payload, &value[..]);
+        assert!(
+            record.payload.is_some_and(is_value),
+            "not the record's value"
+        );
+        self.client.context().lend(value);
+        // SAFETY: the context keeps the payload until the report, and outlives the client.
+        let produced = unsafe { self.produce(record, seq, 0) };
+        produced.inspect_err(|_| self.client.context().take_back(&value[..]))
+    }
+
+    fn purge_queue(&self) {
+        self.queue().purge();
+    }
+
+    fn largest(&self) -> usize {
+        self.largest
+    }
+
+    fn fatal(&self) -> Option<Fatal> {
+        let (code, reason) = self.fatal_error()?;
+        let by_record = code == Native::GaplessGuarantee;
+        Some(Fatal { by_record, reason })
+    }
+}
+
+impl Producer {
+    /// # Safety
+    ///
+    /// Without `RD_KAFKA_MSG_F_COPY` in `flags`, the payload must stay valid until the record is reported.
+    unsafe fn produce(&mut self, record: &Record<'_>, seq: Seq, flags: i32) -> Result<(), Code> {
+        let topic = self.topic(record.topic)?;
+        let bytes = |part: Option<&[u8]>| match part {
+            None => (ptr::null(), 0),
+            Some(bytes) => (bytes.as_ptr().cast::<c_void>(), bytes.len()),
+        };
+        let (key, key_length) = bytes(record.key);
+        let (value, value_length) = bytes(record.payload);
+        // SAFETY: every pointer is valid for its length during the call, which copies what they
+        // point to (the payload: see above); the header list is given away only on success and destroyed here
+        // otherwise; the topic handle belongs to this client.
+        let error = unsafe {
+            let headers = rd_kafka_headers_new(record.headers.len());
+            for (name, value) in record.headers.iter() {
+                let (value, length) = bytes(value);
+                // Fails for a read-only list alone, which a new one isn't.
+                rd_kafka_header_add(
+                    headers,
+                    name.as_ptr().cast(),
+                    name.len() as isize,
+                    value,
+                    length as isize,
+                );
+            }
+            let error = rd_kafka_producev(
+                self.client.client().native_ptr(),
+                V::RD_KAFKA_VTYPE_RKT,
+                topic,
+                V::RD_KAFKA_VTYPE_MSGFLAGS,
+                flags,
+                V::RD_KAFKA_VTYPE_VALUE,
+                value,
+                value_length,
+                V::RD_KAFKA_VTYPE_KEY,
+                key,
+                key_length,
+                V::RD_KAFKA_VTYPE_OPAQUE,
+                seq.0 as usize as *mut c_void,
+                V::RD_KAFKA_VTYPE_PARTITION,
+                record.partition.unwrap_or(UNASSIGNED),
+                V::RD_KAFKA_VTYPE_TIMESTAMP,
+                record.timestamp,
+                V::RD_KAFKA_VTYPE_HEADERS,
+                headers,
+                V::RD_KAFKA_VTYPE_END,
+            );
+            if error != RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
+                rd_kafka_headers_destroy(headers);
+            }
+            error
+        };
+        match error {
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR => Ok(()),
+            error => Err(Native::from(error).into()),
+        }
+    }
+
+    fn topic(&mut self, name: &str) -> Result<*mut rd_kafka_topic_t, Code> {
+        if let Some(topic) = self.topics.get(name) {
+            return Ok(topic.0);
+        }
+        let text = CString::new(name).map_err(|_| Code::InvalidTopic)?;
+        // SAFETY: the client is alive, the name ends with a zero byte, no configuration is given.
+        let topic = unsafe {
+            rd_kafka_topic_new(
+                self.client.client().native_ptr(),
+                text.as_ptr(),
+                ptr::null_mut(),
+            )
+        };
+        if topic.is_null() {
+            return Err(Code::InvalidTopic);
+        }
+        self.topics.insert(name.into(), NativeTopic(topic));
+        Ok(topic)
+    }
+
+    pub fn queue(&self) -> Queue {
+        Queue(self.client.clone())
+    }
+
+    /// What answers questions about topics: blocks, so it is used off the loop.
+    pub fn inquiry(&self) -> Inquiry {
+        Inquiry::new(self.client.clone(), self.brokers.clone())
+    }
+
+    /// Why this producer can't go on, if it can't.
+    pub fn fatal_error(&self) -> Option<(Native, String)> {
+        self.client.client().fatal_error()
+    }
+
+    /// The thread that polls the reports ended unexpectedly.
+    pub fn is_deaf(&self) -> bool {
+        self.poller.is_over()
+    }
+}
+
+/// Records that a producer has not sent yet.
+pub struct Queue(Arc<Client<BaseProducer<Context>>>);
+
+impl Queue {
+    pub fn purge(&self) {
+        self.0.purge(PurgeConfig::default().queue());
+    }
+}

@@ -1,0 +1,117 @@
+//! Asks the brokers for the settings of topics, off the loop: before the first record of a topic, and
+//! again once one was too large or a partition lacks replicas.
+
+use std::{collections::HashMap, time::Duration};
+
+use rdkafka::{
+    admin::{
+        AdminClient, AdminOptions, ConfigResource, ConfigSource, OwnedResourceSpecifier,
+        ResourceSpecifier,
+    },
+    client::DefaultClientContext,
+};
+use tokio::sync::mpsc;
+
+use super::factory::Client;
+use crate::core::sink::kafka::topic_settings::{Limit, TopicSettings, Window};
+use crate::shutdown::Vital;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After these the topics count as having Kafka's defaults. One question without an answer may have met
+/// a broker that was starting.
+const ATTEMPTS: usize = 3;
+
+/// What was said of the topics with these numbers.
+pub type Answers = Vec<(usize, TopicSettings)>;
+
+pub struct TopicLimits {
+    answers: mpsc::Receiver<Answers>,
+    answer: mpsc::Sender<Answers>,
+}
+
+impl Default for TopicLimits {
+    fn default() -> Self {
+        let (answer, answers) = mpsc::channel(1);
+        TopicLimits { answers, answer }
+    }
+}
+
+impl TopicLimits {
+    /// Of topics by number and name. Without a client they count as having Kafka's defaults. `make` may read files.
+    pub fn ask(
+        &self,
+        make: impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>>
+        + Send
+        + 'static,
+        topics: Vec<(usize, String)>,
+    ) {
+        let answer = self.answer.clone();
+        tokio::spawn(async move {
+            let _vital = Vital;
+            let mut settings = HashMap::new();
+            if let Ok(Ok(client)) = tokio::task::spawn_blocking(make).await {
+                let names: Vec<&str> = topics.iter().map(|(_, name)| name.as_str()).collect();
+                settings = ask(&client, &names).await;
+                // Ending a client waits for its threads.
+                tokio::task::spawn_blocking(move || drop(client));
+            }
+            let answers = topics.into_iter().map(|(number, name)| {
+                let settings = settings.get(&name);
+                (number, settings.map_or_else(TopicSettings::unknown, read))
+            });
+            // No one receives it when the publisher is gone.
+            let _ = answer.send(answers.collect()).await;
+        });
+    }
+
+    /// The next answers; cancel-safe.
+    pub async fn answered(&mut self) -> Answers {
+        match self.answers.recv().await {
+            Some(answers) => answers,
+            // Our own end of the channel keeps it open.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Topics whose settings we may not read are left out.
+async fn ask(
+    client: &AdminClient<DefaultClientContext>,
+    topics: &[&str],
+) -> HashMap<String, ConfigResource> {
+    let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+    for _ in 0..ATTEMPTS {
+        let resources = topics.iter().map(|topic| ResourceSpecifier::Topic(topic));
+        let resources: Vec<_> = resources.collect();
+        let asked = tokio::time::timeout(TIMEOUT, client.describe_configs(&resources, &options));
+        if let Ok(Ok(results)) = asked.await {
+            let found = results.into_iter().flatten();
+            let named = found.filter_map(|settings| match &settings.specifier {
+                OwnedResourceSpecifier::Topic(name) => Some((name.clone(), settings)),
+                _ => None,
+            });
+            return named.collect();
+        }
+    }
+    HashMap::new()
+}
+
+fn limit(settings: &ConfigResource) -> Option<Limit> {
+    let entry = settings.get("max.message.bytes")?;
+    let bytes = entry.value.as_ref()?.parse().ok()?;
+    let text = match entry.source {
+        ConfigSource::DynamicTopic => format!("the topic's max.message.bytes of {bytes}"),
+        _ => format!("the broker's message.max.bytes of {bytes}"),
+    };
+    Some(Limit::Known { bytes, text })
+}
+
+fn read(settings: &ConfigResource) -> TopicSettings {
+    let value = |name: &str| settings.get(name)?.value.as_deref();
+    TopicSettings {
+        limit: limit(settings).unwrap_or(Limit::Unknown),
+        window: Window::of(value),
+        min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),
+    }
+}

@@ -1,0 +1,13 @@
+//! One module for each command.
+
+pub mod check;
+pub mod cleanup;
+pub mod cli;
+pub mod from_slot;
+pub mod generated;
+pub mod init;
+pub mod preview;
+pub mod recover;
+pub mod replay;
+pub mod shadow;
+pub mod status;

@@ -1,0 +1,109 @@
+//! Rows that have a newer transaction than their event, and what finding the first row costs.
+
+use crate::{
+    commands::cleanup::publish,
+    harness::{Scene, until},
+};
+
+const REWRITE: &str = "ALTER TABLE outbox ALTER schema_version TYPE bigint";
+
+fn insert_many(scene: &Scene, rows: u32, age: &str) {
+    scene.sql.run(&format!(
+        "INSERT INTO outbox (aggregate_type, event_type, occurred_at) SELECT 'order', 'T', now() - interval '{age}' FROM generate_series(1, {rows})"
+    ));
+}
+
+/// Returns the value of `--since` in the advice: the WAL position, or else the time.
+fn advised(said: &str, is_position: bool) -> &str {
+    let commands = said.split('`');
+    let mut values = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
+    values
+        .find(|value| value.contains('/') == is_position)
+        .expect("advice")
+}
+
+#[test]
+fn recover_asks_before_it_publishes_rewritten_rows_from_before_the_slot() {
+    // The updated row is at neither end of the index.
+    for change in [
+        REWRITE,
+        "UPDATE outbox SET event_type = 'U' WHERE seq = 1200",
+    ] {
+        let scene = Scene::new();
+        scene.create_table("jsonb");
+        insert_many(&scene, 2500, "1 hour");
+        // A transaction of another test must not make the rows look recent.
+        let settled = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint > max(xmin::text::bigint) FROM outbox";
+        until("older transactions are over", 120, || {
+            (scene.sql.value(settled)? == "t").then_some(())
+        });
+        let walpost = scene.ready(1);
+        scene.sql.run(change);
+        let counted = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)";
+        until("the server has counted the update", 60, || {
+            (change == REWRITE || scene.sql.number(counted) > 0).then_some(())
+        });
+        scene.drop_slot();
+        let late = scene.insert("a", 1);
+        let asked = walpost.command(&["recover"]);
+        let asked = asked.expect(
+            2,
+            &["Old rows of public.outbox", "for 1 row ", "all 2501 rows"],
+        );
+        assert!(scene.slot().is_none());
+        let done = walpost.command(&["recover", "--since", advised(&asked.err, false)]);
+        done.expect(0, &["at or after 2", "at most 1 row again"]);
+        let _run = scene.started(&walpost);
+        assert_eq!(super::ids(&scene.records()), late);
+    }
+}
+
+#[test]
+fn recover_asks_before_it_publishes_a_rewritten_table_again() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    insert_many(&scene, 1500, "2 days");
+    publish(&scene, &walpost);
+    scene.sql.run(REWRITE);
+    scene.drop_slot();
+    let words = ["Old rows of public.outbox", "all 1500 rows"];
+    let asked = walpost.command(&["recover"]).expect(2, &words);
+    let by_position = ["recover", "--dry-run", "--since", advised(&asked.err, true)];
+    walpost
+        .command(&by_position)
+        .expect(0, &["publish 1500 rows"]);
+    // Without a sequence the rows' times tell.
+    walpost.set("outbox.order_by", "occurred_at");
+    walpost.command(&["recover"]).expect(2, &words);
+}
+
+#[test]
+fn a_small_gap_costs_one_pass_over_the_table() {
+    const ROWS: u32 = 60_000;
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    insert_many(&scene, ROWS, "1 hour");
+    let walpost = scene.ready(1);
+    publish(&scene, &walpost);
+    scene.drop_slot();
+    let late = scene.insert("a", 3);
+    // A session reports its counts when it ends.
+    let rows_read = || {
+        let sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'walpost:%'";
+        until("the sessions have ended", 60, || {
+            (scene.sql.number(sessions) == 0).then_some(())
+        });
+        scene
+            .sql
+            .number("SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'outbox'")
+    };
+    let before = rows_read();
+    walpost.command(&["recover"]).expect(0, &["at most 3 rows"]);
+    let mut run = scene.started(&walpost);
+    assert_eq!(super::ids(&scene.records()), late);
+    run.stop(0);
+    let read = until("the pass is counted", 60, || {
+        Some(rows_read() - before).filter(|read| *read >= ROWS.into())
+    });
+    assert!(read < i64::from(ROWS) * 5 / 4, "{read} rows were read");
+}

@@ -1,0 +1,13 @@
+//! Every committed event arrives, in the order of its key, whatever fails.
+
+pub mod faults;
+pub mod limits;
+pub mod main_path;
+pub mod poison;
+pub mod restart;
+pub mod server_shutdown;
+pub mod some_rows;
+pub mod standby;
+pub mod stream;
+pub mod stuck_sessions;
+pub mod take_over;

@@ -1,0 +1,11 @@
+//! What a row becomes.
+
+pub mod formats;
+pub mod giant;
+pub mod mapping;
+pub mod messages;
+pub mod parity;
+pub mod random_rows;
+pub mod table_changes;
+pub mod types;
+pub mod values;

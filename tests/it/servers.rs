@@ -1,0 +1,9 @@
+//! Reaching the servers: connections, logins, rights and platforms.
+
+pub mod certificates;
+pub mod connection;
+pub mod credentials;
+pub mod kubernetes;
+pub mod misconfigured;
+pub mod rights;
+pub mod several_hosts;

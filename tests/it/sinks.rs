@@ -1,0 +1,4 @@
+//! Brokers and their topics.
+
+pub mod brokers;
+pub mod topics;

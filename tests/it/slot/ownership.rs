@@ -1,0 +1,346 @@
+//! What a server makes of the statements by which a publisher owns its slot; no publisher runs here.
+
+use std::{thread, time::Duration};
+
+use tokio::time::timeout;
+use walpost::{
+    config::Config,
+    core::{
+        dead_letter::model::{Body, Failure, Fault, Owner, Tables, Take, Write},
+        ledger::{ConfirmedLsn, Ledger},
+        record::stored::LogPosition,
+        wal::position::{Lsn, Position},
+    },
+    dead_letters::store::{self, Moved, Refused, Source},
+    env::Env,
+    postgres::{
+        client::conninfo::ConnInfo,
+        slot::{
+            facts::Names,
+            monitor::{Answer, Monitor, Question, Refresh},
+        },
+    },
+};
+
+use crate::harness::{Scene, Walpost, block_on, sql::Sql, sql::connect, until};
+
+fn monitor(walpost: &Walpost) -> Monitor {
+    watch_and_refresh(walpost).0
+}
+
+/// With the way by which `/api/status` asks.
+fn watch_and_refresh(walpost: &Walpost) -> (Monitor, Refresh) {
+    let text = std::fs::read_to_string(walpost.file()).expect("the configuration");
+    let config: Config = toml::from_str(&text).expect("a configuration");
+    let info = ConnInfo::resolve(&config.postgres, &Env::default()).expect("an address");
+    let names = Names::of(&config).expect("names");
+    block_on(async { Monitor::spawn(info, names, Box::new(|_| {})) })
+}
+
+/// A position as a publisher confirms it.
+fn settled(end: Lsn) -> ConfirmedLsn {
+    let mut ledger = Ledger::new(1, 1);
+    ledger.restart(Lsn::ZERO, Lsn::new(u64::MAX));
+    ledger.keepalive(end);
+    ledger.verify_to(Some(end));
+    ledger.confirmed().expect("a position")
+}
+
+/// All letters of this key, wherever they are.
+fn all_of_key_k(topic: &str) -> Take {
+    Take {
+        tables: Tables::default(),
+        topic: topic.into(),
+        key: b"k".to_vec(),
+        below: LogPosition {
+            generation: 1,
+            position: Position {
+                commit: Lsn::new(u64::MAX),
+                ordinal: 0,
+            },
+        },
+        max_rows: 10,
+        max_bytes: 1000,
+        except: Vec::new(),
+    }
+}
+
+#[test]
+fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
+    let scene = Scene::new();
+    let walpost = scene.walpost();
+    walpost.init();
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
+    let epoch = || scene.sql.number("SELECT epoch FROM walpost.slot");
+    let (first, stands) = (epoch(), scene.confirmed());
+
+    // Another publisher took the slot over since we looked.
+    let after = first - 1;
+    let late = ask(Question::TakeOver { stands, after });
+    let text = format!("{late:?}");
+    assert!(text.contains("another publisher"), "{text}");
+    assert_eq!(epoch(), first);
+    let after = first;
+    let taken = ask(Question::TakeOver { stands, after });
+    assert!(matches!(taken, Answer::TakenOver { epoch } if epoch == first + 1));
+
+    // Who takes it over has its lock, and compares where it stands with what he knows.
+    scene.insert("a", 1);
+    let to = settled(scene.current_lsn());
+    let question = |epoch| Question::Advance {
+        epoch,
+        to,
+        letters_end: to.lsn(),
+    };
+    let next = Sql::new(scene.server.superuser(&scene.tag));
+    next.run(&format!(
+        "BEGIN; SELECT pg_advisory_xact_lock(hashtext('walpost.slot'), hashtext('{}'))",
+        scene.tag
+    ));
+    thread::scope(|scope| {
+        let late = scope.spawn(|| ask(question(first + 1)));
+        until("it waits for the lock", 20, || {
+            let waits = "SELECT 1 FROM pg_locks l JOIN pg_database d ON d.oid = l.database
+                WHERE l.locktype = 'advisory' AND NOT l.granted AND d.datname = current_database()";
+            scene.sql.value(waits)
+        });
+        next.run("UPDATE walpost.slot SET epoch = epoch + 1; COMMIT");
+        assert!(matches!(late.join(), Ok(Answer::Advanced)));
+    });
+    assert_eq!(scene.confirmed(), stands);
+    assert!(matches!(ask(question(first + 2)), Answer::Advanced));
+    assert!(scene.confirmed() >= to.lsn());
+
+    // Of a slot that is made again nobody has an epoch yet.
+    walpost.command(&["uninstall", "--yes"]).expect(0, &[]);
+    walpost.init();
+    assert!(epoch() > first + 2, "{} and {first}", epoch());
+}
+
+fn failure(id: i64, holds: bool) -> Write {
+    Write::Fail(Box::new(Failure {
+        id,
+        attempts: 0,
+        spends: true,
+        fault: Fault {
+            class: "event",
+            code: "X".into(),
+            text: "too large".into(),
+        },
+        retry_after: None,
+        holds,
+    }))
+}
+
+/// Without waiting for anybody's lock.
+fn soon<T>(answer: impl Future<Output = Result<T, Refused>>) -> T {
+    let answer = block_on(async { timeout(Duration::from_secs(60), answer).await });
+    answer.expect("it waits for a lock").expect("an answer")
+}
+
+#[test]
+fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_waiting() {
+    let scene = Scene::new();
+    scene.walpost().init();
+    let topic = scene.topic("order");
+    let letter = |position: u32, status: &str| {
+        scene.sql.number(&format!(
+            r#"INSERT INTO walpost.dead_letter (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, key, headers, record_ms, status)
+             VALUES ('{}', 1, 'public.outbox', 'e{position}', '0/{position}', 1, '2026-01-02 03:04:05+00', '{topic}', 'k', '[]', 1, '{status}') RETURNING id"#,
+            scene.tag
+        ))
+    };
+    let id = letter(10, "held");
+    let owner = Owner {
+        slot: scene.tag.clone(),
+        epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
+        timeline: 1,
+        generation: 1,
+    };
+    let take = all_of_key_k(&topic);
+    let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
+
+    // The epoch alone is not enough.
+    let elsewhere = Owner {
+        timeline: 2,
+        ..owner.clone()
+    };
+    let refused = block_on(store::take(
+        &mut client,
+        &elsewhere,
+        &take,
+        &Moved::default(),
+    ));
+    assert!(matches!(refused, Err(store::Refused::Fenced)));
+
+    let operator = Sql::new(scene.server.superuser(&scene.tag));
+    operator.run(&format!(
+        "BEGIN; SELECT FROM walpost.dead_letter WHERE id = {id} FOR UPDATE"
+    ));
+    let taken = soon(store::take(&mut client, &owner, &take, &Moved::default()));
+    assert_eq!((taken.letters.len(), taken.left), (0, 1));
+    operator.run("ROLLBACK");
+    let taken = soon(store::take(&mut client, &owner, &take, &Moved::default()));
+    assert_eq!((taken.letters.len(), taken.left), (1, 0));
+    let ignored = format!("SELECT walpost.ignore({id}, 'late')");
+    assert!(scene.sql.try_rows(&ignored).is_err(), "it may have arrived");
+
+    // Nor does a letter that fails wait for those behind it.
+    let held = letter(20, "held");
+    operator.run(&format!(
+        "BEGIN; SELECT FROM walpost.dead_letter WHERE id = {held} FOR UPDATE"
+    ));
+    soon(store::write(
+        &mut client,
+        &owner,
+        &[failure(id, true)],
+        false,
+        &Moved::default(),
+    ));
+    operator.run("ROLLBACK");
+
+    // An event that is sent once more and fails is found again by the next attempt.
+    scene.sql.run("SELECT walpost.resend('e99')");
+    let resent = "FROM walpost.dead_letter WHERE event_id = 'e99'";
+    let failed = failure(scene.sql.number(&format!("SELECT id {resent}")), false);
+    soon(store::write(
+        &mut client,
+        &owner,
+        &[failed],
+        false,
+        &Moved::default(),
+    ));
+    let now = scene.sql.value(&format!(
+        "SELECT concat_ws(' ', status, error_class, error_code) {resent}"
+    ));
+    assert_eq!(now.as_deref(), Some("dead resend X"));
+}
+
+#[test]
+fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_once_more() {
+    let scene = Scene::new();
+    scene.walpost().init();
+    let owner = Owner {
+        slot: scene.tag.clone(),
+        epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
+        timeline: 1,
+        generation: 1,
+    };
+    let moved = Moved::default();
+    let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
+    // Rows of 40 days ago that could not be mapped, and are gone from the table.
+    scene.sql.run(&format!(
+        r#"INSERT INTO walpost.dead_letter (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, key, raw, status)
+         SELECT '{}', 1, 'public.outbox', status, '0/1', n, now() - interval '40 days', 't', 'k', '{{"headers": "[1]"}}', status
+         FROM unnest(ARRAY['ignored', 'held']) WITH ORDINALITY s (status, n)"#,
+        scene.tag
+    ));
+
+    let sources = [Source {
+        outbox: "public.outbox".into(),
+        schema: "public".into(),
+        table: "outbox".into(),
+        event_id: Some("event_id".into()),
+        order_by: "seq".into(),
+        condition: None,
+    }];
+    // From now on an index is used wherever one serves.
+    block_on(client.batch_execute("SET enable_seqscan = off")).expect("a setting");
+    let published = scene.insert("a", 1).remove(0);
+    for event in [published.as_str(), "ignored"] {
+        scene.sql.run(&format!("SELECT walpost.resend('{event}')"));
+        let id = scene.sql.number("SELECT max(id) FROM walpost.dead_letter");
+        let mut found = soon(store::fetch(&mut client, &owner, &[id], 1000, &moved));
+        let letter = &mut found[0];
+        soon(store::find_event(
+            &client,
+            &sources,
+            &owner.slot,
+            letter,
+            &moved,
+        ));
+        assert!(matches!(letter.body, Body::Row { .. }), "{letter:?}");
+    }
+
+    // The one that was held is published only now.
+    let take = all_of_key_k("t");
+    let taken = soon(store::take(&mut client, &owner, &take, &moved));
+    let id = taken.letters[0].id;
+    let resolve = [Write::Resolve { id }];
+    soon(store::write(&mut client, &owner, &resolve, false, &moved));
+    // As of events that cannot come again.
+    scene
+        .sql
+        .run("UPDATE walpost.dead_letter SET position_lsn = NULL");
+    let month = Duration::from_secs(30 * 86_400);
+    soon(store::retire(&mut client, &owner, month, 0));
+    let left = "SELECT event_id FROM walpost.dead_letter WHERE status IN ('resolved', 'ignored')";
+    assert_eq!(scene.sql.column(left), ["held"]);
+
+    // A session tells what it did when it ends.
+    drop(client);
+    let scans =
+        "SELECT idx_scan FROM pg_stat_user_indexes WHERE indexrelname = 'outbox_event_id_key'";
+    until("the event's row was found by its index", 10, || {
+        (scene.sql.number(scans) > 0).then_some(())
+    });
+}
+
+/// A request to `/api/status` may be the first to notice, and a notification be missed meanwhile.
+#[test]
+fn a_lost_side_connection_is_told_whoever_notices_it() {
+    let scene = Scene::new();
+    let walpost = scene.walpost();
+    walpost.init();
+    let (mut monitor, refresh) = watch_and_refresh(&walpost);
+    block_on(monitor.ask_now(Question::Connect));
+    scene.sql.run(&format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'walpost:{}'",
+        scene.tag
+    ));
+    block_on(refresh.facts());
+    let told = block_on(async { timeout(Duration::from_secs(20), monitor.answer()).await });
+    let is_told = matches!(told, Ok((false, Answer::Reconnected | Answer::Lost(_))));
+    assert!(is_told, "{told:?}");
+}
+
+#[test]
+fn what_is_asked_in_a_flood_of_notifications_is_done() {
+    let scene = Scene::new();
+    let walpost = scene.walpost();
+    walpost.init();
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
+    ask(Question::Connect);
+    scene.sql.run(&format!(
+        "SELECT pg_notify('walpost.slot', '{} 99' || g) FROM generate_series(1, 300) g",
+        scene.tag
+    ));
+    let after = Lsn::new(1);
+    let answer = ask(Question::Missed { after });
+    assert!(matches!(answer, Answer::Noted), "{answer:?}");
+}
+
+/// After a backup was restored, epochs count on from its own: the next publisher's may have been ours before, with
+/// positions of a log that is gone.
+#[test]
+fn a_standby_writes_no_position_over_that_of_the_publisher_before_it() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    let mut monitor = monitor(&walpost);
+    let mut ask = |question| block_on(monitor.ask_now(question));
+    let looked = ask(Question::Check(None));
+    assert!(matches!(looked, Answer::Fine(_)), "{looked:?}");
+    run.stop(0);
+    let stands = "SELECT confirmed_lsn, reserved_lsn FROM walpost.slot";
+    let before = scene.sql.rows(stands);
+    ask(Question::Release {
+        epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
+        confirmed: Lsn::new(u64::MAX >> 1),
+    });
+    assert_eq!(scene.sql.rows(stands), before);
+}

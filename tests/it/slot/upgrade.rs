@@ -1,0 +1,191 @@
+//! What a release stored opens whole. Each release has a dump in `tests/golden/schemas`: key `held` has a dead letter
+//! with two events behind it, key `other` an ignored one, and key `broken` one of a row that could not be mapped.
+
+use serde_json::Value;
+
+use crate::harness::{Scene, Walpost, sql::Sql, until};
+
+const B61FC35: (&str, &str) = ("b61fc35", include_str!("../../golden/schemas/b61fc35.sql"));
+const AB32535: (&str, &str) = ("ab32535", include_str!("../../golden/schemas/ab32535.sql"));
+
+/// Loads a dump, and gives it a publication and a slot as if that release had made them on this server.
+fn stored((release, dump): (&str, &str)) -> (Scene, Walpost) {
+    let scene = Scene::new();
+    let tag = &scene.tag;
+    scene.create_topic("order", 1, &[]);
+    let role = Sql::new(scene.server.url(tag).parse().expect("a URL"));
+    let dump = dump.replace(&format!("'s{release}'"), &format!("'{tag}'"));
+    role.run(&dump.replace(&format!("{release}.order"), &scene.topic("order")));
+    role.run(&format!(
+        "CREATE PUBLICATION {tag} FOR TABLE public.outbox WITH (publish = 'insert', publish_via_partition_root = true)"
+    ));
+    role.run(&format!(
+        "SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput')"
+    ));
+    // In another life, as the dead letters have positions of another server.
+    role.run(&format!(
+        "UPDATE walpost.slot SET life = 2, database = '{tag}', system_identifier = (SELECT system_identifier FROM pg_control_system()),
+           consistent_point = s.confirmed_flush_lsn, confirmed_lsn = s.confirmed_flush_lsn, reserved_lsn = s.confirmed_flush_lsn,
+           publication = publication || jsonb_build_object('table', r.prrelid::bigint,
+             'publication', jsonb_build_object('oid', p.oid::bigint, 'xmin', p.xmin::text),
+             'tables', jsonb_build_array(jsonb_build_object('oid', r.oid::bigint, 'xmin', r.xmin::text, 'relation', r.prrelid::bigint)))
+         FROM pg_replication_slots s, pg_publication p, pg_publication_rel r WHERE s.slot_name = '{tag}'"
+    ));
+    let walpost = scene.walpost();
+    (scene, walpost)
+}
+
+/// The rows of a table of the schema, in an order that a migration does not change.
+fn rows(scene: &Scene, table: &str) -> Vec<Value> {
+    let text = format!("SELECT to_jsonb(t) FROM walpost.{table} t ORDER BY t");
+    let rows = scene.sql.column(&text).into_iter();
+    rows.map(|row| row.parse().expect("JSON")).collect()
+}
+
+/// Columns, constraints, indexes, views and functions of the schema, with their owners and rights.
+fn definitions(scene: &Scene) -> Vec<String> {
+    scene.sql.column(
+        "WITH c AS (SELECT * FROM pg_class WHERE relnamespace = 'walpost'::regnamespace)
+         SELECT concat_ws(' ', relname, relkind, relowner::regrole, obj_description(oid), pg_get_indexdef(oid), pg_get_viewdef(oid)) FROM c
+         UNION ALL SELECT concat_ws(' ', relname, attname, atttypid::regtype, attnotnull, pg_get_expr(adbin, adrelid))
+           FROM c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+             LEFT JOIN pg_attrdef ON adrelid = c.oid AND adnum = attnum
+         UNION ALL SELECT concat_ws(' ', relname, conname, pg_get_constraintdef(k.oid)) FROM c JOIN pg_constraint k ON conrelid = c.oid
+         UNION ALL SELECT concat_ws(' ', pg_get_functiondef(oid), proowner::regrole, proacl) FROM pg_proc
+           WHERE pronamespace = 'walpost'::regnamespace
+         ORDER BY 1",
+    )
+}
+
+/// The numbers of a key's events in the topic.
+fn arrived(scene: &Scene, key: &str) -> Vec<u64> {
+    let records = scene.records().into_iter();
+    let of_key = records.filter(|record| record.key.as_deref() == Some(key.as_bytes()));
+    let value = |value: Vec<u8>| serde_json::from_slice::<Value>(&value).ok()?["seq"].as_u64();
+    of_key.filter_map(|record| value(record.value?)).collect()
+}
+
+fn opens_whole(release: (&str, &str), tables: &[&str]) {
+    let (scene, walpost) = stored(release);
+    scene.insert_row(&[("aggregate_id", "'held'"), ("payload", "'{\"seq\": 5}'")]);
+    scene.insert("backlog", 2);
+    for command in [
+        "run",
+        "status",
+        "preview",
+        "drain",
+        "recover",
+        "resume",
+        "dead-letters list",
+        "uninstall --yes",
+    ] {
+        let command: Vec<_> = command.split(' ').collect();
+        let advice = "run `walpost init`, which migrates it";
+        walpost.command(&command).expect(2, &[advice]);
+    }
+    walpost.command(&["check"]).expect(3, &["migrates it"]);
+    let before: Vec<_> = tables.iter().map(|table| rows(&scene, table)).collect();
+    let position = scene.confirmed();
+
+    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+
+    assert_eq!(scene.confirmed(), position);
+    for (table, before) in tables.iter().zip(before) {
+        let after = rows(&scene, table);
+        assert!(!before.is_empty() && after.len() >= before.len(), "{table}");
+        for (was, is) in before.iter().zip(&after) {
+            for (column, value) in was.as_object().expect("a row") {
+                assert_eq!(&is[column], value, "{table}.{column}");
+            }
+        }
+    }
+    let new = Scene::new();
+    new.ready(1);
+    let (migrated, made) = (definitions(&scene), definitions(&new));
+    let differ = |a: &[String], b: &[String]| a.iter().find(|one| !b.contains(one)).cloned();
+    assert_eq!(differ(&migrated, &made), None, "only in the migrated one");
+    assert_eq!(differ(&made, &migrated), None, "only in a new one");
+
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(arrived(&scene, "backlog"), [1, 2]);
+    assert!(arrived(&scene, "held").is_empty());
+    walpost
+        .command(&["dead-letters", "replay", "1"])
+        .expect(0, &[]);
+    until("the key is released", 60, || {
+        (arrived(&scene, "held") == [2, 3, 4, 5]).then_some(())
+    });
+}
+
+#[test]
+fn release_b61fc35_opens_whole_on_every_version() {
+    opens_whole(B61FC35, &["dead_letter", "audit_log", "timeline", "mark"]);
+}
+
+#[test]
+fn release_ab32535_opens_whole_on_every_version() {
+    opens_whole(
+        AB32535,
+        &[
+            "slot",
+            "dead_letter",
+            "audit_log",
+            "timeline",
+            "mark",
+            "passed",
+            "covered",
+            "inbox",
+            "consumer_position",
+            "consumer_dead_letter",
+        ],
+    );
+}
+
+#[test]
+fn rights_and_marks_outlast_a_migration_that_a_superuser_runs() {
+    let (scene, mut walpost) = stored(B61FC35);
+    scene.sql.run(
+        "GRANT EXECUTE ON FUNCTION walpost.emit TO PUBLIC; GRANT SELECT ON walpost.slot, walpost.dead_letter TO pg_monitor;
+         CREATE VIEW public.mine AS SELECT id, status FROM walpost.dead_letter",
+    );
+    let superuser = crate::harness::services::setting("WALPOST_TEST_PG_SUPERUSER_URL");
+    let (server, _) = superuser.rsplit_once('/').expect("a database");
+    walpost.set("postgres.url", format!("{server}/{}", scene.tag));
+    walpost.command(&["init"]).expect(0, &["older numbering"]);
+    let holds = scene.sql.rows(&format!(
+        "SELECT has_function_privilege('pg_monitor', (SELECT oid FROM pg_proc WHERE proname = 'emit'), 'EXECUTE'),
+           has_table_privilege('pg_monitor', 'walpost.dead_letter', 'SELECT'),
+           has_table_privilege('pg_monitor', 'walpost.backfill', 'SELECT'),
+           (SELECT count(*) = 5 FROM public.mine),
+           (SELECT bool_and(tableowner = '{}') FROM pg_tables WHERE schemaname = 'walpost'),
+           (SELECT count(DISTINCT xmin::text) = 2 FROM walpost.mark WHERE xmin = written_by::xid),
+           EXISTS (SELECT FROM walpost.covered)",
+        scene.server.publisher_name()
+    ));
+    assert_eq!(holds, [vec![Some("t".to_owned()); 7]]);
+}
+
+#[test]
+fn a_migration_that_fails_leaves_the_schema_as_it_was() {
+    let (scene, walpost) = stored(B61FC35);
+    scene.sql.run("CREATE TYPE walpost.event AS (mine text)");
+    let before = definitions(&scene);
+    walpost
+        .command(&["init"])
+        .expect(1, &["cannot migrate", "already exists"]);
+    assert_eq!(definitions(&scene), before);
+}
+
+#[test]
+fn a_backfill_that_release_b61fc35_left_unfinished_is_finished_by_run() {
+    let (scene, walpost) = stored(B61FC35);
+    scene
+        .sql
+        .run("UPDATE walpost.slot SET state = 'backfilling', confirmed_lsn = NULL");
+    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(arrived(&scene, "free"), [1, 2]);
+    assert!(arrived(&scene, "other").is_empty(), "it was ignored");
+}
