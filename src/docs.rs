@@ -37,9 +37,11 @@ pages! {
     Operations "operations",
     Kubernetes "kubernetes",
     Incidents "incidents",
+    Recovery "recovery",
     Failover "failover",
     DeadLetters "dead-letters",
     Consume "consume",
+    ConsumeFailures "consume-failures",
     Cleanup "cleanup",
     Metrics "metrics",
     Performance "performance",
@@ -69,7 +71,7 @@ pub fn list() -> String {
     for page in Page::value_variants() {
         let title = title(page.text());
         let question = title.split_once(": ").map_or(title, |(_, rest)| rest);
-        let _ = writeln!(list, "{:14} {question}", page.name());
+        let _ = writeln!(list, "{:17} {question}", page.name());
     }
     list.push_str("\nwalpost docs PAGE prints one.");
     list
