@@ -9,13 +9,15 @@
 //! Records go straight into the producer, through the port [`Enqueue`]: there is no command, channel or
 //! allocation for each of them. What may be done follows from [`ownership`] and [`course`].
 
+pub mod clock;
 pub mod dead_letter;
 pub mod ledger;
 pub mod quiet;
-mod random;
+pub mod random;
 pub mod record;
 pub mod send;
 pub mod session;
+pub mod settings;
 pub mod sink;
 pub mod wal;
 
@@ -28,26 +30,28 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use tracing::debug;
 
-use self::{
-    dead_letter::schedule::Schedule,
-    session::{
-        Session,
-        ownership::Ownership,
-        table::{Reached, Reading, TableRow},
-    },
-    sink::kafka::{health::Kafka, metadata::Questions, producers::Producers},
-};
 pub use self::{
+    clock::{Now, TICK},
     random::Random,
     session::{
         OwnDeadLetters, Start,
         checks::{Checked, Note, Progress, RESERVE, SlotNews},
         stopping::Undecodable,
     },
+    settings::Settings,
     sink::kafka::{
         metadata::TopicQuestion,
         producers::{ClientReport, Fatal},
     },
+};
+use self::{
+    dead_letter::schedule::Schedule,
+    session::{
+        Session,
+        lease::Ownership,
+        table::{Reached, Reading, TableRow},
+    },
+    sink::kafka::{health::Kafka, metadata::Questions, producers::Producers},
 };
 use crate::{
     core::{
@@ -74,43 +78,6 @@ use crate::{
     },
     error::Failure,
 };
-
-/// Deadlines are looked at this often.
-pub const TICK: Duration = Duration::from_millis(50);
-
-/// The moment of an event, or of a turn of the loop.
-#[derive(Clone, Copy, Debug)]
-pub struct Now {
-    /// For deadlines.
-    pub instant: Instant,
-    /// For what is written into records.
-    pub time: Timestamp,
-}
-
-impl Now {
-    pub fn since(self, earlier: Instant) -> Duration {
-        self.instant.saturating_duration_since(earlier)
-    }
-}
-
-/// The part of the configuration that decisions depend on.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    pub slot: String,
-    pub brokers: String,
-    pub status_interval: Duration,
-    pub receive_timeout: Duration,
-    pub server_shutdown_grace: Duration,
-    pub shutdown_grace: Duration,
-    pub in_flight_rows: usize,
-    pub in_flight_bytes: u64,
-    pub setup_retry_for: Duration,
-    pub keep_resolved: Duration,
-    /// Dead letters are copied to a topic.
-    pub copies: bool,
-    /// Of the producers, in bytes.
-    pub batch_size: u32,
-}
 
 /// What happened. Each message of the stream is one: they are kept small.
 pub enum Event<P> {

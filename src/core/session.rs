@@ -1,11 +1,11 @@
 //! What belongs to one stream.
 
 pub mod checks;
-pub mod course;
 pub mod half_closed;
-pub mod ownership;
-pub mod read;
+pub mod lease;
+pub mod state;
 pub mod stopping;
+pub mod stream;
 pub mod table;
 
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use super::{
     quiet::{self, Quiet},
     session::{
         checks::{PAUSE, PendingCheck},
-        course::{Course, May},
-        ownership::Lease,
+        lease::Lease,
+        state::{Course, May},
         table::{Reading, Requested},
     },
 };
@@ -166,9 +166,7 @@ impl Session {
 
     pub fn may(&self, now: Now) -> May {
         if crate::faults::is_on(crate::faults::SEND_UNVERIFIED) {
-            return self
-                .course
-                .may(super::session::ownership::Ownership::Verified);
+            return self.course.may(super::session::lease::Ownership::Verified);
         }
         self.course.may(self.lease.ownership(now.instant))
     }

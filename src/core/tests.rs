@@ -6,7 +6,7 @@ mod table;
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
-use super::{session::ownership::Ownership, *};
+use super::{session::lease::Ownership, *};
 use crate::{
     config::{DeadLetters, Delivery},
     core::{

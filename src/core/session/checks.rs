@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use tracing::{debug, info, warn};
 
-use super::{course::Course, stopping::Stage};
+use super::{state::Course, stopping::Stage};
 use crate::core::{Command, Core, Now};
 use crate::{
     core::{

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use super::course::Course;
+use super::state::Course;
 use crate::core::{Core, Now};
 use crate::{core::send::Enqueue, error::Failure};
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use tracing::warn;
 
-use super::{course::Course, table::Reading};
+use super::{state::Course, table::Reading};
 use crate::core::{Core, Now};
 use crate::{
     core::{

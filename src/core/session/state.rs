@@ -20,7 +20,7 @@
 use std::time::Instant;
 
 use super::{
-    ownership::Ownership::{self, Doubted, Superseded, Verified},
+    lease::Ownership::{self, Doubted, Superseded, Verified},
     stopping::{Stopping, Why},
 };
 

@@ -1,0 +1,21 @@
+//! The part of the configuration on which the core's decisions depend.
+
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub slot: String,
+    pub brokers: String,
+    pub status_interval: Duration,
+    pub receive_timeout: Duration,
+    pub server_shutdown_grace: Duration,
+    pub shutdown_grace: Duration,
+    pub in_flight_rows: usize,
+    pub in_flight_bytes: u64,
+    pub setup_retry_for: Duration,
+    pub keep_resolved: Duration,
+    /// Dead letters are copied to a topic.
+    pub copies: bool,
+    /// Of the producers, in bytes.
+    pub batch_size: u32,
+}
