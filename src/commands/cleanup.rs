@@ -15,7 +15,6 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        admin::install,
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
             cleanup::{
@@ -29,6 +28,7 @@ use crate::{
             bookkeeping,
             facts::Names,
             health::{health, unmoved},
+            query::query_facts,
         },
     },
     shutdown::Shutdown,
@@ -74,7 +74,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         .into());
     }
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = install::query_facts(&client, &names, &info.user).await?;
+    let facts = query_facts(&client, &names, &info.user).await?;
     health(&facts, &names)?;
     unmoved(&facts, &names)?;
     let mut cleaners = Vec::new();

@@ -16,11 +16,11 @@ use crate::{
     error::{Exit, Stop},
     observe::status::{InFlight, PublisherPart},
     postgres::{
-        admin::install::{self, explain},
-        client::{conninfo::ConnInfo, sql},
+        client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
-            facts::{Names, SlotFacts, health},
-            health::unmoved,
+            facts::{Names, SlotFacts},
+            health::{health, unmoved},
+            query::query_facts,
         },
     },
     stop,
@@ -206,7 +206,7 @@ impl Drain<'_> {
     }
 
     async fn query(&self) -> anyhow::Result<Seen> {
-        let facts = install::query_facts(&self.client, self.names, self.role).await?;
+        let facts = query_facts(&self.client, self.names, self.role).await?;
         if facts.server.in_recovery {
             let text = "the server is a standby: run `walpost drain` against the primary";
             return Err(stop!(Exit::Error, "{text}").into());

@@ -24,12 +24,11 @@ use crate::{
     postgres::{
         admin::{
             create_slot::Within,
-            install::{self, Place, explain},
-            server_settings::can_decode,
+            install::{self, Place},
         },
         client::{
             conninfo::ConnInfo,
-            error::ON_MANAGED,
+            error::{ON_MANAGED, explain},
             quote::{literal, table},
             sql,
         },
@@ -42,11 +41,13 @@ use crate::{
         slot::{
             backfill::{self, Request, Since},
             bookkeeping,
-            facts::{Names, SlotFacts},
+            facts::{Names, SlotFacts, can_decode},
             health::{fit_to_run, health, is_complete, possible_failover, tables},
             horizon, lock,
             publication::{covers, wider},
+            query::query_facts,
             schema_version,
+            tables::check_table,
             timeline::History,
         },
     },
@@ -145,7 +146,7 @@ impl Init {
             false => facts,
         };
         tables(&facts, &self.names)?;
-        install::check_table(&facts, &self.names)?;
+        check_table(&facts, &self.names)?;
         match (&options.from_slot, &facts.record) {
             (Some(from), Some(record)) => self.was_taken_over(from, record).await?,
             (Some(from), None) => {
@@ -394,8 +395,7 @@ impl Init {
     }
 
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        let mut facts =
-            install::query_facts(&self.client, &self.names, &self.conninfo.user).await?;
+        let mut facts = query_facts(&self.client, &self.names, &self.conninfo.user).await?;
         History::default()
             .complete(&self.conninfo, &mut facts)
             .await?;

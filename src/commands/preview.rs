@@ -17,12 +17,12 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        admin::install::query_facts,
         client::{conninfo::ConnInfo, sql},
         replication::stream::Event,
         slot::{
             facts::{Names, SlotFacts},
             health::health,
+            query::query_facts,
         },
     },
     stop,

@@ -11,8 +11,8 @@ use tokio_postgres::{Client, types::Type};
 use tracing::{info, warn};
 
 use crate::postgres::{
-    admin::install,
-    slot::{facts::Names, health::fit_to_run, lock},
+    client::error::explain,
+    slot::{facts::Names, health::fit_to_run, lock, query::query_facts},
 };
 
 /// Between two lines about the progress, where there is no terminal.
@@ -68,7 +68,7 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
     lock::release_for_setup(client).await?;
     let mut progress: Option<Progress> = None;
     let stop = loop {
-        let facts = install::query_facts(client, names, role).await?;
+        let facts = query_facts(client, names, role).await?;
         let Some(backfill) = facts.to_publish().filter(|_| facts.record.is_some()) else {
             break None;
         };
@@ -112,5 +112,5 @@ pub async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
           AND c.oid = 'walpost.slot'::pg_catalog.regclass
           AND (pg_catalog.has_any_column_privilege(a.usesysid, c.oid, 'UPDATE') OR pg_catalog.pg_has_role(a.usesysid, c.relowner, 'MEMBER')))";
     let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
-    Ok(rows.map_err(install::explain)?[0].try_get(0)?)
+    Ok(rows.map_err(explain)?[0].try_get(0)?)
 }

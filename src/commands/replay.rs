@@ -29,14 +29,13 @@ use crate::{
     observe::{metrics::Metrics, snapshot::State},
     pipeline::driver::{Driver, FailureLog, Filter, Pace, Replay, Summary},
     postgres::{
-        admin::install::{self, explain},
-        client::{conninfo::ConnInfo, quote::table, sql},
+        client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
             ranges::Start,
             reader::{Order, Reader},
             sequence_gaps::SequenceGaps,
         },
-        slot::{facts::Names, health::initialised},
+        slot::{facts::Names, health::initialised, query::query_facts},
     },
     shutdown::Shutdown,
     stop,
@@ -68,7 +67,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     // Also for a dry run: it is to fail where the real one would.
     let settings = producer_settings(&config.kafka)?;
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = install::query_facts(&client, &names, &info.user).await?;
+    let facts = query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
     // A row that fails holds nothing here: it is the publisher's letters that hold keys.
     let mut free = config.clone();

@@ -9,9 +9,8 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        admin::install::query_facts,
         client::{conninfo::ConnInfo, sql},
-        slot::{facts::Names, halt, health::initialised},
+        slot::{facts::Names, halt, health::initialised, query::query_facts},
     },
 };
 

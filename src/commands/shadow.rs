@@ -40,12 +40,13 @@ use crate::{
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        admin::install::{check_table, query_facts},
         client::{conninfo::ConnInfo, sql},
         slot::{
             facts::{Names, SlotFacts},
             health::tables,
             publication::{covers, create_publication},
+            query::query_facts,
+            tables::check_table,
         },
     },
     shutdown::Shutdown,

@@ -26,16 +26,19 @@ use crate::{
     error::{Exit, Failure, Stop},
     memory::NoRoom,
     postgres::{
-        admin::install::{self, explain},
-        client::{conninfo::ConnInfo, quote::literal, server_error::ServerError, sql, tls},
+        client::{
+            conninfo::ConnInfo, error::explain, quote::literal, server_error::ServerError, sql, tls,
+        },
         outbox::columns::known_tables,
         replication::{
             connect,
             stream::{Event, Stream},
         },
         slot::{
-            facts::{Names, health},
+            facts::Names,
+            health::health,
             lock,
+            query::{query_facts, query_facts_at_rest},
         },
     },
     stop,
@@ -52,7 +55,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:skip").await?;
-    let facts = install::query_facts_at_rest(&client, &names, &info.user).await?;
+    let facts = query_facts_at_rest(&client, &names, &info.user).await?;
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost skip` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
@@ -83,7 +86,7 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     if proof.is_streaming {
         drop(stream);
         skip.lock_again().await?;
-        let facts = install::query_facts(&skip.client, &skip.names, &info.user).await?;
+        let facts = query_facts(&skip.client, &skip.names, &info.user).await?;
         if facts.confirmed() != confirmed {
             return Err(skip
                 .refuse("a publisher has read the slot meanwhile")

@@ -24,9 +24,9 @@ use crate::{
     },
     error::{Exit, Failure, Stop},
     postgres::{
-        admin::install::explain,
         client::{
-            conninfo::ConnInfo, quote::literal, server_error::ServerError, tls::Stream as Socket,
+            conninfo::ConnInfo, error::explain, quote::literal, server_error::ServerError,
+            tls::Stream as Socket,
         },
         outbox::{columns::known_tables, reader::known_types},
         replication::{

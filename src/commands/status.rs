@@ -36,11 +36,11 @@ use crate::{
         wal::duration,
     },
     postgres::{
-        admin::install::{self, explain},
-        client::{conninfo::ConnInfo, quote::ident, sql},
+        client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         slot::{
             facts::{Names, SlotFacts},
             health::fit_to_run,
+            query::query_facts,
             schema_version,
             timeline::History,
         },
@@ -161,7 +161,7 @@ async fn query(
         *client = Some(sql::connect(info, "walpost:status").await?);
     }
     let client = client.as_ref().expect("connected above");
-    let mut facts = install::query_facts(client, names, &info.user).await?;
+    let mut facts = query_facts(client, names, &info.user).await?;
     if let Err(failure) = History::default().complete(info, &mut facts).await {
         tracing::warn!("cannot compare the slot's position with the timelines: {failure}");
     }

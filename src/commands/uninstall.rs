@@ -19,9 +19,10 @@ use crate::{
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        admin::install::{self, MADE_BY_US, explain},
+        admin::install::MADE_BY_US,
         client::{
             conninfo::ConnInfo,
+            error::explain,
             quote::{ident, table},
             sql,
         },
@@ -33,7 +34,9 @@ use crate::{
             bookkeeping,
             facts::{Names, SlotFacts},
             health::ours,
-            lock, schema_version,
+            lock,
+            query::{query_facts, query_facts_at_rest},
+            schema_version,
         },
     },
     stop,
@@ -63,8 +66,7 @@ pub async fn uninstall(
         client,
         out: Out::new(options.json),
     };
-    let facts =
-        install::query_facts_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
+    let facts = query_facts_at_rest(&uninstall.client, &uninstall.names, &uninstall.role).await?;
     let plan = uninstall.plan(&facts, options.drop_schema).await?;
     let mut shown = uninstall.show(&facts, &plan).await?;
     if plan.is_empty() {
@@ -198,7 +200,7 @@ impl Plan {
 
 impl Uninstall {
     async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        install::query_facts(&self.client, &self.names, &self.role).await
+        query_facts(&self.client, &self.names, &self.role).await
     }
 
     async fn plan(&self, facts: &SlotFacts, drop_schema: bool) -> anyhow::Result<Plan> {

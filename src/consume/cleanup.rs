@@ -17,8 +17,7 @@ use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
     core::dead_letter::model::DeadLetterCounts,
     postgres::{
-        admin::install::explain,
-        client::conninfo::ConnInfo,
+        client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
     },
 };

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     core::record::stored::{headers_from_json, headers_to_json},
     error::{Exit, Failure},
-    postgres::{admin::install::explain, client::conninfo::ConnInfo},
+    postgres::client::{conninfo::ConnInfo, error::explain},
     stop,
 };
 

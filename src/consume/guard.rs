@@ -14,8 +14,7 @@ use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Stop},
     postgres::{
-        admin::install::explain,
-        client::conninfo::ConnInfo,
+        client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{OPEN, statement},
     },
     stop,

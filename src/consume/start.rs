@@ -18,8 +18,7 @@ use crate::{
     config::consumer::From,
     error::{Exit, Failure, Stop},
     postgres::{
-        admin::install::explain,
-        client::{conninfo::ConnInfo, quote::table, sql},
+        client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         slot::schema_version,
     },
     sink::kafka::{

@@ -20,13 +20,16 @@ pub use fate::{Fared, fared, held_behind, is_read};
 pub use select::{Selection, content_bytes, ids, page};
 pub use skipped::Skipped;
 
-use crate::postgres::{
-    admin::install::explain,
-    client::{conninfo::ConnInfo, quote::ident},
-    slot::schema_version,
-};
 use crate::{
     error::{Exit, Stop},
+    postgres::{
+        client::{
+            conninfo::ConnInfo,
+            error::{explain, row_security_fix},
+            quote::ident,
+        },
+        slot::schema_version,
+    },
     stop,
 };
 
@@ -64,7 +67,7 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     let Some(code) = error.code().cloned() else {
         return error.into();
     };
-    let row_security = crate::postgres::outbox::read_only::row_security_fix(&error, &user);
+    let row_security = row_security_fix(&error, &user);
     let cause = explain(error);
     let stop: Stop = if let Some(fix) = row_security {
         stop!(Exit::Error, "{cause:#}; {fix}")

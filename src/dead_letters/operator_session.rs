@@ -12,10 +12,7 @@ use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     dead_letters::operator::{Book, Counted, count, prepare, trouble},
-    postgres::{
-        admin::install::explain,
-        client::{conninfo::ConnInfo, sql},
-    },
+    postgres::client::{conninfo::ConnInfo, error::explain, sql},
 };
 
 /// An idle connection is kept for so long.

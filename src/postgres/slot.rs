@@ -12,5 +12,7 @@ pub mod letter_status;
 pub mod lock;
 pub mod monitor;
 pub mod publication;
+pub mod query;
 pub mod schema_version;
+pub mod tables;
 pub mod timeline;

@@ -1,12 +1,14 @@
 //! The server: its version, and its settings that concern us.
 
-use crate::finding::Findings;
-use crate::postgres::{
-    admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM, can_decode},
-    client::error::ON_MANAGED,
-    slot::{
-        facts::{Names, SlotFacts},
-        health,
+use crate::{
+    finding::Findings,
+    postgres::{
+        admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM},
+        client::error::ON_MANAGED,
+        slot::{
+            facts::{Names, SlotFacts, can_decode},
+            health,
+        },
     },
 };
 

@@ -6,23 +6,24 @@ use bytesize::ByteSize;
 use tokio_postgres::Client;
 
 use super::{exposure, rights, server, wal, within};
-use crate::commands::progress::is_running;
-use crate::finding::{Findings, Then};
-use crate::postgres::{
-    admin::{
-        install::{explain, query_facts},
-        server_settings::ServerSettings,
-    },
-    client::{
-        conninfo::ConnInfo,
-        quote::{ident, table},
-    },
-    slot::{
-        facts::{Names, Record, SlotFacts},
-        health,
-        publication::{create_publication, wider},
-        schema_version,
-        timeline::History,
+use crate::{
+    commands::progress::is_running,
+    finding::{Findings, Then},
+    postgres::{
+        admin::server_settings::ServerSettings,
+        client::{
+            conninfo::ConnInfo,
+            error::explain,
+            quote::{ident, table},
+        },
+        slot::{
+            facts::{Names, Record, SlotFacts},
+            health,
+            publication::{create_publication, wider},
+            query::query_facts,
+            schema_version,
+            timeline::History,
+        },
     },
 };
 

@@ -14,7 +14,6 @@ use super::{
     slot::is_to_be_made,
     within,
 };
-use crate::finding::{Findings, split};
 use crate::{
     commands::check::misfits::misfits,
     config::{Config, Mode, Outbox, mappings},
@@ -28,8 +27,9 @@ use crate::{
         wal::{pgoutput::Tuple, position::PgTime},
     },
     error::Stop,
+    finding::{Findings, split},
     postgres::{
-        admin::{catalogue, install::is_table},
+        admin::catalogue,
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
             event_ids::Uniqueness,
@@ -40,6 +40,7 @@ use crate::{
             facts::{self, Found, Names, SlotFacts},
             health::missing_table,
             publication::{columns_are_there, covers_table},
+            tables::is_table,
         },
     },
 };

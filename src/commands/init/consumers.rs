@@ -10,9 +10,10 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        admin::install::{Place, explain, make_schema},
+        admin::install::{Place, make_schema},
         client::{
             conninfo::ConnInfo,
+            error::explain,
             quote::{ident, table},
             sql,
         },

@@ -18,11 +18,8 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::{
-            create_slot::sessions,
-            install::{Place, explain, query_facts},
-        },
-        client::quote::literal,
+        admin::{create_slot::sessions, install::Place},
+        client::{error::explain, quote::literal},
         replication::connect,
         slot::{
             bookkeeping,
@@ -30,6 +27,7 @@ use crate::{
             health::ours,
             horizon,
             publication::{covers, wider},
+            query::query_facts,
         },
     },
     stop,

@@ -10,7 +10,7 @@ use crate::{
     config::{Config, mappings},
     error::Stop,
     postgres::{
-        admin::{install::outbox_sql, server_settings::can_decode},
+        admin::install::outbox_sql,
         client::{
             conninfo::ConnInfo,
             quote::{ident, literal},
@@ -18,9 +18,9 @@ use crate::{
         },
         slot::{
             condition,
-            facts::{self, Names, SlotFacts},
+            facts::{Names, SlotFacts, can_decode},
             publication::create_publication,
-            schema_version,
+            query, schema_version,
         },
     },
 };
@@ -58,7 +58,7 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
         let row = client.query_typed_one(text, &values).await.ok()?;
         let level: String = row.try_get(0).ok()?;
         let facts = match names.tables.iter().any(|one| one.condition.is_some()) {
-            true => facts::facts(&client, names).await.ok(),
+            true => query::facts(&client, names).await.ok(),
             false => None,
         };
         Some(Server {

@@ -9,10 +9,7 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::{
-            create_slot::{Made, blamed, blockers, create_slot, make_failover},
-            install::query_facts_at_rest,
-        },
+        admin::create_slot::{Made, blamed, blockers, create_slot, make_failover},
         client::quote::literal,
         slot::{
             backfill::Request,
@@ -21,6 +18,7 @@ use crate::{
             health::{lacks_failover, ours, without_two_phase},
             horizon,
             publication::create_publication,
+            query::query_facts_at_rest,
         },
     },
     stop,

@@ -18,10 +18,9 @@ use crate::{
         },
     },
     postgres::{
-        admin::install::{check_table, query_facts},
         client::{conninfo::ConnInfo, quote::table},
         outbox::reader::{Order, Reader},
-        slot::{facts::Names, health::tables},
+        slot::{facts::Names, health::tables, query::query_facts, tables::check_table},
     },
 };
 

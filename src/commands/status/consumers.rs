@@ -22,7 +22,7 @@ use crate::{
     core::dead_letter::model::DeadLetterCounts,
     env::Env,
     error::Exit,
-    postgres::{admin::install::explain, client::conninfo::ConnInfo},
+    postgres::client::{conninfo::ConnInfo, error::explain},
 };
 
 /// One consumer, as `status --json` has it.

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::{admin::install::explain, client::quote::ident};
+use crate::postgres::client::{error::explain, quote::ident};
 
 /// One statement.
 #[derive(Serialize)]

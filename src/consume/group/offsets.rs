@@ -14,7 +14,7 @@ use rdkafka::{
 use tokio_postgres::{Client, types::Type};
 
 use super::{LastFailure, Member};
-use crate::postgres::admin::install::explain;
+use crate::postgres::client::error::explain;
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 

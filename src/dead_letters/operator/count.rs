@@ -9,9 +9,9 @@ use tokio_postgres::{
 use crate::{
     config::Config,
     core::{dead_letter::model::DeadLetterCounts, record::mapping::OnPoison},
-    postgres::slot::{
-        facts::FromJson,
-        letter_status::{HELD, OPEN, statement},
+    postgres::{
+        client::sql::FromJson,
+        slot::letter_status::{HELD, OPEN, statement},
     },
 };
 

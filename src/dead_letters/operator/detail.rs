@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
 use super::book::Book;
-use crate::{core::wal::position::Lsn, postgres::slot::facts::FromJson};
+use crate::{core::wal::position::Lsn, postgres::client::sql::FromJson};
 
 /// What is listed of a letter.
 #[derive(Clone, Debug, PartialEq, Deserialize)]

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tokio_postgres::{Client, types::Type};
 
-use crate::{core::wal::position::Lsn, postgres::admin::install::explain};
+use crate::{core::wal::position::Lsn, postgres::client::error::explain};
 
 pub struct Skipped<'a> {
     pub slot: &'a str,

@@ -13,7 +13,10 @@ use crate::{
         },
     },
     postgres::{
-        client::quote::{ident, literal, table, value},
+        client::{
+            error::{OUR_ROLE, row_security_fix},
+            quote::{ident, literal, table, value},
+        },
         outbox::{copy::Rows, read_only},
         slot::condition,
     },
@@ -152,8 +155,9 @@ fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
                 "; PostgreSQL cannot read {id_column} in one of its rows: correct or delete that row"
             )
         }
-        false => read_only::row_security_fix(error, read_only::OUR_ROLE)
-            .map_or_else(String::new, |fix| format!("; {fix}")),
+        false => {
+            row_security_fix(error, OUR_ROLE).map_or_else(String::new, |fix| format!("; {fix}"))
+        }
     };
     let outbox = &source.outbox;
     format!("table {outbox} cannot be read: {}{advice}", reason(error))

@@ -10,8 +10,13 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Failure, Stop},
     postgres::{
-        admin::{install::explain, server_settings::WITHOUT_ALTER_SYSTEM},
-        client::{conninfo::ConnInfo, error::ON_MANAGED, quote::ident, server_error::ServerError},
+        admin::server_settings::WITHOUT_ALTER_SYSTEM,
+        client::{
+            conninfo::ConnInfo,
+            error::{ON_MANAGED, explain},
+            quote::ident,
+            server_error::ServerError,
+        },
         replication::connect,
         slot::facts::Names,
     },

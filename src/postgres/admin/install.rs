@@ -1,111 +1,25 @@
 //! What `init` makes by plain SQL: table, publication, schema, our row. Each statement's missing
 //! right becomes the command that gives it.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     core::record::mapping::{Mapping, Preset},
     error::{Exit, Stop},
     postgres::{
-        client::quote::{ident, literal, table},
-        outbox::read_only,
-        slot::{
-            condition,
-            facts::{Names, SlotFacts, Table, facts, missing_function_grant},
-            publication::{columns_are_there, create_publication},
-            schema_version,
+        client::{
+            error::{explain, unless_denied},
+            quote::{ident, literal, table},
         },
+        slot::{condition, facts::Names, publication::create_publication, schema_version},
     },
     stop,
-    table_name::TableName,
 };
 
 /// Who we are there, for the commands in messages.
 pub struct Place<'a> {
     pub role: &'a str,
     pub database: &'a str,
-}
-
-/// A server's error with its SQLSTATE and detail, which tokio-postgres' own text leaves out.
-pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
-    let Some(db) = error.as_db_error() else {
-        return error.into();
-    };
-    let detail = db
-        .detail()
-        .map_or_else(String::new, |detail| format!(": {detail}"));
-    anyhow::anyhow!("{} ({}){detail}", db.message(), db.code().code())
-}
-
-/// An error whose cause is a missing right, with the command that gives it.
-pub(in crate::postgres) fn unless_denied(
-    error: tokio_postgres::Error,
-    doing: &str,
-    fix: impl FnOnce() -> String,
-) -> anyhow::Error {
-    let row_security = read_only::row_security_fix(&error, read_only::OUR_ROLE);
-    match error.code() {
-        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
-            Exit::Error,
-            "cannot {doing}: {:#}; {}",
-            explain(error),
-            row_security.unwrap_or_else(fix)
-        )
-        .into(),
-        Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
-            Exit::Grace,
-            "cannot {doing}: another session holds the table for longer than --timeout"
-        )
-        .into(),
-        _ => explain(error).context(format!("cannot {doing}")),
-    }
-}
-
-/// `slot::facts` for a command that ends when it may not look.
-pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
-    let error = match facts(client, names).await {
-        Ok(facts) => return Ok(facts),
-        Err(error) => error,
-    };
-    let grant = match error.code() {
-        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_function_grant(client, role).await,
-        _ => None,
-    };
-    let doing = format!("read the state of slot {}", names.slot);
-    Err(unless_denied(error, &doing, || {
-        if let Some(grant) = grant {
-            return format!("let a superuser run `{grant}` in this database");
-        }
-        let role = ident(role);
-        format!(
-            "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
-             GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
-        )
-    }))
-}
-
-/// The server lets go of a slot a moment after its reader ended.
-const AT_REST_WITHIN: Duration = Duration::from_secs(3);
-
-/// `query_facts` for a command that needs a slot which no process reads. One that is read for longer is shown
-/// so.
-pub async fn query_facts_at_rest(
-    client: &Client,
-    names: &Names,
-    role: &str,
-) -> anyhow::Result<SlotFacts> {
-    let deadline = Instant::now() + AT_REST_WITHIN;
-    loop {
-        let facts = query_facts(client, names, role).await?;
-        let active = facts.slot.as_ref().is_some_and(|slot| slot.active);
-        if !active || Instant::now() >= deadline {
-            return Ok(facts);
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// The statements that make this table as its preset has it. An error where columns are mapped that
@@ -158,32 +72,6 @@ pub async fn create_table(
             format!("let its owner create it, or `GRANT CREATE ON SCHEMA {} TO {}`", ident(&outbox.schema), ident(place.role))
         }),
     })
-}
-
-/// Each table that is there can be published from and has every column that becomes something.
-pub fn check_table(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        let Some(there) = &found.table else { continue };
-        is_table(there, &outbox.table)?;
-        columns_are_there(there, outbox)?;
-        condition::possible(facts, outbox, found)?;
-    }
-    Ok(())
-}
-
-pub fn is_table(found: &Table, outbox: &TableName) -> Result<(), Stop> {
-    if matches!(found.kind, 'r' | 'p') {
-        return Ok(());
-    }
-    Err(no_table(outbox))
-}
-
-pub fn no_table(outbox: &TableName) -> Stop {
-    stop!(
-        Exit::Usage,
-        "{} is not a table, so it has no rows in the WAL: set `outbox.table`",
-        table(outbox)
-    )
 }
 
 /// The comment on a publication that `init` made, so that `uninstall` drops no other. It lasts as long

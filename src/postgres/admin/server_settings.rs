@@ -3,15 +3,10 @@
 use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::slot::facts::{FromJson, Names};
+use crate::postgres::{client::sql::FromJson, slot::facts::Names};
 
 /// Follows an `ALTER SYSTEM` in advice: managed servers refuse it, and Patroni overrides some settings.
 pub const WITHOUT_ALTER_SYSTEM: &str = "on a managed server change the provider's parameter instead, and under Patroni use `patronictl edit-config`";
-
-/// Whether a logical slot can be created. From 19 on, the first one raises `replica` to `logical`.
-pub fn can_decode(wal_level: &str, version_num: i32) -> bool {
-    wal_level == "logical" || (wal_level == "replica" && version_num >= 190_000)
-}
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct ServerSettings {

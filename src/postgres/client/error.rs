@@ -242,6 +242,52 @@ fn message(error: &tokio_postgres::error::DbError) -> String {
     format!("{}{}", error.message(), detail.unwrap_or_default())
 }
 
+/// A server's error with its SQLSTATE and detail, which tokio-postgres' own text leaves out.
+pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
+    let Some(db) = error.as_db_error() else {
+        return error.into();
+    };
+    let detail = db
+        .detail()
+        .map_or_else(String::new, |detail| format!(": {detail}"));
+    anyhow::anyhow!("{} ({}){detail}", db.message(), db.code().code())
+}
+
+/// An error whose cause is a missing right, with the command that gives it.
+pub fn unless_denied(
+    error: tokio_postgres::Error,
+    doing: &str,
+    fix: impl FnOnce() -> String,
+) -> anyhow::Error {
+    let row_security = row_security_fix(&error, OUR_ROLE);
+    match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
+            Exit::Error,
+            "cannot {doing}: {:#}; {}",
+            explain(error),
+            row_security.unwrap_or_else(fix)
+        )
+        .into(),
+        Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
+            Exit::Grace,
+            "cannot {doing}: another session holds the table for longer than --timeout"
+        )
+        .into(),
+        _ => explain(error).context(format!("cannot {doing}")),
+    }
+}
+
+/// Stands for the role in a message whose writer does not know its name.
+pub const OUR_ROLE: &str = "<role of postgres.url>";
+
+/// Returns the repair if row security refused the statement. That error has the SQLSTATE of a
+/// missing right and its text may be translated, so the server's routine identifies it.
+pub fn row_security_fix(error: &tokio_postgres::Error, role: &str) -> Option<String> {
+    let routine = error.as_db_error()?.routine()?;
+    (routine == "check_enable_rls")
+        .then(|| format!("let a superuser run `ALTER ROLE {role} BYPASSRLS`"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

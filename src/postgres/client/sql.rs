@@ -6,6 +6,7 @@ use tokio::task::AbortHandle;
 use tokio_postgres::{
     AsyncMessage, Client, Notification,
     config::{SslMode, SslNegotiation},
+    types::{FromSql, Type},
 };
 use tracing::debug;
 
@@ -159,5 +160,21 @@ fn behind_pooler(attempt: &Attempt) -> Refused {
     Refused {
         failure,
         other_way: false,
+    }
+}
+
+/// A value read from one column of type json.
+pub struct FromJson<T>(pub T);
+
+impl<'a, T: serde::de::DeserializeOwned> FromSql<'a> for FromJson<T> {
+    fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
+        // An SQL_ASCII database sends its names' bytes as they are.
+        Ok(FromJson(serde_json::from_str(&String::from_utf8_lossy(
+            raw,
+        ))?))
+    }
+
+    fn accepts(ty: &Type) -> bool {
+        *ty == Type::JSON
     }
 }

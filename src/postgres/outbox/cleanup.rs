@@ -22,11 +22,18 @@ use super::{
     read_only,
     reader::{Order, Reader},
 };
-use crate::postgres::{
-    admin::install::{explain, no_table},
-    client::quote::{ident, literal, table},
+use crate::{
+    core::wal::position::Lsn,
+    error::Exit,
+    postgres::{
+        client::{
+            error::{OUR_ROLE, explain, row_security_fix},
+            quote::{ident, literal, table},
+        },
+        slot::tables::no_table,
+    },
+    stop,
 };
-use crate::{core::wal::position::Lsn, error::Exit, stop};
 
 /// What takes longer is given up; a batch is then tried in smaller parts.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -317,7 +324,7 @@ impl Cleaner {
         if *db.code() != SqlState::INSUFFICIENT_PRIVILEGE {
             return explain(error).context(format!("cannot remove rows of {name}"));
         }
-        let fix = match read_only::row_security_fix(&error, read_only::OUR_ROLE) {
+        let fix = match row_security_fix(&error, OUR_ROLE) {
             Some(fix) => format!(
                 "it has row-level security, which would hide rows: let its owner clean up, or {fix}"
             ),

@@ -2,7 +2,7 @@
 
 use tokio_postgres::types::Type;
 
-use crate::postgres::{admin::install::explain, outbox::reader::Reader};
+use crate::postgres::{client::error::explain, outbox::reader::Reader};
 
 /// As SQL: the OID of the sequence that column `a` takes its default from, or else owns.
 pub const SEQUENCE: &str = "coalesce(

@@ -2,18 +2,20 @@
 
 use tokio_postgres::{Client, SimpleQueryMessage, types::Type};
 
-use crate::core::{
-    record::{
-        connect::column::Declared,
-        mapping::Mapping,
-        today::{ColumnToday, Today},
+use crate::{
+    core::{
+        record::{
+            connect::column::Declared,
+            mapping::Mapping,
+            today::{ColumnToday, Today},
+        },
+        wal::position::Lsn,
     },
-    wal::position::Lsn,
-};
-use crate::postgres::{
-    admin::install::explain,
-    replication::stream::TextRow,
-    slot::{facts::SlotFacts, horizon::was_before},
+    postgres::{
+        client::error::explain,
+        replication::stream::TextRow,
+        slot::{facts::SlotFacts, horizon::was_before},
+    },
 };
 
 /// As SQL: column `a` as a [`Declared`] in JSON. Texts that could be too long for an answer before the stream are left out. Without

@@ -8,8 +8,10 @@ use anyhow::ensure;
 use futures_util::StreamExt as _;
 use tokio_postgres::{Client, CopyOutStream, Error};
 
-use crate::memory;
-use crate::postgres::{admin::install::explain, client::copy_chunks::announced};
+use crate::{
+    memory,
+    postgres::client::{copy_chunks::announced, error::explain},
+};
 
 /// Of a value: its tag, and room for its length.
 const HEAD: [u8; 5] = *b"t\0\0\0\0";

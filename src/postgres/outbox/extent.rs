@@ -7,8 +7,10 @@
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    admin::install::explain,
-    client::quote::{ident, literal, table},
+    client::{
+        error::explain,
+        quote::{ident, literal, table},
+    },
     outbox::{
         ranges::Start,
         reader::{Order, Reader},

@@ -9,9 +9,9 @@ use tracing::debug;
 use crate::{
     core::wal::position::Lsn,
     postgres::{
-        admin::install::{explain, no_table},
         client::{
             conninfo::ConnInfo,
+            error::explain,
             quote::{ident, table},
             sql,
         },
@@ -19,6 +19,7 @@ use crate::{
         slot::{
             facts::{Names, Record, SlotFacts},
             horizon::{self, Horizon},
+            tables::no_table,
         },
     },
 };

@@ -8,8 +8,10 @@ use self::sample::{Row, Sample};
 use crate::{
     error::Exit,
     postgres::{
-        admin::install::explain,
-        client::quote::{ident, table},
+        client::{
+            error::explain,
+            quote::{ident, table},
+        },
         outbox::{
             column::Sequence,
             reader::{Order, Reader},

@@ -14,8 +14,10 @@ use crate::{
     },
     error::{Exit, Stop},
     postgres::{
-        admin::install::explain,
-        client::quote::{ident, literal, table},
+        client::{
+            error::explain,
+            quote::{ident, literal, table},
+        },
         outbox::reader::Reader,
     },
     stop,

@@ -12,9 +12,11 @@ use tracing::warn;
 
 use crate::{
     postgres::{
-        admin::install::{explain, no_table},
-        client::quote::{literal, table},
-        slot::{condition, facts::Outbox},
+        client::{
+            error::explain,
+            quote::{literal, table},
+        },
+        slot::{condition, facts::Outbox, tables::no_table},
     },
     table_name::TableName,
 };
@@ -51,17 +53,6 @@ pub async fn may_read(client: &Client, outbox: &TableName) -> bool {
         .await;
     // has_table_privilege is itself refused without USAGE on the schema.
     allowed.is_ok_and(|rows| rows[0].get(0))
-}
-
-/// Stands for the role in a message whose writer does not know its name.
-pub const OUR_ROLE: &str = "<role of postgres.url>";
-
-/// Returns the repair if row security refused the statement. That error has the SQLSTATE of a
-/// missing right and its text may be translated, so the server's routine identifies it.
-pub fn row_security_fix(error: &Error, role: &str) -> Option<String> {
-    let routine = error.as_db_error()?.routine()?;
-    (routine == "check_enable_rls")
-        .then(|| format!("let a superuser run `ALTER ROLE {role} BYPASSRLS`"))
 }
 
 /// Whether the owner of the table, and of each of its partitions, can act as our role anyway.

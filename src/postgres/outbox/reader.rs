@@ -16,14 +16,14 @@ use crate::{
     },
     error::{Exit, Stop},
     postgres::{
-        admin::install::{explain, no_table},
         client::{
             conninfo::ConnInfo,
+            error::{explain, row_security_fix},
             quote::{self, ident, table},
             sql,
         },
         outbox::{columns, copy::Rows, read_only},
-        slot::condition,
+        slot::{condition, tables::no_table},
     },
     stop,
     table_name::TableName,
@@ -286,7 +286,7 @@ impl Reader {
         };
         let (outbox, schema) = (table(&self.name), ident(&self.name.schema));
         let role = ident(role);
-        if let Some(fix) = read_only::row_security_fix(&error, &role) {
+        if let Some(fix) = row_security_fix(&error, &role) {
             let cause = explain(error);
             return Err(stop!(
                 Exit::Error,

@@ -8,8 +8,10 @@ use jiff::SignedDuration;
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    admin::install::explain,
-    client::quote::{ident, literal},
+    client::{
+        error::explain,
+        quote::{ident, literal},
+    },
     outbox::{column::Sequence, reader::Reader, sequence_gaps::OF_COLUMN},
     slot::horizon::{self, Horizon},
 };

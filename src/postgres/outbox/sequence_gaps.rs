@@ -2,12 +2,16 @@
 
 use tokio_postgres::types::Type;
 
-use crate::core::record::column_types::{INT2, INT4, INT8};
-use crate::postgres::{
-    admin::install::explain,
-    client::quote::{ident, table},
-    outbox::{column::Sequence, ranges::Start, reader::Reader},
-    slot::horizon::Horizon,
+use crate::{
+    core::record::column_types::{INT2, INT4, INT8},
+    postgres::{
+        client::{
+            error::explain,
+            quote::{ident, table},
+        },
+        outbox::{column::Sequence, ranges::Start, reader::Reader},
+        slot::horizon::Horizon,
+    },
 };
 
 /// This many of the ranges are named.

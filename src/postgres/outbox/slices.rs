@@ -2,8 +2,10 @@
 //! waits for one slice at most, and so does the application that is queued behind it.
 
 use crate::postgres::{
-    admin::install::explain,
-    client::quote::{ident, literal},
+    client::{
+        error::explain,
+        quote::{ident, literal},
+    },
     outbox::{
         ranges::Start,
         reader::{Order, Reader},

@@ -16,8 +16,7 @@ use crate::{
         session::table::{Reached, RowPlace},
     },
     postgres::{
-        admin::install::explain,
-        client::{conninfo::ConnInfo, quote::literal, sql},
+        client::{conninfo::ConnInfo, error::explain, quote::literal, sql},
         slot::{
             bookkeeping::{NEW_GENERATION, execute},
             facts::Names,

@@ -10,7 +10,7 @@ use super::backfill::{self, REQUEST, Request, VISIBLE};
 use crate::{
     core::wal::position::Lsn,
     postgres::{
-        admin::install::{explain, unless_denied},
+        client::error::{explain, unless_denied},
         slot::{
             condition::has_new_filters,
             facts::{Names, SlotFacts},

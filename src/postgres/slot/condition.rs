@@ -10,8 +10,10 @@ use crate::{
     core::record::column_types::FIRST_OF_USERS,
     error::{Exit, Stop},
     postgres::{
-        admin::install::explain,
-        client::quote::{ident, table},
+        client::{
+            error::explain,
+            quote::{ident, table},
+        },
         slot::facts::{Found, Names, Outbox, SlotFacts},
     },
     stop,

@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::{Client, types::Type};
 
-use super::facts::FromJson;
-use crate::postgres::{
-    admin::install::explain,
-    client::{conninfo::ConnInfo, sql},
+use crate::postgres::client::{
+    conninfo::ConnInfo,
+    error::explain,
+    sql::{self, FromJson},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use tracing::debug;
 
 use crate::{
     core::wal::position::Lsn,
-    postgres::{admin::install::explain, client::quote::literal},
+    postgres::client::{error::explain, quote::literal},
 };
 
 /// The last numbers that the sequences of the outbox tables gave out, by the sequences' oids: after

@@ -8,11 +8,12 @@ use tokio::{
 };
 use tokio_postgres::Client;
 
-use crate::postgres::{
-    admin::install::explain, client::quote::literal, replication::stream::Replication,
-};
 use crate::{
     error::{Exit, Failure},
+    postgres::{
+        client::{error::explain, quote::literal},
+        replication::stream::Replication,
+    },
     stop,
 };
 

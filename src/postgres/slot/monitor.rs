@@ -24,9 +24,10 @@ use self::statements::{
     take_over, write,
 };
 use super::{
-    facts::{Names, Prepared, Shape, SlotFacts, facts_in, health, prepare, shape},
-    health::rewritten,
+    facts::{Names, SlotFacts},
+    health::{health, rewritten},
     horizon::{self, PendingHorizon},
+    query::{Prepared, Shape, facts_in, prepare, shape},
     timeline::History,
 };
 use crate::postgres::client::{

@@ -8,13 +8,14 @@ use crate::{
     commands::check::{APPLICATION, within},
     finding::Findings,
     postgres::{
-        admin::{install::explain, server_settings::WITHOUT_ALTER_SYSTEM},
+        admin::server_settings::WITHOUT_ALTER_SYSTEM,
         client::{
             conninfo::{ConnInfo, Host, SessionAttrs},
+            error::explain,
             quote::literal,
-            sql,
+            sql::{self, FromJson},
         },
-        slot::facts::{FromJson, Names, SlotFacts},
+        slot::facts::{Names, SlotFacts},
     },
 };
 

@@ -10,8 +10,10 @@ use super::{Cleaner, Which, hold::Hold};
 use crate::{
     error::Exit,
     postgres::{
-        admin::install::explain,
-        client::quote::{ident, literal},
+        client::{
+            error::explain,
+            quote::{ident, literal},
+        },
         outbox::reader::Order,
     },
     stop,

@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::admin::install::explain;
+use crate::postgres::client::error::explain;
 
 /// Below that, removed rows are no trouble.
 const MANY: u64 = 100_000;

@@ -1,0 +1,259 @@
+//! Queries the [`SlotFacts`].
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_postgres::{
+    Client, Statement,
+    error::SqlState,
+    types::{ToSql, Type},
+};
+
+use super::{
+    condition,
+    facts::{Names, SlotFacts, can_decode},
+    schema_version,
+    timeline::TIMELINE,
+};
+use crate::postgres::client::{error::unless_denied, quote::ident, sql::FromJson};
+
+/// [`facts`] for a command that ends when it may not look.
+pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
+    let error = match facts(client, names).await {
+        Ok(facts) => return Ok(facts),
+        Err(error) => error,
+    };
+    let grant = match error.code() {
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_function_grant(client, role).await,
+        _ => None,
+    };
+    let doing = format!("read the state of slot {}", names.slot);
+    Err(unless_denied(error, &doing, || {
+        if let Some(grant) = grant {
+            return format!("let a superuser run `{grant}` in this database");
+        }
+        let role = ident(role);
+        format!(
+            "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
+             GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
+        )
+    }))
+}
+
+/// The server lets go of a slot a moment after its reader ended.
+const AT_REST_WITHIN: Duration = Duration::from_secs(3);
+
+/// `query_facts` for a command that needs a slot which no process reads. One that is read for longer is shown
+/// so.
+pub async fn query_facts_at_rest(
+    client: &Client,
+    names: &Names,
+    role: &str,
+) -> anyhow::Result<SlotFacts> {
+    let deadline = Instant::now() + AT_REST_WITHIN;
+    loop {
+        let facts = query_facts(client, names, role).await?;
+        let active = facts.slot.as_ref().is_some_and(|slot| slot.active);
+        if !active || Instant::now() >= deadline {
+            return Ok(facts);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Reads the facts: two round trips, the second one a single statement; more to compare a condition with its row filter.
+pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
+    let shape = shape(client, names, None).await?;
+    facts_in(client, names, &shape, None).await
+}
+
+/// The second round trip of [`facts`]. `prepared`: by [`prepare`], for this shape and connection.
+pub async fn facts_in(
+    client: &Client,
+    names: &Names,
+    shape: &Shape,
+    prepared: Option<&Prepared>,
+) -> Result<SlotFacts, tokio_postgres::Error> {
+    let (schemas, tables) = names.schemas_and_tables();
+    let values: [&(dyn ToSql + Sync); 4] = [&names.slot, &names.publication, &schemas, &tables];
+    let row = match prepared {
+        Some(prepared) => client.query_one(&prepared.facts, &values).await?,
+        None => {
+            let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
+            client.query_typed_one(&query(shape), &typed).await?
+        }
+    };
+    let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
+    facts.is_changing = shape.is_changing;
+    condition::compare_all(client, names, &mut facts).await?;
+    Ok(facts)
+}
+
+/// The `GRANT` that lets `role`, the session's own, call the functions behind the facts that
+/// hardened servers revoke from `PUBLIC`. `None`: it may call them all.
+async fn missing_function_grant(client: &Client, role: &str) -> Option<String> {
+    let text = "SELECT pg_catalog.string_agg(oid::pg_catalog.regprocedure::text, ', ' ORDER BY proname) FROM pg_catalog.pg_proc
+        WHERE pronamespace = 'pg_catalog'::pg_catalog.regnamespace AND NOT pg_catalog.has_function_privilege(oid, 'EXECUTE')
+          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn')";
+    let row = client.query_typed_one(text, &[]).await.ok()?;
+    let functions: &str = row.try_get(0).ok()?;
+    Some(format!(
+        "GRANT EXECUTE ON FUNCTION {functions} TO {}",
+        ident(role)
+    ))
+}
+
+const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
+
+/// For regular checks: the server takes longer to plan each of these statements than to run it.
+#[derive(Clone)]
+pub struct Prepared {
+    shape: Statement,
+    facts: Statement,
+}
+
+pub async fn prepare(client: &Client, shape: &Shape) -> Result<Prepared, tokio_postgres::Error> {
+    let (of_shape, of_facts) = (shape_query(), query(shape));
+    let (shape, facts) = tokio::try_join!(
+        client.prepare_typed(&of_shape, &[Type::TEXT]),
+        client.prepare_typed(&of_facts, &PARAMETERS)
+    )?;
+    Ok(Prepared { shape, facts })
+}
+
+/// What the query may name on this server and in this database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shape {
+    version_num: i32,
+    can_decode: bool,
+    has_meta: bool,
+    has_record: bool,
+    has_backfill: bool,
+    is_changing: bool,
+}
+
+/// A row of the publication, or one that ties something to it or a partition to a table of it, that is visible and was changed by a
+/// transaction that did not fail: that one has not ended for others. Asked before the facts are
+/// read: what ends in between is in the facts. Numbers of transactions have 32 bits in a row. Other changes
+/// lock the table until they are visible, so that no row comes in between.
+const IS_CHANGING: &str = "EXISTS (
+    SELECT FROM (
+        SELECT xmax FROM pg_catalog.pg_publication WHERE pubname = $1
+        UNION ALL SELECT d.xmax FROM pg_catalog.pg_publication p
+          JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_publication'::pg_catalog.regclass AND d.refobjid = p.oid
+        WHERE p.pubname = $1
+        UNION ALL SELECT i.xmax FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
+          JOIN pg_catalog.pg_inherits i ON i.inhparent = r.prrelid
+        WHERE p.pubname = $1) c (short),
+      pg_catalog.pg_current_snapshot() s,
+      LATERAL (SELECT pg_catalog.pg_snapshot_xmax(s)::text::bigint AS next) n,
+      LATERAL (SELECT n.next + ((c.short::text::bigint - n.next + 2147483648) & 4294967295) - 2147483648 AS xid) x
+    WHERE c.short::text <> '0' AND CASE WHEN x.xid >= pg_catalog.pg_snapshot_xmin(s)::text::bigint
+      THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' END)";
+
+/// The first round trip of [`facts`].
+pub async fn shape(
+    client: &Client,
+    names: &Names,
+    prepared: Option<&Prepared>,
+) -> Result<Shape, tokio_postgres::Error> {
+    let name = &names.publication;
+    let row = match prepared {
+        Some(prepared) => client.query_one(&prepared.shape, &[name]).await?,
+        None => {
+            let text = shape_query();
+            client.query_typed_one(&text, &[(name, Type::TEXT)]).await?
+        }
+    };
+    let tables: Vec<String> = row.try_get::<_, Option<_>>(1)?.unwrap_or_default();
+    let has = |name: &str| tables.iter().any(|t| t == name);
+    let version_num = row.try_get(0)?;
+    Ok(Shape {
+        version_num,
+        can_decode: can_decode(row.try_get(3)?, version_num),
+        has_meta: has("meta"),
+        has_record: has("slot"),
+        has_backfill: has("backfill"),
+        is_changing: row.try_get(2)?,
+    })
+}
+
+/// By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
+fn shape_query() -> String {
+    format!(
+        "SELECT pg_catalog.current_setting('server_version_num')::int,
+           (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
+            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+            WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot', 'backfill') AND c.relkind = 'r'),
+           {IS_CHANGING}, pg_catalog.current_setting('wal_level')"
+    )
+}
+
+fn query(shape: &Shape) -> String {
+    let (filter, columns, schemas) = if shape.version_num >= 150_000 {
+        (
+            "pg_catalog.pg_get_expr(r.prqual, r.prrelid)",
+            "(SELECT pg_catalog.jsonb_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
+              WHERE a.attrelid = r.prrelid AND a.attnum = ANY (r.prattrs::int2[]))",
+            "SELECT DISTINCT line.number, n.oid, n.xmin::text AS version, n.pnnspid AS schema
+             FROM pub JOIN pg_catalog.pg_publication_namespace n ON n.pnpubid = pub.oid
+               JOIN line ON line.relnamespace = n.pnnspid",
+        )
+    } else {
+        (
+            "NULL::text",
+            "NULL::jsonb",
+            "SELECT NULL::bigint AS number, NULL::oid AS oid, NULL::text AS version, NULL::oid AS schema WHERE false",
+        )
+    };
+    // Older servers do not notice that a table became a partition: those that were not made as one
+    // are listed. Attaching rewrites every column, so none is of the command that made the
+    // table, as its system columns are. `cmin` is overwritten as soon as a DETACH begins to replace
+    // the row, so it counts only where `xmax` is not set.
+    let attached = match shape.version_num {
+        150_000.. => "",
+        _ => {
+            ", 'attached', (SELECT pg_catalog.json_object_agg(a.attrelid, a.attrelid::pg_catalog.regclass::text)
+               FROM tab JOIN below b USING (number)
+                 JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = -1
+               WHERE tab.number = w.number AND tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
+                 WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND (c.cmin = a.cmin OR c.xmax <> 0)))"
+        }
+    };
+    // Without logical decoding Aurora refuses these functions, and the error would hide the cause.
+    let wal_lsn = if shape.can_decode {
+        "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END"
+    } else {
+        "NULL"
+    };
+    let generated = match shape.version_num {
+        180_000.. => "pubgencols = 's'",
+        _ => "false",
+    };
+    let version = match shape.has_meta {
+        true => format!("({})", schema_version::version()),
+        false => "NULL".into(),
+    };
+    let record = if shape.has_record {
+        "(SELECT pg_catalog.to_jsonb(s) || pg_catalog.jsonb_build_object('timeline', t.timeline)
+          FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot) WHERE s.slot = $1)"
+    } else {
+        "NULL"
+    };
+    let backfill = if shape.has_backfill {
+        "(SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b) ORDER BY b.outbox) FROM walpost.backfill b WHERE b.slot = $1)"
+    } else {
+        "NULL"
+    };
+    include_str!("../../../sql/facts.sql")
+        .replace("{timeline}", TIMELINE)
+        .replace("{wal_lsn}", wal_lsn)
+        .replace("{filter}", filter)
+        .replace("{columns}", columns)
+        .replace("{schemas}", schemas)
+        .replace("{generated}", generated)
+        .replace("{attached}", attached)
+        .replace("{version}", &version)
+        .replace("{backfill}", backfill)
+        .replace("{record}", record)
+}
