@@ -24,15 +24,9 @@ pub use output::is_closed_pipe;
 
 use crate::{
     cli::{Cli, Command},
-    config::{self, Config, Postgres},
-    docs,
+    config, docs,
     env::Env,
-    error::{Exit, Stop},
-    postgres::{
-        client::conninfo::ConnInfo,
-        slot::facts::{self, Names},
-    },
-    stop,
+    error::Exit,
 };
 
 /// Runs the command that was asked for. Its results are on stdout; the caller prints the error.
@@ -72,37 +66,5 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
             unreachable!("printed above")
         }
         Command::Uninstall(options) => uninstall::uninstall(&config, &env, &options).await,
-    }
-}
-
-impl Names {
-    /// An error for a configuration that only has consumers.
-    pub fn of(config: &Config) -> Result<Names, Stop> {
-        if config.outbox.is_empty() {
-            return Err(stop!(
-                Exit::Usage,
-                "the configuration names no table to publish: add `[[outbox]]` with `table = \"public.outbox\"`"
-            ));
-        }
-        let mappings = config::mappings(config)?;
-        Ok(Names {
-            slot: config.postgres.slot.clone(),
-            publication: config.postgres.publication.clone(),
-            tables: mappings
-                .iter()
-                .map(|mapping| facts::Outbox::of(mapping))
-                .collect(),
-            failover: config.postgres.failover_slot,
-            messages: mappings.iter().any(|mapping| mapping.takes_messages()),
-        })
-    }
-}
-
-impl ConnInfo {
-    pub fn resolve(postgres: &Postgres, env: &Env) -> Result<ConnInfo, Stop> {
-        let file = postgres.password_file.clone();
-        let (url, folder) = (postgres.url.as_ref(), &postgres.url_folder);
-        let source = postgres.password_source();
-        ConnInfo::with_folder(url, folder, file, source, postgres.receive_timeout, env)
     }
 }

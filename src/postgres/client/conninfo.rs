@@ -32,6 +32,7 @@ pub use settings::{Root, SessionAttrs, SslMode, Tcp, Tls};
 
 use super::{authentication::RequireAuth, tls};
 use crate::{
+    config::Postgres,
     env::{Env, Secret, Setting},
     error::{Exit, Stop},
     stop,
@@ -79,6 +80,14 @@ pub struct ConnInfo {
 }
 
 impl ConnInfo {
+    /// Resolves `[postgres]` of the configuration and the environment.
+    pub fn resolve(postgres: &Postgres, env: &Env) -> Result<ConnInfo, Stop> {
+        let file = postgres.password_file.clone();
+        let (url, folder) = (postgres.url.as_ref(), &postgres.url_folder);
+        let source = postgres.password_source();
+        ConnInfo::with_folder(url, folder, file, source, postgres.receive_timeout, env)
+    }
+
     /// The string that tells where to connect has a password in it.
     pub fn has_password_in_string(&self) -> bool {
         self.passwords.string.is_some()

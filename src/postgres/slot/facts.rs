@@ -12,9 +12,12 @@ use super::{
     halt::Halt,
     health::MISSED_AFTER,
 };
-use crate::postgres::client::quote::table;
 use crate::{
+    config::{self, Config},
     core::{quiet, record::mapping::Mapping, wal::position::Lsn},
+    error::{Exit, Stop},
+    postgres::client::quote::table,
+    stop,
     table_name::TableName,
 };
 
@@ -71,6 +74,24 @@ impl Outbox {
 }
 
 impl Names {
+    /// An error for a configuration that only has consumers.
+    pub fn of(config: &Config) -> Result<Names, Stop> {
+        if config.outbox.is_empty() {
+            return Err(stop!(
+                Exit::Usage,
+                "the configuration names no table to publish: add `[[outbox]]` with `table = \"public.outbox\"`"
+            ));
+        }
+        let mappings = config::mappings(config)?;
+        Ok(Names {
+            slot: config.postgres.slot.clone(),
+            publication: config.postgres.publication.clone(),
+            tables: mappings.iter().map(|mapping| Outbox::of(mapping)).collect(),
+            failover: config.postgres.failover_slot,
+            messages: mappings.iter().any(|mapping| mapping.takes_messages()),
+        })
+    }
+
     /// The tables' names as SQL and people read them.
     pub fn tables(&self) -> Vec<String> {
         let tables = self.tables.iter();
