@@ -35,8 +35,10 @@ use crate::{
         outbox::{
             cleanup, extent,
             gap::is_recorded,
+            order_by,
             read_only::{self, or_more},
-            reader::{Order, Reader},
+            reader::Reader,
+            table::Order,
         },
         slot::{
             backfill::{self, Request, Since},
@@ -223,7 +225,7 @@ impl Init {
         let mut readers = Vec::new();
         for mapping in &mappings(config)? {
             let reader = Reader::open(&self.conninfo, mapping, &application).await?;
-            warn_all(reader.check_order(true).await?.into_iter().collect());
+            warn_all(order_by::check(&reader, true).await?.into_iter().collect());
             readers.push(reader);
         }
         Ok(readers)
@@ -236,16 +238,21 @@ impl Init {
             sql::without_time_limits(&client).await.map_err(explain)?;
             self.limit_locks(&client).await?;
             let reader = Reader::describe_on(client, mapping).await?;
-            if reader.order == Order::None {
+            if reader.order() == Order::None {
                 continue;
             }
-            let may_read = reader.may_hold_uuids()
+            let may_read = order_by::may_hold_uuids(&reader)
                 && match reader.may_read(&self.conninfo.user).await {
                     // The stream needs no right to read the table.
                     Err(refusal) if refusal.is::<Stop>() => false,
                     tried => tried.map(|()| true)?,
                 };
-            warn_all(reader.check_order(may_read).await?.into_iter().collect());
+            warn_all(
+                order_by::check(&reader, may_read)
+                    .await?
+                    .into_iter()
+                    .collect(),
+            );
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ use crate::{
             conninfo::ConnInfo,
             quote::{ident, table},
         },
-        outbox::reader::Reader,
+        outbox::{reader::Reader, sequence_gaps},
         slot::{
             backfill, bookkeeping,
             facts::{Names, SlotFacts},
@@ -279,8 +279,8 @@ impl Recovery<'_> {
     ) -> anyhow::Result<Vec<GapReport>> {
         let mut reports = Vec::new();
         for reader in readers {
-            let outbox = table(&reader.shape.mapping.table);
-            match reader.gaps_since(since).await? {
+            let outbox = table(&reader.shape().mapping.table);
+            match sequence_gaps::since(reader, since).await? {
                 Err(why) => {
                     self.print_line(&format!("Cannot check {outbox} for deleted rows: {why}."))?
                 }

@@ -32,8 +32,10 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
             ranges::Start,
-            reader::{Order, Reader},
-            sequence_gaps::SequenceGaps,
+            reader::Reader,
+            selection::Selection,
+            sequence_gaps::{self, SequenceGaps},
+            table::Order,
         },
         slot::{facts::Names, health::initialised, query::query_facts},
     },
@@ -76,22 +78,21 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let mappings = mappings(&free)?;
     let outbox = &config.outbox[index];
-    let mut reader = Reader::open(&info, &mappings[index], APPLICATION).await?;
-    if reader.order != Order::Indexed {
+    let reader = Reader::open(&info, &mappings[index], APPLICATION).await?;
+    if reader.order() != Order::Indexed {
         warn!(
             "{} has no B-tree index that begins with its order_by column {}: the whole table is read for every few thousand rows",
             table(&outbox.table),
             outbox.order_by
         );
     }
-    reader.begin().await?;
-    let nulls = restrict(&mut reader, outbox, options).await?;
-    reader.only_present().await?;
-    let total = reader.count().await?;
-    reader.end().await?;
-    let gaps = reader
-        .gaps_between(options.from_seq, options.to_seq)
-        .await?;
+    let mut selection = Selection::all(reader);
+    selection.reader().begin().await?;
+    let nulls = restrict(&mut selection, outbox, options).await?;
+    selection.only_present().await?;
+    let total = selection.count().await?;
+    selection.reader().end().await?;
+    let gaps = sequence_gaps::between(&selection, options.from_seq, options.to_seq).await?;
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
     }
@@ -104,7 +105,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         nulls,
     };
     if options.dry_run {
-        return printer.dry_run(config, reader, filter).await;
+        return printer.dry_run(config, selection, filter).await;
     }
     let config = Arc::new(config.clone());
     let (state, failure_log) = (Arc::new(State::default()), FailureLog::default());
@@ -117,8 +118,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         failure_log.writer(),
     )?;
     let from = Replay {
-        shape: reader.shape.clone(),
-        rows: reader.ranges(Start::First),
+        shape: selection.reader().shape().clone(),
+        rows: selection.ranges(Start::First),
         filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
         failure_log,
@@ -138,13 +139,13 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
 
 /// To the rows that were asked for. Returns how many rows are in no range, whatever it is.
 async fn restrict(
-    reader: &mut Reader,
+    selection: &mut Selection,
     outbox: &Outbox,
     options: &cli::Replay,
 ) -> anyhow::Result<Nulls> {
     let name = table(&outbox.table);
     if options.from.is_none() && options.to.is_none() {
-        if let Some(other) = reader.other_type().await? {
+        if let Some(other) = sequence_gaps::other_type(selection.reader()).await? {
             return Err(stop!(
                 Exit::Usage,
                 "column {} of {name} has type {other}, which is not a number: use --from and --to",
@@ -152,14 +153,14 @@ async fn restrict(
             )
             .into());
         }
-        reader.only_numbers(options.from_seq, options.to_seq);
-        return Nulls::count(reader, &[&outbox.order_by]).await;
+        selection.only_numbers(options.from_seq, options.to_seq);
+        return Nulls::count(selection, &[&outbox.order_by]).await;
     }
     let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
     let column = outbox.columns.occurred_at.as_deref().or(timestamp);
     let limited = match column {
         None => Err("no column has role occurred_at".to_owned()),
-        Some(column) => reader
+        Some(column) => selection
             .only_times(column, options.from, options.to)
             .map(|()| column),
     };
@@ -171,7 +172,7 @@ async fn restrict(
     })?;
     let mut columns = vec![column, &outbox.order_by];
     columns.dedup();
-    Nulls::count(reader, &columns).await
+    Nulls::count(selection, &columns).await
 }
 
 /// Rows without a value in a column that ranges are made of.
@@ -181,10 +182,10 @@ struct Nulls {
 }
 
 impl Nulls {
-    async fn count(reader: &Reader, columns: &[&str]) -> anyhow::Result<Nulls> {
+    async fn count(selection: &Selection, columns: &[&str]) -> anyhow::Result<Nulls> {
         Ok(Nulls {
             columns: columns.join(" or "),
-            rows: reader.count_nulls(columns).await?,
+            rows: selection.count_nulls(columns).await?,
         })
     }
 }
@@ -288,13 +289,13 @@ impl Printer<'_> {
     async fn dry_run(
         self,
         config: &Config,
-        reader: Reader,
+        selection: Selection,
         mut filter: Filter,
     ) -> anyhow::Result<Exit> {
         let (mut summary, mut would) = (Summary::default(), 0);
         let mut topics = Topics::default();
-        let shape = reader.shape.clone();
-        let mut rows = reader.ranges(Start::First);
+        let shape = selection.reader().shape().clone();
+        let mut rows = selection.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
             if summary.takes(filter.apply(&shape, &tuple)) {
                 would += 1;

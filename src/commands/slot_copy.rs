@@ -28,7 +28,7 @@ use crate::{
             conninfo::ConnInfo, error::explain, quote::literal, server_error::ServerError,
             tls::Stream as Socket,
         },
-        outbox::{columns::known_tables, reader::known_types},
+        outbox::{columns::known_tables, table::known_types},
         replication::{
             connect,
             stream::{Event, Replication, Stream},

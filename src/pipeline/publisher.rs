@@ -20,7 +20,6 @@ use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
-use crate::service::process::Service;
 use crate::{
     backoff::Backoff,
     cli,
@@ -43,7 +42,7 @@ use crate::{
     pipeline::driver::{Driver, TimeLimit},
     postgres::{
         client::{conninfo::ConnInfo, tls::Stream},
-        outbox::{columns, reader::types as types_sql},
+        outbox::{columns, table::types as types_sql},
         replication::{connect, stream::Replication},
         slot::{
             facts::{Found, Names, SlotFacts},
@@ -52,7 +51,7 @@ use crate::{
         },
     },
     retry::{Attempted, Retried, keep_trying},
-    service::http,
+    service::{http, process::Service},
     shutdown::Shutdown,
     stop,
 };

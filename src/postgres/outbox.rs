@@ -12,5 +12,7 @@ pub mod ranges;
 pub mod read_only;
 pub mod reader;
 pub mod rewritten;
+pub mod selection;
 pub mod sequence_gaps;
 pub mod slices;
+pub mod table;

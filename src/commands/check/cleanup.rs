@@ -2,9 +2,9 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use crate::finding::Findings;
 use crate::{
     config::{Config, Outbox},
+    finding::Findings,
     postgres::{
         client::quote::ident,
         outbox::{
@@ -13,7 +13,7 @@ use crate::{
                 referring,
                 vacuum::{self, Advice},
             },
-            reader::Order,
+            table::Order,
         },
     },
 };

@@ -32,8 +32,10 @@ use crate::{
         admin::catalogue,
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
-            event_ids::Uniqueness,
-            reader::{COLLATE, Order, Reader},
+            event_ids::{Uniqueness, uniqueness},
+            order_by,
+            reader::Reader,
+            table::{COLLATE, Order},
         },
         slot::{
             condition::{self, Compared},
@@ -223,7 +225,7 @@ impl One<'_> {
             let cleaned = cleanup::Cleaned {
                 name,
                 outbox: self.outbox,
-                order: reader.order,
+                order: reader.order(),
                 role: &self.info.user,
             };
             cleaned.check(self.client, self.config, findings).await;
@@ -242,7 +244,7 @@ impl One<'_> {
         may_read: bool,
         findings: &mut Findings,
     ) -> Option<Uniqueness> {
-        within(reader.event_ids(may_read))
+        within(uniqueness(reader, may_read))
             .await
             .unwrap_or_else(|error| {
                 let name = &self.name;
@@ -347,7 +349,7 @@ impl One<'_> {
             "table.order_by",
             "set `order_by` in its `[[outbox]]` to a column that increases with each row, such as an identity column",
         );
-        match reader.order {
+        match reader.order() {
             Order::None if column.is_empty() => {
                 let message = format!(
                     "table {name}: no order_by, which `walpost init --include-existing` and `walpost recover` need"
@@ -363,28 +365,36 @@ impl One<'_> {
                 };
                 findings.fail(id, name, message, fix);
             }
-            Order::There | Order::Indexed => match within(reader.check_order(may_read)).await {
-                Ok(None) => {
-                    let message = format!("table {name}: column {column} orders its rows");
-                    findings.pass(id, name, message);
+            Order::There | Order::Indexed => {
+                match within(order_by::check(reader, may_read)).await {
+                    Ok(None) => {
+                        let message = format!("table {name}: column {column} orders its rows");
+                        findings.pass(id, name, message);
+                    }
+                    Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
+                    Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
                 }
-                Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
-                Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
-            },
+            }
         }
     }
 
     async fn types(&self, reader: &Reader, findings: &mut Findings) {
         let name = &self.name;
-        let misfits = misfits(&reader.shape);
+        let misfits = misfits(reader.shape());
         let key = self.mapping.key.as_ref();
-        let key = key.and_then(|key| reader.shape.columns.iter().position(|column| column == key));
+        let key = key.and_then(|key| {
+            reader
+                .shape()
+                .columns
+                .iter()
+                .position(|column| column == key)
+        });
         let key = key.filter(|index| {
-            let base = reader.base_types[*index].rsplit('.').next();
-            reader.types[*index].contains(COLLATE)
+            let base = reader.table().base_types[*index].rsplit('.').next();
+            reader.table().types[*index].contains(COLLATE)
                 || base.is_some_and(|base| SEVERAL_TEXTS.contains(&base))
         });
-        let key = key.map(|index| (&reader.shape.columns[index], &reader.types[index]));
+        let key = key.map(|index| (&reader.shape().columns[index], &reader.table().types[index]));
         let has_large_objects = self.large_objects(reader, findings);
         if let Some((column, is)) = key {
             let message = format!(
@@ -400,8 +410,8 @@ impl One<'_> {
         }
         for misfit in misfits {
             let (column, is) = (
-                &reader.shape.columns[misfit.index],
-                &reader.types[misfit.index],
+                &reader.shape().columns[misfit.index],
+                &reader.table().types[misfit.index],
             );
             let mut message = format!("table {name}: column {column} of type {is} {}", misfit.text);
             if misfit.form == Form::LocalTime
@@ -419,7 +429,11 @@ impl One<'_> {
     /// Warns of each mapped column that refers to a large object. Returns whether there is one.
     fn large_objects(&self, reader: &Reader, findings: &mut Findings) -> bool {
         let name = &self.name;
-        let columns = reader.shape.columns.iter().zip(&reader.base_types);
+        let columns = reader
+            .shape()
+            .columns
+            .iter()
+            .zip(&reader.table().base_types);
         let mut is_found = false;
         for (column, _) in columns.filter(|(_, base)| *base == "oid") {
             let message = format!(
@@ -491,7 +505,7 @@ impl One<'_> {
         let mut tried = Tried::default();
         let mut rows = reader.some_rows(ROWS, READ_WITHIN).await?;
         while let Some(tuple) = rows.next().await? {
-            tried.row(&reader.shape, Tuple::from_bytes(&tuple), now, at_hand);
+            tried.row(reader.shape(), Tuple::from_bytes(&tuple), now, at_hand);
         }
         Ok(tried)
     }

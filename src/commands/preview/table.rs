@@ -19,7 +19,7 @@ use crate::{
     },
     postgres::{
         client::{conninfo::ConnInfo, quote::table},
-        outbox::reader::{Order, Reader},
+        outbox::{reader::Reader, table::Order},
         slot::{facts::Names, health::tables, query::query_facts, tables::check_table},
     },
 };
@@ -52,7 +52,7 @@ pub async fn from_table(
         let reader = Reader::describe(info, mapping, APPLICATION).await?;
         reader.may_read(&info.user).await?;
         let name = table(&mapping.table);
-        if reader.order != Order::Indexed {
+        if reader.order() != Order::Indexed {
             warn!(
                 "no B-tree index of {name} begins with its order_by column, so these are any rows, not the newest"
             );
@@ -71,7 +71,7 @@ pub async fn from_table(
         for tuple in rows.iter().rev() {
             let (mut line, tuple) = (Vec::new(), Tuple::from_bytes(tuple));
             let now = PgTime::from(jiff::Timestamp::now());
-            lines.row(&reader.shape, tuple, (origin, nowhere), now, &mut line);
+            lines.row(reader.shape(), tuple, (origin, nowhere), now, &mut line);
             print(std::str::from_utf8(&line)?)?;
         }
     }

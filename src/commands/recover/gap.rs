@@ -14,10 +14,11 @@ use crate::{
     postgres::{
         client::quote::table,
         outbox::{
-            extent::count,
+            extent::{count, count_from, find_start},
             gap::{is_recorded, lost_position},
             ranges::Start,
             reader::Reader,
+            rewritten::is_rewritten,
         },
         slot::{
             backfill::{Request, Since},
@@ -195,13 +196,11 @@ impl Recovery<'_> {
             };
             if is_begun
                 || request.since != Since::transaction(horizon.xid)
-                || !reader
-                    .is_rewritten(&self.init.names.slot, first, horizon)
-                    .await?
+                || !is_rewritten(reader, &self.init.names.slot, first, horizon).await?
             {
                 continue;
             }
-            let mapping = &reader.shape.mapping;
+            let mapping = &reader.shape().mapping;
             let cause = format!(
                 "Old rows of {} look new, from {} {first} on, as after pg_repack, a change of a column's type or an UPDATE",
                 table(&mapping.table),
@@ -277,7 +276,7 @@ pub(super) async fn plans(readers: &[Reader], requests: &[Request]) -> anyhow::R
     for (reader, request) in readers.iter().zip(requests) {
         plans.push(Plan {
             request: request.clone(),
-            start: reader.find_start(request.since).await?,
+            start: find_start(reader, request.since).await?,
         });
     }
     Ok(plans)
@@ -287,7 +286,7 @@ pub(super) async fn plans(readers: &[Reader], requests: &[Request]) -> anyhow::R
 pub(super) async fn count_planned(readers: &[Reader], plans: &[Plan]) -> anyhow::Result<u64> {
     let mut rows = 0;
     for (reader, Plan { request, start }) in readers.iter().zip(plans) {
-        rows += reader.count_from(start.clone(), request.since).await?;
+        rows += count_from(reader, start.clone(), request.since).await?;
     }
     Ok(rows)
 }
@@ -295,7 +294,7 @@ pub(super) async fn count_planned(readers: &[Reader], plans: &[Plan]) -> anyhow:
 /// The rows of each table can be compared with this time.
 fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop> {
     let mut each = readers.iter();
-    each.try_for_each(|reader| reader.since_time(time).map(drop))
+    each.try_for_each(|reader| reader.table().since_time(time).map(drop))
 }
 
 /// For messages.

@@ -17,7 +17,7 @@ use crate::{
         wal::position::{Lsn, PgTime, Position},
     },
     postgres::{
-        outbox::reader::{RISES, UNIQUE},
+        outbox::table::{RISES, UNIQUE},
         slot::letter_status::{Condition, IGNORED, OPEN, statement},
     },
 };

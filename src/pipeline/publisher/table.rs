@@ -16,9 +16,8 @@ use crate::{
     postgres::{
         client::tls::Stream,
         outbox::{
-            columns::known_tables,
-            ranges,
-            reader::{Reader, known_types},
+            columns::known_tables, extent::Pass, ranges, reader::Reader, selection::Selection,
+            table::known_types,
         },
         replication::stream::Replication,
         slot::{
@@ -64,7 +63,7 @@ impl Publisher {
         let stop = self.shutdown.requested.clone();
         let prepared = async {
             let prepared = self.prepare(request, epoch, facts.server.timeline).await?;
-            let client = prepared.0.client();
+            let client = prepared.0.reader().client();
             let known = async {
                 Ok((
                     known_tables(client, &facts).await?,
@@ -74,7 +73,7 @@ impl Publisher {
             let known = self.table_limit.bound(known).await.map_err(failure)?;
             Ok::<_, Failure>((prepared, known))
         };
-        let ((reader, from, mut work, letters), (tables, types)) = tokio::select! {
+        let ((selection, from, mut work, letters), (tables, types)) = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
             lost = locks.lost() => return Err(lost),
@@ -94,13 +93,13 @@ impl Publisher {
             wal_sender_timeout: Some(limit),
             quiet_key: None,
             table: Some(Requested {
-                shape: reader.shape.clone(),
+                shape: selection.reader().shape().clone(),
                 reason: work.reason,
                 letters: std::mem::take(&mut work.letters),
             }),
         };
         let rows = driver::Table::new(
-            reader.ranges(from),
+            selection.ranges(from),
             work,
             &mut locks,
             self.table_limit.clone(),
@@ -119,7 +118,7 @@ impl Publisher {
         request: &Backfill,
         epoch: i64,
         timeline: u32,
-    ) -> Result<(Reader, ranges::Start, Work, OwnDeadLetters), Failure> {
+    ) -> Result<(Selection, ranges::Start, Work, OwnDeadLetters), Failure> {
         let (slot, limit) = (&self.names.slot, &self.table_limit);
         let mut mappings = self.mappings.iter();
         let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == request.outbox)
@@ -134,7 +133,7 @@ impl Publisher {
         };
         let application = format!("walpost:{slot}");
         let reader = Reader::open_within(&self.info, mapping, &application, limit.for_server());
-        let mut reader = limit.bound(reader).await.map_err(failure)?;
+        let mut selection = Selection::all(limit.bound(reader).await.map_err(failure)?);
         let work = limit
             .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
             .await;
@@ -149,7 +148,7 @@ impl Publisher {
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
-        let start = begin(&mut reader, &work, &request.outbox, limit).await;
+        let start = begin(&mut selection, &work, &request.outbox, limit).await;
         let start = start.map_err(failure)?;
         let owner = Owner {
             slot: slot.clone(),
@@ -161,29 +160,29 @@ impl Publisher {
             .driver
             .load_letters(owner, Lsn::ZERO, Some(Lsn::ZERO))
             .await?;
-        Ok((reader, start, work, letters))
+        Ok((selection, start, work, letters))
     }
 }
 
 /// Where reading begins. A new request also gets its end, and its rows are counted.
 /// The limit applies to each slice, so a large table does not look like a silent server.
 async fn begin(
-    reader: &mut Reader,
+    selection: &mut Selection,
     work: &Work,
     table: &str,
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::Start> {
     if let Some(place) = &work.reached {
-        reader.only_until(work.last.as_deref());
+        selection.only_until(work.last.as_deref());
         info!(
             table,
             "publishing rows of the table, from where the last attempt ended"
         );
         return Ok(ranges::Start::After(place.clone()));
     }
-    let last = limit.bound(reader.last()).await?;
-    reader.only_until(last.as_deref());
-    let mut pass = reader.pass(work.since)?;
+    let last = limit.bound(selection.reader().last()).await?;
+    selection.only_until(last.as_deref());
+    let mut pass = Pass::new(selection.reader(), work.since)?;
     while limit.bound(pass.step()).await? {}
     // Nothing is there: an empty range tells.
     let (start, rows) = match pass.extent() {

@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use tokio_postgres::{Client, Row, types::Type};
 
-use crate::postgres::{
-    client::quote::ident,
-    outbox::{
-        column::SEQUENCE,
-        reader::{RISES, Reader, UNIQUE, known_types},
-    },
-};
 use crate::{
     core::record::column_types::{Form, UUID},
+    postgres::{
+        client::quote::ident,
+        outbox::{
+            column::SEQUENCE,
+            reader::Reader,
+            table::{RISES, UNIQUE, known_types},
+        },
+    },
     table_name::TableName,
 };
 
@@ -115,7 +116,10 @@ pub async fn json_objects(reader: &Reader, columns: &[Described]) -> anyhow::Res
         format!("CASE WHEN pg_catalog.octet_length({text}) <= {MAX_BYTES} THEN {text} END")
     });
     let values = values.collect::<Vec<_>>().join(", ");
-    let query = format!("SELECT {values} FROM {} LIMIT {ROWS}", reader.source());
+    let query = format!(
+        "SELECT {values} FROM {} LIMIT {ROWS}",
+        reader.table().source()
+    );
     let mut objects = Objects::new();
     for row in read(reader, &query).await? {
         for (index, column) in columns.iter().enumerate() {
@@ -134,7 +138,7 @@ pub async fn separates_rows(reader: &Reader, condition: &str) -> anyhow::Result<
     let query = format!(
         "SELECT FROM (SELECT ({condition}) IS TRUE FROM {} LIMIT 1000) sample (selected)
          HAVING pg_catalog.count(DISTINCT selected) = 2 AND pg_catalog.current_setting('server_version_num')::int >= 150000",
-        reader.source()
+        reader.table().source()
     );
     Ok(!read(reader, &query).await?.is_empty())
 }

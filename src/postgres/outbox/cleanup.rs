@@ -18,17 +18,14 @@ pub use self::{
     batches::{Go, Pass},
     coverage::note_before,
 };
-use super::{
-    read_only,
-    reader::{Order, Reader},
-};
+use super::{read_only, reader::Reader, table::Order};
 use crate::{
     core::wal::position::Lsn,
     error::Exit,
     postgres::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},
-            quote::{ident, literal, table},
+            quote::{ident, literal},
         },
         slot::tables::no_table,
     },
@@ -113,27 +110,29 @@ impl Cleaner {
         client.batch_execute(&settings).await.map_err(explain)?;
         let text = "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
             WHERE n.nspname = $1 AND c.relname = $2";
-        let values = [&reader.name.schema, &reader.name.name].map(|name| (name as _, Type::TEXT));
+        let values = [&reader.table().name.schema, &reader.table().name.name]
+            .map(|name| (name as _, Type::TEXT));
         let rows = client.query_typed(text, &values).await.map_err(explain)?;
-        let row = rows.first().ok_or_else(|| no_table(&reader.name))?;
+        let row = rows.first().ok_or_else(|| no_table(&reader.table().name))?;
         // As the stream has them, which for some types is not what a cast to text gives.
-        let as_text = |column: Option<&str>| match column.map(|name| reader.value("o.", name)) {
-            Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
-            None => "NULL".into(),
-        };
-        let order_by = (reader.order != Order::None).then_some(reader.order_by.as_str());
-        let is_path = event_id.is_some_and(|name| reader.base_type(name).is_none());
+        let as_text =
+            |column: Option<&str>| match column.map(|name| reader.table().value("o.", name)) {
+                Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
+                None => "NULL".into(),
+            };
+        let order_by = (reader.order() != Order::None).then_some(reader.order_by().name.as_str());
+        let is_path = event_id.is_some_and(|name| reader.table().base_type(name).is_none());
         let (order_by, mut event_id) = (as_text(order_by), as_text(event_id));
         if is_path {
             // A dead letter is found by either. Parsing each row is slow, and fails at one that is not JSON.
             event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
         }
         let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
-        let verdict = match &reader.shape.mapping.condition {
+        let verdict = match &reader.shape().mapping.condition {
             // In a query of its own, where a name cannot be taken for a column of the proof.
             Some(condition) => format!(
                 "CASE WHEN EXISTS (SELECT FROM (SELECT o.*) AS {} WHERE ({condition})) THEN {verdict} ELSE 'no_event' END",
-                ident(&reader.name.name)
+                ident(&reader.table().name.name)
             ),
             None => verdict,
         };
@@ -150,17 +149,17 @@ impl Cleaner {
     }
 
     fn name(&self) -> String {
-        table(&self.reader.name)
+        self.reader.table().quoted()
     }
 
     /// The table's name in schema `walpost`, as an SQL literal.
     fn outbox(&self) -> String {
-        literal(&self.reader.name.to_string())
+        literal(&self.reader.table().name.to_string())
     }
 
     /// The name of column `order_by`, as an SQL literal.
     fn order_by(&self) -> String {
-        literal(&self.reader.order_by)
+        literal(&self.reader.order_by().name)
     }
 
     /// One row `p` for each partition, as SQL.
@@ -188,14 +187,14 @@ impl Cleaner {
 
     /// Whether the table's owner can act as this role anyway, so that reading needs no consent.
     pub async fn is_owned_by_us(&self) -> bool {
-        let (client, name) = (self.client(), &self.reader.name);
+        let (client, name) = (self.client(), &self.reader.table().name);
         read_only::may_read(client, name).await
             && matches!(read_only::is_owned_by_us(client, name).await, Ok(true))
     }
 
     /// What keeps published rows in the table beyond `keep`. `slot` is the caller's own.
     pub async fn hold(&self, slot: &str) -> anyhow::Result<Option<Hold>> {
-        let (name, order_by) = (&self.reader.name, &self.reader.order_by);
+        let (name, order_by) = (&self.reader.table().name, &self.reader.order_by().name);
         let hold = hold::find(self.client(), name, order_by, self.limits.keep, slot).await;
         hold.map_err(|error| self.explain(error))
     }
@@ -246,7 +245,7 @@ impl Cleaner {
                count(*) FILTER (WHERE verdict = 'no_event')
              FROM (SELECT {verdict} AS verdict, o.xmin, p.published_xid FROM {source} AS o LEFT JOIN {proof} ON p.partition = o.tableoid OFFSET 0) AS r",
             verdict = self.verdict,
-            source = self.reader.source(),
+            source = self.reader.table().source(),
             proof = self.proof(),
         );
         let client = self.client();

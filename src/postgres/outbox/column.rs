@@ -43,51 +43,53 @@ impl ColumnFacts {
     }
 }
 
-impl Reader {
-    /// Finds the table by its names, because `regclass` needs a right on the schema.
-    pub async fn column_facts(&self, column: &str) -> anyhow::Result<ColumnFacts> {
-        // Hibernate ties no sequence to the primary key: it uses the one named after the table.
-        let text = format!(
-            "SELECT q.seqrelid, q.seqrelid::pg_catalog.regclass::text, q.seqincrement, q.seqcache,
-               CASE WHEN pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE') THEN pg_catalog.pg_sequence_last_value(q.seqrelid) END,
-               coalesce((SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid) FROM pg_catalog.pg_attrdef d WHERE d.adrelid = c.oid AND d.adnum = a.attnum),
-                 (SELECT t.typdefault FROM pg_catalog.pg_type t WHERE t.oid = a.atttypid), ''),
-               (SELECT coalesce(pg_catalog.json_agg(array(SELECT o.attname FROM pg_catalog.pg_attribute o
-                     WHERE o.attrelid = c.oid AND o.attnum <> a.attnum AND o.attnum = ANY (k.key))), '[]')::text
-                 FROM pg_catalog.pg_index i, LATERAL (SELECT (i.indkey::int2[])[0:i.indnkeyatts - 1]) k (key)
-                 WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL AND a.attnum = ANY (k.key)),
-               pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE')
-             FROM pg_catalog.pg_attribute a
-               JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-               LEFT JOIN pg_catalog.pg_sequence q ON q.seqrelid = coalesce({SEQUENCE},
-                 (SELECT s.oid FROM pg_catalog.pg_class s, pg_catalog.pg_index i, pg_catalog.pg_type t
-                   WHERE s.relnamespace = n.oid AND s.relname = c.relname || '_seq' AND NOT a.atthasdef
-                     AND i.indrelid = c.oid AND i.indisprimary AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum
-                     AND t.oid = a.atttypid AND t.typcategory = 'N'))
-             WHERE n.nspname = $1 AND c.relname = $2 AND a.attname = $3"
-        );
-        let names = [self.name.schema.as_str(), self.name.name.as_str(), column];
-        let values = names.each_ref().map(|name| (name as _, Type::TEXT));
-        let rows = self.client.query_typed(&text, &values).await;
-        let rows = rows.map_err(explain)?;
-        let Some(row) = rows.first() else {
-            return Ok(ColumnFacts::default());
-        };
-        let sequence = match row.try_get(0)? {
-            Some(oid) => Some(Sequence {
-                oid,
-                name: row.try_get(1)?,
-                increment: row.try_get(2)?,
-                cache: row.try_get(3)?,
-                is_readable: row.try_get(7)?,
-                last: row.try_get(4)?,
-            }),
-            None => None,
-        };
-        Ok(ColumnFacts {
-            sequence,
-            default: row.try_get(5)?,
-            unique_with: serde_json::from_str(row.try_get(6)?)?,
-        })
-    }
+/// Describes a column. It finds the table by its names, because `regclass` needs a right on the schema.
+pub async fn facts(reader: &Reader, column: &str) -> anyhow::Result<ColumnFacts> {
+    // Hibernate ties no sequence to the primary key: it uses the one named after the table.
+    let text = format!(
+        "SELECT q.seqrelid, q.seqrelid::pg_catalog.regclass::text, q.seqincrement, q.seqcache,
+           CASE WHEN pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE') THEN pg_catalog.pg_sequence_last_value(q.seqrelid) END,
+           coalesce((SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid) FROM pg_catalog.pg_attrdef d WHERE d.adrelid = c.oid AND d.adnum = a.attnum),
+             (SELECT t.typdefault FROM pg_catalog.pg_type t WHERE t.oid = a.atttypid), ''),
+           (SELECT coalesce(pg_catalog.json_agg(array(SELECT o.attname FROM pg_catalog.pg_attribute o
+                 WHERE o.attrelid = c.oid AND o.attnum <> a.attnum AND o.attnum = ANY (k.key))), '[]')::text
+             FROM pg_catalog.pg_index i, LATERAL (SELECT (i.indkey::int2[])[0:i.indnkeyatts - 1]) k (key)
+             WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL AND a.attnum = ANY (k.key)),
+           pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE')
+         FROM pg_catalog.pg_attribute a
+           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+           LEFT JOIN pg_catalog.pg_sequence q ON q.seqrelid = coalesce({SEQUENCE},
+             (SELECT s.oid FROM pg_catalog.pg_class s, pg_catalog.pg_index i, pg_catalog.pg_type t
+               WHERE s.relnamespace = n.oid AND s.relname = c.relname || '_seq' AND NOT a.atthasdef
+                 AND i.indrelid = c.oid AND i.indisprimary AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum
+                 AND t.oid = a.atttypid AND t.typcategory = 'N'))
+         WHERE n.nspname = $1 AND c.relname = $2 AND a.attname = $3"
+    );
+    let names = [
+        reader.table().name.schema.as_str(),
+        reader.table().name.name.as_str(),
+        column,
+    ];
+    let values = names.each_ref().map(|name| (name as _, Type::TEXT));
+    let rows = reader.client().query_typed(&text, &values).await;
+    let rows = rows.map_err(explain)?;
+    let Some(row) = rows.first() else {
+        return Ok(ColumnFacts::default());
+    };
+    let sequence = match row.try_get(0)? {
+        Some(oid) => Some(Sequence {
+            oid,
+            name: row.try_get(1)?,
+            increment: row.try_get(2)?,
+            cache: row.try_get(3)?,
+            is_readable: row.try_get(7)?,
+            last: row.try_get(4)?,
+        }),
+        None => None,
+    };
+    Ok(ColumnFacts {
+        sequence,
+        default: row.try_get(5)?,
+        unique_with: serde_json::from_str(row.try_get(6)?)?,
+    })
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
-    postgres::outbox::reader::Reader,
+    postgres::outbox::{column, reader::Reader},
 };
 
 const SAMPLE_ROWS: u32 = 1000;
@@ -24,51 +24,54 @@ pub enum Uniqueness {
     Repeated,
 }
 
-impl Reader {
-    /// Judges by the catalogue and, if the role `may_read` them, by some rows. `None`: the table has
-    /// no event ids.
-    pub async fn event_ids(&self, may_read: bool) -> anyhow::Result<Option<Uniqueness>> {
-        let mapping = &self.shape.mapping;
-        let Some(column) = mapping.column(Role::EventId) else {
-            return Ok(None);
-        };
-        // Rows that differ in one of these columns go to different topics.
-        let route = &mapping.route;
-        let of_topic = route.template.columns().filter(|_| route.rewrite.is_none());
-        let of_topic: Vec<_> = of_topic.collect();
-        let (is_repeated, looks_global) = if may_read {
-            self.sample_ids(column, &of_topic).await?
-        } else {
-            (false, false)
-        };
-        let facts = self.column_facts(column).await?;
-        let is_uuid = self.base_type(column) == Some(UUID) || facts.default.contains("uuid");
-        let mut indexes = facts.unique_with.iter();
-        Ok(Some(if is_repeated {
-            Uniqueness::Repeated
-        } else if is_uuid || looks_global {
-            Uniqueness::Global
-        } else if let Some(sequence) = facts.sequence {
-            Uniqueness::InSequence(sequence.oid)
-        } else if indexes.any(|others| others.iter().all(|c| of_topic.contains(&c.as_str()))) {
-            Uniqueness::InTable
-        } else {
-            Uniqueness::Unknown
-        }))
-    }
+/// Judges by the catalogue and, if the role `may_read` them, by some rows. `None`: the table has
+/// no event ids.
+pub async fn uniqueness(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Uniqueness>> {
+    let mapping = &reader.shape().mapping;
+    let Some(column) = mapping.column(Role::EventId) else {
+        return Ok(None);
+    };
+    // Rows that differ in one of these columns go to different topics.
+    let route = &mapping.route;
+    let of_topic = route.template.columns().filter(|_| route.rewrite.is_none());
+    let of_topic: Vec<_> = of_topic.collect();
+    let (is_repeated, looks_global) = if may_read {
+        sample_ids(reader, column, &of_topic).await?
+    } else {
+        (false, false)
+    };
+    let facts = column::facts(reader, column).await?;
+    let is_uuid = reader.table().base_type(column) == Some(UUID) || facts.default.contains("uuid");
+    let mut indexes = facts.unique_with.iter();
+    Ok(Some(if is_repeated {
+        Uniqueness::Repeated
+    } else if is_uuid || looks_global {
+        Uniqueness::Global
+    } else if let Some(sequence) = facts.sequence {
+        Uniqueness::InSequence(sequence.oid)
+    } else if indexes.any(|others| others.iter().all(|c| of_topic.contains(&c.as_str()))) {
+        Uniqueness::InTable
+    } else {
+        Uniqueness::Unknown
+    }))
+}
 
-    /// Returns whether an id is repeated within a topic, and whether all ids look globally unique.
-    async fn sample_ids(&self, column: &str, of_topic: &[&str]) -> anyhow::Result<(bool, bool)> {
-        let as_text = |column: &&str| format!("{}::text COLLATE \"C\"", self.value("", column));
-        let (id, source) = (as_text(&column), self.source());
-        let events = self.events(&format!("{id} IS NOT NULL"));
-        let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();
-        let text = format!(
-            "SELECT pg_catalog.count(DISTINCT key) < pg_catalog.count(*), coalesce(pg_catalog.bool_and(id ~* '{GLOBAL_TEXT}'), false)
-             FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
-            key.join(", ")
-        );
-        let row = self.read_one(&text).await?;
-        Ok((row.try_get(0)?, row.try_get(1)?))
-    }
+/// Returns whether an id is repeated within a topic, and whether all ids look globally unique.
+async fn sample_ids(
+    reader: &Reader,
+    column: &str,
+    of_topic: &[&str],
+) -> anyhow::Result<(bool, bool)> {
+    let as_text =
+        |column: &&str| format!("{}::text COLLATE \"C\"", reader.table().value("", column));
+    let (id, source) = (as_text(&column), reader.table().source());
+    let events = reader.table().events(&format!("{id} IS NOT NULL"));
+    let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();
+    let text = format!(
+        "SELECT pg_catalog.count(DISTINCT key) < pg_catalog.count(*), coalesce(pg_catalog.bool_and(id ~* '{GLOBAL_TEXT}'), false)
+         FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
+        key.join(", ")
+    );
+    let row = reader.read_one(&text).await?;
+    Ok((row.try_get(0)?, row.try_get(1)?))
 }

@@ -7,14 +7,12 @@
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    client::{
-        error::explain,
-        quote::{ident, literal, table},
-    },
+    client::{error::explain, quote::literal},
     outbox::{
         ranges::Start,
-        reader::{Order, Reader},
-        slices::Window,
+        reader::Reader,
+        slices::{Window, scan},
+        table::Order,
     },
     slot::{backfill::Since, horizon},
 };
@@ -25,11 +23,11 @@ pub struct Extent {
     pub rows: u64,
 }
 
-/// How many rows of these tables that are now.
+/// Counts the requested rows of all these tables.
 pub async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u64> {
     let mut rows = 0;
     for reader in readers {
-        rows += reader.pass(since)?.count().await?;
+        rows += Pass::new(reader, since)?.count().await?;
     }
     Ok(rows)
 }
@@ -49,7 +47,21 @@ enum Left {
     Above(String),
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
+    pub fn new(reader: &'a Reader, since: Since) -> anyhow::Result<Self> {
+        let wanted = wanted_rows(reader, since)?;
+        Ok(Pass::starting_at(reader, Start::First, wanted))
+    }
+
+    fn starting_at(reader: &'a Reader, start: Start, wanted: String) -> Self {
+        Pass {
+            reader,
+            wanted,
+            left: Some(Left::From(start)),
+            extent: None,
+        }
+    }
+
     /// Reads one slice, so that the caller can limit the time of each. `false`: none was left.
     pub async fn step(&mut self) -> anyhow::Result<bool> {
         let reader = self.reader;
@@ -58,18 +70,18 @@ impl Pass<'_> {
         };
         let is_last = matches!(left, Left::From(Start::Nulls));
         let among = match left {
-            Left::From(start) => reader.from(&start),
-            Left::Above(value) => format!("{} > {}", ident(&reader.order_by), literal(&value)),
+            Left::From(start) => start.condition(reader.order_by()),
+            Left::Above(value) => format!("{} > {}", reader.order_by().quoted(), literal(&value)),
         };
         let window = if is_last { Window::All } else { Window::Next };
-        let scanned = reader.scan(&among, &self.wanted, window).await?;
+        let scanned = scan(reader, &among, &self.wanted, window).await?;
         if let Some(start) = scanned.first {
             self.extent.get_or_insert(Extent { start, rows: 0 }).rows += scanned.rows;
             self.wanted = "true".into();
         }
         self.left = match scanned.edge {
             Some(edge) => Some(Left::Above(edge)),
-            None => (reader.has_nulls && !is_last).then_some(Left::From(Start::Nulls)),
+            None => (reader.order_by().is_nullable && !is_last).then_some(Left::From(Start::Nulls)),
         };
         Ok(true)
     }
@@ -90,97 +102,96 @@ impl Pass<'_> {
     }
 }
 
-impl Reader {
-    pub fn pass(&self, since: Since) -> anyhow::Result<Pass<'_>> {
-        Ok(self.pass_from(Start::First, self.wanted(since)?))
+/// Finds where the rows begin, without a pass unless the ends of the index are not enough.
+pub async fn find_start(reader: &Reader, since: Since) -> anyhow::Result<Option<Start>> {
+    let xid = since.transaction.filter(|_| since.time.is_none());
+    let needs_pass = match xid {
+        Some(xid) => reader.order() != Order::Indexed || may_have_changed_rows(reader, xid).await?,
+        // The application chooses a row's time, so any row may have a recent one.
+        None => true,
+    };
+    if needs_pass {
+        return Pass::new(reader, since)?.start().await;
     }
+    // A rewrite of the table gives a recent transaction to its oldest rows too.
+    let (among, wanted) = (
+        Start::First.condition(reader.order_by()),
+        wanted_rows(reader, since)?,
+    );
+    match scan(reader, &among, &wanted, Window::Lowest).await?.first {
+        None => extend_down(reader, None, &wanted).await,
+        first => Ok(first),
+    }
+}
 
-    fn pass_from(&self, start: Start, wanted: String) -> Pass<'_> {
-        Pass {
-            reader: self,
-            wanted,
-            left: Some(Left::From(start)),
-            extent: None,
+/// Counts the rows from an earlier result of [`find_start`] on, with those that have
+/// committed since.
+pub async fn count_from(
+    reader: &Reader,
+    start: Option<Start>,
+    since: Since,
+) -> anyhow::Result<u64> {
+    match extend_down(reader, start, &wanted_rows(reader, since)?).await? {
+        Some(start) => {
+            Pass::starting_at(reader, start, "true".into())
+                .count()
+                .await
+        }
+        None => Ok(0),
+    }
+}
+
+/// Lowers `start` for as long as the rows just below it include wanted ones. Without a start
+/// it begins at the end of the table.
+pub(super) async fn extend_down(
+    reader: &Reader,
+    mut start: Option<Start>,
+    wanted: &str,
+) -> anyhow::Result<Option<Start>> {
+    let below = |value: &str| format!("{} < {}", reader.order_by().quoted(), literal(value));
+    let mut left = Some(match &start {
+        Some(Start::At(value)) => below(value),
+        _ => Start::First.condition(reader.order_by()),
+    });
+    while let Some(among) = left.take() {
+        let scanned = scan(reader, &among, wanted, Window::Highest).await?;
+        if scanned.first.is_some() {
+            start = scanned.first;
+            left = scanned.edge.as_deref().map(below);
         }
     }
-
-    /// Finds where the rows begin, without a pass unless the ends of the index are not enough.
-    pub async fn find_start(&self, since: Since) -> anyhow::Result<Option<Start>> {
-        let xid = since.transaction.filter(|_| since.time.is_none());
-        let needs_pass = match xid {
-            Some(xid) => self.order != Order::Indexed || self.may_have_changed_rows(xid).await?,
-            // The application chooses a row's time, so any row may have a recent one.
-            None => true,
-        };
-        if needs_pass {
-            return self.pass(since)?.start().await;
-        }
-        // A rewrite of the table gives a recent transaction to its oldest rows too.
-        let (among, wanted) = (self.from(&Start::First), self.wanted(since)?);
-        match self.scan(&among, &wanted, Window::Lowest).await?.first {
-            None => self.extend_down(None, &wanted).await,
-            first => Ok(first),
-        }
+    if start.is_none() && reader.order_by().is_nullable {
+        let nulls = Start::Nulls.condition(reader.order_by());
+        start = scan(reader, &nulls, wanted, Window::All).await?.first;
     }
+    Ok(start)
+}
 
-    /// Counts the rows from an earlier result of [`Reader::find_start`] on, with those that have
-    /// committed since.
-    pub async fn count_from(&self, start: Option<Start>, since: Since) -> anyhow::Result<u64> {
-        match self.extend_down(start, &self.wanted(since)?).await? {
-            Some(start) => self.pass_from(start, "true".into()).count().await,
-            None => Ok(0),
-        }
-    }
+/// Whether rows in the middle of the table may be of this transaction or a later one: the
+/// server has counted updates, or a partition was changed since.
+async fn may_have_changed_rows(reader: &Reader, xid: u64) -> anyhow::Result<bool> {
+    let text = format!(
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
+           WHERE oid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))
+             AND (pg_catalog.pg_stat_get_tuples_updated(oid) > 0 OR relispartition AND {}))",
+        horizon::is_recent(xid)
+    );
+    let name = reader.table().quoted();
+    let values = [(&name as _, Type::TEXT)];
+    let row = reader.client().query_typed_one(&text, &values).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
+}
 
-    /// Lowers `start` for as long as the rows just below it include wanted ones. Without a start
-    /// it begins at the end of the table.
-    pub(in crate::postgres) async fn extend_down(
-        &self,
-        mut start: Option<Start>,
-        wanted: &str,
-    ) -> anyhow::Result<Option<Start>> {
-        let below = |value: &str| format!("{} < {}", ident(&self.order_by), literal(value));
-        let mut left = Some(match &start {
-            Some(Start::At(value)) => below(value),
-            _ => self.from(&Start::First),
-        });
-        while let Some(among) = left.take() {
-            let scanned = self.scan(&among, wanted, Window::Highest).await?;
-            if scanned.first.is_some() {
-                start = scanned.first;
-                left = scanned.edge.as_deref().map(below);
-            }
-        }
-        if start.is_none() && self.has_nulls {
-            let nulls = self.from(&Start::Nulls);
-            start = self.scan(&nulls, wanted, Window::All).await?.first;
-        }
-        Ok(start)
-    }
-
-    /// Whether rows in the middle of the table may be of this transaction or a later one: the
-    /// server has counted updates, or a partition was changed since.
-    async fn may_have_changed_rows(&self, xid: u64) -> anyhow::Result<bool> {
-        let text = format!(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
-               WHERE oid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))
-                 AND (pg_catalog.pg_stat_get_tuples_updated(oid) > 0 OR relispartition AND {}))",
-            horizon::is_recent(xid)
-        );
-        let name = table(&self.name);
-        let values = [(&name as _, Type::TEXT)];
-        let row = self.client.query_typed_one(&text, &values).await;
-        Ok(row.map_err(explain)?.try_get(0)?)
-    }
-
-    /// True of a row at which these rows may begin, as SQL.
-    fn wanted(&self, since: Since) -> anyhow::Result<String> {
-        let time = since.time.map(|at| self.since_time(at)).transpose()?;
-        let either = since.transaction.map(horizon::is_recent).into_iter();
-        let either: Vec<_> = either.chain(time).collect();
-        Ok(match either.as_slice() {
-            [] => "true".into(),
-            either => either.join(" OR "),
-        })
-    }
+/// Returns the SQL condition for a row at which the requested rows may begin.
+fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
+    let time = since
+        .time
+        .map(|at| reader.table().since_time(at))
+        .transpose()?;
+    let either = since.transaction.map(horizon::is_recent).into_iter();
+    let either: Vec<_> = either.chain(time).collect();
+    Ok(match either.as_slice() {
+        [] => "true".into(),
+        either => either.join(" OR "),
+    })
 }

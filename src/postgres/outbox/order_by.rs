@@ -8,13 +8,11 @@ use self::sample::{Row, Sample};
 use crate::{
     error::Exit,
     postgres::{
-        client::{
-            error::explain,
-            quote::{ident, table},
-        },
+        client::error::explain,
         outbox::{
-            column::Sequence,
-            reader::{Order, Reader},
+            column::{self, Sequence},
+            reader::Reader,
+            table::Order,
         },
         slot::horizon,
     },
@@ -28,96 +26,94 @@ const SAMPLE_ROWS: usize = 1000;
 
 const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
 
-impl Reader {
-    /// Refuses a column whose order is not that of the events, and tells what else is wrong with it. Unless the role
-    /// `may_read` the rows, only the catalogue tells.
-    pub async fn check_order(&self, may_read: bool) -> anyhow::Result<Option<String>> {
-        let (name, column) = (table(&self.name), &self.order_by);
-        let sample = if may_read {
-            self.sample().await?
-        } else {
-            Sample::default()
-        };
-        if sample.has_random_uuids(Timestamp::now()) {
-            return Err(stop!(
-                Exit::Usage,
-                "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a \
-                 column that rises with each row, such as an identity. Without one (`order_by = \"\"`) rows are only streamed, and a lost \
-                 slot loses events"
-            )
-            .into());
+/// Refuses a column whose order is not that of the events, and returns a warning about a doubtful
+/// one. Unless the role `may_read` the rows, it judges by the catalogue alone.
+pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<String>> {
+    let (name, column) = (reader.table().quoted(), &reader.order_by().name);
+    let sample = if may_read {
+        take_sample(reader).await?
+    } else {
+        Sample::default()
+    };
+    if sample.has_random_uuids(Timestamp::now()) {
+        return Err(stop!(
+            Exit::Usage,
+            "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a \
+             column that rises with each row, such as an identity. Without one (`order_by = \"\"`) rows are only streamed, and a lost \
+             slot loses events"
+        )
+        .into());
+    }
+    let facts = column::facts(reader, column).await?;
+    let of_sequence = facts.sequence.as_ref();
+    let doubt = if facts.has_random_default() && !sample.has_uuids() {
+        "its default is a random uuid, which tells no order: have each event get one of version 7, or set `outbox.order_by` to a \
+         column that rises"
+            .into()
+    } else if let Some(doubt) = of_sequence.and_then(|s| doubt_of_sequence(s, &sample)) {
+        doubt
+    } else if let Some((first, second)) = sample.misplaced_number() {
+        format!("sorts its numbers as text, {first:?} before {second:?}: {CONSEQUENCE}")
+    } else if sample.is_disordered() {
+        format!("does not rise in the order in which they were written: {CONSEQUENCE}")
+    } else if !reader.order_by().is_unique {
+        "is not unique: rows with the same value are published in the order of the primary key"
+            .into()
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(format!(
+        "column {column} orders the rows of {name} and {doubt}"
+    )))
+}
+
+/// Whether the type of the column can hold uuids. Only then can its values be a reason to refuse it.
+pub fn may_hold_uuids(reader: &Reader) -> bool {
+    MAY_HOLD_UUIDS.contains(&reader.order_by().type_oid)
+}
+
+/// Prefers the highest values, which are the newest rows if the column rises. If it is random,
+/// those rows share no page, and the table's first pages are taken instead.
+async fn take_sample(reader: &Reader) -> anyhow::Result<Sample> {
+    if reader.order() == Order::Indexed {
+        let rows = sample_rows(reader, "ORDER BY 1 DESC").await?;
+        let is_whole_table = rows.len() < SAMPLE_ROWS;
+        let sample = Sample::new(rows);
+        if is_whole_table || sample.has_enough_pairs() {
+            return Ok(sample);
         }
-        let facts = self.column_facts(column).await?;
-        let of_sequence = facts.sequence.as_ref();
-        let doubt = if facts.has_random_default() && !sample.has_uuids() {
-            "its default is a random uuid, which tells no order: have each event get one of version 7, or set `outbox.order_by` to a \
-             column that rises"
-                .into()
-        } else if let Some(doubt) = of_sequence.and_then(|s| doubt_of_sequence(s, &sample)) {
-            doubt
-        } else if let Some((first, second)) = sample.misplaced_number() {
-            format!("sorts its numbers as text, {first:?} before {second:?}: {CONSEQUENCE}")
-        } else if sample.is_disordered() {
-            format!("does not rise in the order in which they were written: {CONSEQUENCE}")
-        } else if !self.is_unique {
-            "is not unique: rows with the same value are published in the order of the primary key"
-                .into()
-        } else {
-            return Ok(None);
-        };
-        Ok(Some(format!(
-            "column {column} orders the rows of {name} and {doubt}"
-        )))
     }
+    Ok(Sample::new(sample_rows(reader, "").await?))
+}
 
-    /// Only then can the rows be a reason to refuse the column.
-    pub fn may_hold_uuids(&self) -> bool {
-        MAY_HOLD_UUIDS.contains(&self.order_type)
-    }
-
-    /// Prefers the highest values, which are the newest rows if the column rises. If it is random,
-    /// those rows share no page, and the table's first pages are taken instead.
-    async fn sample(&self) -> anyhow::Result<Sample> {
-        if self.order == Order::Indexed {
-            let rows = self.sample_rows("ORDER BY 1 DESC").await?;
-            let is_whole_table = rows.len() < SAMPLE_ROWS;
-            let sample = Sample::new(rows);
-            if is_whole_table || sample.has_enough_pairs() {
-                return Ok(sample);
-            }
-        }
-        Ok(Sample::new(self.sample_rows("").await?))
-    }
-
-    async fn sample_rows(&self, order: &str) -> anyhow::Result<Vec<Row>> {
-        let (n, source) = (ident(&self.order_by), self.source());
-        let events = self.events(&format!("{n} IS NOT NULL"));
-        let time = self.time_column.as_deref();
-        // A column is no witness of its own order.
-        let time = time.filter(|column| *column != self.order_by);
-        let time = time.and_then(|column| self.time(column).ok());
-        let text = format!(
-            "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
-               CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
-             FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
-             ORDER BY r.part, r.place",
-            horizon::writer("xmin"),
-            time.as_deref().unwrap_or("0"),
-        );
-        self.begin().await?;
-        let rows = self.client.query_typed(&text, &[]).await;
-        self.end().await?;
-        let row = |row: &tokio_postgres::Row| {
-            Ok(Row {
-                page: (row.try_get(0)?, row.try_get(1)?),
-                rank: row.try_get(2)?,
-                writer: row.try_get(3)?,
-                time: row.try_get(4)?,
-                text: row.try_get(5)?,
-            })
-        };
-        rows.map_err(explain)?.iter().map(row).collect()
-    }
+async fn sample_rows(reader: &Reader, order: &str) -> anyhow::Result<Vec<Row>> {
+    let (n, source) = (reader.order_by().quoted(), reader.table().source());
+    let events = reader.table().events(&format!("{n} IS NOT NULL"));
+    let time = reader.table().time_column.as_deref();
+    // A column is no witness of its own order.
+    let time = time.filter(|column| *column != reader.order_by().name);
+    let time = time.and_then(|column| reader.table().time(column).ok());
+    let text = format!(
+        "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
+           CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
+         FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
+         ORDER BY r.part, r.place",
+        horizon::writer("xmin"),
+        time.as_deref().unwrap_or("0"),
+    );
+    reader.begin().await?;
+    let rows = reader.client().query_typed(&text, &[]).await;
+    reader.end().await?;
+    let row = |row: &tokio_postgres::Row| {
+        Ok(Row {
+            page: (row.try_get(0)?, row.try_get(1)?),
+            rank: row.try_get(2)?,
+            writer: row.try_get(3)?,
+            time: row.try_get(4)?,
+            text: row.try_get(5)?,
+        })
+    };
+    rows.map_err(explain)?.iter().map(row).collect()
 }
 
 fn doubt_of_sequence(sequence: &Sequence, sample: &Sample) -> Option<String> {

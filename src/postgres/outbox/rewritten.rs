@@ -8,11 +8,12 @@ use jiff::SignedDuration;
 use tokio_postgres::types::Type;
 
 use crate::postgres::{
-    client::{
-        error::explain,
-        quote::{ident, literal},
+    client::{error::explain, quote::literal},
+    outbox::{
+        column::{self, Sequence},
+        reader::Reader,
+        sequence_gaps::{OF_COLUMN, removed_to},
     },
-    outbox::{column::Sequence, reader::Reader, sequence_gaps::OF_COLUMN},
     slot::horizon::{self, Horizon},
 };
 
@@ -23,91 +24,111 @@ const TOLERATED_ROWS: i64 = 1000;
 /// More than the offset of any time zone, which a column without one hides.
 const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
 
-impl Reader {
-    /// Whether the row with this value of `order_by`, which is recent by `horizon`, existed before
-    /// the transaction in its `xmin`.
-    pub async fn is_rewritten(
-        &self,
-        slot: &str,
-        value: &str,
-        horizon: &Horizon,
-    ) -> anyhow::Result<bool> {
-        let row = self.events(&format!("{} = {}", ident(&self.order_by), literal(value)));
-        let text = format!(
-            "SELECT pg_catalog.max({}) FROM {} WHERE {row} AND {}",
-            horizon::writer("xmin"),
-            self.source(),
-            horizon.is_recent()
-        );
-        let Some(writer) = self.read_one(&text).await?.try_get::<_, Option<i64>>(0)? else {
-            return Ok(false);
-        };
-        let sequence = self.column_facts(&self.order_by).await?.sequence;
-        if let Some(above) = self.left_out_up_to(slot, writer).await?
-            && !above
-                .parse()
-                .is_ok_and(|above| has_restarted(sequence.as_ref(), above))
-            && self.is_at_most(&row, &above).await?
-        {
-            return Ok(true);
+/// Whether the row with this value of `order_by`, which is recent by `horizon`, existed before
+/// the transaction in its `xmin`.
+pub async fn is_rewritten(
+    reader: &Reader,
+    slot: &str,
+    value: &str,
+    horizon: &Horizon,
+) -> anyhow::Result<bool> {
+    let row = reader.table().events(&format!(
+        "{} = {}",
+        reader.order_by().quoted(),
+        literal(value)
+    ));
+    let text = format!(
+        "SELECT pg_catalog.max({}) FROM {} WHERE {row} AND {}",
+        horizon::writer("xmin"),
+        reader.table().source(),
+        horizon.is_recent()
+    );
+    let Some(writer) = reader.read_one(&text).await?.try_get::<_, Option<i64>>(0)? else {
+        return Ok(false);
+    };
+    let sequence = column::facts(reader, &reader.order_by().name)
+        .await?
+        .sequence;
+    if let Some(above) = left_out_up_to(reader, slot, writer).await?
+        && !above
+            .parse()
+            .is_ok_and(|above| has_restarted(sequence.as_ref(), above))
+        && is_at_most(reader, &row, &above).await?
+    {
+        return Ok(true);
+    }
+    let Some(earlier) = horizon::written_before(reader.client(), writer.cast_unsigned()).await?
+    else {
+        return Ok(false);
+    };
+    let taken = sequence.as_ref().and_then(|s| earlier.number(s.oid));
+    match (sequence, taken, value.parse()) {
+        (Some(sequence), Some(taken), Ok(number)) => {
+            let removed_to = removed_to(reader).await?;
+            Ok(is_old_number(number, &sequence, taken, removed_to))
         }
-        let Some(earlier) = horizon::written_before(&self.client, writer.cast_unsigned()).await?
-        else {
-            return Ok(false);
-        };
-        let taken = sequence.as_ref().and_then(|s| earlier.number(s.oid));
-        match (sequence, taken, value.parse()) {
-            (Some(sequence), Some(taken), Ok(number)) => {
-                let removed_to = self.removed_to().await?;
-                Ok(is_old_number(number, &sequence, taken, removed_to))
-            }
-            _ => self.begins_old_events(value, &earlier).await,
-        }
+        _ => begins_old_events(reader, value, &earlier).await,
     }
+}
 
-    /// Returns the highest `order_by` from before the slot, if it was noted before this transaction.
-    async fn left_out_up_to(&self, slot: &str, writer: i64) -> anyhow::Result<Option<String>> {
-        let text = format!(
-            "SELECT above FROM walpost.covered c WHERE outbox = $1 AND {OF_COLUMN} AND slot = $3 AND above <> '' AND {} < {writer}",
-            horizon::writer("xmin")
-        );
-        let name = self.name.to_string();
-        let values = [
-            (&name as _, Type::TEXT),
-            (&self.order_by as _, Type::TEXT),
-            (&slot as _, Type::TEXT),
-        ];
-        let rows = self.client.query_typed(&text, &values).await;
-        let rows = rows.map_err(explain)?;
-        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
-    }
+/// Returns the highest `order_by` from before the slot, if it was noted before this transaction.
+async fn left_out_up_to(
+    reader: &Reader,
+    slot: &str,
+    writer: i64,
+) -> anyhow::Result<Option<String>> {
+    let text = format!(
+        "SELECT above FROM walpost.covered c WHERE outbox = $1 AND {OF_COLUMN} AND slot = $3 AND above <> '' AND {} < {writer}",
+        horizon::writer("xmin")
+    );
+    let name = reader.table().name.to_string();
+    let values = [
+        (&name as _, Type::TEXT),
+        (&reader.order_by().name as _, Type::TEXT),
+        (&slot as _, Type::TEXT),
+    ];
+    let rows = reader.client().query_typed(&text, &values).await;
+    let rows = rows.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+}
 
-    async fn is_at_most(&self, row: &str, bound: &str) -> anyhow::Result<bool> {
-        let (n, source, bound) = (ident(&self.order_by), self.source(), literal(bound));
-        let text = format!("SELECT FROM {source} WHERE {row} AND {n} <= {bound} LIMIT 1");
-        self.begin().await?;
-        let rows = self.client.query_typed(&text, &[]).await;
-        self.end().await?;
-        match rows {
-            // A data exception: the bound was noted for another column, of another type.
-            Err(error) if error.code().is_some_and(|c| c.code().starts_with("22")) => Ok(false),
-            rows => Ok(!rows.map_err(explain)?.is_empty()),
-        }
+async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyhow::Result<bool> {
+    let (n, source, bound) = (
+        reader.order_by().quoted(),
+        reader.table().source(),
+        literal(bound),
+    );
+    let text = format!("SELECT FROM {source} WHERE {row} AND {n} <= {bound} LIMIT 1");
+    reader.begin().await?;
+    let rows = reader.client().query_typed(&text, &[]).await;
+    reader.end().await?;
+    match rows {
+        // A data exception: the bound was noted for another column, of another type.
+        Err(error) if error.code().is_some_and(|c| c.code().starts_with("22")) => Ok(false),
+        rows => Ok(!rows.map_err(explain)?.is_empty()),
     }
+}
 
-    /// Whether many rows from this value on all have a time long before the horizon.
-    async fn begins_old_events(&self, value: &str, horizon: &Horizon) -> anyhow::Result<bool> {
-        let Ok(is_new) = self.since_time(horizon.at - TOLERATED_AGE) else {
-            return Ok(false);
-        };
-        let (n, source, value) = (ident(&self.order_by), self.source(), literal(value));
-        let events = self.events(&format!("{n} >= {value}"));
-        let text = format!(
-            "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS}
-             FROM (SELECT {n}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
-        );
-        Ok(self.read_one(&text).await?.try_get(0)?)
-    }
+/// Whether many rows from this value on all have a time long before the horizon.
+async fn begins_old_events(
+    reader: &Reader,
+    value: &str,
+    horizon: &Horizon,
+) -> anyhow::Result<bool> {
+    let Ok(is_new) = reader.table().since_time(horizon.at - TOLERATED_AGE) else {
+        return Ok(false);
+    };
+    let (n, source, value) = (
+        reader.order_by().quoted(),
+        reader.table().source(),
+        literal(value),
+    );
+    let events = reader.table().events(&format!("{n} >= {value}"));
+    let text = format!(
+        "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS}
+         FROM (SELECT {n}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
+    );
+    Ok(reader.read_one(&text).await?.try_get(0)?)
 }
 
 /// Whether the sequence is below a number that it had reached, as after `RESTART IDENTITY`.

@@ -5,11 +5,15 @@ use tokio_postgres::types::Type;
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
-        client::{
-            error::explain,
-            quote::{ident, table},
+        client::{error::explain, quote::ident},
+        outbox::{
+            column::{self, Sequence},
+            extent::extend_down,
+            ranges::Start,
+            reader::Reader,
+            selection::Selection,
+            slices::Slices,
         },
-        outbox::{column::Sequence, ranges::Start, reader::Reader},
         slot::horizon::Horizon,
     },
 };
@@ -19,8 +23,7 @@ const NAMED: usize = 20;
 
 /// As SQL: the values in row `c` of our bookkeeping are of the column in `$2`, or of an unknown one.
 /// Version 1 of the schema does not record the column.
-pub(in crate::postgres) const OF_COLUMN: &str =
-    "coalesce(pg_catalog.to_jsonb(c) ->> 'order_by', $2) = $2";
+pub(super) const OF_COLUMN: &str = "coalesce(pg_catalog.to_jsonb(c) ->> 'order_by', $2) = $2";
 
 /// Numbers without a row among those that were taken since a horizon. A deleted row leaves one, and so
 /// does a transaction that was rolled back: nothing tells the two apart.
@@ -42,160 +45,164 @@ pub struct SequenceGaps {
     pub denied_sequence: Option<String>,
 }
 
-impl Reader {
-    /// The sequence of `order_by`, if it counts by one.
-    async fn counter(&self) -> anyhow::Result<Option<Sequence>> {
-        let sequence = self.column_facts(&self.order_by).await?.sequence;
-        Ok(sequence.filter(|sequence| sequence.increment == 1))
-    }
+/// The sequence of `order_by`, if it counts by one.
+async fn counter(reader: &Reader) -> anyhow::Result<Option<Sequence>> {
+    let sequence = column::facts(reader, &reader.order_by().name)
+        .await?
+        .sequence;
+    Ok(sequence.filter(|sequence| sequence.increment == 1))
+}
 
-    /// The highest number that clean-up has removed.
-    pub(in crate::postgres) async fn removed_to(&self) -> anyhow::Result<Option<i64>> {
-        let text = format!(
-            "SELECT pg_catalog.max(removed_to) FROM walpost.cleanup c WHERE outbox = $1 AND {OF_COLUMN}"
-        );
-        let name = self.name.to_string();
-        let values = [(&name as _, Type::TEXT), (&self.order_by as _, Type::TEXT)];
-        let row = self.client.query_typed_one(&text, &values).await;
-        Ok(row.map_err(explain)?.try_get(0)?)
-    }
+/// The highest number that clean-up has removed.
+pub(super) async fn removed_to(reader: &Reader) -> anyhow::Result<Option<i64>> {
+    let text = format!(
+        "SELECT pg_catalog.max(removed_to) FROM walpost.cleanup c WHERE outbox = $1 AND {OF_COLUMN}"
+    );
+    let name = reader.table().name.to_string();
+    let values = [
+        (&name as _, Type::TEXT),
+        (&reader.order_by().name as _, Type::TEXT),
+    ];
+    let row = reader.client().query_typed_one(&text, &values).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
+}
 
-    /// The error says why nothing can be counted.
-    pub async fn gaps_since(
-        &self,
-        since: Option<&Horizon>,
-    ) -> anyhow::Result<Result<SequenceGaps, String>> {
-        let column = &self.order_by;
-        if let Some(other) = self.other_type().await? {
-            return Ok(Err(format!(
-                "column {column} has type {other}, not an integer type"
-            )));
+/// The error says why nothing can be counted.
+pub async fn since(
+    reader: &Reader,
+    horizon: Option<&Horizon>,
+) -> anyhow::Result<Result<SequenceGaps, String>> {
+    let column = &reader.order_by().name;
+    if let Some(other) = other_type(reader).await? {
+        return Ok(Err(format!(
+            "column {column} has type {other}, not an integer type"
+        )));
+    }
+    // Before the rows: one that takes its number later is no gap.
+    let sequence = counter(reader).await?;
+    let last = sequence.as_ref().and_then(|sequence| sequence.last);
+    let lowest = match horizon {
+        Some(horizon) => extend_down(reader, None, &horizon.is_recent()).await?,
+        None => Some(Start::First),
+    };
+    let (n, outbox) = (ident(column), reader.table().quoted());
+    let recent = match lowest {
+        Some(Start::Nulls) | None => "false".into(),
+        Some(start) => start.condition(reader.order_by()),
+    };
+    let text = format!(
+        "SELECT (SELECT max({n}) FROM {outbox} WHERE NOT ({recent}))::int8, (SELECT min({n}) FROM {outbox} WHERE {recent})::int8,
+           (SELECT max({n}) FROM {outbox})::int8"
+    );
+    let row = reader.read_one(&text).await?;
+    let (before, lowest, highest): (Option<i64>, Option<i64>, Option<i64>) =
+        (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+    let at_horizon = horizon.zip(sequence.as_ref());
+    let at_horizon = at_horizon.and_then(|(at, sequence)| at.number(sequence.oid));
+    // Numbers may have begun again since.
+    let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
+    // What clean-up removed was published.
+    let removed_to = removed_to(reader).await?;
+    let removed_to = removed_to.filter(|number| last.is_none_or(|last| last >= *number));
+    let first = at_horizon.map(|number| number + 1).or(before);
+    let low = [first, lowest].into_iter().flatten().min();
+    let (Some(low), Some(high)) = (
+        low.max(removed_to.map(|number| number + 1)),
+        // One more is counted with.
+        highest
+            .max(last)
+            .max(at_horizon)
+            .map(|high| high.min(i64::MAX - 1)),
+    ) else {
+        return Ok(Err("the table is empty".into()));
+    };
+    Ok(Ok(SequenceGaps {
+        is_open_below: first.is_none() && removed_to.is_none(),
+        is_open_above: last.is_none(),
+        denied_sequence: sequence.filter(|s| !s.is_readable).map(|s| s.name),
+        ..gaps(reader, low, high).await?
+    }))
+}
+
+/// Numbers without a row between these bounds, or where one is missing, between the lowest and the
+/// highest of the rows that were asked for. The error says why nothing can be counted.
+pub async fn between(
+    selection: &Selection,
+    from: Option<i64>,
+    to: Option<i64>,
+) -> anyhow::Result<Result<SequenceGaps, String>> {
+    let reader = selection.reader();
+    let column = &reader.order_by().name;
+    if let Some(other) = other_type(reader).await? {
+        return Ok(Err(format!(
+            "column {column} has type {other}, not an integer type"
+        )));
+    }
+    let last = counter(reader).await?.and_then(|sequence| sequence.last);
+    let (n, outbox) = (ident(column), reader.table().quoted());
+    let text = format!(
+        "SELECT min({n})::int8, max({n})::int8, (SELECT max({n})::int8 FROM {outbox}) FROM {outbox} WHERE {}",
+        selection.condition()
+    );
+    let row = reader.read_one(&text).await?;
+    let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
+    // A number that was not used yet is not a gap.
+    let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
+    let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
+    let high = high.map(|high| high.min(i64::MAX - 1));
+    let (Some(low), Some(high)) = (from.or(lowest), high) else {
+        return Ok(Err("the range is empty".into()));
+    };
+    Ok(Ok(gaps(reader, low, high).await?))
+}
+
+/// Both bounds are included.
+async fn gaps(reader: &Reader, from: i64, to: i64) -> anyhow::Result<SequenceGaps> {
+    let (n, outbox) = (reader.order_by().quoted(), reader.table().quoted());
+    let text = format!(
+        "SELECT before + 1, n - 1, (sum(n - before - 1) OVER ())::int8
+         FROM (SELECT n, lag(n, 1, $1 - 1) OVER (ORDER BY n) AS before
+           FROM (SELECT {n}::int8 AS n FROM {outbox} WHERE {n} BETWEEN $1 AND $2 UNION ALL SELECT $2 + 1) AS r) AS g
+         WHERE n - before > 1 ORDER BY n LIMIT {NAMED}"
+    );
+    let (mut low, mut missing, mut ranges) = (from, 0, Vec::new());
+    let mut slices = Slices::new(reader, format!("{n} BETWEEN {from} AND {to}"));
+    // A slice ends with a row, so no gap lies in two of them.
+    while let Some(slice) = slices.next().await? {
+        let high = slice.last.map_or(Ok(to), |last| last.parse())?;
+        if low > high {
+            continue;
         }
-        // Before the rows: one that takes its number later is no gap.
-        let sequence = self.counter().await?;
-        let last = sequence.as_ref().and_then(|sequence| sequence.last);
-        let lowest = match since {
-            Some(horizon) => self.extend_down(None, &horizon.is_recent()).await?,
-            None => Some(Start::First),
-        };
-        let (n, outbox) = (ident(column), table(&self.name));
-        let recent = match lowest {
-            Some(Start::Nulls) | None => "false".into(),
-            Some(start) => self.from(&start),
-        };
-        let text = format!(
-            "SELECT (SELECT max({n}) FROM {outbox} WHERE NOT ({recent}))::int8, (SELECT min({n}) FROM {outbox} WHERE {recent})::int8,
-               (SELECT max({n}) FROM {outbox})::int8"
-        );
-        let row = self.read_one(&text).await?;
-        let (before, lowest, highest): (Option<i64>, Option<i64>, Option<i64>) =
-            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
-        let at_horizon = since.zip(sequence.as_ref());
-        let at_horizon = at_horizon.and_then(|(at, sequence)| at.number(sequence.oid));
-        // Numbers may have begun again since.
-        let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
-        // What clean-up removed was published.
-        let removed_to = self.removed_to().await?;
-        let removed_to = removed_to.filter(|number| last.is_none_or(|last| last >= *number));
-        let first = at_horizon.map(|number| number + 1).or(before);
-        let low = [first, lowest].into_iter().flatten().min();
-        let (Some(low), Some(high)) = (
-            low.max(removed_to.map(|number| number + 1)),
-            // One more is counted with.
-            highest
-                .max(last)
-                .max(at_horizon)
-                .map(|high| high.min(i64::MAX - 1)),
-        ) else {
-            return Ok(Err("the table is empty".into()));
-        };
-        Ok(Ok(SequenceGaps {
-            is_open_below: first.is_none() && removed_to.is_none(),
-            is_open_above: last.is_none(),
-            denied_sequence: sequence.filter(|s| !s.is_readable).map(|s| s.name),
-            ..self.gaps(low, high).await?
-        }))
-    }
-
-    /// Numbers without a row between these bounds, or where one is missing, between the lowest and the
-    /// highest of the rows that were asked for. The error says why nothing can be counted.
-    pub async fn gaps_between(
-        &self,
-        from: Option<i64>,
-        to: Option<i64>,
-    ) -> anyhow::Result<Result<SequenceGaps, String>> {
-        let column = &self.order_by;
-        if let Some(other) = self.other_type().await? {
-            return Ok(Err(format!(
-                "column {column} has type {other}, not an integer type"
-            )));
-        }
-        let last = self.counter().await?.and_then(|sequence| sequence.last);
-        let (n, outbox) = (ident(column), table(&self.name));
-        let text = format!(
-            "SELECT min({n})::int8, max({n})::int8, (SELECT max({n})::int8 FROM {outbox}) FROM {outbox} WHERE {}",
-            self.within()
-        );
-        let row = self.read_one(&text).await?;
-        let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
-        // A number that was not used yet is not a gap.
-        let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
-        let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
-        let high = high.map(|high| high.min(i64::MAX - 1));
-        let (Some(low), Some(high)) = (from.or(lowest), high) else {
-            return Ok(Err("the range is empty".into()));
-        };
-        Ok(Ok(self.gaps(low, high).await?))
-    }
-
-    /// Both bounds are included.
-    async fn gaps(&self, from: i64, to: i64) -> anyhow::Result<SequenceGaps> {
-        let (n, outbox) = (ident(&self.order_by), table(&self.name));
-        let text = format!(
-            "SELECT before + 1, n - 1, (sum(n - before - 1) OVER ())::int8
-             FROM (SELECT n, lag(n, 1, $1 - 1) OVER (ORDER BY n) AS before
-               FROM (SELECT {n}::int8 AS n FROM {outbox} WHERE {n} BETWEEN $1 AND $2 UNION ALL SELECT $2 + 1) AS r) AS g
-             WHERE n - before > 1 ORDER BY n LIMIT {NAMED}"
-        );
-        let (mut low, mut missing, mut ranges) = (from, 0, Vec::new());
-        let mut slices = self.slices(format!("{n} BETWEEN {from} AND {to}"));
-        // A slice ends with a row, so no gap lies in two of them.
-        while let Some(slice) = slices.next().await? {
-            let high = slice.last.map_or(Ok(to), |last| last.parse())?;
-            if low > high {
-                continue;
-            }
-            let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
-            let rows = self.client.query_typed(&text, &values).await;
-            let rows = rows.map_err(explain)?;
-            missing += rows.first().map_or(Ok(0), |row| row.try_get::<_, i64>(2))?;
-            for row in rows.iter().take(NAMED - ranges.len()) {
-                ranges.push((row.try_get(0)?, row.try_get(1)?));
-            }
-            low = high + 1;
-        }
-        Ok(SequenceGaps {
-            column: self.order_by.clone(),
-            from,
-            to,
-            missing: missing.try_into()?,
-            ranges,
-            is_open_below: false,
-            is_open_above: false,
-            denied_sequence: None,
-        })
-    }
-
-    /// The type of `order_by`, if it is none of the integers and no domain over one.
-    pub async fn other_type(&self) -> anyhow::Result<Option<String>> {
-        let text = "SELECT pg_catalog.format_type($1, NULL) WHERE $1 <> ALL ($2)";
-        let integers: &[u32] = &[INT2, INT4, INT8];
-        let values = [
-            (&self.order_type as _, Type::OID),
-            (&integers as _, Type::OID_ARRAY),
-        ];
-        let rows = self.client.query_typed(text, &values).await;
+        let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
+        let rows = reader.client().query_typed(&text, &values).await;
         let rows = rows.map_err(explain)?;
-        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+        missing += rows.first().map_or(Ok(0), |row| row.try_get::<_, i64>(2))?;
+        for row in rows.iter().take(NAMED - ranges.len()) {
+            ranges.push((row.try_get(0)?, row.try_get(1)?));
+        }
+        low = high + 1;
     }
+    Ok(SequenceGaps {
+        column: reader.order_by().name.clone(),
+        from,
+        to,
+        missing: missing.try_into()?,
+        ranges,
+        is_open_below: false,
+        is_open_above: false,
+        denied_sequence: None,
+    })
+}
+
+/// The type of `order_by`, if it is none of the integers and no domain over one.
+pub async fn other_type(reader: &Reader) -> anyhow::Result<Option<String>> {
+    let text = "SELECT pg_catalog.format_type($1, NULL) WHERE $1 <> ALL ($2)";
+    let integers: &[u32] = &[INT2, INT4, INT8];
+    let values = [
+        (&reader.order_by().type_oid as _, Type::OID),
+        (&integers as _, Type::OID_ARRAY),
+    ];
+    let rows = reader.client().query_typed(text, &values).await;
+    let rows = rows.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }

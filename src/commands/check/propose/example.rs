@@ -35,7 +35,7 @@ pub async fn example(info: &ConnInfo, mapping: &Arc<Mapping>) -> anyhow::Result<
     let Some(tuple) = reader.some_rows(1, READ_WITHIN).await?.next().await? else {
         return Ok(None);
     };
-    let lines = describe(&reader.shape, Tuple::from_bytes(&tuple))
+    let lines = describe(reader.shape(), Tuple::from_bytes(&tuple))
         .unwrap_or_else(|fault| vec![format!("a row cannot be published like this: {fault}")]);
     // A control character would end the comment, or make the block invalid TOML.
     let comment = |line: &String| format!("\n# {}", line.replace(char::is_control, " "));

@@ -14,7 +14,7 @@ use crate::{
             error::explain,
             quote::{ident, literal},
         },
-        outbox::reader::Order,
+        outbox::table::Order,
     },
     stop,
 };
@@ -97,7 +97,7 @@ impl Cleaner {
         let has_old_rows = "p.above IS DISTINCT FROM 'Infinity' AND (p.old_xid IS NOT NULL OR p.old_number IS NOT NULL)";
         let mut changes = Vec::new();
         if self.published_xid(has_old_rows).await?.is_some() {
-            if is_due || self.reader.order != Order::Indexed {
+            if is_due || self.reader.order() != Order::Indexed {
                 if batches.sweep(go).await? {
                     changes.push("swept_at = pg_catalog.now()".to_owned());
                 }
@@ -222,7 +222,7 @@ impl Batches<'_> {
         mut low: Option<String>,
         go: &(dyn Fn() -> Go + Send + Sync),
     ) -> anyhow::Result<Option<String>> {
-        let n = format!("o.{}", ident(&self.cleaner.reader.order_by));
+        let n = format!("o.{}", self.cleaner.reader.order_by().quoted());
         let (mut left, mut is_bare, mut young) = (low.clone(), true, 0);
         while young < YOUNG {
             if !self.is_free(go).await? {
@@ -269,7 +269,7 @@ impl Batches<'_> {
              SELECT count(*) FILTER (WHERE verdict {counts}), count(*) FILTER (WHERE verdict = 'not_old_enough'),
                count(*) FILTER (WHERE {removable}), (SELECT r.n::text FROM r ORDER BY r.n DESC LIMIT 1) FROM r",
             verdict = self.cleaner.verdict,
-            source = self.cleaner.reader.source(),
+            source = self.cleaner.reader.table().source(),
             proof = self.cleaner.proof(),
         );
         let row = &self.cleaner.query(&text).await?[0];
@@ -289,8 +289,8 @@ impl Batches<'_> {
         }
         let reader = &self.cleaner.reader;
         // Only a number tells later which rows are missing.
-        let highest = match [20, 21, 23].contains(&reader.order_type) {
-            true => format!("o.{}::int8", ident(&reader.order_by)),
+        let highest = match [20, 21, 23].contains(&reader.order_by().type_oid) {
+            true => format!("o.{}::int8", reader.order_by().quoted()),
             false => "NULL::int8".into(),
         };
         // Triggers may name tables without a schema. The path is set while the statement runs, so
@@ -303,10 +303,10 @@ impl Batches<'_> {
                noted AS (UPDATE walpost.cleanup SET last_at = pg_catalog.now(), removed_rows = removed_rows + (SELECT count(*) FROM gone),
                  removed_to = greatest(removed_to, (SELECT max(n) FROM gone)) WHERE outbox = {outbox} AND EXISTS (SELECT FROM gone))
              SELECT count(*) FROM gone",
-            source = reader.source(),
+            source = reader.table().source(),
             proof = self.cleaner.proof(),
             may_remove = self.cleaner.may_remove(self.which),
-            first_schemas = literal(&format!("pg_catalog, {}, ", ident(&reader.name.schema))),
+            first_schemas = literal(&format!("pg_catalog, {}, ", ident(&reader.table().name.schema))),
             outbox = self.cleaner.outbox(),
         );
         let began = Instant::now();

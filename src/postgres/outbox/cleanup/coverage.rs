@@ -181,7 +181,7 @@ impl Cleaner {
         let text = format!(
             "SELECT coalesce(pg_catalog.pg_get_partition_constraintdef({oid}), 'true')
              WHERE NOT EXISTS (SELECT FROM {} WHERE false)",
-            self.reader.source()
+            self.reader.table().source()
         );
         let constraint: String = self.query(&text).await?[0].try_get(0)?;
         Ok(format!("tableoid = {oid} AND ({constraint})"))
@@ -213,7 +213,10 @@ impl Cleaner {
         bound: &Bound,
         may_read: bool,
     ) -> anyhow::Result<Option<String>> {
-        let (column, order_type) = (&self.reader.order_by, self.reader.order_type);
+        let (column, order_type) = (
+            &self.reader.order_by().name,
+            self.reader.order_by().type_oid,
+        );
         let recorded = bound.above.as_deref();
         if recorded.is_some_and(|above| is_value_of(above, order_type)) {
             match &bound.column {
@@ -241,7 +244,7 @@ impl Cleaner {
         let text = format!(
             "SELECT pg_catalog.max(n)::text FROM (SELECT {} FROM {} WHERE {filter} {}) AS r (n)",
             ident(column),
-            self.reader.source(),
+            self.reader.table().source(),
             if earlier.is_some() { "OFFSET 0" } else { "" },
         );
         Ok(self.read(&text).await?[0].try_get(0)?)
@@ -271,7 +274,7 @@ impl Cleaner {
     }
 
     async fn has_rows(&self, filter: &str) -> anyhow::Result<bool> {
-        let source = self.reader.source();
+        let source = self.reader.table().source();
         let text = format!("SELECT FROM {source} WHERE {filter} LIMIT 1");
         Ok(!self.read(&text).await?.is_empty())
     }
