@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::{Client, types::Type};
 
-use super::{output::Out, progress::is_running, status::publisher};
+use super::{output::Out, status::publisher};
 use crate::{
     cli,
     config::Config,
@@ -16,6 +16,7 @@ use crate::{
     error::{Exit, Stop},
     observe::status::{InFlight, PublisherPart},
     postgres::{
+        admin::activity::has_publisher,
         client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
             facts::{Names, SlotFacts},
@@ -216,7 +217,7 @@ impl Drain<'_> {
         Ok(Seen {
             facts,
             publisher,
-            has_session: is_running(&self.client, &self.names.slot).await?,
+            has_session: has_publisher(&self.client, &self.names.slot).await?,
             letters: None,
         })
     }

@@ -2,7 +2,6 @@
 
 mod consumers;
 mod from_slot;
-mod print;
 mod report;
 mod slot;
 
@@ -25,6 +24,8 @@ use crate::{
         admin::{
             create_slot::Within,
             install::{self, Place},
+            script::{self, Runner},
+            server_settings::Session,
         },
         client::{
             conninfo::ConnInfo,
@@ -65,8 +66,8 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let conninfo = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
     if options.print_sql {
-        let server = print::ask(&names, &conninfo).await;
-        out.print_line(&print::script(config, &names, &conninfo, &server, options)?)?;
+        let options = script_options(options);
+        out.print_line(&script::for_publisher(config, &names, &conninfo, &options).await?)?;
         return Ok(Exit::Done);
     }
     let init = Init::open(names, conninfo, options.timeout, "walpost init", out).await?;
@@ -87,12 +88,6 @@ pub(super) struct Init {
     pub client: Client,
     pub within: Within,
     pub out: Out,
-}
-
-/// What the server is set to, and who we are there.
-pub(super) struct Session {
-    role: String,
-    wal_level: String,
 }
 
 impl Init {
@@ -126,8 +121,7 @@ impl Init {
     }
 
     async fn limit_locks(&self, client: &Client) -> anyhow::Result<()> {
-        let lock_timeout = format!("SET lock_timeout = {}", self.within.timeout.as_millis());
-        client.batch_execute(&lock_timeout).await.map_err(explain)
+        sql::set_lock_timeout(client, self.within.timeout).await
     }
 
     async fn go(&self, config: &Config, options: &cli::Init) -> anyhow::Result<Report> {
@@ -362,12 +356,10 @@ impl Init {
 
     /// Letters of a slot that is gone, perhaps this one under its former name.
     async fn strays(&self) -> anyhow::Result<()> {
-        let text = "SELECT slot FROM walpost.slot";
-        let rows = self.client.query_typed(text, &[]).await.map_err(explain)?;
-        let known: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+        let known = install::recorded_slots(&self.client).await?;
         let open = operator::open(&self.client).await.map_err(explain)?;
         let open = open.into_iter().flatten();
-        for (slot, count) in open.filter(|(slot, _)| !known.contains(&slot.as_str())) {
+        for (slot, count) in open.filter(|(slot, _)| !known.contains(slot)) {
             tracing::warn!(
                 "{count} open dead letters belong to slot {slot}, which no longer exists, so they are not published. To move them to this slot, \
                  before `walpost run` starts: `UPDATE walpost.dead_letter SET slot = {} WHERE slot = {}`",
@@ -410,12 +402,7 @@ impl Init {
     }
 
     pub async fn session(&self) -> anyhow::Result<Session> {
-        let text = "SELECT current_user::text, pg_catalog.current_setting('wal_level')";
-        let rows = self.client.query_typed(text, &[]).await.map_err(explain)?;
-        Ok(Session {
-            role: rows[0].try_get(0)?,
-            wal_level: rows[0].try_get(1)?,
-        })
+        Session::query(&self.client).await
     }
 
     /// Records the publication as it is now, if it covers the table; `false` when it is known.
@@ -502,6 +489,18 @@ impl Init {
             self.out.print_line(made)?;
         }
         Ok(made.is_some())
+    }
+}
+
+fn script_options(options: &cli::Init) -> script::Options {
+    script::Options {
+        runner: options.print_as.map(|who| match who {
+            cli::Who::Dba => Runner::Dba,
+            cli::Who::Owner => Runner::Owner,
+            cli::Who::Walpost => Runner::Walpost,
+        }),
+        create_table: options.create_table,
+        include_existing: options.include_existing,
     }
 }
 

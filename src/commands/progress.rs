@@ -7,11 +7,11 @@ use std::{
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 use tracing::{info, warn};
 
 use crate::postgres::{
-    client::error::explain,
+    admin::activity::has_publisher,
     slot::{facts::Names, health::fit_to_run, lock, query::query_facts},
 };
 
@@ -72,7 +72,7 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
         let Some(backfill) = facts.to_publish().filter(|_| facts.record.is_some()) else {
             break None;
         };
-        if !is_running(client, &names.slot).await? {
+        if !has_publisher(client, &names.slot).await? {
             break None;
         }
         if let Err(stop) = fit_to_run(&facts, names) {
@@ -102,15 +102,4 @@ pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Resul
         warn!("the request is written, but the publisher has stopped: {why}");
     }
     Ok(())
-}
-
-/// A publisher of this slot has a session. Anybody can choose its name, so its database and its rights count too.
-pub async fn is_running(client: &Client, slot: &str) -> anyhow::Result<bool> {
-    // The server shows the role that logged in, which may have changed to the owner since.
-    let text = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity a, pg_catalog.pg_class c
-        WHERE a.application_name = pg_catalog.left('walpost:' || $1, 63) AND a.datname = pg_catalog.current_database()
-          AND c.oid = 'walpost.slot'::pg_catalog.regclass
-          AND (pg_catalog.has_any_column_privilege(a.usesysid, c.oid, 'UPDATE') OR pg_catalog.pg_has_role(a.usesysid, c.relowner, 'MEMBER')))";
-    let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
-    Ok(rows.map_err(explain)?[0].try_get(0)?)
 }

@@ -1,15 +1,12 @@
 //! `walpost uninstall`: drops slot and publication by exact name, after showing what is lost.
 
-mod left;
-
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use serde::Serialize;
 use tokio::time::Instant;
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
-use self::left::Left;
 use super::output::{Out, agreed};
 use crate::{
     cli,
@@ -19,7 +16,13 @@ use crate::{
     env::Env,
     error::{Exit, Stop},
     postgres::{
-        admin::install::MADE_BY_US,
+        admin::{
+            leftovers::{self, Leftover},
+            uninstall::{
+                drop_publication, drop_schema, other_users_of_publication, other_users_of_schema,
+                publication_ownership,
+            },
+        },
         client::{
             conninfo::ConnInfo,
             error::explain,
@@ -126,7 +129,7 @@ struct Shown<'a> {
     publication_owner: Option<&'a str>,
     dropped: Vec<&'static str>,
     /// What others have to drop, in this order.
-    left: Vec<Left>,
+    left: Vec<Leftover>,
 }
 
 struct Uninstall {
@@ -203,7 +206,7 @@ impl Uninstall {
         query_facts(&self.client, &self.names, &self.role).await
     }
 
-    async fn plan(&self, facts: &SlotFacts, drop_schema: bool) -> anyhow::Result<Plan> {
+    async fn plan(&self, facts: &SlotFacts, with_schema: bool) -> anyhow::Result<Plan> {
         if facts.server.in_recovery {
             let text = "the server is a standby: run `walpost uninstall` against the primary";
             return Err(stop!(Exit::Error, "{text}").into());
@@ -220,7 +223,7 @@ impl Uninstall {
         if facts.to_publish().is_some() {
             self.no_publisher().await?;
         }
-        let schema = drop_schema && facts.schema_version.is_some();
+        let schema = with_schema && facts.schema_version.is_some();
         if schema {
             self.alone().await?;
             self.no_letters().await?;
@@ -252,13 +255,7 @@ impl Uninstall {
 
     /// No other slot's bookkeeping is in the schema.
     async fn alone(&self) -> anyhow::Result<()> {
-        let text = "SELECT pg_catalog.string_agg(o.name, ', ' ORDER BY o.name) FROM (
-            SELECT 'slot ' || slot AS name FROM walpost.slot WHERE slot <> $1
-            UNION SELECT 'consumer ' || consumer FROM walpost.consumer_position) o";
-        let slot = &self.names.slot;
-        let rows = self.client.query_typed(text, &[(slot, Type::TEXT)]).await;
-        let others: Option<String> = rows.map_err(explain)?[0].try_get(0)?;
-        match others {
+        match other_users_of_schema(&self.client, &self.names.slot).await? {
             None => Ok(()),
             Some(others) => Err(stop!(
                 Exit::Error,
@@ -291,31 +288,21 @@ impl Uninstall {
 
     /// Why the publication stays, if it does.
     async fn kept(&self, facts: &SlotFacts) -> anyhow::Result<Option<Kept>> {
-        let text = "SELECT pg_catalog.pg_get_userbyid(pubowner)::text, pg_catalog.pg_has_role(pubowner, 'USAGE'),
-              pg_catalog.obj_description(oid, 'pg_publication'), oid::bigint
-            FROM pg_catalog.pg_publication WHERE pubname = $1";
-        let name = &self.names.publication;
-        let rows = self.client.query_typed(text, &[(name, Type::TEXT)]).await;
-        let rows = rows.map_err(explain)?;
-        let Some(row) = rows.first() else {
+        let found = publication_ownership(&self.client, &self.names.publication).await?;
+        let Some(publication) = found else {
             return Ok(None);
         };
-        if !row.try_get::<_, bool>(1)? {
-            return Ok(Some(Kept::Owner(row.try_get(0)?)));
+        if !publication.may_drop {
+            return Ok(Some(Kept::Owner(publication.owner)));
         }
-        if row.try_get::<_, Option<&str>>(2)? != Some(MADE_BY_US) {
+        if !publication.is_made_by_init {
             return Ok(Some(Kept::Foreign));
         }
         if facts.schema_version.is_none() {
             return Ok(None);
         }
-        // In the fingerprint of one table, or of each of several.
-        let text = "SELECT pg_catalog.string_agg(slot, ', ' ORDER BY slot) FROM walpost.slot
-            WHERE slot <> $1 AND pg_catalog.jsonb_path_exists(publication, '$.publication.oid ? (@ == $oid)', pg_catalog.jsonb_build_object('oid', $2))";
-        let oid: i64 = row.try_get(3)?;
-        let values = [(&self.names.slot as _, Type::TEXT), (&oid as _, Type::INT8)];
-        let rows = self.client.query_typed(text, &values).await;
-        let others: Option<String> = rows.map_err(explain)?[0].try_get(0)?;
+        let (slot, oid) = (&self.names.slot, publication.oid);
+        let others = other_users_of_publication(&self.client, slot, oid).await?;
         Ok(others.map(Kept::Shared))
     }
 
@@ -439,12 +426,11 @@ impl Uninstall {
             self.print_line(&format!("dropped slot {slot}"))?;
         }
         if plan.publication {
-            self.run(&format!("DROP PUBLICATION {}", ident(publication)))
-                .await?;
+            drop_publication(&self.client, publication).await?;
             self.print_line(&format!("dropped publication {publication}"))?;
         }
         if plan.schema {
-            self.run("DROP SCHEMA walpost CASCADE").await?;
+            drop_schema(&self.client).await?;
             return self.print_line("dropped schema walpost");
         }
         if plan.row {
@@ -457,8 +443,7 @@ impl Uninstall {
     /// An operator may have a dead letter locked.
     async fn remove_row(&self) -> anyhow::Result<()> {
         let slot = &self.names.slot;
-        self.run(&format!("SET lock_timeout = {}", LOCK_WITHIN.as_millis()))
-            .await?;
+        sql::set_lock_timeout(&self.client, LOCK_WITHIN).await?;
         match bookkeeping::remove(&self.client, slot).await {
             Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
                 Exit::Grace,
@@ -471,15 +456,15 @@ impl Uninstall {
     }
 
     /// Says what is left to drop. The role is needed as long as schema walpost holds something.
-    async fn left(&self, facts: &SlotFacts, plan: &Plan) -> anyhow::Result<Vec<Left>> {
+    async fn left(&self, facts: &SlotFacts, plan: &Plan) -> anyhow::Result<Vec<Leftover>> {
         let mut left = Vec::new();
         if let Some(Kept::Owner(owner)) = &plan.kept {
             let name = &self.names.publication;
-            left.push(Left::publication(name, owner, &facts.database));
+            left.push(Leftover::publication(name, owner, &facts.database));
         }
         let has_schema = facts.schema_version.is_some() && !plan.schema;
         if !has_schema || (self.alone().await.is_ok() && self.no_letters().await.is_ok()) {
-            left.extend(left::of_role(&self.client, &self.role).await?);
+            left.extend(leftovers::of_role(&self.client, &self.role).await?);
         }
         if !left.is_empty() {
             self.print_line("left to drop (the role only if nothing else uses it):")?;
@@ -492,11 +477,6 @@ impl Uninstall {
 
     fn print_line(&self, line: &str) -> anyhow::Result<()> {
         self.out.print_line(line)
-    }
-
-    async fn run(&self, statement: &str) -> anyhow::Result<()> {
-        let done = self.client.batch_execute(statement).await;
-        done.map_err(|error| explain(error).context(format!("cannot `{statement}`")))
     }
 }
 

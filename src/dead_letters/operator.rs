@@ -14,7 +14,7 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 
 pub use act::{Outcome, Refusal, Standing, Verb, act};
 pub use book::Book;
-pub use count::{Counted, Sizes, count, holding, open, open_of, sizes};
+pub use count::{Counted, Sizes, count, holding, ignored_events, open, open_of, sizes};
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
 pub use select::{Selection, content_bytes, ids, page};

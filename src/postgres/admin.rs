@@ -1,6 +1,14 @@
 //! Set-up and inspection for operators' commands: the top layer of `postgres`.
 
+pub mod activity;
 pub mod catalogue;
+pub mod consumers;
 pub mod create_slot;
 pub mod install;
+pub mod leftovers;
+pub mod privileges;
+pub mod script;
 pub mod server_settings;
+pub mod standby;
+pub mod take_over;
+pub mod uninstall;

@@ -1,11 +1,12 @@
 //! Whether published rows can be removed from a table.
 
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use crate::{
     config::{Config, Outbox},
     finding::Findings,
     postgres::{
+        admin::privileges::{may_delete, unreadable_sequence},
         client::quote::ident,
         outbox::{
             cleanup::{
@@ -28,21 +29,15 @@ pub struct Cleaned<'a> {
 impl Cleaned<'_> {
     pub async fn check(&self, client: &Client, config: &Config, findings: &mut Findings) {
         let (name, id) = (self.name, "cleanup.rights");
-        let text = "SELECT pg_catalog.has_table_privilege($1, 'SELECT') AND pg_catalog.has_table_privilege($1, 'DELETE')";
-        // Without USAGE on the schema the question itself is refused.
-        let allowed = client.query_typed(text, &[(&name, Type::TEXT)]).await;
         let role = ident(self.role);
-        match allowed.is_ok_and(|rows| rows[0].get(0)) {
-            true => {
-                let message = format!("table {name}: role {role} may remove rows");
-                findings.pass(id, name, message);
-            }
-            false => {
-                let message =
-                    format!("table {name}: role {role} may not remove rows, so clean-up fails");
-                let fix = format!("`GRANT SELECT, DELETE ON {name} TO {role}`");
-                findings.fail(id, name, message, &fix);
-            }
+        if may_delete(client, name).await.unwrap_or(false) {
+            let message = format!("table {name}: role {role} may remove rows");
+            findings.pass(id, name, message);
+        } else {
+            let message =
+                format!("table {name}: role {role} may not remove rows, so clean-up fails");
+            let fix = format!("`GRANT SELECT, DELETE ON {name} TO {role}`");
+            findings.fail(id, name, message, &fix);
         }
         if let Ok(Some(why)) = referring(client, name).await {
             findings.error("cleanup.foreign_key", name, &why);
@@ -96,13 +91,10 @@ impl Cleaned<'_> {
     /// Marks record the sequence's value, which gives the age of rows after a rewrite.
     async fn check_sequence(&self, client: &Client, findings: &mut Findings) {
         let (name, column) = (self.name, &self.outbox.order_by);
-        let text = "SELECT s FROM pg_catalog.pg_get_serial_sequence($1, $2) AS s WHERE NOT pg_catalog.has_sequence_privilege(s, 'SELECT, USAGE')";
-        let values = [(&name as _, Type::TEXT), (column as _, Type::TEXT)];
         if self.order != Order::None
-            && let Ok(rows) = client.query_typed(text, &values).await
-            && let Some(row) = rows.first()
+            && let Ok(Some(sequence)) = unreadable_sequence(client, name, column).await
         {
-            let (sequence, role): (&str, _) = (row.get(0), ident(self.role));
+            let role = ident(self.role);
             let message = format!(
                 "table {name}: role {role} may not read sequence {sequence}, so each rewrite of the table, as by pg_repack, starts `keep` again"
             );

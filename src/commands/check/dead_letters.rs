@@ -1,13 +1,13 @@
 //! The slot's dead letters: events that are not published, although nothing else may be wrong.
 
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use super::{rows::AtHand, within};
-use crate::finding::Findings;
 use crate::{
     commands::status::unpublished,
-    dead_letters::operator::count,
-    postgres::slot::{facts::SlotFacts, letter_status::IGNORED, schema_version},
+    dead_letters::operator::{count, ignored_events},
+    finding::Findings,
+    postgres::slot::{facts::SlotFacts, schema_version},
 };
 
 /// The newest ignored events that are looked up. Only the newest rows of a table are sampled.
@@ -37,12 +37,6 @@ pub async fn check(
             findings.warn(id, slot, message, fix);
         }
     }
-    let text = format!(
-        "SELECT outbox, event_id FROM walpost.dead_letter WHERE slot = $1 AND {IGNORED} AND event_id IS NOT NULL
-         ORDER BY id DESC LIMIT {MOST_IGNORED}"
-    );
-    let ignored = within(client.query_typed(&text, &[(&slot, Type::TEXT)])).await;
-    for row in ignored.unwrap_or_default() {
-        at_hand.ignored.insert((row.get(0), row.get(1)));
-    }
+    let ignored = within(ignored_events(client, slot, MOST_IGNORED)).await;
+    at_hand.ignored.extend(ignored.unwrap_or_default());
 }

@@ -7,10 +7,9 @@ use tokio_postgres::Client;
 
 use super::{exposure, rights, server, wal, within};
 use crate::{
-    commands::progress::is_running,
     finding::{Findings, Then},
     postgres::{
-        admin::server_settings::ServerSettings,
+        admin::{activity::has_publisher, server_settings::ServerSettings},
         client::{
             conninfo::ConnInfo,
             error::explain,
@@ -75,7 +74,7 @@ pub async fn check(
         return Some(facts);
     }
     let publishes_table = facts.to_publish().is_some()
-        && (is_running(client, &names.slot).await).is_ok_and(|is_running| is_running);
+        && (has_publisher(client, &names.slot).await).is_ok_and(|is_running| is_running);
     findings.then = match facts.holder.is_some() || publishes_table {
         true => Then::Nothing,
         false => Then::Run,

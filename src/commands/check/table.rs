@@ -29,8 +29,8 @@ use crate::{
     error::Stop,
     finding::{Findings, split},
     postgres::{
-        admin::catalogue,
-        client::{conninfo::ConnInfo, quote::table, sql},
+        admin::{catalogue, server_settings::default_time_zone},
+        client::{conninfo::ConnInfo, quote::table},
         outbox::{
             event_ids::{Uniqueness, uniqueness},
             order_by,
@@ -96,13 +96,6 @@ pub async fn check(
     }
     event_ids::check(&ids, findings);
     Ok(())
-}
-
-/// The time zone of a session that asks for none.
-async fn time_zone(info: &ConnInfo) -> anyhow::Result<String> {
-    let client = sql::connect(&info.keeping_time_zone(), APPLICATION).await?;
-    let asked = "SELECT pg_catalog.current_setting('TimeZone')";
-    Ok(client.query_typed_one(asked, &[]).await?.try_get(0)?)
 }
 
 /// One configured table.
@@ -415,7 +408,7 @@ impl One<'_> {
             );
             let mut message = format!("table {name}: column {column} of type {is} {}", misfit.text);
             if misfit.form == Form::LocalTime
-                && let Ok(zone) = within(time_zone(self.info)).await
+                && let Ok(zone) = within(default_time_zone(self.info, APPLICATION)).await
             {
                 message += &format!("; the database's time zone is {zone}");
             }

@@ -3,6 +3,7 @@
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::script_options;
 use crate::{
     cli,
     commands::output::Out,
@@ -10,14 +11,16 @@ use crate::{
     env::Env,
     error::Exit,
     postgres::{
-        admin::install::{Place, make_schema},
+        admin::{
+            install::{Place, installed_version, make_schema},
+            script,
+        },
         client::{
             conninfo::ConnInfo,
-            error::explain,
             quote::{ident, table},
             sql,
         },
-        slot::{lock, schema_version},
+        slot::lock,
     },
     stop,
 };
@@ -41,24 +44,16 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let out = Out::new(options.json);
     let role = ident(&info.user);
     if options.print_sql {
-        out.print_line(&script(&role, &ident(&info.database), options.print_as))?;
+        out.print_line(&script::for_consumers(
+            &info,
+            script_options(options).runner,
+        ))?;
         return Ok(Exit::Done);
     }
     let client = sql::connect(&info, "walpost:init").await?;
-    let lock_timeout = format!("SET lock_timeout = {}", options.timeout.as_millis());
-    client.batch_execute(&lock_timeout).await.map_err(explain)?;
+    sql::set_lock_timeout(&client, options.timeout).await?;
     lock::take_for_setup(&client, Instant::now() + options.timeout, "--timeout").await?;
-    let there = "SELECT pg_catalog.to_regclass('walpost.meta') IS NOT NULL";
-    let row = client.query_typed_one(there, &[]).await.map_err(explain)?;
-    let version = match row.try_get(0)? {
-        true => {
-            let row = client
-                .query_typed_one(&schema_version::version(), &[])
-                .await;
-            Some(row.map_err(explain)?.try_get(0)?)
-        }
-        false => None,
-    };
+    let version = installed_version(&client).await?;
     let place = Place {
         role: &info.user,
         database: &info.database,
@@ -80,19 +75,4 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     }
     out.object(&json!({ "changed": made.is_some() }))?;
     Ok(Exit::Done)
-}
-
-fn script(role: &str, database: &str, print_as: Option<cli::Who>) -> String {
-    let dba = format!(
-        "CREATE ROLE {role} LOGIN;   -- then, in psql: \\password {role}\nGRANT {role} TO CURRENT_USER;   -- the next statement needs it, unless you are a superuser\nCREATE SCHEMA walpost AUTHORIZATION {role};"
-    );
-    let tables = format!(
-        "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {role};\n{}\nRESET ROLE;",
-        schema_version::migration(schema_version::MIGRATIONS, 0, true)
-    );
-    match print_as {
-        Some(cli::Who::Walpost) => tables,
-        Some(cli::Who::Owner) => format!("GRANT CONNECT ON DATABASE {database} TO {role};"),
-        Some(cli::Who::Dba) | None => dba,
-    }
 }

@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::{Instant, sleep};
-use tokio_postgres::types::Type;
 use tracing::{info, warn};
 
 use super::{Init, warn_all};
@@ -18,8 +16,8 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::{create_slot::sessions, install::Place},
-        client::{error::explain, quote::literal},
+        admin::{activity::older_than_publication, install::Place, take_over},
+        client::quote::literal,
         replication::connect,
         slot::{
             bookkeeping,
@@ -36,9 +34,6 @@ use crate::{
 const APPLICATION: &str = "walpost:init";
 
 const POLL_EVERY: Duration = Duration::from_millis(250);
-
-/// Of the entry in `walpost.audit_log`.
-const VERB: &str = "from-slot";
 
 /// The name under which the connector's slot is kept for going back. If ours is to have its name, it needs another.
 fn kept_name(from: &str, ours: &str) -> String {
@@ -98,8 +93,7 @@ impl Init {
             }
         }
         let at = self.copy(&kept, at, name, PGOUTPUT).await?;
-        let detail = json!({"slot": name, "from": from, "position": at});
-        bookkeeping::audit(&self.client, VERB, &detail).await?;
+        take_over::record(&self.client, name, from, at).await?;
         self.finish(&before, at).await?;
         self.out.print_line(&format!(
             "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
@@ -114,12 +108,7 @@ impl Init {
         let kept = kept_name(from, name);
         let stands = self.facts_of(&kept).await?.confirmed();
         let begins = record.consistent_point.filter(|_| record.state == "ready");
-        let text =
-            "SELECT FROM walpost.audit_log WHERE verb = $1 AND detail @> $2::text::jsonb LIMIT 1";
-        let detail = json!({"slot": name, "from": from, "position": begins}).to_string();
-        let values = [(&VERB as _, Type::TEXT), (&detail as _, Type::TEXT)];
-        let entries = self.client.query_typed(text, &values).await;
-        let is_noted = !entries.map_err(explain)?.is_empty();
+        let is_noted = take_over::is_recorded(&self.client, name, from, begins).await?;
         let is_done = match stands {
             // After a restart of the server a slot may stand before its last position.
             Some(_) => stands == begins || (is_noted && stands < begins),
@@ -172,7 +161,7 @@ impl Init {
                 let application = application.unwrap_or("an unknown application");
                 Obstacle::Reader(format!("pid {} ({application})", holder.pid))
             } else {
-                let older = self.older_transactions().await?;
+                let older = older_than_publication(&self.client, &self.names.publication).await?;
                 if older.is_empty() && tried_at.replace(at) != Some(at) {
                     is_decodable = self.is_decodable(config, source, &facts).await?;
                 }
@@ -222,17 +211,6 @@ impl Init {
         }
     }
 
-    /// The age of a row that was written more than 2^31 transactions ago is negative.
-    async fn older_transactions(&self) -> anyhow::Result<Vec<String>> {
-        let pids = format!(
-            "SELECT a.pid FROM pg_catalog.pg_stat_activity a, pg_catalog.pg_publication p
-             WHERE p.pubname = {} AND a.datname = pg_catalog.current_database()
-               AND pg_catalog.age(p.xmin) >= 0 AND pg_catalog.age(a.backend_xid) > pg_catalog.age(p.xmin)",
-            literal(&self.names.publication)
-        );
-        sessions(&self.client, &pids).await
-    }
-
     /// All changes after the slot's position can be decoded with our publication.
     async fn is_decodable(
         &self,
@@ -241,12 +219,9 @@ impl Init {
         facts: &SlotFacts,
     ) -> anyhow::Result<bool> {
         // The connector's own publication is usually older than all that the slot retains, however long its backlog is.
-        let text = "SELECT FROM pg_catalog.pg_publication p, pg_catalog.pg_replication_slots s
-            WHERE p.pubname = $1 AND s.slot_name = $2 AND pg_catalog.age(p.xmin) > pg_catalog.age(s.catalog_xmin)";
-        let publication = &self.names.publication;
-        let values = [(publication as _, Type::TEXT), (&source as _, Type::TEXT)];
-        let older = self.client.query_typed(text, &values).await;
-        if !older.map_err(explain)?.is_empty() {
+        if take_over::publication_precedes_slot(&self.client, &self.names.publication, source)
+            .await?
+        {
             return Ok(true);
         }
         let (server, names) = ((&self.conninfo, &self.client), self.names_with(source));

@@ -9,7 +9,10 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::create_slot::{Made, blamed, blockers, create_slot, make_failover},
+        admin::{
+            activity::{blamed, blockers},
+            create_slot::{Made, create_slot, make_failover},
+        },
         client::quote::literal,
         slot::{
             backfill::Request,

@@ -8,7 +8,6 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
-use tokio_postgres::types::Type;
 
 use super::{ASK_TIMEOUT, QUERY_TIMEOUT, WATCH_EVERY, ask};
 use crate::{
@@ -22,7 +21,10 @@ use crate::{
     core::dead_letter::model::DeadLetterCounts,
     env::Env,
     error::Exit,
-    postgres::client::{conninfo::ConnInfo, error::explain},
+    postgres::{
+        admin::consumers::{count_dead_letters, positions},
+        client::conninfo::ConnInfo,
+    },
 };
 
 /// One consumer, as `status --json` has it.
@@ -82,21 +84,13 @@ pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>
 
 async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
     let client = connect(info, consumer).await?;
-    let name = [(&consumer.name as _, Type::TEXT)];
-    let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1 ORDER BY partition";
-    let positions = client.query_typed(text, &name).await.map_err(explain)?;
-    let text = "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter WHERE consumer = $1 GROUP BY status";
-    let mut dead_letters = DeadLetterCounts::default();
-    for row in client.query_typed(text, &name).await.map_err(explain)? {
-        let count: i64 = row.try_get(1)?;
-        dead_letters.count(row.try_get(0)?, count.unsigned_abs());
-    }
+    let positions = positions(&client, &consumer.name).await?;
+    let dead_letters = count_dead_letters(&client, &consumer.name).await?;
     let ends = ends_of(config, consumer).await;
     let ends = ends.inspect_err(|error| tracing::warn!("Kafka doesn't answer: {error:#}"));
     let ends = ends.unwrap_or_default();
     let mut partitions = Vec::new();
-    for row in positions {
-        let (partition, position): (i32, i64) = (row.try_get(0)?, row.try_get(1)?);
+    for (partition, position) in positions {
         let end = ends.get(&partition).copied();
         partitions.push(Partition {
             partition,

@@ -11,7 +11,7 @@ use crate::{
     core::{dead_letter::model::DeadLetterCounts, record::mapping::OnPoison},
     postgres::{
         client::sql::FromJson,
-        slot::letter_status::{HELD, OPEN, statement},
+        slot::letter_status::{HELD, IGNORED, OPEN, statement},
     },
 };
 
@@ -100,4 +100,20 @@ pub async fn sizes(client: &Client) -> Result<Sizes, Error> {
         letters: size(0)?,
         audit_log: size(1)?,
     })
+}
+
+/// Returns the table and the event id of the slot's newest ignored dead letters.
+pub async fn ignored_events(
+    client: &Client,
+    slot: &str,
+    limit: i64,
+) -> Result<Vec<(String, String)>, Error> {
+    let text = format!(
+        "SELECT outbox, event_id FROM walpost.dead_letter WHERE slot = $1 AND {IGNORED} AND event_id IS NOT NULL
+         ORDER BY id DESC LIMIT {limit}"
+    );
+    let rows = client.query_typed(&text, &[(&slot, Type::TEXT)]).await?;
+    rows.iter()
+        .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+        .collect()
 }

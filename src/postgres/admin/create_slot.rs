@@ -10,7 +10,10 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Failure, Stop},
     postgres::{
-        admin::server_settings::WITHOUT_ALTER_SYSTEM,
+        admin::{
+            activity::{blamed, blockers},
+            server_settings::WITHOUT_ALTER_SYSTEM,
+        },
         client::{
             conninfo::ConnInfo,
             error::{ON_MANAGED, explain},
@@ -224,66 +227,4 @@ async fn cancel(client: &Client, pid: i32) -> anyhow::Result<()> {
         )
         .await;
     cancelled.map(drop).map_err(explain)
-}
-
-/// The transactions that a process waits for, each in words.
-pub async fn blockers(client: &Client, pid: i32) -> anyhow::Result<Vec<String>> {
-    sessions(
-        client,
-        &format!("SELECT unnest(pg_catalog.pg_blocking_pids({pid}))"),
-    )
-    .await
-}
-
-/// Sessions in words; `pids` is a query.
-pub async fn sessions(client: &Client, pids: &str) -> anyhow::Result<Vec<String>> {
-    // A prepared transaction has no process and counts as pid 0.
-    let rows = client
-        .query_typed(
-            &format!("SELECT b.pid, a.usename::text, a.application_name, a.datname::text, a.state,
-               pg_catalog.date_trunc('second', pg_catalog.clock_timestamp() - a.xact_start)::text,
-               (SELECT pg_catalog.string_agg(pg_catalog.format('%s (database %s)', p.gid, p.database), ', ')
-                FROM pg_catalog.pg_prepared_xacts p WHERE b.pid = 0)
-             FROM (SELECT DISTINCT p.pid FROM ({pids}) AS p (pid)) AS b
-               LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = b.pid"),
-            &[],
-        )
-        .await
-        .map_err(explain)?;
-    let mut blockers = Vec::new();
-    for row in rows {
-        let pid: i32 = row.try_get(0)?;
-        let text = |column| {
-            row.try_get::<_, Option<String>>(column)
-                .map(|text| text.filter(|t| !t.is_empty()))
-        };
-        if pid == 0 {
-            blockers.push(format!(
-                "prepared transaction {}",
-                text(6)?.unwrap_or_default()
-            ));
-            continue;
-        }
-        let seen = [
-            ("role", text(1)?),
-            ("application", text(2)?),
-            ("database", text(3)?),
-            ("", text(4)?),
-            ("open for", text(5)?),
-        ];
-        let seen: Vec<_> = seen
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("{name} {}", value?).trim().to_owned()))
-            .collect();
-        blockers.push(format!("pid {pid} ({})", seen.join(", ")));
-    }
-    Ok(blockers)
-}
-
-pub fn blamed(blockers: &[String]) -> String {
-    if blockers.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", blockers.join("; "))
-    }
 }

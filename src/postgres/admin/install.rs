@@ -178,3 +178,23 @@ pub async fn make_schema(
         ),
     }))
 }
+
+/// Returns the version of schema `walpost`; `None` if it was never created.
+pub async fn installed_version(client: &Client) -> anyhow::Result<Option<i32>> {
+    let exists = "SELECT pg_catalog.to_regclass('walpost.meta') IS NOT NULL";
+    let row = client.query_typed_one(exists, &[]).await.map_err(explain)?;
+    if !row.try_get::<_, bool>(0)? {
+        return Ok(None);
+    }
+    let row = client
+        .query_typed_one(&schema_version::version(), &[])
+        .await;
+    Ok(Some(row.map_err(explain)?.try_get(0)?))
+}
+
+/// Returns the names of all slots that have a row in `walpost.slot`.
+pub async fn recorded_slots(client: &Client) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT slot FROM walpost.slot";
+    let rows = client.query_typed(text, &[]).await.map_err(explain)?;
+    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+}

@@ -1,9 +1,16 @@
-//! Server settings that can endanger the slot; read by `check` alone.
+//! The server's settings and our role's rights, as `check` and `init` judge them.
 
 use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::{client::sql::FromJson, slot::facts::Names};
+use crate::postgres::{
+    client::{
+        conninfo::ConnInfo,
+        error::explain,
+        sql::{self, FromJson},
+    },
+    slot::facts::Names,
+};
 
 /// Follows an `ALTER SYSTEM` in advice: managed servers refuse it, and Patroni overrides some settings.
 pub const WITHOUT_ALTER_SYSTEM: &str = "on a managed server change the provider's parameter instead, and under Patroni use `patronictl edit-config`";
@@ -77,4 +84,28 @@ impl ServerSettings {
             .try_get(0)
             .map(|FromJson(server_settings)| server_settings)
     }
+}
+
+/// The role of a session, and the server's `wal_level`.
+pub struct Session {
+    pub role: String,
+    pub wal_level: String,
+}
+
+impl Session {
+    pub async fn query(client: &Client) -> anyhow::Result<Session> {
+        let text = "SELECT current_user::text, pg_catalog.current_setting('wal_level')";
+        let row = client.query_typed_one(text, &[]).await.map_err(explain)?;
+        Ok(Session {
+            role: row.try_get(0)?,
+            wal_level: row.try_get(1)?,
+        })
+    }
+}
+
+/// Returns the time zone that the database gives to a session which asks for none.
+pub async fn default_time_zone(info: &ConnInfo, application: &str) -> anyhow::Result<String> {
+    let client = sql::connect(&info.keeping_time_zone(), application).await?;
+    let text = "SELECT pg_catalog.current_setting('TimeZone')";
+    Ok(client.query_typed_one(text, &[]).await?.try_get(0)?)
 }

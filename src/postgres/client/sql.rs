@@ -1,6 +1,6 @@
 //! Connections for SQL.
 
-use std::future::poll_fn;
+use std::{future::poll_fn, time::Duration};
 
 use tokio::task::AbortHandle;
 use tokio_postgres::{
@@ -14,7 +14,7 @@ use super::{
     connect::{Attempt, Opened, open},
     conninfo::ConnInfo,
     copy_chunks::Pieces,
-    error::Refused,
+    error::{Refused, explain},
     socket::Reading,
     tls::Done,
 };
@@ -43,6 +43,12 @@ const TIME_LIMITS: &str =
 /// because of a limit of its role.
 pub async fn without_time_limits(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.simple_query(TIME_LIMITS).await.map(drop)
+}
+
+/// Limits how long each statement of this session waits for a lock.
+pub async fn set_lock_timeout(client: &Client, limit: Duration) -> anyhow::Result<()> {
+    let text = format!("SET lock_timeout = {}", limit.as_millis());
+    client.batch_execute(&text).await.map_err(explain)
 }
 
 /// A connection whose values are written the same way whatever the role's settings are, with

@@ -1,46 +1,20 @@
 //! Whether the slot would survive a failover: the primary's settings, and the slot on each other host
 //! of `postgres.url`.
 
-use serde::Deserialize;
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use crate::{
     commands::check::{APPLICATION, within},
     finding::Findings,
     postgres::{
-        admin::server_settings::WITHOUT_ALTER_SYSTEM,
-        client::{
-            conninfo::{ConnInfo, Host, SessionAttrs},
-            error::explain,
-            quote::literal,
-            sql::{self, FromJson},
+        admin::{
+            server_settings::WITHOUT_ALTER_SYSTEM,
+            standby::{Node, NodeSlot},
         },
+        client::{conninfo::ConnInfo, quote::literal},
         slot::facts::{Names, SlotFacts},
     },
 };
-
-const QUERY: &str = "SELECT pg_catalog.json_build_object('in_recovery', pg_catalog.pg_is_in_recovery(),
-    'synchronized_standby_slots', pg_catalog.current_setting('synchronized_standby_slots', true),
-    'slot', (SELECT pg_catalog.to_json(s) FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1))";
-
-/// One server of the cluster.
-#[derive(Deserialize)]
-struct Node {
-    in_recovery: bool,
-    /// PostgreSQL 17+.
-    synchronized_standby_slots: Option<String>,
-    slot: Option<NodeSlot>,
-}
-
-#[derive(Deserialize)]
-struct NodeSlot {
-    /// The server copies it from the primary. PostgreSQL 17+.
-    #[serde(default)]
-    synced: bool,
-    /// A synchronised copy is temporary until it is usable.
-    temporary: bool,
-    invalidation_reason: Option<String>,
-}
 
 /// `client` is connected to the primary, and `facts` are from there.
 pub async fn check(
@@ -56,7 +30,7 @@ pub async fn check(
         .as_ref()
         .is_some_and(|slot| slot.failover == Some(true));
     if is_failover || names.failover {
-        match within(query(client, slot)).await {
+        match within(Node::query(client, slot)).await {
             Ok(primary) => waits_for_standbys(&primary, findings),
             Err(error) => unchecked("the primary", &error, findings),
         }
@@ -66,25 +40,12 @@ pub async fn check(
     }
     for host in &info.hosts {
         let name = host.to_string();
-        match within(query_host(info, host, slot)).await {
+        match within(Node::query_host(info, host, slot, APPLICATION)).await {
             Ok(node) if node.in_recovery && is_failover => copy(&name, &node, slot, findings),
             Ok(_) => {}
             Err(error) => unchecked(&name, &error, findings),
         }
     }
-}
-
-async fn query(client: &Client, slot: &str) -> anyhow::Result<Node> {
-    let row = client.query_typed_one(QUERY, &[(&slot, Type::TEXT)]).await;
-    let FromJson(node) = row.map_err(explain)?.try_get(0)?;
-    Ok(node)
-}
-
-async fn query_host(info: &ConnInfo, host: &Host, slot: &str) -> anyhow::Result<Node> {
-    let mut info = info.clone();
-    info.hosts = vec![host.clone()];
-    info.target_session_attrs = SessionAttrs::Any;
-    query(&sql::connect(&info, APPLICATION).await?, slot).await
 }
 
 fn unchecked(host: &str, error: &anyhow::Error, findings: &mut Findings) {

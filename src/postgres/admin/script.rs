@@ -1,4 +1,4 @@
-//! `walpost init --print-sql`.
+//! The set-up as a script for psql, which `walpost init --print-sql` prints.
 
 use std::time::Duration;
 
@@ -6,7 +6,6 @@ use tokio::time::timeout;
 use tokio_postgres::types::Type;
 
 use crate::{
-    cli::{self, Who},
     config::{Config, mappings},
     error::Stop,
     postgres::{
@@ -25,12 +24,27 @@ use crate::{
     },
 };
 
-/// The SQL is printed without a server, too, so that one is not waited for.
+/// The script is also printed without a server, so a silent one must not delay it.
 const ASKED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The role that has the rights for a part of the script.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Runner {
+    Dba,
+    Owner,
+    Walpost,
+}
+
+pub struct Options {
+    /// Prints only the part of this role. Otherwise it prints all that `walpost init` cannot do.
+    pub runner: Option<Runner>,
+    pub create_table: bool,
+    pub include_existing: bool,
+}
 
 /// What the script needs to know of the server; empty where there is no connection yet.
 #[derive(Default)]
-pub struct Server {
+struct Server {
     /// Set only if it allows no logical decoding.
     wal_level: Option<String>,
     /// Of the outbox tables that are there.
@@ -39,16 +53,13 @@ pub struct Server {
     facts: Option<SlotFacts>,
 }
 
-pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
+async fn query_server(names: &Names, conninfo: &ConnInfo) -> Server {
     let text = "SELECT pg_catalog.current_setting('wal_level'), (SELECT pg_catalog.array_agg(DISTINCT pg_catalog.pg_get_userbyid(c.relowner)::text)
         FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2)) AS w (schema, name)
           JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
           JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name),
         pg_catalog.current_setting('server_version_num')::int";
-    let tables = names.tables.iter().map(|outbox| &outbox.table);
-    let (schemas, tables): (Vec<_>, Vec<_>) = tables
-        .map(|table| (table.schema.as_str(), table.name.as_str()))
-        .unzip();
+    let (schemas, tables) = names.schemas_and_tables();
     let asked = async {
         let client = sql::connect(conninfo, "walpost:init").await.ok()?;
         let values = [
@@ -77,13 +88,13 @@ pub async fn ask(names: &Names, conninfo: &ConnInfo) -> Server {
 /// A script for psql, in the order that matters: a slot knows only publications that were there
 /// when it was made. `walpost init` afterwards takes over what the script made, and makes the rest: the
 /// part of role walpost is printed only where it is asked for.
-pub fn script(
+pub async fn for_publisher(
     config: &Config,
     names: &Names,
     conninfo: &ConnInfo,
-    server: &Server,
-    options: &cli::Init,
+    options: &Options,
 ) -> Result<String, Stop> {
+    let server = query_server(names, conninfo).await;
     if let Some(facts) = &server.facts {
         for (outbox, found) in names.tables.iter().zip(&facts.tables) {
             condition::possible(facts, outbox, found)?;
@@ -111,38 +122,30 @@ pub fn script(
         filled.trim_end().to_owned()
     };
     let roles = fill(include_str!("../../../sql/roles.sql"));
-    let mut parts = vec![(Who::Dba, format!("-- Role and schema.\n{roles}"))];
+    let mut parts = vec![(Runner::Dba, format!("-- Role and schema.\n{roles}"))];
     if let Some(level) = &server.wal_level {
         let text = format!(
             "-- wal_level is {level}. After this statement, restart the server:\nALTER SYSTEM SET wal_level = 'logical';"
         );
-        parts.push((Who::Dba, text));
+        parts.push((Runner::Dba, text));
     }
     for mapping in mappings(config)?.iter().filter(|_| options.create_table) {
         let table = outbox_sql(mapping, None)?;
         let table = format!("-- The outbox table.\n{}", table.trim_end());
-        parts.push((Who::Owner, table));
+        parts.push((Runner::Owner, table));
     }
     let grants = fill(include_str!("../../../sql/grants.sql"));
-    parts.push((Who::Owner, format!("-- Rights.\n{grants}")));
+    parts.push((Runner::Owner, format!("-- Rights.\n{grants}")));
     parts.push((
-        Who::Owner,
+        Runner::Owner,
         format!(
             "-- The publication, in its own transaction, run by the table's owner.\n{};",
             create_publication(names)
         ),
     ));
+    parts.push((Runner::Walpost, schema(&ident(&conninfo.user))));
     parts.push((
-        Who::Walpost,
-        format!(
-            // Whoever makes the tables owns them, and the publisher writes to them.
-            "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {};\n{}\nRESET ROLE;",
-            ident(&conninfo.user),
-            schema_version::migration(schema_version::MIGRATIONS, 0, true)
-        ),
-    ));
-    parts.push((
-        Who::Walpost,
+        Runner::Walpost,
         include_str!("../../../sql/operators.sql")
             .trim_end()
             .to_owned(),
@@ -153,7 +156,7 @@ pub fn script(
         false => "",
     };
     parts.push((
-        Who::Walpost,
+        Runner::Walpost,
         format!(
             "-- The slot, after the publication, run by the role of walpost; waits for open transactions.\nSELECT \
              pg_catalog.pg_create_logical_replication_slot({}, 'pgoutput'{failover});",
@@ -165,18 +168,38 @@ pub fn script(
         false => "walpost init",
     };
     parts.push((
-        Who::Walpost,
+        Runner::Walpost,
         format!("-- Last, in a shell, to record these objects: {init}"),
     ));
-    let wanted = |(who, text)| match options.print_as {
-        Some(only) => (only == who).then_some(text),
-        None => (who != Who::Walpost).then_some(text),
+    let wanted = |(runner, text)| match options.runner {
+        Some(only) => (only == runner).then_some(text),
+        None => (runner != Runner::Walpost).then_some(text),
     };
     let mut parts: Vec<String> = parts.into_iter().filter_map(wanted).collect();
-    if options.print_as.is_none() {
+    if options.runner.is_none() {
         parts.push(format!(
             "-- Then, as the role that runs walpost: `{init}` creates its tables and the slot (plugin pgoutput). `--as walpost` prints that SQL."
         ));
     }
     Ok(parts.join("\n\n"))
+}
+
+/// Returns the script for a database that only has consumers, which needs no replication.
+pub fn for_consumers(conninfo: &ConnInfo, runner: Option<Runner>) -> String {
+    let (role, database) = (ident(&conninfo.user), ident(&conninfo.database));
+    match runner {
+        Some(Runner::Walpost) => schema(&role),
+        Some(Runner::Owner) => format!("GRANT CONNECT ON DATABASE {database} TO {role};"),
+        Some(Runner::Dba) | None => format!(
+            "CREATE ROLE {role} LOGIN;   -- then, in psql: \\password {role}\nGRANT {role} TO CURRENT_USER;   -- the next statement needs it, unless you are a superuser\nCREATE SCHEMA walpost AUTHORIZATION {role};"
+        ),
+    }
+}
+
+/// The role that creates the tables owns them, and the publisher must write to them.
+fn schema(role: &str) -> String {
+    format!(
+        "-- The schema's tables and functions, run by the role of walpost.\nSET ROLE {role};\n{}\nRESET ROLE;",
+        schema_version::migration(schema_version::MIGRATIONS, 0, true)
+    )
 }

@@ -5,9 +5,9 @@ use tokio_postgres::{Client, types::Type};
 
 use crate::postgres::client::{error::explain, quote::ident};
 
-/// One statement.
+/// A statement that another role has to run.
 #[derive(Serialize)]
-pub struct Left {
+pub struct Leftover {
     /// The role that has to run it; `null`: a superuser.
     by: Option<String>,
     /// Where; `null`: anywhere.
@@ -15,17 +15,17 @@ pub struct Left {
     statement: String,
 }
 
-impl Left {
-    pub fn publication(name: &str, owner: &str, database: &str) -> Left {
-        Left {
+impl Leftover {
+    pub fn publication(name: &str, owner: &str, database: &str) -> Leftover {
+        Leftover {
             by: Some(owner.to_owned()),
             database: Some(database.to_owned()),
             statement: format!("DROP PUBLICATION {}", ident(name)),
         }
     }
 
-    fn of_superuser(database: Option<String>, statement: String) -> Left {
-        Left {
+    fn of_superuser(database: Option<String>, statement: String) -> Leftover {
+        Leftover {
             by: None,
             database,
             statement,
@@ -33,7 +33,7 @@ impl Left {
     }
 }
 
-impl std::fmt::Display for Left {
+impl std::fmt::Display for Leftover {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.by {
             Some(role) => write!(f, "role {role}")?,
@@ -57,7 +57,7 @@ const DEPENDENCIES: &str = "SELECT coalesce(d.datname, pg_catalog.current_databa
     WHERE r.rolname = $1 GROUP BY 1 ORDER BY 1";
 
 /// Nothing for a role that is in use elsewhere: `DROP OWNED` would drop what it owns there.
-pub async fn of_role(client: &Client, role: &str) -> anyhow::Result<Vec<Left>> {
+pub async fn of_role(client: &Client, role: &str) -> anyhow::Result<Vec<Leftover>> {
     let rows = client
         .query_typed(DEPENDENCIES, &[(&role, Type::TEXT)])
         .await;
@@ -67,9 +67,9 @@ pub async fn of_role(client: &Client, role: &str) -> anyhow::Result<Vec<Left>> {
             return Ok(Vec::new());
         }
         let statement = format!("DROP OWNED BY {}", ident(role));
-        left.push(Left::of_superuser(Some(row.try_get(0)?), statement));
+        left.push(Leftover::of_superuser(Some(row.try_get(0)?), statement));
     }
-    left.push(Left::of_superuser(
+    left.push(Leftover::of_superuser(
         None,
         format!("DROP ROLE {}", ident(role)),
     ));

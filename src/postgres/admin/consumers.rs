@@ -1,0 +1,28 @@
+//! What schema `walpost` records about a consumer, for `walpost status`.
+
+use tokio_postgres::{Client, types::Type};
+
+use crate::{core::dead_letter::model::DeadLetterCounts, postgres::client::error::explain};
+
+/// Returns each partition with the offset of its next record, in the order of the partitions.
+pub async fn positions(client: &Client, consumer: &str) -> anyhow::Result<Vec<(i32, i64)>> {
+    let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1 ORDER BY partition";
+    let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
+    let rows = rows.map_err(explain)?.into_iter();
+    rows.map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+        .collect()
+}
+
+/// Counts the consumer's dead letters by status.
+pub async fn count_dead_letters(
+    client: &Client,
+    consumer: &str,
+) -> anyhow::Result<DeadLetterCounts> {
+    let text = "SELECT status, pg_catalog.count(*) FROM walpost.consumer_dead_letter WHERE consumer = $1 GROUP BY status";
+    let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
+    let mut counts = DeadLetterCounts::default();
+    for row in rows.map_err(explain)? {
+        counts.count(row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs());
+    }
+    Ok(counts)
+}

@@ -1,0 +1,54 @@
+//! The slot on each server of a cluster, which shows whether it would survive a failover.
+
+use serde::Deserialize;
+use tokio_postgres::{Client, types::Type};
+
+use crate::postgres::client::{
+    conninfo::{ConnInfo, Host, SessionAttrs},
+    error::explain,
+    sql::{self, FromJson},
+};
+
+const QUERY: &str = "SELECT pg_catalog.json_build_object('in_recovery', pg_catalog.pg_is_in_recovery(),
+    'synchronized_standby_slots', pg_catalog.current_setting('synchronized_standby_slots', true),
+    'slot', (SELECT pg_catalog.to_json(s) FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1))";
+
+/// One server of the cluster.
+#[derive(Deserialize)]
+pub struct Node {
+    pub in_recovery: bool,
+    /// PostgreSQL 17+.
+    pub synchronized_standby_slots: Option<String>,
+    pub slot: Option<NodeSlot>,
+}
+
+#[derive(Deserialize)]
+pub struct NodeSlot {
+    /// The server copies it from the primary. PostgreSQL 17+.
+    #[serde(default)]
+    pub synced: bool,
+    /// A synchronised copy is temporary until it is usable.
+    pub temporary: bool,
+    pub invalidation_reason: Option<String>,
+}
+
+impl Node {
+    pub async fn query(client: &Client, slot: &str) -> anyhow::Result<Node> {
+        let row = client.query_typed_one(QUERY, &[(&slot, Type::TEXT)]).await;
+        let FromJson(node) = row.map_err(explain)?.try_get(0)?;
+        Ok(node)
+    }
+
+    /// Connects to one host of `info`, whether it is the primary or a standby, and queries it.
+    pub async fn query_host(
+        info: &ConnInfo,
+        host: &Host,
+        slot: &str,
+        application: &str,
+    ) -> anyhow::Result<Node> {
+        let mut info = info.clone();
+        info.hosts = vec![host.clone()];
+        info.target_session_attrs = SessionAttrs::Any;
+        Node::query(&sql::connect(&info, application).await?, slot).await
+    }
+}

@@ -1,0 +1,74 @@
+//! The statements of `walpost uninstall`, and the queries that show whether others need what it drops.
+
+use tokio_postgres::{Client, types::Type};
+
+use super::install::MADE_BY_US;
+use crate::postgres::client::{error::explain, quote::ident};
+
+/// The owner and the origin of a publication.
+pub struct Ownership {
+    pub oid: i64,
+    pub owner: String,
+    /// Our role has the owner's rights.
+    pub may_drop: bool,
+    pub is_made_by_init: bool,
+}
+
+/// Returns `None` if there is no such publication.
+pub async fn publication_ownership(
+    client: &Client,
+    publication: &str,
+) -> anyhow::Result<Option<Ownership>> {
+    let text = "SELECT pg_catalog.pg_get_userbyid(pubowner)::text, pg_catalog.pg_has_role(pubowner, 'USAGE'),
+          pg_catalog.obj_description(oid, 'pg_publication'), oid::bigint
+        FROM pg_catalog.pg_publication WHERE pubname = $1";
+    let rows = client
+        .query_typed(text, &[(&publication, Type::TEXT)])
+        .await;
+    let Some(row) = rows.map_err(explain)?.pop() else {
+        return Ok(None);
+    };
+    Ok(Some(Ownership {
+        owner: row.try_get(0)?,
+        may_drop: row.try_get(1)?,
+        is_made_by_init: row.try_get::<_, Option<&str>>(2)? == Some(MADE_BY_US),
+        oid: row.try_get(3)?,
+    }))
+}
+
+/// Lists the slots other than `slot` that read the publication with this OID, if there are any.
+pub async fn other_users_of_publication(
+    client: &Client,
+    slot: &str,
+    oid: i64,
+) -> anyhow::Result<Option<String>> {
+    // The path finds the OID in the fingerprint of one table, or in each of several.
+    let text = "SELECT pg_catalog.string_agg(slot, ', ' ORDER BY slot) FROM walpost.slot
+        WHERE slot <> $1 AND pg_catalog.jsonb_path_exists(publication, '$.publication.oid ? (@ == $oid)', pg_catalog.jsonb_build_object('oid', $2))";
+    let values = [(&slot as _, Type::TEXT), (&oid as _, Type::INT8)];
+    let row = client.query_typed_one(text, &values).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
+}
+
+/// Lists the consumers and the slots other than `slot` that have rows in schema `walpost`, if there
+/// are any.
+pub async fn other_users_of_schema(client: &Client, slot: &str) -> anyhow::Result<Option<String>> {
+    let text = "SELECT pg_catalog.string_agg(o.name, ', ' ORDER BY o.name) FROM (
+        SELECT 'slot ' || slot AS name FROM walpost.slot WHERE slot <> $1
+        UNION SELECT 'consumer ' || consumer FROM walpost.consumer_position) o";
+    let row = client.query_typed_one(text, &[(&slot, Type::TEXT)]).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
+}
+
+pub async fn drop_publication(client: &Client, publication: &str) -> anyhow::Result<()> {
+    execute(client, &format!("DROP PUBLICATION {}", ident(publication))).await
+}
+
+pub async fn drop_schema(client: &Client) -> anyhow::Result<()> {
+    execute(client, "DROP SCHEMA walpost CASCADE").await
+}
+
+async fn execute(client: &Client, statement: &str) -> anyhow::Result<()> {
+    let done = client.batch_execute(statement).await;
+    done.map_err(|error| explain(error).context(format!("cannot `{statement}`")))
+}
