@@ -14,6 +14,7 @@ mod progress;
 pub mod recover;
 pub mod replay;
 pub mod resume;
+mod setup;
 mod shadow;
 pub mod skip;
 mod slot_copy;

@@ -15,9 +15,9 @@ use self::{
 use crate::{
     cli,
     commands::{
-        init::{Init, possible},
         output::{Out, quantity},
         progress::follow,
+        setup::{Setup, possible},
     },
     config::Config,
     core::wal::position::Lsn,
@@ -44,20 +44,20 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
     if let Some(cli::LostSince::Time(time)) = options.since {
         out.print_time_range(Some(time), None)?;
     }
-    let init = Init::open(names, conninfo, options.timeout, "walpost recover", out).await?;
+    let setup = Setup::open(names, conninfo, options.timeout, "walpost recover", out).await?;
     let recovery = Recovery {
-        init,
+        setup,
         config,
         options,
     };
-    recovery.init.lock().await?;
-    let facts = recovery.init.facts().await?;
-    possible(&facts, &recovery.init.session().await?)?;
+    recovery.setup.lock().await?;
+    let facts = recovery.setup.facts().await?;
+    possible(&facts, &recovery.setup.session().await?)?;
     let gap = recovery.gap(&facts)?;
     let done = match gap {
         Some(gap) if options.accept_gap => recovery.accept(&facts, &gap).await?,
         None if options.accept_gap || !(options.all || options.since.is_some()) => {
-            let slot = &recovery.init.names.slot;
+            let slot = &recovery.setup.names().slot;
             let left = facts
                 .to_publish()
                 .map(|request| format!("; {}", request.progress()));
@@ -67,22 +67,17 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
         }
         gap => recovery.go(&facts, gap.as_ref()).await?,
     };
-    recovery.init.note_before(config).await?;
+    recovery.setup.note_before(config).await?;
     out.object(&done)?;
     if matches!(done.outcome, Outcome::Requested) && !options.detach {
-        let Init {
-            client,
-            names,
-            conninfo,
-            ..
-        } = &recovery.init;
-        follow(client, names, &conninfo.user).await?;
+        let setup = &recovery.setup;
+        follow(setup.client(), setup.names(), &setup.conninfo().user).await?;
     }
     Ok(Exit::Done)
 }
 
 struct Recovery<'a> {
-    init: Init,
+    setup: Setup,
     config: &'a Config,
     options: &'a cli::Recover,
 }
@@ -135,12 +130,12 @@ impl<'a> Recovered<'a> {
 
 impl Recovery<'_> {
     fn print_line(&self, line: &str) -> anyhow::Result<()> {
-        self.init.out.print_line(line)
+        self.setup.out().print_line(line)
     }
 
     async fn go(&self, facts: &SlotFacts, gap: Option<&Gap>) -> anyhow::Result<Recovered<'_>> {
-        let slot = &self.init.names.slot;
-        let readers = self.init.readers(self.config).await?;
+        let slot = &self.setup.names().slot;
+        let readers = self.setup.readers(self.config).await?;
         let horizon = self.horizon(gap).await?;
         let late_time = self.judge_time(facts, horizon.as_ref())?;
         let requests = self
@@ -159,13 +154,13 @@ impl Recovery<'_> {
                 "The last known position of slot {slot} is {position}."
             ))?;
         }
-        if gap.is_some() && self.init.names.messages {
+        if gap.is_some() && self.setup.names().messages {
             tracing::warn!(
                 "unpublished events of walpost.emit or message_prefixes are lost, because they have no row. The application must emit them again"
             );
         }
         if self.options.all || self.options.since.is_some() {
-            self.init.warn_of_old_rows().await?;
+            self.setup.warn_of_old_rows().await?;
         }
         let gapped = if gap.is_some() { &readers[..] } else { &[] };
         let mut done = Recovered {
@@ -191,21 +186,21 @@ impl Recovery<'_> {
         }
         if self.options.all {
             let detail = json!({"slot": slot, "lost_lsn": lost});
-            bookkeeping::audit(&self.init.client, "recover-all", &detail).await?;
+            bookkeeping::audit(self.setup.client(), "recover-all", &detail).await?;
         }
         if let Some(time) = late_time {
             let detail = json!({"slot": slot, "lost_lsn": lost, "since": time});
-            bookkeeping::audit(&self.init.client, "recover-since", &detail).await?;
+            bookkeeping::audit(self.setup.client(), "recover-since", &detail).await?;
         }
         match gap {
             Some(_) => {
-                let at = self.init.new_slot(facts, Some(&requests)).await?;
+                let at = self.setup.new_slot(facts, Some(&requests)).await?;
                 done.consistent_point = Some(at);
                 if self.options.since.is_some() {
-                    bookkeeping::begin_anew(&self.init.client, slot).await?;
+                    bookkeeping::begin_anew(self.setup.client(), slot).await?;
                 }
             }
-            None => backfill::request(&self.init.client, slot, &requests).await?,
+            None => backfill::request(self.setup.client(), slot, &requests).await?,
         }
         // Only now: rows were committed, and perhaps deleted, while the server waited to create the slot.
         let told = &done.numbers;
@@ -225,14 +220,14 @@ impl Recovery<'_> {
 
     /// A new slot without what lies before it.
     async fn accept(&self, facts: &SlotFacts, gap: &Gap) -> anyhow::Result<Recovered<'_>> {
-        let slot = &self.init.names.slot;
+        let slot = &self.setup.names().slot;
         let horizon = self.horizon(Some(gap)).await?;
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
-        bookkeeping::audit(&self.init.client, "accept-gap", &detail).await?;
-        let at = self.init.new_slot(facts, Some(&[])).await?;
+        bookkeeping::audit(self.setup.client(), "accept-gap", &detail).await?;
+        let at = self.setup.new_slot(facts, Some(&[])).await?;
         let mut numbers = Vec::new();
         let counted = async {
-            let readers = self.init.readers(self.config).await?;
+            let readers = self.setup.readers(self.config).await?;
             numbers = self.count_gaps(&readers, horizon.as_ref(), &[]).await?;
             let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
             count_planned(&readers, &plans(&readers, &left_out.await?).await?).await
@@ -248,13 +243,13 @@ impl Recovery<'_> {
             format!(
                 ": at most {} of {}",
                 quantity(count, "row"),
-                self.init.names.listed()
+                self.setup.names().listed()
             )
         });
         if numbers.iter().any(|numbers| numbers.without_row > 0) {
             left += ", and the deleted rows";
         }
-        if self.init.names.messages {
+        if self.setup.names().messages {
             left += ", and events of walpost.emit or message_prefixes";
         }
         self.print_line(&format!("The gap stays unpublished{left}."))?;
@@ -288,7 +283,7 @@ impl Recovery<'_> {
                     let is_same =
                         |told: &GapReport| told.table == outbox && told.without_row == gaps.missing;
                     if !told.iter().any(is_same) {
-                        counted(&outbox, &gaps, &ident(&self.init.conninfo.user))
+                        counted(&outbox, &gaps, &ident(&self.setup.conninfo().user))
                             .lines()
                             .try_for_each(|line| self.print_line(line))?;
                     }

@@ -9,9 +9,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{Init, warn_all};
 use crate::{
-    commands::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
+    commands::{
+        setup::{Setup, held, warn_all},
+        slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
+    },
     config::Config,
     core::wal::position::Lsn,
     error::{Exit, Stop},
@@ -55,16 +57,25 @@ enum Obstacle {
     Reader(String),
 }
 
-impl Init {
-    /// For a configuration without a row in `walpost.slot`.
-    pub(super) async fn take_over(
+pub struct TakeOver<'a> {
+    setup: &'a Setup,
+    /// The other program's slot.
+    from: &'a str,
+}
+
+impl<'a> TakeOver<'a> {
+    pub fn new(setup: &'a Setup, from: &'a str) -> Self {
+        TakeOver { setup, from }
+    }
+
+    /// Creates our slot as a copy, for a configuration that has no row in `walpost.slot` yet.
+    pub async fn run(
         &self,
         config: &Config,
-        from: &str,
         facts: &SlotFacts,
         place: &Place<'_>,
     ) -> anyhow::Result<()> {
-        let name = self.names.slot.as_str();
+        let (from, name) = (self.from, self.setup.names().slot.as_str());
         let kept = kept_name(from, name);
         // An interrupted change of the plugin leaves only the kept slot.
         let is_set_aside = facts.slot.is_none() && self.facts_of(&kept).await?.slot.is_some();
@@ -75,40 +86,40 @@ impl Init {
         }
         match &facts.publication {
             Some(publication) => {
-                covers(facts, &self.names).map_err(|stop| with_new_publication(&stop))?;
-                warn_all(wider(publication, &self.names));
+                covers(facts, self.setup.names()).map_err(|stop| with_new_publication(&stop))?;
+                warn_all(wider(publication, self.setup.names()));
             }
-            None => self.publication(facts, place).await?,
+            None => self.setup.ensure_publication(facts, place).await?,
         }
-        self.migrate(facts, place).await?;
-        horizon::forget_foreign(&self.client).await?;
-        let before = self.facts().await?;
-        self.covered(&before)?;
+        self.setup.migrate(facts, place).await?;
+        horizon::forget_foreign(self.setup.client()).await?;
+        let before = self.setup.facts().await?;
+        self.setup.check_coverage(&before)?;
 
         let (mut at, plugin) = self.wait_for(config, source).await?;
         if source != kept {
             at = self.copy(source, at, &kept, &plugin).await?;
             if plugin != PGOUTPUT {
-                bookkeeping::drop_slot(&self.client, source).await?;
+                bookkeeping::drop_slot(self.setup.client(), source).await?;
             }
         }
         let at = self.copy(&kept, at, name, PGOUTPUT).await?;
-        take_over::record(&self.client, name, from, at).await?;
-        self.finish(&before, at).await?;
-        self.out.print_line(&format!(
+        take_over::record(self.setup.client(), name, from, at).await?;
+        self.setup.record_ready(&before, at).await?;
+        self.setup.out().print_line(&format!(
             "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
         ))?;
         warn_of_kept(&kept, from);
         Ok(())
     }
 
-    /// For a configuration with a row: the slot must be the one that this command made before.
-    pub(super) async fn was_taken_over(&self, from: &str, record: &Record) -> anyhow::Result<()> {
-        let name = self.names.slot.as_str();
+    /// Checks that our slot, which has a row already, came from an earlier run of this command.
+    pub async fn check_done(&self, record: &Record) -> anyhow::Result<()> {
+        let (from, name) = (self.from, self.setup.names().slot.as_str());
         let kept = kept_name(from, name);
         let stands = self.facts_of(&kept).await?.confirmed();
         let begins = record.consistent_point.filter(|_| record.state == "ready");
-        let is_noted = take_over::is_recorded(&self.client, name, from, begins).await?;
+        let is_noted = take_over::is_recorded(self.setup.client(), name, from, begins).await?;
         let is_done = match stands {
             // After a restart of the server a slot may stand before its last position.
             Some(_) => stands == begins || (is_noted && stands < begins),
@@ -138,12 +149,17 @@ impl Init {
     fn names_with(&self, slot: &str) -> Names {
         Names {
             slot: slot.to_owned(),
-            ..self.names.clone()
+            ..self.setup.names().clone()
         }
     }
 
     async fn facts_of(&self, slot: &str) -> anyhow::Result<SlotFacts> {
-        query_facts(&self.client, &self.names_with(slot), &self.conninfo.user).await
+        query_facts(
+            self.setup.client(),
+            &self.names_with(slot),
+            &self.setup.conninfo().user,
+        )
+        .await
     }
 
     /// Waits until the slot can be decoded with our publication and nothing reads it. Returns its position and plugin.
@@ -161,7 +177,9 @@ impl Init {
                 let application = application.unwrap_or("an unknown application");
                 Obstacle::Reader(format!("pid {} ({application})", holder.pid))
             } else {
-                let older = older_than_publication(&self.client, &self.names.publication).await?;
+                let older =
+                    older_than_publication(self.setup.client(), &self.setup.names().publication)
+                        .await?;
                 if older.is_empty() && tried_at.replace(at) != Some(at) {
                     is_decodable = self.is_decodable(config, source, &facts).await?;
                 }
@@ -172,11 +190,11 @@ impl Init {
                 }
             };
             let (cause, fix) = self.explained(&obstacle, source);
-            if Instant::now() >= self.within.deadline {
+            if Instant::now() >= self.setup.within().deadline {
                 return Err(stop!(
                     Exit::Slot,
                     "{cause}, still after {:?}. No slot was created. {fix}, then run this command again",
-                    self.within.timeout
+                    self.setup.within().timeout
                 )
                 .into());
             }
@@ -189,7 +207,7 @@ impl Init {
     }
 
     fn explained(&self, obstacle: &Obstacle, source: &str) -> (String, &'static str) {
-        let publication = &self.names.publication;
+        let publication = &self.setup.names().publication;
         match obstacle {
             Obstacle::Transactions(older) => (
                 format!(
@@ -219,12 +237,19 @@ impl Init {
         facts: &SlotFacts,
     ) -> anyhow::Result<bool> {
         // The connector's own publication is usually older than all that the slot retains, however long its backlog is.
-        if take_over::publication_precedes_slot(&self.client, &self.names.publication, source)
-            .await?
+        if take_over::publication_precedes_slot(
+            self.setup.client(),
+            &self.setup.names().publication,
+            source,
+        )
+        .await?
         {
             return Ok(true);
         }
-        let (server, names) = ((&self.conninfo, &self.client), self.names_with(source));
+        let (server, names) = (
+            (self.setup.conninfo(), self.setup.client()),
+            self.names_with(source),
+        );
         let mut copy = SlotCopy::open(config, server, (&names, facts), APPLICATION).await?;
         let end = copy.end_of_wal().await?;
         match copy.read_to(end, |_| true).await {
@@ -237,15 +262,15 @@ impl Init {
     async fn copy(&self, slot: &str, at: Lsn, name: &str, plugin: &str) -> anyhow::Result<Lsn> {
         let facts = self.facts_of(name).await?;
         let Some(there) = &facts.slot else {
-            let mut connection = connect::connect(&self.conninfo, APPLICATION).await?;
+            let mut connection = connect::connect(self.setup.conninfo(), APPLICATION).await?;
             return slot_copy::copy(&mut connection, slot, name, false, plugin).await;
         };
         if there.active {
-            return Err(super::held(name, &facts).into());
+            return Err(held(name, &facts).into());
         }
         let stands = slot_copy::position(&facts, name)?;
         // The kept slot has the connector's plugin, also after ours has got pgoutput.
-        let has_plugin = name != self.names.slot || there.plugin.as_deref() == Some(plugin);
+        let has_plugin = name != self.setup.names().slot || there.plugin.as_deref() == Some(plugin);
         if stands == at && has_plugin {
             return Ok(at);
         }

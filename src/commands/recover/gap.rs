@@ -6,8 +6,8 @@ use super::Recovery;
 use crate::{
     cli::LostSince,
     commands::{
-        init::{self, warn_all},
         output::quantity,
+        setup::{held, warn_all},
     },
     core::{record::row::Reread, wal::position::Lsn},
     error::{Exit, Stop},
@@ -45,7 +45,7 @@ pub(super) struct Gap {
 impl Recovery<'_> {
     /// `None`: the slot is fine. A problem that a new slot would not fix is an error.
     pub(super) fn gap(&self, facts: &SlotFacts) -> anyhow::Result<Option<Gap>> {
-        let names = &self.init.names;
+        let names = self.setup.names();
         if let Some(version) = facts.schema_version {
             schema_version::check(version, &facts.database)?;
         }
@@ -70,7 +70,7 @@ impl Recovery<'_> {
             ours(slot, &facts.database, &names.slot)?;
             // One without a position is being made, by an attempt that ended: it is waited for.
             if slot.active && slot.confirmed_flush_lsn.is_some() {
-                return Err(init::held(&names.slot, facts).into());
+                return Err(held(&names.slot, facts).into());
             }
         }
         Ok(Some(Gap {
@@ -84,7 +84,7 @@ impl Recovery<'_> {
             Some(LostSince::Position(position)) => position,
             _ => gap.map_or(Lsn::ZERO, |gap| gap.position),
         };
-        horizon::newest(&self.init.client, position).await
+        horizon::newest(self.setup.client(), position).await
     }
 
     /// Refuses a `--since` in the future, which is a local time without its offset. Returns one that
@@ -129,7 +129,7 @@ impl Recovery<'_> {
             Some(_) => None,
             None => {
                 let stands = facts.confirmed().unwrap_or(Lsn::ZERO);
-                let horizon = horizon::newest(&self.init.client, stands).await?;
+                let horizon = horizon::newest(self.setup.client(), stands).await?;
                 Some(horizon.map_or(Since::ALL, |horizon| Since::transaction(horizon.xid)))
             }
         };
@@ -172,7 +172,7 @@ impl Recovery<'_> {
     async fn without_horizon(&self, facts: &SlotFacts, readers: &[Reader]) -> anyhow::Result<Stop> {
         let cause = format!(
             "There is no mark for {} at or below the lost position, as after a restore from a dump",
-            self.init.names.listed()
+            self.setup.names().listed()
         );
         let last = facts.record.as_ref().and_then(|record| record.committed_at);
         let last = last.map(|last| (last, "the time of the last known progress"));
@@ -196,7 +196,7 @@ impl Recovery<'_> {
             };
             if is_begun
                 || request.since != Since::transaction(horizon.xid)
-                || !is_rewritten(reader, &self.init.names.slot, first, horizon).await?
+                || !is_rewritten(reader, &self.setup.names().slot, first, horizon).await?
             {
                 continue;
             }
@@ -209,7 +209,7 @@ impl Recovery<'_> {
             // Rows of a transaction that was open at the horizon have an earlier time than it.
             // Before the slot's first horizon there are only rows that were left out.
             let began = facts.record.as_ref().and_then(|ours| ours.consistent_point);
-            let earlier = horizon::written_before(&self.init.client, horizon.xid).await?;
+            let earlier = horizon::written_before(self.setup.client(), horizon.xid).await?;
             let earlier = earlier.filter(|_| Some(horizon.lsn) > began);
             let time = (
                 earlier.as_ref().unwrap_or(horizon).at,
@@ -259,7 +259,7 @@ impl Recovery<'_> {
         Ok(stop!(
             Exit::Usage,
             "cannot tell which rows slot {} has published. {cause}. Nothing was changed. Choose what to publish: {}",
-            self.init.names.slot,
+            self.setup.names().slot,
             choices.join(", or ")
         ))
     }
