@@ -1,5 +1,6 @@
 //! Connections, logins, errors and quoting: the lowest layer of `postgres`.
 
+pub mod attempt;
 pub mod authentication;
 pub mod connect;
 pub mod conninfo;

@@ -12,7 +12,8 @@ use tokio::{
 };
 
 use super::{
-    conninfo::{Address, ConnInfo, Host, Password, SessionAttrs, SslMode, Tcp, socket},
+    attempt::Attempt,
+    conninfo::{Address, ConnInfo, Host, SessionAttrs, SslMode, Tcp, socket},
     error::{CannotConnectNow, Refused},
     socket::{Reading, Socket, connect},
     tls::{self, Stream, Transport},
@@ -23,17 +24,6 @@ use crate::error::Failure;
 pub struct Opened {
     pub stream: Stream,
     pub attempt: Attempt,
-}
-
-/// One try to log in: where, as whom, and what the server must be.
-#[derive(Clone, Debug)]
-pub struct Attempt {
-    pub info: ConnInfo,
-    pub host: Host,
-    pub password: Option<Password>,
-    /// What this host must be; `prefer-standby` asks for a standby first, then takes any.
-    wanted: SessionAttrs,
-    reading: Reading,
 }
 
 /// Where a host is.
@@ -277,35 +267,6 @@ fn configure(socket: &TcpStream, tcp: &Tcp) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(tcp.user_timeout)?;
     Ok(())
-}
-
-impl Attempt {
-    /// Whether [`Attempt::accepts`] has to be asked at all.
-    pub fn asks_for_role(&self) -> bool {
-        self.wanted != SessionAttrs::Any
-    }
-
-    /// Whether the server may be used, by two parameters it reports at login. For the login to
-    /// ask; another host may be what is wanted.
-    pub fn accepts(
-        &self,
-        in_hot_standby: Option<&str>,
-        read_only: Option<&str>,
-    ) -> Result<(), Refused> {
-        let on = |value: Option<&str>| value == Some("on");
-        if self.wanted.accept(on(in_hot_standby), on(read_only)) {
-            return Ok(());
-        }
-        let error = anyhow!(
-            "{}: does not match target_session_attrs={}",
-            self.host,
-            self.wanted
-        );
-        Err(Refused {
-            failure: Failure::Passing(error),
-            other_way: false,
-        })
-    }
 }
 
 #[cfg(test)]

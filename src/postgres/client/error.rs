@@ -1,18 +1,10 @@
 //! What a refused login or statement means, told apart by SQLSTATE alone: messages are translated
 //! and change. <https://www.postgresql.org/docs/current/errcodes-appendix.html>
 
-use std::{error::Error as _, io};
-
 use anyhow::anyhow;
 use tokio_postgres::error::SqlState;
 
-use super::{
-    authentication::Forbidden,
-    connect::Attempt,
-    conninfo::{ConnInfo, SslMode},
-    quote::ident,
-    server_error::ServerError,
-};
+use super::{conninfo::ConnInfo, quote::ident};
 use crate::{
     error::{Exit, Failure},
     stop,
@@ -135,94 +127,6 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
     }
 }
 
-impl Attempt {
-    pub fn who(&self) -> Who<'_> {
-        Who {
-            host: Some(self.host.to_string()),
-            info: &self.info,
-        }
-    }
-
-    /// The server answered the login with an error.
-    pub fn refused(&self, code: &SqlState, message: &str, during: During) -> Refused {
-        let login = *code == SqlState::INVALID_PASSWORD
-            || *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
-        let message = match (&self.password, login) {
-            (Some(password), true) => {
-                format!("{message} ({})", password.describe())
-            }
-            (None, true) => format!("{message} (no password was found)"),
-            _ => message.to_string(),
-        };
-        Refused {
-            failure: classify(code, &message, during, &self.who()),
-            // What pg_hba.conf says may differ for connections with and without TLS.
-            other_way: *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-        }
-    }
-
-    /// The two sides cannot agree on a login, or the server's proof is wrong: like a refusal.
-    pub fn disagreed(&self, why: &str) -> Refused {
-        let password = if self.password.is_none() {
-            "; no password was found in postgres.url, postgres.password_file, PGPASSWORD or a password file"
-        } else {
-            ""
-        };
-        let who = self.who();
-        let failure = match self.info.is_first() {
-            true => Failure::Stop(stop!(Exit::Error, "{who}: {why}{password}")),
-            false => Failure::Passing(anyhow!("{who}: {why}{password}")),
-        };
-        Refused {
-            failure,
-            // Without TLS the server may have asked for more than it may have.
-            other_way: self.info.tls.mode == SslMode::Allow,
-        }
-    }
-
-    /// The connection broke during login.
-    pub fn broken(&self, error: impl Into<anyhow::Error>) -> Refused {
-        let failure = Failure::Passing(error.into().context(self.who().to_string()));
-        Refused {
-            failure,
-            other_way: false,
-        }
-    }
-
-    /// The same for the replication connection, whose errors carry a [`ServerError`].
-    pub(in crate::postgres) fn replication_refused(&self, failure: Failure) -> Refused {
-        match failure {
-            Failure::Passing(error) => match error.downcast::<ServerError>() {
-                Ok(server) => self.refused(&server.code, &server.message, During::ReplicationLogin),
-                Err(error) => match Forbidden::find(error.as_ref()) {
-                    Some(why) => self.disagreed(&why.to_string()),
-                    None => self.broken(error),
-                },
-            },
-            stop => Refused {
-                failure: stop,
-                other_way: false,
-            },
-        }
-    }
-
-    /// The same for tokio_postgres.
-    pub(in crate::postgres) fn sql_refused(&self, error: tokio_postgres::Error) -> Refused {
-        if let Some(db) = error.as_db_error() {
-            return self.refused(db.code(), &message(db), During::Login);
-        }
-        if let Some(why) = Forbidden::find(&error) {
-            return self.disagreed(&why.to_string());
-        }
-        match error.source() {
-            Some(cause) if !cause.is::<io::Error>() => {
-                self.disagreed(&format!("cannot log in: {cause}"))
-            }
-            _ => self.broken(error),
-        }
-    }
-}
-
 /// A failed statement; `doing` is a verb phrase such as "read the slot".
 pub fn of_statement(error: tokio_postgres::Error, doing: &str, info: &ConnInfo) -> Failure {
     let who = Who { host: None, info };
@@ -237,7 +141,7 @@ pub fn of_statement(error: tokio_postgres::Error, doing: &str, info: &ConnInfo) 
     }
 }
 
-fn message(error: &tokio_postgres::error::DbError) -> String {
+pub(super) fn message(error: &tokio_postgres::error::DbError) -> String {
     let detail = error.detail().map(|detail| format!(" ({detail})"));
     format!("{}{}", error.message(), detail.unwrap_or_default())
 }

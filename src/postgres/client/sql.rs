@@ -11,7 +11,8 @@ use tokio_postgres::{
 use tracing::debug;
 
 use super::{
-    connect::{Attempt, Opened, open},
+    attempt::Attempt,
+    connect::{Opened, open},
     conninfo::ConnInfo,
     copy_chunks::Pieces,
     error::{Refused, explain},

@@ -27,8 +27,8 @@ const LONGEST_BEFORE_STREAM: usize = 30_000;
 pub struct Framed<S> {
     stream: S,
     incoming: BytesMut,
-    pub outgoing: BytesMut,
-    pub unflushed: bool,
+    outgoing: BytesMut,
+    unflushed: bool,
     /// In bytes: a longer message is an error.
     longest: usize,
     /// In bytes: longer messages that may be events are cut. 0: none is read.
@@ -37,8 +37,7 @@ pub struct Framed<S> {
     passed: HashSet<u32>,
     /// Bytes still to come, or here, of a message that was cut short.
     unwanted: usize,
-    /// When the server last sent anything, if only a part of a message.
-    pub heard: Instant,
+    received_at: Instant,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
@@ -52,7 +51,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
             longest_message: 0,
             passed: HashSet::new(),
             unwanted: 0,
-            heard: Instant::now(),
+            received_at: Instant::now(),
         }
     }
 
@@ -68,6 +67,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
             true => self.passed.remove(&table),
             false => self.passed.insert(table),
         };
+    }
+
+    /// Returns the buffer that messages are queued in.
+    pub fn outgoing(&mut self) -> &mut BytesMut {
+        &mut self.outgoing
+    }
+
+    /// Whether everything queued was handed to the operating system.
+    pub fn is_sent(&self) -> bool {
+        self.outgoing.is_empty() && !self.unflushed
+    }
+
+    /// Returns when the server last sent anything, even a part of a message.
+    pub fn received_at(&self) -> Instant {
+        self.received_at
     }
 
     /// Sends what is queued, then gives the next message.
@@ -112,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
                 0 => return Poll::Ready(Err(closed())),
                 read => bytes += read,
             }
-            self.heard = Instant::now();
+            self.received_at = Instant::now();
         }
     }
 

@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
             .parameters
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()));
-        frontend::startup_message(fixed.into_iter().chain(given), &mut io.outgoing)
+        frontend::startup_message(fixed.into_iter().chain(given), io.outgoing())
             .map_err(passing)?;
         log_in(&mut io, &start).await?;
         let mut connection = Replication {
@@ -112,7 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
 
     /// One statement, its rows as text. An error leaves the connection usable.
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<TextRow>, Failure> {
-        frontend::query(sql, &mut self.io.outgoing).map_err(passing)?;
+        frontend::query(sql, self.io.outgoing()).map_err(passing)?;
         let mut rows = Vec::new();
         let mut failure = None;
         loop {
@@ -152,7 +152,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
             slot,
             literal(&ident(publication)),
         );
-        frontend::query(&sql, &mut self.io.outgoing).map_err(passing)?;
+        frontend::query(&sql, self.io.outgoing()).map_err(passing)?;
         let mut failure = None;
         loop {
             let (tag, body) = self.io.message().await?;
@@ -199,11 +199,11 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
         let mut r = Reader::new("Authentication", &body);
         match r.u32().map_err(passing)? {
             0 => return Ok(()),
-            3 => frontend::password_message(password()?, &mut io.outgoing).map_err(passing)?,
+            3 => frontend::password_message(password()?, io.outgoing()).map_err(passing)?,
             5 => {
                 let salt = r.take(4).map_err(passing)?.try_into().expect("four bytes");
                 let hash = md5_hash(start.user.as_bytes(), password()?, salt);
-                frontend::password_message(hash.as_bytes(), &mut io.outgoing).map_err(passing)?;
+                frontend::password_message(hash.as_bytes(), io.outgoing()).map_err(passing)?;
             }
             10 => {
                 let mut offered = r.rest().split(|b| *b == 0);
@@ -219,14 +219,14 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
                     (None, _) => (SCRAM_SHA_256, ChannelBinding::unsupported()),
                 };
                 let exchange = ScramSha256::new(password()?, binding);
-                frontend::sasl_initial_response(mechanism, exchange.message(), &mut io.outgoing)
+                frontend::sasl_initial_response(mechanism, exchange.message(), io.outgoing())
                     .map_err(passing)?;
                 scram = Some(exchange);
             }
             11 => {
                 let exchange = scram.as_mut().ok_or_else(|| unexpected(tag, "log-in"))?;
                 exchange.update(r.rest()).map_err(passing)?;
-                frontend::sasl_response(exchange.message(), &mut io.outgoing).map_err(passing)?;
+                frontend::sasl_response(exchange.message(), io.outgoing()).map_err(passing)?;
             }
             12 => {
                 let exchange = scram.as_mut().ok_or_else(|| unexpected(tag, "log-in"))?;
@@ -277,7 +277,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 
     /// When the server last sent anything, if only a part of a message.
     pub fn heard(&self) -> Instant {
-        self.io.heard
+        self.io.received_at()
     }
 
     /// Sends what is queued and, if `reading`, gives the next message. While not reading it only
@@ -310,8 +310,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 
     /// Queues a status update; `next` sends it.
     pub fn queue_status(&mut self, update: &StatusUpdate) {
-        if self.io.outgoing.len() < MAX_UNSENT {
-            let to = &mut self.io.outgoing;
+        let to = self.io.outgoing();
+        if to.len() < MAX_UNSENT {
             to.put_u8(b'd');
             to.put_u32(4 + StatusUpdate::LENGTH as u32);
             update.encode(PgTime::from(jiff::Timestamp::now()), to);
@@ -320,7 +320,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 
     /// Everything queued was handed to the system.
     pub fn is_sent(&self) -> bool {
-        self.io.outgoing.is_empty() && !self.io.unflushed
+        self.io.is_sent()
     }
 }
 

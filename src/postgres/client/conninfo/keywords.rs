@@ -128,6 +128,27 @@ impl Parameters {
         self.get(key).filter(|value| !value.is_empty())
     }
 
+    /// One of several words.
+    pub fn word<T: Copy>(&self, key: &str, default: &str, words: &[(&str, T)]) -> Result<T, Stop> {
+        let given = self.filled(key).unwrap_or(default);
+        let found = words
+            .iter()
+            .find(|(word, _)| word.eq_ignore_ascii_case(given.trim()))
+            .map(|(_, value)| *value);
+        found.ok_or_else(|| {
+            let all: Vec<_> = words.iter().map(|(word, _)| *word).collect();
+            self.wrong(key, format!("`{given}` is not one of {}", all.join(", ")))
+        })
+    }
+
+    pub fn number(&self, key: &str) -> Result<Option<i32>, Stop> {
+        let read = |text: &str| {
+            let number = text.trim().parse::<i32>();
+            number.map_err(|_| self.wrong(key, format!("`{text}` is not a whole number")))
+        };
+        self.filled(key).map(read).transpose()
+    }
+
     pub fn wrong(&self, key: &str, why: String) -> Stop {
         let from = self.0.get(key).map_or(URL, |(_, from)| from);
         stop!(Exit::Usage, "{from}: {key}: {why}")

@@ -3,7 +3,6 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    str::FromStr,
     time::Duration,
 };
 
@@ -220,29 +219,6 @@ pub fn connect_timeout(given: &Parameters) -> Result<Option<Duration>, Stop> {
 /// In libpq zero and less mean "not set".
 fn positive(number: i32) -> Option<u64> {
     u64::try_from(number).ok().filter(|&number| number > 0)
-}
-
-impl Parameters {
-    /// One of several words.
-    fn word<T: Copy>(&self, key: &str, default: &str, words: &[(&str, T)]) -> Result<T, Stop> {
-        let given = self.filled(key).unwrap_or(default);
-        let found = words
-            .iter()
-            .find(|(word, _)| word.eq_ignore_ascii_case(given.trim()))
-            .map(|(_, value)| *value);
-        found.ok_or_else(|| {
-            let all: Vec<_> = words.iter().map(|(word, _)| *word).collect();
-            self.wrong(key, format!("`{given}` is not one of {}", all.join(", ")))
-        })
-    }
-
-    fn number(&self, key: &str) -> Result<Option<i32>, Stop> {
-        let read = |text: &str| {
-            let number = i32::from_str(text.trim());
-            number.map_err(|_| self.wrong(key, format!("`{text}` is not a whole number")))
-        };
-        self.filled(key).map(read).transpose()
-    }
 }
 
 fn name_of<T: PartialEq>(words: &[(&'static str, T)], value: T) -> &'static str {
