@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Config, Outbox, Problem, units};
+use super::{Outbox, Problem, units};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -74,12 +74,5 @@ impl Cleanup {
             return Err(Problem::new("cleanup.lock_timeout", "must be 10ms to 1m"));
         }
         Ok(())
-    }
-}
-
-impl Config {
-    /// How long the table's rows stay after they were confirmed.
-    pub fn keep(&self, outbox: &Outbox) -> Duration {
-        outbox.keep.unwrap_or(self.cleanup.keep)
     }
 }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Config, kafka};
-use crate::core::record::mapping::Mapping;
+use super::{Config, kafka, mapping};
 
 /// A value that cannot work: which key, and why.
 #[derive(Debug)]
@@ -27,108 +26,105 @@ impl std::fmt::Display for Problem {
     }
 }
 
-impl Config {
-    /// The limits that types don't express. `load` has called it.
-    pub fn check(&self) -> Result<(), Problem> {
-        let sound = |path: &str, holds: bool, message: &str| match holds {
-            true => Ok(()),
-            false => Err(Problem::new(path, message)),
-        };
-        let Config {
-            postgres,
-            outbox,
-            consumer,
-            kafka,
-            delivery,
-            dead_letters,
-            wal: _,
-            cleanup,
-            http,
-        } = self;
-        let name = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'_';
-        sound(
-            "postgres.slot",
-            (1..=63).contains(&postgres.slot.len()) && postgres.slot.bytes().all(name),
-            "a slot's name has 1 to 63 lower-case letters, digits and underscores",
-        )?;
-        sound(
-            "postgres.publication",
-            (1..=63).contains(&postgres.publication.len())
-                && !postgres.publication.contains(char::is_control),
-            "a publication's name has 1 to 63 bytes and no control characters",
-        )?;
-        let tick = Duration::from_millis(10);
-        sound(
-            "postgres.status_interval",
-            postgres.status_interval >= tick,
-            "must be at least 10ms",
-        )?;
-        sound(
-            "postgres.receive_timeout",
-            postgres.receive_timeout > postgres.status_interval,
-            "must be longer than postgres.status_interval, or healthy connections time out between two reports",
-        )?;
-        sound(
-            "outbox",
-            !outbox.is_empty() || !consumer.is_empty(),
-            "name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`",
-        )?;
-        for (index, one) in consumer.iter().enumerate() {
-            one.check(index, &consumer[..index])?;
-        }
-        for (index, one) in outbox.iter().enumerate() {
-            let earlier = &outbox[..index];
-            sound(
-                &format!("outbox.{index}.table"),
-                earlier.iter().all(|other| other.table != one.table),
-                &format!(
-                    "table {} is configured twice: remove one `[[outbox]]`",
-                    one.table
-                ),
-            )?;
-            sound(
-                &format!("outbox.{index}.messages"),
-                !(one.messages && earlier.iter().any(|other| other.messages)),
-                "only one table can have `messages = true`, and an earlier one has it",
-            )?;
-            Mapping::new(one, index)?;
-        }
-        sound(
-            "kafka.brokers",
-            !kafka.brokers.trim().is_empty(),
-            "write host:port, several with commas",
-        )?;
-        kafka::refuse(kafka)?;
-        kafka.token.check()?;
-        postgres.check_password()?;
-        // librdkafka's queue bounds are 32-bit numbers: of messages, and of KiB.
-        let most = i32::MAX as u64;
-        sound(
-            "delivery.in_flight_rows",
-            (1..=most).contains(&(delivery.in_flight_rows as u64)),
-            "1 to 2147483647 rows",
-        )?;
-        sound(
-            "delivery.in_flight_bytes",
-            (1..=most * 1024).contains(&delivery.in_flight_bytes),
-            "must be 1 byte to 2 TiB",
-        )?;
-        dead_letters.check()?;
-        cleanup.check(outbox)?;
-        let port = |address: &str| {
-            address
-                .rsplit_once(':')
-                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        sound(
-            "http.listen",
-            http.listen.is_empty() || port(&http.listen),
-            "write address:port, such as \"127.0.0.1:9464\", or \"\" to switch it off",
-        )?;
-        sound(
-            "http.not_ready_after",
-            !http.not_ready_after.is_zero(),
-            "must be longer than zero",
-        )
+pub(super) fn check(config: &Config) -> Result<(), Problem> {
+    let sound = |path: &str, holds: bool, message: &str| match holds {
+        true => Ok(()),
+        false => Err(Problem::new(path, message)),
+    };
+    let Config {
+        postgres,
+        outbox,
+        consumer,
+        kafka,
+        delivery,
+        dead_letters,
+        wal: _,
+        cleanup,
+        http,
+    } = config;
+    let name = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'_';
+    sound(
+        "postgres.slot",
+        (1..=63).contains(&postgres.slot.len()) && postgres.slot.bytes().all(name),
+        "a slot's name has 1 to 63 lower-case letters, digits and underscores",
+    )?;
+    sound(
+        "postgres.publication",
+        (1..=63).contains(&postgres.publication.len())
+            && !postgres.publication.contains(char::is_control),
+        "a publication's name has 1 to 63 bytes and no control characters",
+    )?;
+    let tick = Duration::from_millis(10);
+    sound(
+        "postgres.status_interval",
+        postgres.status_interval >= tick,
+        "must be at least 10ms",
+    )?;
+    sound(
+        "postgres.receive_timeout",
+        postgres.receive_timeout > postgres.status_interval,
+        "must be longer than postgres.status_interval, or healthy connections time out between two reports",
+    )?;
+    sound(
+        "outbox",
+        !outbox.is_empty() || !consumer.is_empty(),
+        "name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`",
+    )?;
+    for (index, one) in consumer.iter().enumerate() {
+        one.check(index, &consumer[..index])?;
     }
+    for (index, one) in outbox.iter().enumerate() {
+        let earlier = &outbox[..index];
+        sound(
+            &format!("outbox.{index}.table"),
+            earlier.iter().all(|other| other.table != one.table),
+            &format!(
+                "table {} is configured twice: remove one `[[outbox]]`",
+                one.table
+            ),
+        )?;
+        sound(
+            &format!("outbox.{index}.messages"),
+            !(one.messages && earlier.iter().any(|other| other.messages)),
+            "only one table can have `messages = true`, and an earlier one has it",
+        )?;
+        mapping(one, index)?;
+    }
+    sound(
+        "kafka.brokers",
+        !kafka.brokers.trim().is_empty(),
+        "write host:port, several with commas",
+    )?;
+    kafka::refuse(kafka)?;
+    kafka.token.check()?;
+    postgres.check_password()?;
+    // librdkafka's queue bounds are 32-bit numbers: of messages, and of KiB.
+    let most = i32::MAX as u64;
+    sound(
+        "delivery.in_flight_rows",
+        (1..=most).contains(&(delivery.in_flight_rows as u64)),
+        "1 to 2147483647 rows",
+    )?;
+    sound(
+        "delivery.in_flight_bytes",
+        (1..=most * 1024).contains(&delivery.in_flight_bytes),
+        "must be 1 byte to 2 TiB",
+    )?;
+    dead_letters.check()?;
+    cleanup.check(outbox)?;
+    let port = |address: &str| {
+        address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    };
+    sound(
+        "http.listen",
+        http.listen.is_empty() || port(&http.listen),
+        "write address:port, such as \"127.0.0.1:9464\", or \"\" to switch it off",
+    )?;
+    sound(
+        "http.not_ready_after",
+        !http.not_ready_after.is_zero(),
+        "must be longer than zero",
+    )
 }

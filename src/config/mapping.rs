@@ -36,256 +36,253 @@ const CLOUDEVENTS: [&str; 10] = [
 
 /// The configured tables, in their order.
 pub fn mappings(config: &Config) -> Result<Vec<Arc<Mapping>>, Stop> {
-    let mapping = |(index, outbox)| Mapping::new(outbox, index).map(Arc::new);
-    let mappings = config.outbox.iter().enumerate().map(mapping);
+    let shared = |(index, outbox)| mapping(outbox, index).map(Arc::new);
+    let mappings = config.outbox.iter().enumerate().map(shared);
     mappings
         .collect::<Result<_, _>>()
         .map_err(|problem| stop!(Exit::Usage, "{problem}"))
 }
 
-impl Mapping {
-    /// `index`: which `[[outbox]]` it is, for messages.
-    pub fn new(outbox: &Outbox, index: usize) -> Result<Self, Problem> {
-        let path = format!("outbox.{index}");
-        let some = |name: &str| Some(name.to_owned()).filter(|name| !name.is_empty());
-        let columns = outbox.columns.clone();
-        let source = match outbox.cloudevents_source.as_str() {
-            "" => Template::literal(&source_of(&outbox.table)),
-            text => source_template(text)
-                .map_err(|why| Problem::new(format!("{path}.cloudevents_source"), why))?,
-        };
-        let named = |one: &Additional| Additional {
-            last_step: Path::parse(&one.column).map(|path| path.last_step().to_owned()),
-            ..one.clone()
-        };
-        let mapping = Mapping {
-            table: outbox.table.clone(),
-            preset: outbox.preset,
-            condition: some(&outbox.condition),
-            roles: [
-                columns.event_id,
-                columns.aggregate_type,
-                columns.aggregate_id,
-                columns.aggregate_version,
-                columns.event_type,
-                columns.schema_version,
-                columns.payload,
-                columns.headers,
-                columns.occurred_at,
-            ],
-            route: route(outbox, &path)?,
-            key: some(&outbox.key),
-            timestamp: some(&outbox.timestamp_column),
-            tracing: some(&outbox.tracing_column),
-            format: outbox.format,
-            key_encoding: outbox.key_encoding,
-            value_encoding: outbox.value_encoding,
-            schema_name: schema_name(outbox, &path)?,
-            column_text: outbox.column_text,
-            decode_base64: outbox.decode_base64,
-            on_poison: outbox.on_poison,
-            order_by: outbox.order_by.clone(),
-            messages: outbox.messages,
-            message_prefixes: outbox.message_prefixes.clone(),
-            tombstone_on_empty: outbox.tombstone_on_empty,
-            expand_json: outbox.expand_json,
-            drop_nulls: outbox.json_nulls == Fields::Drop,
-            drop_empty_arrays: outbox.json_empty_arrays == Fields::Drop,
-            source,
-            additional: outbox.additional.iter().map(named).collect(),
-        };
-        mapping.possible(outbox, &path)?;
-        Ok(mapping)
-    }
+/// Builds the mapping of one table. `index`: which `[[outbox]]` it is, for messages.
+pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
+    let path = format!("outbox.{index}");
+    let some = |name: &str| Some(name.to_owned()).filter(|name| !name.is_empty());
+    let columns = outbox.columns.clone();
+    let source = match outbox.cloudevents_source.as_str() {
+        "" => Template::literal(&source_of(&outbox.table)),
+        text => source_template(text)
+            .map_err(|why| Problem::new(format!("{path}.cloudevents_source"), why))?,
+    };
+    let named = |one: &Additional| Additional {
+        last_step: Path::parse(&one.column).map(|path| path.last_step().to_owned()),
+        ..one.clone()
+    };
+    let mapping = Mapping {
+        table: outbox.table.clone(),
+        preset: outbox.preset,
+        condition: some(&outbox.condition),
+        roles: [
+            columns.event_id,
+            columns.aggregate_type,
+            columns.aggregate_id,
+            columns.aggregate_version,
+            columns.event_type,
+            columns.schema_version,
+            columns.payload,
+            columns.headers,
+            columns.occurred_at,
+        ],
+        route: route(outbox, &path)?,
+        key: some(&outbox.key),
+        timestamp: some(&outbox.timestamp_column),
+        tracing: some(&outbox.tracing_column),
+        format: outbox.format,
+        key_encoding: outbox.key_encoding,
+        value_encoding: outbox.value_encoding,
+        schema_name: schema_name(outbox, &path)?,
+        column_text: outbox.column_text,
+        decode_base64: outbox.decode_base64,
+        on_poison: outbox.on_poison,
+        order_by: outbox.order_by.clone(),
+        messages: outbox.messages,
+        message_prefixes: outbox.message_prefixes.clone(),
+        tombstone_on_empty: outbox.tombstone_on_empty,
+        expand_json: outbox.expand_json,
+        drop_nulls: outbox.json_nulls == Fields::Drop,
+        drop_empty_arrays: outbox.json_empty_arrays == Fields::Drop,
+        source,
+        additional: outbox.additional.iter().map(named).collect(),
+    };
+    check(&mapping, outbox, &path)?;
+    Ok(mapping)
+}
 
-    /// Nothing is set that would come to nothing, or that the format has no place for.
-    fn possible(&self, outbox: &Outbox, path: &str) -> Result<(), Problem> {
-        let problem = |key: &str, why: &str| Err(Problem::new(format!("{path}.{key}"), why));
-        if self.is_cloudevents() {
-            for role in [Role::EventId, Role::EventType] {
-                if self.column(role).is_none() {
-                    let name = role.name();
-                    let why = format!(
-                        "a CloudEvent needs an id and a type, but columns.{name} is switched off"
-                    );
-                    return problem("format", &why);
-                }
+/// Refuses keys that would have no effect, or that the format has no place for.
+fn check(mapping: &Mapping, outbox: &Outbox, path: &str) -> Result<(), Problem> {
+    let problem = |key: &str, why: &str| Err(Problem::new(format!("{path}.{key}"), why));
+    if mapping.is_cloudevents() {
+        for role in [Role::EventId, Role::EventType] {
+            if mapping.column(role).is_none() {
+                let name = role.name();
+                let why = format!(
+                    "a CloudEvent needs an id and a type, but columns.{name} is switched off"
+                );
+                return problem("format", &why);
             }
-        } else if !outbox.cloudevents_source.is_empty() {
-            return problem(
-                "cloudevents_source",
-                "applies only to formats cloudevents and cloudevents-structured",
-            );
         }
-        if self.column(Role::Payload).is_none()
-            && matches!(self.format, Format::Raw | Format::Cloudevents)
-        {
-            let why = "is switched off, and in formats raw and cloudevents the payload is the record's whole value: each record would \
-                be a tombstone, which deletes its key. Name a column, or set `format` to \"envelope\" or \"cloudevents-structured\"";
-            return problem("columns.payload", why);
-        }
-        let mut columns: Vec<_> = self.roles.iter().flatten().collect();
-        columns.sort();
-        if let Some(pair) = columns.windows(2).find(|pair| pair[0] == pair[1])
-            && self.messages
-        {
+    } else if !outbox.cloudevents_source.is_empty() {
+        return problem(
+            "cloudevents_source",
+            "applies only to formats cloudevents and cloudevents-structured",
+        );
+    }
+    if mapping.column(Role::Payload).is_none()
+        && matches!(mapping.format, Format::Raw | Format::Cloudevents)
+    {
+        let why = "is switched off, and in formats raw and cloudevents the payload is the record's whole value: each record would \
+            be a tombstone, which deletes its key. Name a column, or set `format` to \"envelope\" or \"cloudevents-structured\"";
+        return problem("columns.payload", why);
+    }
+    let mut columns: Vec<_> = mapping.roles.iter().flatten().collect();
+    columns.sort();
+    if let Some(pair) = columns.windows(2).find(|pair| pair[0] == pair[1])
+        && mapping.messages
+    {
+        let why = format!(
+            "column {} has two roles, and an event of walpost.emit, which has no row, has a value for each: give each role its own column, or \
+             remove `messages`",
+            pair[0]
+        );
+        return problem("messages", &why);
+    }
+    check_encodings(mapping, outbox).or_else(|(key, why)| problem(key, why))?;
+    for prefix in &mapping.message_prefixes {
+        if is_reserved(prefix.as_bytes()) {
             let why = format!(
-                "column {} has two roles, and an event of walpost.emit, which has no row, has a value for each: give each role its own column, or \
-                 remove `messages`",
-                pair[0]
+                "{prefix:?} is a prefix of walpost's own messages: remove it; `messages = true` publishes those of walpost.emit"
             );
-            return problem("messages", &why);
+            return problem("message_prefixes", &why);
         }
-        self.encodings_possible(outbox)
-            .or_else(|(key, why)| problem(key, why))?;
-        for prefix in &self.message_prefixes {
-            if is_reserved(prefix.as_bytes()) {
-                let why = format!(
-                    "{prefix:?} is a prefix of walpost's own messages: remove it; `messages = true` publishes those of walpost.emit"
-                );
-                return problem("message_prefixes", &why);
-            }
-            if prefix.is_empty() || prefix.strip_suffix('*').unwrap_or(prefix).contains('*') {
-                let why = format!(
-                    "{prefix:?} is neither a prefix such as \"order\", nor the beginning of some, such as \"shop.*\""
-                );
-                return problem("message_prefixes", &why);
-            }
+        if prefix.is_empty() || prefix.strip_suffix('*').unwrap_or(prefix).contains('*') {
+            let why = format!(
+                "{prefix:?} is neither a prefix such as \"order\", nor the beginning of some, such as \"shop.*\""
+            );
+            return problem("message_prefixes", &why);
         }
-        let prunes = self.drop_nulls || self.drop_empty_arrays;
-        if self.expand_json && self.format == Format::Raw && !prunes {
-            let why = "has no effect in format raw, which sends text unchanged: remove it, or set json_nulls or json_empty_arrays to \
-                \"drop\"";
-            return problem("expand_json", why);
-        }
-        for (number, one) in self.additional.iter().enumerate() {
-            self.additional_possible(number, one)
-                .or_else(|why| problem(&format!("additional.{number}"), &why))?;
-        }
-        Ok(())
     }
-
-    /// The key that is at fault, and why.
-    fn encodings_possible(&self, outbox: &Outbox) -> Result<(), (&'static str, &'static str)> {
-        let is_json = self.value_encoding != Encoding::Text;
-        let is_envelope = self.format == Format::DebeziumEnvelope;
-        let has_payload = self.column(Role::Payload).is_some();
-        let expands = outbox.expands_for_connect();
-        let prunes = self.drop_nulls || self.drop_empty_arrays;
-        Err(
-            if self.key_encoding != Encoding::Text && self.key.is_none() {
-                (
-                    "key_encoding",
-                    "has no effect, as records have no key: remove it, or set `key`",
-                )
-            } else if is_json && self.format != Format::Raw && !is_envelope {
-                (
-                    "value_encoding",
-                    "applies only to formats raw and debezium-envelope: remove it, or change `format`",
-                )
-            } else if is_envelope && !is_json {
-                (
-                    "format",
-                    "debezium-envelope is written as Kafka Connect's JSON: set `value_encoding` to \"json\" or \"json-with-schema\"",
-                )
-            } else if !has_payload && (is_envelope || self.decode_base64) {
-                (
-                    "columns.payload",
-                    "is switched off, but decode_base64 and format debezium-envelope need a payload: name a column",
-                )
-            } else if !outbox.value_schema_name.is_empty()
-                && self.value_encoding != Encoding::JsonWithSchema
-            {
-                (
-                    "value_schema_name",
-                    "applies only to `value_encoding = \"json-with-schema\"`: remove it",
-                )
-            } else if self.decode_base64 && (self.expand_json || (prunes && !expands)) {
-                (
-                    "decode_base64",
-                    "gives bytes, on which expand_json, json_nulls and json_empty_arrays have no effect: remove those",
-                )
-            } else if expands && !self.drop_empty_arrays {
-                (
-                    "json_empty_arrays",
-                    "cannot be \"keep\" with this value_encoding, as Kafka Connect has no type for an empty array: remove it",
-                )
-            } else if is_json && !expands && prunes {
-                (
-                    "value_encoding",
-                    "sends the payload as a string, on which json_nulls and json_empty_arrays have no effect: set `expand_json = true`, or remove them",
-                )
-            } else {
-                return Ok(());
-            },
-        )
+    let prunes = mapping.drop_nulls || mapping.drop_empty_arrays;
+    if mapping.expand_json && mapping.format == Format::Raw && !prunes {
+        let why = "has no effect in format raw, which sends text unchanged: remove it, or set json_nulls or json_empty_arrays to \
+            \"drop\"";
+        return problem("expand_json", why);
     }
+    for (number, one) in mapping.additional.iter().enumerate() {
+        check_additional(mapping, number, one)
+            .or_else(|why| problem(&format!("additional.{number}"), &why))?;
+    }
+    Ok(())
+}
 
-    fn additional_possible(&self, number: usize, one: &Additional) -> Result<(), String> {
-        let (column, name) = (&one.column, one.name());
-        if column.is_empty() {
-            return Err("`column` is empty".into());
+/// The error is the key that is at fault, and why.
+fn check_encodings(mapping: &Mapping, outbox: &Outbox) -> Result<(), (&'static str, &'static str)> {
+    let is_json = mapping.value_encoding != Encoding::Text;
+    let is_envelope = mapping.format == Format::DebeziumEnvelope;
+    let has_payload = mapping.column(Role::Payload).is_some();
+    let expands = outbox.expands_for_connect();
+    let prunes = mapping.drop_nulls || mapping.drop_empty_arrays;
+    Err(
+        if mapping.key_encoding != Encoding::Text && mapping.key.is_none() {
+            (
+                "key_encoding",
+                "has no effect, as records have no key: remove it, or set `key`",
+            )
+        } else if is_json && mapping.format != Format::Raw && !is_envelope {
+            (
+                "value_encoding",
+                "applies only to formats raw and debezium-envelope: remove it, or change `format`",
+            )
+        } else if is_envelope && !is_json {
+            (
+                "format",
+                "debezium-envelope is written as Kafka Connect's JSON: set `value_encoding` to \"json\" or \"json-with-schema\"",
+            )
+        } else if !has_payload && (is_envelope || mapping.decode_base64) {
+            (
+                "columns.payload",
+                "is switched off, but decode_base64 and format debezium-envelope need a payload: name a column",
+            )
+        } else if !outbox.value_schema_name.is_empty()
+            && mapping.value_encoding != Encoding::JsonWithSchema
+        {
+            (
+                "value_schema_name",
+                "applies only to `value_encoding = \"json-with-schema\"`: remove it",
+            )
+        } else if mapping.decode_base64 && (mapping.expand_json || (prunes && !expands)) {
+            (
+                "decode_base64",
+                "gives bytes, on which expand_json, json_nulls and json_empty_arrays have no effect: remove those",
+            )
+        } else if expands && !mapping.drop_empty_arrays {
+            (
+                "json_empty_arrays",
+                "cannot be \"keep\" with this value_encoding, as Kafka Connect has no type for an empty array: remove it",
+            )
+        } else if is_json && !expands && prunes {
+            (
+                "value_encoding",
+                "sends the payload as a string, on which json_nulls and json_empty_arrays have no effect: set `expand_json = true`, or remove them",
+            )
+        } else {
+            return Ok(());
+        },
+    )
+}
+
+fn check_additional(mapping: &Mapping, number: usize, one: &Additional) -> Result<(), String> {
+    let (column, name) = (&one.column, one.name());
+    if column.is_empty() {
+        return Err("`column` is empty".into());
+    }
+    let earlier = &mapping.additional[..number];
+    // A common name among the router's additional fields.
+    let is_routers = mapping.preset == Preset::Debezium && name == OCCURRED_AT;
+    match one.placement {
+        Placement::Header if mapping.is_built_in(name.as_bytes()) && !is_routers => Err(format!(
+            "header {name} is set by walpost itself: choose another name with `as`"
+        )),
+        Placement::Header
+            if earlier
+                .iter()
+                .any(|e| e.placement == Placement::Header && e.name() == name) =>
+        {
+            Err(format!(
+                "header {name} is already used: choose another name with `as`"
+            ))
         }
-        let earlier = &self.additional[..number];
-        // A common name among the router's additional fields.
-        let is_routers = self.preset == Preset::Debezium && name == OCCURRED_AT;
-        match one.placement {
-            Placement::Header if self.is_built_in(name.as_bytes()) && !is_routers => Err(format!(
-                "header {name} is set by walpost itself: choose another name with `as`"
-            )),
-            Placement::Header
-                if earlier
-                    .iter()
-                    .any(|e| e.placement == Placement::Header && e.name() == name) =>
-            {
-                Err(format!(
-                    "header {name} is already used: choose another name with `as`"
-                ))
+        Placement::Header => Ok(()),
+        Placement::Partition if !one.alias.is_empty() => {
+            Err("a partition has no name: remove `as`".into())
+        }
+        Placement::Partition if earlier.iter().any(|e| e.placement == Placement::Partition) => {
+            Err("an earlier column already sets the record's partition".into())
+        }
+        Placement::Partition => Ok(()),
+        Placement::Envelope if mapping.format == Format::Raw => Err(format!(
+            "format raw has no envelope for column {column}: set `format`, or `placement = \"header\"`"
+        )),
+        Placement::Envelope
+            if earlier
+                .iter()
+                .any(|e| e.placement == Placement::Envelope && e.name() == name) =>
+        {
+            Err(format!(
+                "{name} is already used: choose another name with `as`"
+            ))
+        }
+        Placement::Envelope if mapping.format == Format::DebeziumEnvelope => match name {
+            "payload" => {
+                Err("payload is a key of the envelope itself: choose another name with `as`".into())
             }
-            Placement::Header => Ok(()),
-            Placement::Partition if !one.alias.is_empty() => {
-                Err("a partition has no name: remove `as`".into())
+            _ => Ok(()),
+        },
+        Placement::Envelope if mapping.format == Format::Envelope => {
+            let is_role = Role::ALL.iter().any(|role| role.name() == name);
+            match is_role || [TRACE_ID, PAYLOAD_BASE64].contains(&name) {
+                true => Err(format!(
+                    "{name} is a key of the envelope itself: choose another name with `as`"
+                )),
+                false => Ok(()),
             }
-            Placement::Partition if earlier.iter().any(|e| e.placement == Placement::Partition) => {
-                Err("an earlier column already sets the record's partition".into())
-            }
-            Placement::Partition => Ok(()),
-            Placement::Envelope if self.format == Format::Raw => Err(format!(
-                "format raw has no envelope for column {column}: set `format`, or `placement = \"header\"`"
-            )),
-            Placement::Envelope
-                if earlier
-                    .iter()
-                    .any(|e| e.placement == Placement::Envelope && e.name() == name) =>
-            {
-                Err(format!(
-                    "{name} is already used: choose another name with `as`"
-                ))
-            }
-            Placement::Envelope if self.format == Format::DebeziumEnvelope => match name {
-                "payload" => Err(
-                    "payload is a key of the envelope itself: choose another name with `as`".into(),
-                ),
-                _ => Ok(()),
-            },
-            Placement::Envelope if self.format == Format::Envelope => {
-                let is_role = Role::ALL.iter().any(|role| role.name() == name);
-                match is_role || [TRACE_ID, PAYLOAD_BASE64].contains(&name) {
-                    true => Err(format!(
-                        "{name} is a key of the envelope itself: choose another name with `as`"
-                    )),
-                    false => Ok(()),
-                }
-            }
-            Placement::Envelope => {
-                let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-                match name.bytes().all(legal) && !CLOUDEVENTS.contains(&name) {
-                    true => Ok(()),
-                    false => Err(format!(
-                        "{name} cannot be an additional attribute of a CloudEvent: choose with `as` a name of lower-case letters and digits \
-                         that walpost doesn't set itself"
-                    )),
-                }
+        }
+        Placement::Envelope => {
+            let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+            match name.bytes().all(legal) && !CLOUDEVENTS.contains(&name) {
+                true => Ok(()),
+                false => Err(format!(
+                    "{name} cannot be an additional attribute of a CloudEvent: choose with `as` a name of lower-case letters and digits \
+                     that walpost doesn't set itself"
+                )),
             }
         }
     }

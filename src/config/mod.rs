@@ -26,11 +26,14 @@ pub use consumer::Consumer;
 pub use dead_letters::{DeadLetters, Guard};
 pub use layers::load;
 pub use limits::Problem;
-pub use mapping::mappings;
+pub use mapping::{mapping, mappings};
 pub use outbox::Outbox;
 pub use token::Token;
 
-use crate::{env::Secret, token::Command};
+use crate::{
+    env::Secret,
+    token::{Command, PasswordSource},
+};
 
 /// The whole of walpost.toml.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -53,6 +56,16 @@ pub struct Config {
 const MESSAGE_HEAD: u64 = 1 << 20;
 
 impl Config {
+    /// Checks the limits that types don't express. `load` has called it.
+    pub fn check(&self) -> Result<(), Problem> {
+        limits::check(self)
+    }
+
+    /// How long the table's rows stay after they were confirmed.
+    pub fn keep(&self, outbox: &Outbox) -> Duration {
+        outbox.keep.unwrap_or(self.cleanup.keep)
+    }
+
     /// In bytes: longer messages are not read whole, as no record can be made of them. 0: none
     /// is read. Unlike rows they may come from any role, and are up to 1 GB long.
     pub fn longest_message(&self) -> usize {
@@ -97,6 +110,21 @@ pub struct Postgres {
     /// A server that shuts down while rows are not settled waits for us no longer than this.
     #[serde(deserialize_with = "units::duration")]
     pub server_shutdown_grace: Duration,
+}
+
+impl Postgres {
+    pub fn password_source(&self) -> Option<PasswordSource> {
+        let command = self.password_command.clone().map(PasswordSource::Command);
+        command.or_else(|| self.aws_iam.clone().map(PasswordSource::AwsIam))
+    }
+
+    fn check_password(&self) -> Result<(), Problem> {
+        token::at_most_one([
+            ("postgres.password_file", self.password_file.is_some()),
+            ("postgres.password_command", self.password_command.is_some()),
+            ("postgres.aws_iam", self.aws_iam.is_some()),
+        ])
+    }
 }
 
 impl Default for Postgres {

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use super::{Postgres, Problem, units};
-use crate::token::{Command, PasswordSource, Source, aws::is_region};
+use super::{Problem, units};
+use crate::token::{Command, Source, aws::is_region};
 
 /// `[kafka.token]`. At most one key is set.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -35,22 +35,7 @@ impl Token {
     }
 }
 
-impl Postgres {
-    pub fn password_source(&self) -> Option<PasswordSource> {
-        let command = self.password_command.clone().map(PasswordSource::Command);
-        command.or_else(|| self.aws_iam.clone().map(PasswordSource::AwsIam))
-    }
-
-    pub(super) fn check_password(&self) -> Result<(), Problem> {
-        at_most_one([
-            ("postgres.password_file", self.password_file.is_some()),
-            ("postgres.password_command", self.password_command.is_some()),
-            ("postgres.aws_iam", self.aws_iam.is_some()),
-        ])
-    }
-}
-
-fn at_most_one(keys: [(&str, bool); 3]) -> Result<(), Problem> {
+pub(super) fn at_most_one(keys: [(&str, bool); 3]) -> Result<(), Problem> {
     let mut set = keys.iter().filter(|(_, is_set)| *is_set);
     match (set.next(), set.next()) {
         (Some((first, _)), Some((second, _))) => {

@@ -7,7 +7,6 @@ use walpost::core::{
     ledger::{Ledger, RowState, Seq},
     record::{
         mapper::Mapper,
-        mapping::Mapping,
         relation::{Relations, Shape, Table},
         row::{Origin, OutboxRow},
     },
@@ -50,7 +49,7 @@ fn tuple() -> Vec<u8> {
 fn shape() -> Arc<Shape> {
     let keys = "table = \"public.outbox\"\ntopic = \"outbox.{aggregate_type}\"";
     let outbox = toml::from_str(keys).expect("good keys");
-    let mapping = Mapping::new(&outbox, 0).map_err(|problem| problem.to_string());
+    let mapping = walpost::config::mapping(&outbox, 0).map_err(|problem| problem.to_string());
     let mut relations = Relations::new(vec![Arc::new(mapping.expect("a good mapping"))]);
     let columns = ROW.map(|(name, type_oid, _)| Column {
         name: name.into(),

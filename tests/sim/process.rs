@@ -12,7 +12,7 @@ use std::{
 use anyhow::anyhow;
 use jiff::{SignedDuration, Timestamp};
 use walpost::{
-    config::Outbox,
+    config::{self, Outbox},
     core::{
         ClientReport, Command, Core, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start,
         TICK, TopicQuestion,
@@ -66,7 +66,7 @@ static MAPPINGS: LazyLock<[Arc<Mapping>; 2]> = LazyLock::new(|| {
         let text =
             format!("table = \"s.t\"\ntopic = \"{{aggregate_type}}\"\non_poison = \"{on_poison}\"\norder_by = \"event_id\"");
         let outbox: Outbox = toml::from_str(&text).expect("a table");
-        Arc::new(Mapping::new(&outbox, 0).expect("a good mapping"))
+        Arc::new(config::mapping(&outbox, 0).expect("a good mapping"))
     })
 });
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::within;
 use crate::{
-    config::Outbox,
+    config::{self, Outbox},
     core::record::{
         column_types::Form,
         mapping::{Mapping, Preset},
@@ -170,7 +170,7 @@ impl Table {
     /// Parses the lines below `[[outbox]]`. Nothing is proposed that would be refused.
     fn mapping(&self, block: &str) -> Option<Mapping> {
         let alone = block.replace("\n[outbox.columns]\n", "\n[columns]\n");
-        let mapping = Mapping::new(&toml::from_str(&alone).ok()?, 0).ok()?;
+        let mapping = config::mapping(&toml::from_str(&alone).ok()?, 0).ok()?;
         let fits = mapping.columns().all(|name| self.has(name)) && mapping.route.flaw().is_none();
         fits.then_some(mapping)
     }

@@ -94,7 +94,7 @@ fn choose(part: &str, keys: &mut Keys) -> String {
 }
 
 fn side(part: &str, keys: &mut Keys) -> Side {
-    let (name, prefix, class) = if keys.is_server {
+    let (name, prefix, class) = if keys.is_server() {
         let (name, prefix) = (format!("format.{part}"), format!("{part}.converter"));
         if keys.has(&prefix) {
             keys.ignored(
@@ -225,7 +225,7 @@ fn json_has_schema(prefix: &str, ours: &str, keys: &mut Keys) -> bool {
         _ => keys.not_needed(&decimals, "it is the default"),
     }
     let mut names = vec![format!("{prefix}.schemas.enable")];
-    names.extend(keys.is_server.then(|| "converter.schemas.enable".into()));
+    names.extend(keys.is_server().then(|| "converter.schemas.enable".into()));
     for name in &names {
         keys.mapped(name, ours);
     }
@@ -236,7 +236,7 @@ fn json_has_schema(prefix: &str, ours: &str, keys: &mut Keys) -> bool {
 }
 
 fn headers(keys: &mut Keys) {
-    let (name, prefix) = match keys.is_server {
+    let (name, prefix) = match keys.is_server() {
         true => ("header.converter.class".into(), "header.converter".into()),
         false => {
             let name = choose("header", keys);
@@ -245,7 +245,7 @@ fn headers(keys: &mut Keys) {
     };
     let same = "headers have the text of SimpleHeaderConverter";
     match keys.literal(&name).as_deref().map(short_name) {
-        None if keys.is_server => keys.warn(
+        None if keys.is_server() => keys.warn(
             "import.converter",
             if keys.has("format.header") {
                 "format.header"

@@ -200,13 +200,11 @@ fn flatten(name: &str, value: &Value, pairs: &mut Pairs) {
 }
 
 fn keys_of(pairs: Pairs) -> Keys {
-    let mut keys = Keys::default();
-    keys.is_server = pairs
-        .iter()
-        .any(|(key, _)| key.starts_with("debezium.source."));
+    let is_of_server = |(key, _): &(String, _)| key.starts_with("debezium.source.");
+    let mut keys = Keys::new(pairs.iter().any(is_of_server));
     for (key, value) in pairs {
         let renamed = |(from, to): &(&str, &str)| Some(format!("{to}{}", key.strip_prefix(from)?));
-        match keys.is_server.then(|| OF_SERVER.iter().find_map(renamed)) {
+        match keys.is_server().then(|| OF_SERVER.iter().find_map(renamed)) {
             None => keys.add(&key, &key, &value),
             Some(Some(name)) => keys.add(&name, &key, &value),
             Some(None) => {
@@ -219,7 +217,7 @@ fn keys_of(pairs: Pairs) -> Keys {
 
 /// Adds the keys of a worker: its properties, or Strimzi's `KafkaConnect` as JSON.
 pub fn add_worker(keys: &mut Keys, text: &str) -> Result<(), String> {
-    if keys.is_server {
+    if keys.is_server() {
         return Err("is not needed: Debezium Server has no worker. Leave out --worker".into());
     }
     let mut pairs = Pairs::new();

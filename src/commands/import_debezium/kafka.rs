@@ -113,7 +113,7 @@ impl Producer<'_> {
             .remove("bootstrap.servers")
             .unwrap_or("bootstrap.servers".into());
         if self.keys.get(&key).is_none() {
-            let fix = match self.keys.is_server {
+            let fix = match self.keys.is_server() {
                 true => fix.into(),
                 false => format!("import again with `--worker FILE`, or {fix}"),
             };

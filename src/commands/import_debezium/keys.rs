@@ -15,8 +15,7 @@ pub const FILL_IN: &str =
 
 #[derive(Clone, Default)]
 pub struct Keys {
-    /// They are Debezium Server's, not Kafka Connect's.
-    pub is_server: bool,
+    is_server: bool,
     entries: Vec<Entry>,
     /// The entry of each name.
     index: HashMap<String, usize>,
@@ -50,6 +49,18 @@ pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
 }
 
 impl Keys {
+    pub fn new(is_server: bool) -> Keys {
+        Keys {
+            is_server,
+            ..Keys::default()
+        }
+    }
+
+    /// Whether the keys are Debezium Server's, and not Kafka Connect's.
+    pub fn is_server(&self) -> bool {
+        self.is_server
+    }
+
     /// Adds a key by Kafka Connect's `name`. As there, the last value counts.
     pub fn add(&mut self, name: &str, subject: &str, value: &str) {
         if self.has(name) && self.subject(name) != subject {

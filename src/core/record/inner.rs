@@ -17,10 +17,10 @@ use super::{
 #[derive(Debug, Default)]
 pub struct Paths {
     /// As the mapping has them; a value's number is its place here.
-    pub names: Vec<String>,
+    names: Vec<String>,
     columns: Vec<(Field, Step)>,
     /// Any other JSON is an error, not a row of NULLs.
-    pub needs_object: bool,
+    needs_object: bool,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +32,17 @@ struct Step {
 }
 
 impl Paths {
+    pub fn new(needs_object: bool) -> Paths {
+        Paths {
+            needs_object,
+            ..Paths::default()
+        }
+    }
+
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
     pub fn add(&mut self, name: &str, column: Field, steps: &[&str]) {
         if self.number(name).is_some() {
             return;

@@ -56,18 +56,18 @@ impl Record<'_> {
             .sum();
         length(self.key) + length(self.payload) + headers + OVERHEAD
     }
+}
 
-    /// Gives it the time of its sending; its own time goes into a header.
-    pub fn stamp(&mut self, now: Timestamp) {
-        let own = Timestamp::from_millisecond(self.timestamp).unwrap_or_default();
-        // Writing to a Vec does not fail.
-        let write = |to: &mut Vec<u8>| drop(write!(to, "{own}"));
-        // With preset `debezium` a column may have given that header.
-        if self.headers.get(OCCURRED_AT).is_none() {
-            self.headers.insert_built_in(OCCURRED_AT, write);
-        }
-        self.timestamp = now.as_millisecond();
+/// Gives a record the time of its sending; its own time goes into a header.
+pub fn stamp(record: &mut Record<'_>, now: Timestamp) {
+    let own = Timestamp::from_millisecond(record.timestamp).unwrap_or_default();
+    // Writing to a Vec does not fail.
+    let write = |to: &mut Vec<u8>| drop(write!(to, "{own}"));
+    // With preset `debezium` a column may have given that header.
+    if record.headers.get(OCCURRED_AT).is_none() {
+        record.headers.insert_built_in(OCCURRED_AT, write);
     }
+    record.timestamp = now.as_millisecond();
 }
 
 /// Makes records out of rows.

@@ -2,10 +2,13 @@
 
 use serde::Deserialize;
 
-use crate::core::record::{
-    column_types::Form, path::column_of, relation::Field, routing::Route, topic_template::Template,
+use crate::{
+    core::record::{
+        column_types::Form, own_messages::is_reserved, path::column_of, relation::Field,
+        routing::Route, topic_template::Template,
+    },
+    table_name::TableName,
 };
-use crate::table_name::TableName;
 
 /// What a column is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -246,6 +249,15 @@ impl Mapping {
     /// Some events have no row.
     pub fn takes_messages(&self) -> bool {
         self.messages || !self.message_prefixes.is_empty()
+    }
+
+    /// Whether `message_prefixes` covers this prefix of a logical message.
+    pub fn lists_prefix(&self, prefix: &[u8]) -> bool {
+        let is_listed = |listed: &String| match listed.strip_suffix('*') {
+            Some(beginning) => prefix.starts_with(beginning.as_bytes()),
+            None => prefix == listed.as_bytes(),
+        };
+        self.message_prefixes.iter().any(is_listed) && !is_reserved(prefix)
     }
 
     /// Records depend on the types that Kafka Connect gives the columns.

@@ -21,16 +21,6 @@ pub fn is_reserved(prefix: &[u8]) -> bool {
     rest.is_some_and(|rest| matches!(rest, [] | [b'.', ..]))
 }
 
-impl Mapping {
-    pub fn lists_prefix(&self, prefix: &[u8]) -> bool {
-        let is_listed = |listed: &String| match listed.strip_suffix('*') {
-            Some(beginning) => prefix.starts_with(beginning.as_bytes()),
-            None => prefix == listed.as_bytes(),
-        };
-        self.message_prefixes.iter().any(is_listed) && !is_reserved(prefix)
-    }
-}
-
 pub fn shape(mapping: &Arc<Mapping>) -> Shape {
     let relation = Relation {
         id: 0,

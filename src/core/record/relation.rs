@@ -136,7 +136,7 @@ impl Shape {
         let mut connect = Vec::new();
         if mapping.has_connect_types() {
             let columns = columns().map(|(_, column)| column);
-            let inner = paths.names.iter().map(|name| (name.as_str(), TEXT));
+            let inner = paths.names().iter().map(|name| (name.as_str(), TEXT));
             connect.extend(columns.chain(inner).map(|(name, type_oid)| {
                 let is_decoded =
                     mapping.decode_base64 && mapping.column(Role::Payload) == Some(name);
@@ -222,7 +222,7 @@ impl Shape {
     /// The mapping's paths, each with its index.
     pub fn paths(&self) -> impl Iterator<Item = (usize, &str)> {
         let first = self.columns.len() + self.added.len();
-        (first..).zip(self.paths.names.iter().map(String::as_str))
+        (first..).zip(self.paths.names().iter().map(String::as_str))
     }
 
     /// The number of the path that has this index.
@@ -233,7 +233,7 @@ impl Shape {
     /// Of a column or path; `None`: the column was added since.
     pub fn name(&self, index: usize) -> Option<&str> {
         let name = match self.path_at(index) {
-            Some(number) => self.paths.names.get(number),
+            Some(number) => self.paths.names().get(number),
             None => self.columns.get(index),
         };
         name.map(String::as_str)
@@ -289,8 +289,7 @@ impl Shape {
 /// The names of the mapping that are no column, but lead into one.
 fn paths(mapping: &Mapping, column: impl Fn(&str) -> Option<Field>) -> Paths {
     let message = column(own_messages::CONTENT);
-    let mut paths = Paths::default();
-    paths.needs_object = message.is_some();
+    let mut paths = Paths::new(message.is_some());
     for name in mapping.all_columns().filter(|name| column(name).is_none()) {
         match (message, Path::parse(name)) {
             (Some(message), None) => paths.add(name, message, &[name]),

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use super::{
+    mapper,
     mapping::Mapping,
     relation::{Relations, Shape, Table},
     row::{Origin, OutboxRow, Reread, Unmappable},
 };
-use crate::core::record::column_types::{BOOL, BYTEA, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ};
-use crate::core::record::mapper::{Mapper, Record};
 use crate::{
-    config::Outbox,
+    config::{self, Outbox},
     core::{
-        record::stored::StoredRecord,
+        record::{
+            column_types::{BOOL, BYTEA, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ},
+            mapper::{Mapper, Record},
+            stored::StoredRecord,
+        },
         wal::{
             pgoutput::{Column, Relation, Tuple},
             position::{Lsn, PgTime, Position},
@@ -35,7 +38,7 @@ pub fn mapping(toml: &str) -> Arc<Mapping> {
 
 pub fn try_mapping(toml: &str) -> Result<Mapping, String> {
     let outbox: Outbox = toml::from_str(toml).map_err(|error| error.message().to_owned())?;
-    Mapping::new(&outbox, 0).map_err(|problem| problem.to_string())
+    config::mapping(&outbox, 0).map_err(|problem| problem.to_string())
 }
 
 /// A column: name, type, value.
@@ -243,7 +246,7 @@ fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_he
     ] {
         let mut record = mapper.record(&row, origin, AT, COMMITTED).unwrap();
         let before = names(&record);
-        record.stamp(now);
+        mapper::stamp(&mut record, now);
         assert_eq!(record.timestamp, now.as_millisecond());
         let own = record.headers.get("occurred_at");
         assert_eq!(own, Some(&b"2024-02-29T12:34:56.789Z"[..]));
@@ -255,7 +258,7 @@ fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_he
     for _ in 0..2 {
         let mut record = mapper.stored(&stored, false);
         assert_eq!(record.timestamp, 1_709_210_096_789);
-        record.stamp(now);
+        mapper::stamp(&mut record, now);
         assert!(names(&record).contains("wal_position walpost_replay occurred_at traceparent ce_"));
     }
 }

@@ -19,8 +19,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::core::{Now, ledger::Seq, record::mapper::Record};
 use crate::core::{
+    Now,
+    ledger::Seq,
+    record::mapper::{Record, stamp},
     send::{outcomes::Source, unavailable::Unavailable},
     sink::kafka::{
         partition_health::Health,
@@ -637,7 +639,7 @@ impl Topics {
         let window = self.topics[number].window;
         let held = window.holds(record.timestamp, now.as_millisecond());
         if !held {
-            record.stamp(now);
+            stamp(record, now);
         }
         !held
     }

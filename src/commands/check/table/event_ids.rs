@@ -94,7 +94,7 @@ mod tests {
     fn warnings(tables: &[(&str, Uniqueness)]) -> Vec<String> {
         let mapping = |(n, (topic, _)): (usize, &(&str, Uniqueness))| {
             let outbox = format!("table = 'public.t{n}'\ntopic = '{topic}'");
-            Mapping::new(&toml::from_str(&outbox).unwrap(), 0).unwrap()
+            crate::config::mapping(&toml::from_str(&outbox).unwrap(), 0).unwrap()
         };
         let mappings: Vec<_> = tables.iter().enumerate().map(mapping).collect();
         let tables: Vec<_> = mappings.iter().zip(tables.iter().map(|t| t.1)).collect();

@@ -5,7 +5,10 @@ use std::io::Write as _;
 
 use serde::Deserialize;
 
-use super::{java, value::Style};
+use super::{
+    java,
+    value::{self, Style},
+};
 
 /// What the catalogue says of a column beside its type.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -193,6 +196,11 @@ impl Column {
             column.default = Some(json);
         }
         column
+    }
+
+    /// Appends a value that is not NULL.
+    pub(super) fn write(&self, text: &str, style: Style, to: &mut Vec<u8>) {
+        value::write(self.kind, self.is_array, text, style, to);
     }
 
     /// Appends its schema without the closing brace. `name`: instead of its own.

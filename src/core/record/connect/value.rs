@@ -5,10 +5,7 @@ use std::{borrow::Cow, fmt::LowerExp, io::Write as _};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::{Timestamp, tz::Offset};
 
-use super::{
-    column::{Column, Kind},
-    java,
-};
+use super::{column::Kind, java};
 use crate::core::record::{event_time::parse, json};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,18 +22,17 @@ const DAY: i64 = 86_400_000_000;
 const INFINITY: i64 = 9_223_372_036_825_200_000;
 const MINUS_INFINITY: i64 = -9_223_372_036_832_400_000;
 
-impl Column {
-    /// Appends a value that is not NULL. One that Connect's type cannot hold, such as a date BC, keeps its text.
-    pub(super) fn write(&self, text: &str, style: Style, to: &mut Vec<u8>) {
-        let start = to.len();
-        let written = match self.is_array {
-            true => array(self.kind, text, style, to),
-            false => scalar(self.kind, text, style, to),
-        };
-        if written.is_none() {
-            to.truncate(start);
-            string(text, style, to);
-        }
+/// Appends a value that is not NULL. One that Connect's type cannot hold, such as a date BC, keeps its text.
+pub(super) fn write(kind: Kind, is_array: bool, text: &str, style: Style, to: &mut Vec<u8>) {
+    let start = to.len();
+    let written = if is_array {
+        array(kind, text, style, to)
+    } else {
+        scalar(kind, text, style, to)
+    };
+    if written.is_none() {
+        to.truncate(start);
+        string(text, style, to);
     }
 }
 
