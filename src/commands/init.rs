@@ -64,12 +64,12 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     }
     let setup = Setup::open(names, conninfo, options.timeout, "walpost init", out).await?;
     setup.lock().await?;
-    let report = Init {
+    let init = Init {
         setup: &setup,
         config,
-    }
-    .run(options)
-    .await?;
+        options,
+    };
+    let report = init.run().await?;
     setup.note_before(config).await?;
     let facts = setup.facts().await?;
     out.object(&Initialised::of(setup.names(), &facts, report))?;
@@ -82,80 +82,87 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
 struct Init<'a> {
     setup: &'a Setup,
     config: &'a Config,
+    options: &'a cli::Init,
 }
 
 impl Init<'_> {
-    async fn run(&self, options: &cli::Init) -> anyhow::Result<Report> {
-        let facts = self.setup.facts().await?;
-        let session = self.setup.session().await?;
+    async fn run(&self) -> anyhow::Result<Report> {
+        let (setup, options) = (self.setup, self.options);
+        let mut facts = setup.facts().await?;
+        let session = setup.session().await?;
         possible(&facts, &session)?;
-        possible_failover(&facts, self.setup.names())?;
+        possible_failover(&facts, setup.names())?;
         let database = facts.database.clone();
         let place = Place {
             role: &session.role,
             database: &database,
         };
-        // All that follows reads the schema as it is today.
-        let migrated = facts.schema_version.is_some() && self.setup.migrate(&facts, &place).await?;
-        let facts = if migrated {
-            self.setup.facts().await?
-        } else {
-            facts
-        };
-        let facts = if options.create_table {
-            self.create_tables(facts, &place).await?
-        } else {
-            facts
-        };
-        tables(&facts, self.setup.names())?;
-        check_table(&facts, self.setup.names())?;
-        match (&options.from_slot, &facts.record) {
-            (Some(from), Some(record)) => {
-                TakeOver::new(self.setup, from).check_done(record).await?
-            }
-            (Some(from), None) => {
-                TakeOver::new(self.setup, from)
-                    .run(self.config, &facts, &place)
-                    .await?;
+        // All that follows expects the current version of the schema.
+        let migrated = facts.schema_version.is_some() && setup.migrate(&facts, &place).await?;
+        if migrated {
+            facts = setup.facts().await?;
+        }
+        if options.create_table {
+            facts = self.create_tables(facts, &place).await?;
+        }
+        tables(&facts, setup.names())?;
+        check_table(&facts, setup.names())?;
+        if let Some(from) = &options.from_slot {
+            let take_over = TakeOver::new(setup, from);
+            let Some(record) = &facts.record else {
+                take_over.run(self.config, &facts, &place).await?;
                 self.warn_of_orphaned_letters().await?;
                 return Ok(Report {
                     changed: true,
                     ..Report::default()
                 });
-            }
-            (None, _) => {}
+            };
+            take_over.check_done(record).await?;
         }
-        let is_ready = facts
-            .record
-            .as_ref()
-            .is_some_and(|record| record.state == "ready");
-        // What publishing them takes is there, before anything is made.
+        // A table that cannot be backfilled is refused before the slot is created.
         let readers = if options.include_existing {
-            Some(self.setup.readers(self.config).await?)
+            Some(setup.readers(self.config).await?)
         } else {
             None
         };
-        let requests = readers.is_some().then(|| all_rows(self.config));
-        if is_ready {
-            let accepted = options.accept_publication
-                && self.accept_publication(&self.setup.facts().await?).await?;
-            let facts = self.setup.facts().await?;
-            if let Some(requests) = &requests {
-                warn_all(fit_to_run(&facts, self.setup.names())?);
-                self.setup.warn_of_old_rows().await?;
-                backfill::request(self.setup.client(), &self.setup.names().slot, requests).await?;
-            }
-            let changed =
-                self.setup.enable_failover(&facts).await? || accepted || requests.is_some();
-            if !changed {
-                self.report_ready(&facts, migrated).await?;
-            }
-            return Ok(Report {
-                changed: changed || migrated,
-                requested_rows: self.count_requested(readers).await?,
-                ..Report::default()
-            });
+        match &facts.record {
+            Some(record) if record.state == "ready" => self.update_slot(readers, migrated).await,
+            _ => self.create_slot(&facts, readers).await,
         }
+    }
+
+    /// Applies the options to a slot that is ready. `readers`: of the tables to backfill.
+    async fn update_slot(
+        &self,
+        readers: Option<Vec<Reader>>,
+        migrated: bool,
+    ) -> anyhow::Result<Report> {
+        let (setup, names) = (self.setup, self.setup.names());
+        let accepted = self.options.accept_publication
+            && self.accept_publication(&setup.facts().await?).await?;
+        let facts = setup.facts().await?;
+        if readers.is_some() {
+            warn_all(fit_to_run(&facts, names)?);
+            setup.warn_of_old_rows().await?;
+            backfill::request(setup.client(), &names.slot, &all_rows(self.config)).await?;
+        }
+        let changed = setup.enable_failover(&facts).await? || accepted || readers.is_some();
+        if !changed {
+            self.report_ready(&facts, migrated).await?;
+        }
+        Ok(Report {
+            changed: changed || migrated,
+            requested_rows: self.count_requested(readers).await?,
+            ..Report::default()
+        })
+    }
+
+    /// Creates the slot, or finishes an interrupted creation. `readers`: of the tables to backfill.
+    async fn create_slot(
+        &self,
+        facts: &SlotFacts,
+        readers: Option<Vec<Reader>>,
+    ) -> anyhow::Result<Report> {
         if readers.is_some() && facts.schema_version.is_some() {
             self.setup.warn_of_old_rows().await?;
         }
@@ -163,7 +170,8 @@ impl Init<'_> {
         if readers.is_none() && facts.record.is_none() && facts.slot.is_none() {
             self.check_order().await?;
         }
-        self.setup.new_slot(&facts, requests.as_deref()).await?;
+        let requests = readers.is_some().then(|| all_rows(self.config));
+        self.setup.new_slot(facts, requests.as_deref()).await?;
         self.warn_of_orphaned_letters().await?;
         let is_left_out = self.setup.facts().await?.to_publish().is_none();
         Ok(Report {
@@ -177,8 +185,8 @@ impl Init<'_> {
         })
     }
 
-    /// Judges each `order_by`. The stream needs none, but
-    /// when `recover` needs one, it is too late to give the rows a column that rises.
+    /// Judges each `order_by`. The stream needs none, but when `recover` needs one, it is too late
+    /// to give the rows a column that rises.
     async fn check_order(&self) -> anyhow::Result<()> {
         for mapping in &mappings(self.config)? {
             let client = sql::connect(self.setup.conninfo(), "walpost:init").await?;
@@ -194,12 +202,7 @@ impl Init<'_> {
                     Err(refusal) if refusal.is::<Stop>() => false,
                     tried => tried.map(|()| true)?,
                 };
-            warn_all(
-                order_by::check(&reader, may_read)
-                    .await?
-                    .into_iter()
-                    .collect(),
-            );
+            warn_all(order_by::check(&reader, may_read).await?);
         }
         Ok(())
     }

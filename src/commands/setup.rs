@@ -125,7 +125,7 @@ impl Setup {
         let mut readers = Vec::new();
         for mapping in &mappings(config)? {
             let reader = Reader::open(&self.conninfo, mapping, &application).await?;
-            warn_all(order_by::check(&reader, true).await?.into_iter().collect());
+            warn_all(order_by::check(&reader, true).await?);
             readers.push(reader);
         }
         Ok(readers)
@@ -443,7 +443,7 @@ pub fn held(slot: &str, facts: &SlotFacts) -> Stop {
     )
 }
 
-pub fn warn_all(warnings: Vec<String>) {
+pub fn warn_all(warnings: impl IntoIterator<Item = String>) {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
