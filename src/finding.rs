@@ -1,12 +1,6 @@
 //! What was found: each finding with what repairs it, and what comes next.
 
-use std::io::{self, IsTerminal as _, Write as _};
-
-use anyhow::Context as _;
 use serde::Serialize;
-
-use crate::commands::check::report::report;
-use crate::commands::output::shown;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -50,34 +44,30 @@ pub enum Then {
     Consume,
 }
 
-/// All that was found.
+/// Collects the findings of `walpost check`, in the order in which they were made.
+#[derive(Default)]
 pub struct Findings {
-    json: bool,
     found: Vec<Finding>,
-    pub then: Then,
+    then: Then,
 }
 
 impl Findings {
-    pub fn new(json: bool) -> Findings {
-        Findings {
-            json,
-            found: Vec::new(),
-            then: Then::default(),
-        }
-    }
-
-    /// Findings are printed at the end, and a server that does not answer takes time.
-    pub fn looking(&self, at: &str) {
-        let mut err = io::stderr();
-        if !self.json && err.is_terminal() {
-            // Without it nothing is lost.
-            let _ = writeln!(err, "checking {} …", shown(at));
-        }
-    }
-
-    #[cfg(test)]
     pub fn found(&self) -> &[Finding] {
         &self.found
+    }
+
+    /// Whether something does not work.
+    pub fn has_failure(&self) -> bool {
+        self.found.iter().any(|one| one.level == Level::Fail)
+    }
+
+    /// Returns the operator's next step.
+    pub fn then(&self) -> Then {
+        self.then
+    }
+
+    pub fn set_then(&mut self, then: Then) {
+        self.then = then;
     }
 
     fn add(&mut self, finding: Finding) {
@@ -171,19 +161,6 @@ impl Findings {
                 None
             }
         }
-    }
-
-    /// Prints all; `true`: something does not work.
-    pub fn end(self, all: bool) -> anyhow::Result<bool> {
-        let Findings { json, found, then } = self;
-        let mut out = anstream::stdout();
-        if json {
-            let text = serde_json::to_string(&found)?;
-            writeln!(out, "{}", shown(&text)).context("write to stdout")?;
-        } else {
-            write!(out, "{}", report(&found, then, all)).context("write to stdout")?;
-        }
-        Ok(found.iter().any(|one| one.level == Level::Fail))
     }
 }
 

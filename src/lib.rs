@@ -76,6 +76,7 @@ pub mod service;
 pub mod shutdown;
 pub mod sink;
 pub mod table_name;
+mod terminal;
 pub mod text_file;
 pub mod time;
 pub mod token;

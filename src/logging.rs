@@ -17,7 +17,7 @@ use tracing_subscriber::{
 
 use crate::{
     cli::{LogFormat, LogLevel},
-    commands::output::shown,
+    terminal::shown,
 };
 
 /// Libraries whose lines below `info` may contain secrets or event data: tokio-postgres logs

@@ -11,7 +11,7 @@ pub mod misfits;
 mod origins;
 mod paths;
 mod propose;
-pub(crate) mod report;
+pub(super) mod report;
 mod rights;
 mod rows;
 mod server;
@@ -20,27 +20,31 @@ mod table;
 mod topic;
 mod wal;
 
-use std::{future::Future, time::Duration};
+use std::{
+    future::Future,
+    io::{self, IsTerminal as _, Write as _},
+    time::Duration,
+};
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
 pub(super) use self::kafka::missing_topics;
 use self::rows::AtHand;
-pub(super) use crate::finding::split;
-use crate::finding::{Findings, Then};
 use crate::{
     cli,
-    commands::status,
+    commands::{output::TO_STDOUT, status},
     config::{Config, mappings},
     env::{Env, Setting},
     error::Exit,
+    finding::{Findings, Then},
     postgres::{
         client::{conninfo::ConnInfo, error::ON_MANAGED, quote, sql},
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
+    terminal::shown,
 };
 
 const APPLICATION: &str = "walpost:check";
@@ -56,27 +60,50 @@ pub async fn check(
     options: &cli::Check,
 ) -> anyhow::Result<Exit> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
-    let mut findings = Findings::new(options.json);
+    let mut findings = Findings::default();
     origins::report(config, env, settings, &info, &mut findings)?;
     exposure::check(config, settings, &info, &mut findings);
-    let client = match config.outbox.is_empty() {
-        true => {
-            findings.then = Then::Consume;
-            log_in(&info, &mut findings).await
-        }
-        false => publisher(config, &info, &mut findings).await?,
+    let client = if config.outbox.is_empty() {
+        findings.set_then(Then::Consume);
+        log_in(&info, &mut findings).await
+    } else {
+        publisher(config, &info, options, &mut findings).await?
     };
     consumers::check(config, &info, client.as_ref(), &mut findings).await?;
-    Ok(match findings.end(options.all)? {
-        true => Exit::Findings,
-        false => Exit::Done,
+    print(&findings, options)?;
+    Ok(if findings.has_failure() {
+        Exit::Findings
+    } else {
+        Exit::Done
     })
+}
+
+fn print(findings: &Findings, options: &cli::Check) -> anyhow::Result<()> {
+    let mut out = anstream::stdout();
+    let printed = if options.json {
+        writeln!(out, "{}", shown(&serde_json::to_string(findings.found())?))
+    } else {
+        let text = report::report(findings.found(), findings.then(), options.all);
+        write!(out, "{text}")
+    };
+    printed.context(TO_STDOUT)
+}
+
+/// Names the server that is checked now. Findings are printed at the end, and a server that does not
+/// answer takes time.
+fn announce(server: &str, options: &cli::Check) {
+    let mut err = io::stderr();
+    if !options.json && err.is_terminal() {
+        // The report does not depend on this line.
+        let _ = writeln!(err, "checking {server} …");
+    }
 }
 
 /// What publishing takes.
 async fn publisher(
     config: &Config,
     info: &ConnInfo,
+    options: &cli::Check,
     findings: &mut Findings,
 ) -> anyhow::Result<Option<Client>> {
     let names = Names::of(config)?;
@@ -91,7 +118,7 @@ async fn publisher(
             }
         }
     }
-    findings.looking("PostgreSQL");
+    announce("PostgreSQL", options);
     let client = connect(info, findings).await;
     if let Some(client) = &client {
         let facts = slot::check(client, info, &names, findings).await;
@@ -102,7 +129,7 @@ async fn publisher(
             table::check(client, config, what, &mut at_hand, findings).await?;
         }
     }
-    findings.looking("Kafka");
+    announce("Kafka", options);
     kafka::check(config, &at_hand, findings).await;
     Ok(client)
 }

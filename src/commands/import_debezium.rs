@@ -22,14 +22,14 @@ use serde::Serialize;
 
 use self::{converters::Converters, document::Section, keys::Keys};
 use super::{
-    check::{report, split},
+    check::report,
     output::{self, Out, quantity},
 };
-use crate::finding::{Finding, Level};
 use crate::{
     cli,
     config::{self, Config},
     error::{Exit, Stop},
+    finding::{Finding, Level, split},
     stop,
 };
 

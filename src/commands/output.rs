@@ -1,16 +1,12 @@
 //! What a command prints on stdout: lines for people, or with `--json` one object.
 
-use std::{
-    borrow::Cow,
-    fmt::Write as _,
-    io::{self, BufRead, IsTerminal, Write},
-};
+use std::io::{self, BufRead, IsTerminal, Write};
 
 use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{error::Exit, stop, time::TimeRange};
+use crate::{error::Exit, stop, terminal::shown, time::TimeRange};
 
 /// Where the lines go while a command works.
 #[derive(Clone, Copy)]
@@ -97,24 +93,6 @@ pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
             .any(|cause| kind(cause) == Some(io::ErrorKind::BrokenPipe))
 }
 
-/// Output without control characters, except line ends and tabs. Applications write what events
-/// hold, and a terminal would obey it. The notation `\u001b` is JSON's, so JSON keeps its meaning.
-pub fn shown(text: &str) -> Cow<'_, str> {
-    let is_order = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
-    if !text.contains(is_order) {
-        return text.into();
-    }
-    let mut shown = String::with_capacity(text.len() + 16);
-    for c in text.chars() {
-        match is_order(c) {
-            // Writing to a String does not fail.
-            true => drop(write!(shown, "\\u{:04x}", u32::from(c))),
-            false => shown.push(c),
-        }
-    }
-    shown.into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,18 +104,5 @@ mod tests {
         assert!(!is_closed_pipe(&pipe().context("connect")));
         let full = anyhow::Error::from(io::Error::from(io::ErrorKind::StorageFull));
         assert!(!is_closed_pipe(&full.context(TO_STDOUT)));
-    }
-
-    #[test]
-    fn a_terminal_gets_no_orders_and_json_keeps_its_meaning() {
-        assert_eq!(shown("Zoë\t1\n"), "Zoë\t1\n");
-        let evil = "\x1b]0;owned\x07 \u{9b}2J \x7f\r";
-        let text = r"\u001b]0;owned\u0007 \u009b2J \u007f\u000d";
-        assert_eq!(shown(evil), text);
-        let json = serde_json::to_string(evil).unwrap();
-        assert!(json.contains('\u{9b}'));
-        let json = shown(&json);
-        assert!(!json.contains(char::is_control), "{json}");
-        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), evil);
     }
 }

@@ -22,15 +22,13 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
-    commands::{
-        check::split,
-        output::{TO_STDOUT, shown},
-    },
+    commands::output::TO_STDOUT,
     config::Config,
     core::{dead_letter::model::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
     env::Env,
     error::{Exit, Stop},
+    finding::split,
     observe::{
         status::{PublisherPart, RoleName, StatusObject, object},
         wal::duration,
@@ -45,6 +43,7 @@ use crate::{
             timeline::History,
         },
     },
+    terminal::shown,
 };
 
 /// Between two looks of `--watch`.

@@ -185,7 +185,7 @@ mod tests {
         let env = Env::default();
         let url = Secret::new(url);
         let info = ConnInfo::new(Some(&url), None, std::time::Duration::from_secs(1), &env);
-        let mut findings = Findings::new(true);
+        let mut findings = Findings::default();
         check(
             &config,
             &[],
@@ -220,7 +220,7 @@ mod tests {
             };
             let env = Env::default();
             let info = ConnInfo::new(Some(&Secret::new(url)), None, Duration::from_secs(1), &env);
-            let mut findings = Findings::new(true);
+            let mut findings = Findings::default();
             let config = Config::default();
             check(&config, &[setting], &info.unwrap(), &mut findings);
             findings.found().iter().any(|f| f.id == "config.file")

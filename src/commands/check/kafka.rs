@@ -169,7 +169,7 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
         );
     }
     // Later on an empty table is one whose rows are deleted once they are published.
-    let is_new = matches!(findings.then, Then::Init | Then::TakeOver);
+    let is_new = matches!(findings.then(), Then::Init | Then::TakeOver);
     for Unknown { table, topic, rows } in at_hand.unknown.iter().filter(|_| is_new) {
         let message = format!(
             "the topics of table {table} are not known yet: rows with {rows} go to topic {topic}, and wait until it exists"

@@ -269,7 +269,7 @@ mod tests {
 
     /// The first quoted part of each warning's fix.
     fn fixes(records: &[Sampled], expected: &Expected) -> Vec<String> {
-        let mut findings = Findings::new(true);
+        let mut findings = Findings::default();
         let compared = Compared {
             topic: "t",
             partitions: PARTITIONS,

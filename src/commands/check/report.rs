@@ -5,8 +5,10 @@ use std::fmt::Write as _;
 
 use anstyle::{AnsiColor, Style};
 
-use crate::commands::output::shown;
-use crate::finding::{Finding, Level, Then};
+use crate::{
+    finding::{Finding, Level, Then},
+    terminal::shown,
+};
 
 /// Who repairs it. A group is printed as a whole, so that it can be sent to that person.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

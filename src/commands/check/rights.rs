@@ -142,7 +142,7 @@ mod tests {
             bare[absent] = serde_json::Value::Null;
         }
         let bare: SlotFacts = serde_json::from_value(bare).unwrap();
-        let mut findings = Findings::new(true);
+        let mut findings = Findings::default();
         check(&bare, &server_settings, "walpost", &names(), &mut findings);
         let wrong = findings
             .found()

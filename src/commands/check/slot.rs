@@ -75,10 +75,12 @@ pub async fn check(
     }
     let publishes_table = facts.to_publish().is_some()
         && (has_publisher(client, &names.slot).await).is_ok_and(|is_running| is_running);
-    findings.then = match facts.holder.is_some() || publishes_table {
-        true => Then::Nothing,
-        false => Then::Run,
-    };
+    let is_published = facts.holder.is_some() || publishes_table;
+    findings.set_then(if is_published {
+        Then::Nothing
+    } else {
+        Then::Run
+    });
     initialised(&facts, server_settings.as_ref(), info, names, findings);
     slot(&facts, names, findings);
     failover::check(client, info, &facts, names, findings).await;

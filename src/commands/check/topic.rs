@@ -238,7 +238,7 @@ mod tests {
             is_letters: false,
             tools: &Tools::new(&Kafka::default(), 3),
         };
-        let mut findings = Findings::new(true);
+        let mut findings = Findings::default();
         topic.judge(Timestamp::UNIX_EPOCH, &mut findings);
         let wrong = findings
             .found()

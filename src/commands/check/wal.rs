@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn a_missing_limit_forgotten_slots_and_an_old_catalogue_are_named() {
         let warned = |facts: serde_json::Value| {
-            let mut findings = Findings::new(true);
+            let mut findings = Findings::default();
             let facts = serde_json::from_value(facts).expect("facts");
             check(&facts, &names(), &mut findings);
             let found = findings.found().iter();

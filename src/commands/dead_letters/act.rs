@@ -13,13 +13,14 @@ use tokio::time::{Instant, sleep};
 use super::OperatorSession;
 use crate::{
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
-    commands::output::{TO_STDOUT, shown},
+    commands::output::TO_STDOUT,
     core::dead_letter::state::Change,
     dead_letters::operator::{
         Book, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
     },
     error::Exit,
     stop,
+    terminal::shown,
 };
 
 /// How long `replay` waits for the publisher.

@@ -9,10 +9,11 @@ use jiff::Timestamp;
 use super::OperatorSession;
 use crate::{
     cli::dead_letters::List,
-    commands::output::{TO_STDOUT, shown},
+    commands::output::TO_STDOUT,
     dead_letters::operator::{DeadLetter, Listed, page},
     error::{Exit, Stop},
     stop,
+    terminal::shown,
 };
 
 /// A table for people ends after this many unless more is asked for.

@@ -16,11 +16,12 @@ use super::{
 };
 use crate::{
     cli::dead_letters::Show,
-    commands::output::{TO_STDOUT, shown},
+    commands::output::TO_STDOUT,
     consume::database::function,
     dead_letters::operator::{Content, Deed, Listed, deeds, one},
     error::Exit,
     stop,
+    terminal::shown,
 };
 
 /// Longest value that is shown to people, in characters.

@@ -12,7 +12,6 @@ use tokio::{
 use super::{ASK_TIMEOUT, QUERY_TIMEOUT, WATCH_EVERY, ask};
 use crate::{
     cli,
-    commands::output::shown,
     config::Config,
     consume::{
         consumer::{Consumer, reader},
@@ -25,6 +24,7 @@ use crate::{
         admin::consumers::{count_dead_letters, positions},
         client::conninfo::ConnInfo,
     },
+    terminal::shown,
 };
 
 /// One consumer, as `status --json` has it.

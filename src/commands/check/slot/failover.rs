@@ -143,7 +143,7 @@ mod tests {
             ),
         ] {
             let node = serde_json::from_value(json!({"in_recovery": true, "slot": slot})).unwrap();
-            let mut findings = Findings::new(true);
+            let mut findings = Findings::default();
             copy("db2:5432", &node, "walpost", &mut findings);
             let found = &findings.found()[0];
             assert!(

@@ -98,7 +98,7 @@ mod tests {
         };
         let mappings: Vec<_> = tables.iter().enumerate().map(mapping).collect();
         let tables: Vec<_> = mappings.iter().zip(tables.iter().map(|t| t.1)).collect();
-        let mut findings = Findings::new(true);
+        let mut findings = Findings::default();
         check(&tables, &mut findings);
         let found = findings.found().iter();
         found.map(|one| one.message.clone()).collect()
