@@ -316,6 +316,12 @@ fn is_false(value: &str) -> bool {
         .any(|word| value.eq_ignore_ascii_case(word))
 }
 
+/// Whether librdkafka has this property and accepts the value.
+pub fn is_valid_property(name: &str, value: &str) -> bool {
+    let mut config = rdkafka::ClientConfig::new();
+    config.set(name, value).create_native_config().is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use rdkafka::ClientConfig;
 use regex::Regex;
 
 use super::{
@@ -11,7 +10,7 @@ use super::{
     keys::{Keys, WORKER, is_variable},
     postgres::secret_file,
 };
-use crate::token::aws::is_region;
+use crate::{config::kafka::is_valid_property, token::aws::is_region};
 
 /// Properties that both clients have, with the same meaning.
 const SAME: [&str; 16] = [
@@ -228,14 +227,7 @@ impl Producer<'_> {
     fn copy(&mut self, ours: &str, key: &str) {
         let fix = format!("set `{ours}` in [kafka.properties]");
         match self.keys.setting(key, &fix) {
-            Some(value)
-                if ClientConfig::new()
-                    .set(ours, &value)
-                    .create_native_config()
-                    .is_ok() =>
-            {
-                self.write(ours, &value, key)
-            }
+            Some(value) if is_valid_property(ours, &value) => self.write(ours, &value, key),
             Some(_) => self.keys.warn(
                 "import.value",
                 key,
