@@ -1,5 +1,4 @@
 //! The process around the pipeline or the consumers: signals and the HTTP server.
 
-pub mod consumer_http;
 pub mod http;
 pub mod process;

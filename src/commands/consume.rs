@@ -29,7 +29,7 @@ use crate::{
     error::{Exit, Failure},
     postgres::client::conninfo::ConnInfo,
     retry::{Attempted, Retried, keep_trying},
-    service::consumer_http::routes,
+    service::http::consumer::routes,
     sink::kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
 };
 

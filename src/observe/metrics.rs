@@ -21,8 +21,8 @@ use prometheus_client::{
 use crate::{
     core::wal::position::Lsn,
     observe::{
+        forecast::Forecast,
         snapshot::{Role, Snapshot, State},
-        wal::Forecast,
     },
     postgres::{outbox::cleanup::Size, slot::facts::SlotFacts},
 };

@@ -12,7 +12,7 @@ use bytesize::ByteSize;
 use jiff::Timestamp;
 
 use self::behind::Behind;
-use super::wal::Forecast;
+use super::forecast::Forecast;
 use crate::{
     core::{
         dead_letter::model::DeadLetterCounts,

@@ -1,7 +1,5 @@
 //! The WAL that the server keeps for the slot: how fast it grows, when the slot is lost at this rate, and why.
 
-mod forecast;
-
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -11,7 +9,7 @@ use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-pub use self::forecast::Forecast;
+use super::forecast::Forecast;
 use super::snapshot::{Role, Snapshot, State};
 use crate::{
     config::Config,

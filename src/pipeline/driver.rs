@@ -5,16 +5,6 @@
 //! by a task of their own, and status updates go on while reading is paused.
 
 mod dead_letters;
-mod filter;
-mod notices;
-mod observe;
-mod pace;
-mod rate;
-mod replay;
-mod rows;
-mod stalls;
-mod table;
-mod time_limit;
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -28,16 +18,16 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-pub use self::{
-    filter::Filter,
-    pace::Pace,
-    replay::{FailureLog, Replay, Summary},
-    table::{Locks, Table},
-    time_limit::TimeLimit,
+pub(super) use crate::pipeline::{
+    observer::Observer,
+    source::{Given, Rows},
 };
-use self::{
-    observe::Observer,
-    rows::{Given, Rows},
+pub use crate::pipeline::{
+    replay::{FailureLog, Replay, Summary, filter::Filter, pace::Pace},
+    source::{
+        table::{Locks, Table},
+        time_limit::TimeLimit,
+    },
 };
 use crate::{
     config::{Config, kafka::PARTITIONER},
@@ -93,12 +83,12 @@ const COPIES_WITHIN: Duration = Duration::from_secs(2);
 /// The core and what it works with. Outlives each stream.
 pub struct Driver {
     config: Arc<Config>,
-    core: Core<Producer>,
+    pub(super) core: Core<Producer>,
     deliveries: Arc<Deliveries>,
     clients: Clients,
     metadata: Metadata,
     limits: TopicLimits,
-    writer: Writer,
+    pub(super) writer: Writer,
     /// Of dead letters, where a topic for them is configured.
     copies: Option<Copies>,
     ticks: Interval,
@@ -108,12 +98,12 @@ pub struct Driver {
     contact: JoinSet<()>,
     /// Of giant payloads: one, and those that earlier streams left.
     conversions: JoinSet<Event<Producer>>,
-    observer: Observer,
+    pub(super) observer: Observer,
     /// Empty between two turns; keeps its memory.
     reports: Vec<Settled>,
 }
 
-fn clock() -> Now {
+pub(super) fn clock() -> Now {
     Now {
         instant: Instant::now(),
         time: Timestamp::now(),
@@ -233,7 +223,7 @@ impl Driver {
         result
     }
 
-    async fn publish(
+    pub(super) async fn publish(
         &mut self,
         mut source: impl Rows,
         mut monitor: Option<&mut Monitor>,
@@ -550,4 +540,4 @@ fn checked(facts: &SlotFacts) -> Checked {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -1,12 +1,10 @@
 //! `walpost run`: connects the parts, and connects them again with a pause when the stream fails.
 
-mod cleanup;
+pub mod backfill;
 mod ending;
-mod halted;
+pub mod halt;
 mod server;
-mod smart_shutdown;
 mod standby;
-mod table;
 
 use std::{
     ops::ControlFlow,
@@ -19,7 +17,8 @@ use anyhow::{Context as _, anyhow};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-use self::{cleanup::Cleanup, ending::Stuck, halted::Halted, server::ServerId, table::Begun};
+use self::{backfill::Begun, ending::Stuck, halt::Halted, server::ServerId};
+use crate::pipeline::cleanup::Cleanup;
 use crate::{
     backoff::Backoff,
     cli,
@@ -101,7 +100,8 @@ pub async fn run(config: Config, env: Env, options: &cli::Run) -> anyhow::Result
     )?;
     let seen = wal::seen(state.clone(), names.slot.clone(), &config);
     let (monitor, refresh) = Monitor::spawn(info.clone(), names.clone(), seen);
-    let watch = smart_shutdown::watch(info.clone(), state.clone(), refresh.clone());
+    let watch =
+        crate::pipeline::smart_shutdown::watch(info.clone(), state.clone(), refresh.clone());
     service.background.spawn(watch);
     let operator = info.clone();
     service.serve(|guard| {

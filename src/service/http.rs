@@ -1,6 +1,7 @@
 //! GET /live, /ready, /metrics, /api/status, which change nothing; and operators' work on dead
 //! letters.
 
+pub mod consumer;
 mod dead_letters;
 mod guard;
 mod places;

@@ -9,7 +9,7 @@ use std::{
 use anyhow::anyhow;
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-use super::{Given, Rows, TimeLimit};
+use crate::pipeline::driver::{Given, Rows, TimeLimit};
 use crate::{
     core::{Event, session::table::Reached},
     error::Failure,

@@ -1,5 +1,8 @@
 //! Where rows come from: the stream, or a table that is read before it. The loop is the same.
 
+pub mod table;
+pub mod time_limit;
+
 use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -1,6 +1,9 @@
 //! Rows of the table once more, for an operator, beside the publisher. No slot is ours: what cannot be
 //! published is told instead of written down, and the rest goes on.
 
+pub mod filter;
+pub mod pace;
+
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Instant,
@@ -10,9 +13,11 @@ use tokio::time::{Interval, interval};
 use tracing::warn;
 
 use super::{
-    Driver, Given, Rows, clock,
-    filter::{Filter, Filtered},
-    pace::Pace,
+    driver::{Driver, Given, Rows, clock},
+    replay::{
+        filter::{Filter, Filtered},
+        pace::Pace,
+    },
 };
 use crate::{
     core::{

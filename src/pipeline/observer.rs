@@ -1,6 +1,10 @@
 //! Copies what the core says of itself to where `/ready`, `/metrics` and `/api/status` read it, counts records,
 //! and logs each change once. Nothing is decided here.
 
+pub mod notices;
+pub mod rate;
+pub mod stalls;
+
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -8,7 +12,7 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::{notices::Notices, rate::Rate, stalls::Stalls};
+use super::observer::{notices::Notices, rate::Rate, stalls::Stalls};
 use crate::{
     core::{
         Core, Now,
