@@ -15,4 +15,5 @@ pub mod rewritten;
 pub mod selection;
 pub mod sequence_gaps;
 pub mod slices;
+pub mod stream_schema;
 pub mod table;

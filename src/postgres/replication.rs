@@ -2,5 +2,6 @@
 
 pub mod connect;
 pub mod framed;
+pub mod session;
 pub mod stream;
 pub mod truncate;

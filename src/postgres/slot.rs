@@ -3,6 +3,7 @@
 
 pub mod backfill;
 pub mod bookkeeping;
+pub mod catch_up;
 pub mod condition;
 pub mod facts;
 pub mod halt;
@@ -12,6 +13,7 @@ pub mod letter_status;
 pub mod lock;
 pub mod monitor;
 pub mod publication;
+pub mod publisher_lock;
 pub mod query;
 pub mod schema_version;
 pub mod tables;
