@@ -18,3 +18,4 @@ pub mod progress;
 pub mod receiver;
 mod records;
 pub mod start;
+pub mod supervisor;

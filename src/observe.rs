@@ -1,5 +1,5 @@
-//! What others are told of the publisher: a snapshot, and what `/ready`, `/metrics` and `/api/status` make of it.
-//! Nothing is decided here.
+//! The state of a pipeline as `/ready`, `/metrics` and `/api/status` report it: a snapshot, and
+//! the texts and numbers derived from it. It has no HTTP, and publishing never depends on it.
 
 pub mod forecast;
 pub mod metrics;

@@ -1,9 +1,160 @@
-//! One slot published to one sink.
+//! One replication slot, published to one sink. Imports neither `service` nor `commands`.
+//!
+//! - [`Pipeline`] builds the parts from the configuration and runs them.
+//! - `publisher` takes the slot over, starts a stream, and starts another when that one fails.
+//! - `driver` is the event loop of one stream: it connects the engine to PostgreSQL and the sink.
+//! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
+//! - `observer` turns the engine's state into status, metrics and log lines.
+//! - [`replay`] runs the driver over rows that an operator selected, without the slot.
+//! - `cleanup` and `smart_shutdown` are background tasks.
 
 pub mod cleanup;
-pub mod driver;
-pub mod observer;
-pub mod publisher;
+mod driver;
+mod observer;
+mod publisher;
 pub mod replay;
-pub mod smart_shutdown;
-pub mod source;
+mod smart_shutdown;
+mod source;
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tracing::info;
+
+pub use self::publisher::OnStop;
+use self::{
+    cleanup::Cleanup,
+    driver::Driver,
+    publisher::{Publisher, Slot},
+};
+use crate::{
+    config::{Config, kafka::producer_settings, mappings},
+    core::record::relation::Mapping,
+    dead_letters::{operator, operator_session::OperatorSession, writer::Writer},
+    env::Env,
+    observe::{metrics::Metrics, snapshot::State, wal},
+    postgres::{
+        client::conninfo::ConnInfo,
+        slot::{
+            facts::Names,
+            monitor::{Monitor, Refresh},
+        },
+    },
+    shutdown::Shutdown,
+};
+
+/// A pipeline whose configuration is valid, and that has not connected to any server yet.
+pub struct Pipeline {
+    config: Arc<Config>,
+    info: ConnInfo,
+    mappings: Vec<Arc<Mapping>>,
+    monitor: Monitor,
+    handle: PipelineHandle,
+}
+
+/// What the HTTP server needs to report on a pipeline and to manage its dead letters.
+#[derive(Clone)]
+pub struct PipelineHandle {
+    pub names: Arc<Names>,
+    pub state: Arc<State>,
+    pub metrics: Arc<Metrics>,
+    pub refresh: Refresh,
+    pub operator: Arc<OperatorSession>,
+}
+
+impl Pipeline {
+    pub fn new(config: Arc<Config>, env: &Env) -> anyhow::Result<Self> {
+        let names = Names::of(&config)?;
+        let info = ConnInfo::resolve(&config.postgres, env)?;
+        producer_settings(&config.kafka)?;
+        let mappings = mappings(&config)?;
+        let state = Arc::new(State::default());
+        let on_facts = wal::seen(state.clone(), names.slot.clone(), &config);
+        let (monitor, refresh) = Monitor::spawn(info.clone(), names.clone(), on_facts);
+        let holding = operator::holding(&config);
+        let operator = OperatorSession::new(info.clone(), names.slot.clone(), holding);
+        let handle = PipelineHandle {
+            names: Arc::new(names),
+            state,
+            metrics: Arc::new(Metrics::new()),
+            refresh,
+            operator: Arc::new(operator),
+        };
+        Ok(Pipeline {
+            config,
+            info,
+            mappings,
+            monitor,
+            handle,
+        })
+    }
+
+    pub fn handle(&self) -> PipelineHandle {
+        self.handle.clone()
+    }
+
+    /// Publishes until a signal or a fatal error.
+    pub async fn run(self, shutdown: &Shutdown, on_stop: OnStop) -> anyhow::Result<()> {
+        self.log_start();
+        let PipelineHandle {
+            names,
+            state,
+            metrics,
+            ..
+        } = self.handle();
+        let driver = Driver::new(
+            self.config.clone(),
+            state.clone(),
+            metrics.clone(),
+            self.mappings.clone(),
+            &producer_settings(&self.config.kafka)?,
+            Writer::of(&self.config, &self.info),
+        )?;
+        let background = self.spawn_background();
+        let slot = Slot::new(self.info, names, state, self.monitor);
+        let (config, mappings, shutdown) = (self.config, self.mappings, shutdown.clone());
+        let mut publisher =
+            Publisher::new(config, mappings, slot, driver, metrics, shutdown, on_stop);
+        let result = publisher.run().await;
+        drop(background);
+        publisher.finish().await;
+        Ok(result?)
+    }
+
+    fn log_start(&self) {
+        let hosts: Vec<_> = self.info.hosts.iter().map(ToString::to_string).collect();
+        info!(
+            version = env!("CARGO_PKG_VERSION"),
+            slot = self.handle.names.slot,
+            postgres = hosts.join(","),
+            sslmode = %self.info.tls.mode,
+            brokers = self.config.kafka.brokers,
+            "walpost starts"
+        );
+    }
+
+    /// Starts the tasks that run beside the publisher. They may be aborted at any point.
+    fn spawn_background(&self) -> JoinSet<()> {
+        let PipelineHandle {
+            state,
+            metrics,
+            refresh,
+            ..
+        } = self.handle();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(smart_shutdown::watch(
+            self.info.clone(),
+            state.clone(),
+            refresh,
+        ));
+        let cleanup = Cleanup {
+            config: self.config.clone(),
+            info: self.info.clone(),
+            mappings: self.mappings.clone(),
+            state,
+            metrics,
+        };
+        tasks.spawn(cleanup.work());
+        tasks
+    }
+}

@@ -14,11 +14,12 @@ use crate::{
     core::wal::position::Lsn,
     env::Env,
     error::Exit,
+    pipeline::cleanup::limits,
     postgres::{
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
             cleanup::{
-                Cleaner, Go, Kept, Limits, Pass, Passed, Which,
+                Cleaner, Go, Kept, Pass, Passed, Which,
                 hold::Hold,
                 vacuum::{self, Advice},
             },
@@ -159,15 +160,6 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         true => Exit::Grace,
         false => Exit::Done,
     })
-}
-
-/// What the configuration says of a table.
-pub(crate) fn limits(config: &Config, outbox: &Outbox) -> Limits {
-    Limits {
-        keep: config.keep(outbox),
-        batch_rows: config.cleanup.batch_rows,
-        lock_timeout: config.cleanup.lock_timeout,
-    }
 }
 
 /// What `--json` prints of a table.

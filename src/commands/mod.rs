@@ -14,6 +14,7 @@ mod progress;
 pub mod recover;
 pub mod replay;
 pub mod resume;
+mod run;
 mod setup;
 mod shadow;
 pub mod skip;
@@ -51,7 +52,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Preview(options) => preview::preview(&config, &env, &options).await,
         Command::Shadow(options) => shadow::shadow(&config, &env, &options).await,
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
-        Command::Run(options) => crate::pipeline::publisher::run(config, env, &options).await,
+        Command::Run(options) => run::run(config, &env, &options).await,
         Command::Consume(options) => consume::consume(&config, &env, &options).await,
         Command::Resume(options) => resume::resume(&config, &env, &options).await,
         Command::Status(options) => status::status(&config, &env, &options).await,

@@ -6,8 +6,7 @@ mod topics;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 use tracing::warn;
 
 use self::topics::{Topic, Topics};
@@ -26,8 +25,7 @@ use crate::{
     dead_letters::store::{self, Refused},
     env::Env,
     error::Exit,
-    observe::{metrics::Metrics, snapshot::State},
-    pipeline::driver::{Driver, FailureLog, Filter, Pace, Replay, Summary},
+    pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
@@ -37,7 +35,12 @@ use crate::{
             sequence_gaps::{self, SequenceGaps},
             table::Order,
         },
-        slot::{facts::Names, health::initialised, query::query_facts},
+        slot::{
+            catch_up::{self, Lagging},
+            facts::Names,
+            health::initialised,
+            query::query_facts,
+        },
     },
     shutdown::Shutdown,
     stop,
@@ -67,7 +70,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         .into());
     };
     // Also for a dry run: it is to fail where the real one would.
-    let settings = producer_settings(&config.kafka)?;
+    producer_settings(&config.kafka)?;
     let client = sql::connect(&info, APPLICATION).await?;
     let facts = query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
@@ -107,33 +110,17 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     if options.dry_run {
         return printer.dry_run(config, selection, filter).await;
     }
-    let config = Arc::new(config.clone());
-    let (state, failure_log) = (Arc::new(State::default()), FailureLog::default());
-    let mut driver = Driver::new(
-        config.clone(),
-        state.clone(),
-        Arc::new(Metrics::new()),
-        mappings,
-        &settings,
-        failure_log.writer(),
-    )?;
     let from = Replay {
         shape: selection.reader().shape().clone(),
         rows: selection.ranges(Start::First),
         filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
-        failure_log,
     };
     let shutdown = Shutdown::on_signals()?;
     let mut progress = Progress::new(total)?;
-    let done = driver
-        .replay(from, &shutdown, |summary| {
-            progress.report(summary.held + summary.letters + state.lock().settled_rows);
-        })
-        .await;
+    let report = |rows| progress.report(rows);
+    let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
-    // Ending a producer waits for brokers that may be gone; the process ends without it.
-    std::mem::forget(driver);
     printer.done(done?)
 }
 
@@ -190,35 +177,21 @@ impl Nulls {
     }
 }
 
-/// Waits for the publisher to have passed what is there: then each of the rows is in Kafka or has a
-/// letter.
+/// Waits until the publisher has passed the selected rows, so that each is published or has a dead
+/// letter. Warns if it does not.
 async fn caught_up(client: &Client, slot: &str) -> anyhow::Result<()> {
-    let text = "SELECT active, confirmed_flush_lsn::text, $2::text::pg_catalog.pg_lsn <= confirmed_flush_lsn
-        FROM pg_catalog.pg_replication_slots WHERE slot_name = $1";
-    let now = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text";
-    let rows = client.query_typed(now, &[]).await.map_err(explain)?;
-    let target: String = rows[0].try_get(0)?;
-    let began = Instant::now();
-    loop {
-        let values = [(&slot as _, Type::TEXT), (&target as _, Type::TEXT)];
-        let rows = client.query_typed(text, &values).await.map_err(explain)?;
-        let Some(row) = rows.first() else {
-            return Ok(());
-        };
-        let (active, passed): (bool, Option<bool>) = (row.try_get(0)?, row.try_get(2)?);
-        if passed == Some(true) {
-            return Ok(());
-        }
-        if !active || began.elapsed() >= CAUGHT_UP_WITHIN {
-            let at: Option<String> = row.try_get(1)?;
-            let at = at.unwrap_or_else(|| "no position".into());
-            warn!(
-                "slot {slot} is at {at}, and not yet at {target}: rows that are not yet published may arrive out of their key's order"
-            );
-            return Ok(());
-        }
-        sleep(Duration::from_millis(200)).await;
+    let lagging = catch_up::wait(client, slot, CAUGHT_UP_WITHIN).await?;
+    if let Some(Lagging {
+        confirmed_lsn,
+        target_lsn,
+    }) = lagging
+    {
+        let at = confirmed_lsn.as_deref().unwrap_or("no position");
+        warn!(
+            "slot {slot} is at {at}, and not yet at {target_lsn}: rows that are not yet published may arrive out of their key's order"
+        );
     }
+    Ok(())
 }
 
 /// Rows that are a matter of the publisher's letters.
@@ -292,20 +265,24 @@ impl Printer<'_> {
         selection: Selection,
         mut filter: Filter,
     ) -> anyhow::Result<Exit> {
-        let (mut summary, mut would) = (Summary::default(), 0);
         let mut topics = Topics::default();
         let shape = selection.reader().shape().clone();
         let mut rows = selection.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
-            if summary.takes(filter.apply(&shape, &tuple)) {
-                would += 1;
+            if filter.apply(&shape, &tuple) == Filtered::Passes {
                 topics.count(&shape, &tuple);
             }
         }
+        let summary = Summary {
+            filtered: filter.counts(),
+            published: 0,
+            failures: Failures::default(),
+        };
+        let would = summary.filtered.rows - summary.filtered.left_out();
         let name = table(&self.outbox.table);
         self.out.print_line(&format!(
             "`walpost replay` would publish {would} of {} found in {name}{}",
-            quantity(summary.rows, "row"),
+            quantity(summary.filtered.rows, "row"),
             self.left_out(&summary)
         ))?;
         let topics = topics.query(config).await;
@@ -323,7 +300,7 @@ impl Printer<'_> {
         self.out.print_line(&format!(
             "published {} of {} found in {name}{}",
             summary.published,
-            quantity(summary.rows, "row"),
+            quantity(summary.filtered.rows, "row"),
             self.left_out(&summary)
         ))?;
         self.print_gaps(&summary)?;
@@ -355,8 +332,8 @@ impl Printer<'_> {
     fn left_out(&self, summary: &Summary) -> String {
         let Nulls { columns, rows } = &self.nulls;
         [
-            (summary.held, "of held keys".to_owned()),
-            (summary.letters, "with dead letters".into()),
+            (summary.filtered.held, "of held keys".to_owned()),
+            (summary.filtered.dead_letters, "with dead letters".into()),
             (*rows, format!("with NULL in column {columns}")),
         ]
         .iter()
@@ -367,7 +344,7 @@ impl Printer<'_> {
 
     fn print_gaps(&self, summary: &Summary) -> anyhow::Result<()> {
         self.out.print_line(&match &self.gaps {
-            Err(_) if summary.rows == 0 => "no row is in this range; deleted rows cannot be counted".into(),
+            Err(_) if summary.filtered.rows == 0 => "no row is in this range; deleted rows cannot be counted".into(),
             Err(why) => format!("deleted rows cannot be counted: {why}"),
             Ok(SequenceGaps { column, from, to, missing: 0, .. }) => format!(
                 "deleted rows: none, every number of column {column} from {from} to {to} has a row"
@@ -391,11 +368,11 @@ impl Printer<'_> {
         self.out.object(&Replayed {
             table: name.clone(),
             outcome,
-            rows: summary.rows,
+            rows: summary.filtered.rows,
             published,
             topics,
-            held: summary.held,
-            dead_letters: summary.letters,
+            held: summary.filtered.held,
+            dead_letters: summary.filtered.dead_letters,
             without_value: self.nulls.rows,
             failed: summary.failures.rows,
             failures: failures(summary).collect(),

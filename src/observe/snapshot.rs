@@ -177,20 +177,33 @@ impl State {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
-}
 
-impl Snapshot {
-    /// What a look at the server found.
-    pub fn set_facts(&mut self, mut facts: SlotFacts) {
+    /// Sets the role, and the reason why this process does not publish.
+    pub fn set_role(&self, role: Role, trouble: Option<String>) {
+        let mut state = self.lock();
+        state.role = role;
+        if let Some(trouble) = &trouble {
+            state.last_error = Some((trouble.clone(), Timestamp::now()));
+        }
+        state.trouble = trouble;
+    }
+
+    pub fn set_last_error(&self, text: String) {
+        self.lock().last_error = Some((text, Timestamp::now()));
+    }
+
+    /// Stores the result of a check, and updates the lag and the forecast from it.
+    pub fn set_facts(&self, mut facts: SlotFacts) {
         let now = Instant::now();
-        self.behind.observe(&facts, now);
+        let mut state = self.lock();
+        state.behind.observe(&facts, now);
         let end = facts.server.wal_lsn.filter(|_| !facts.server.in_recovery);
         match (end, facts.retained_bytes()) {
-            (Some(end), Some(retained)) => self.forecast.add(now, end.bytes(), retained),
+            (Some(end), Some(retained)) => state.forecast.add(now, end.bytes(), retained),
             // The slot is lost or missing.
-            _ => self.forecast = Forecast::default(),
+            _ => state.forecast = Forecast::default(),
         }
-        let before = self
+        let before = state
             .slot
             .take()
             .and_then(|(facts, _)| facts.oldest_transaction);
@@ -198,13 +211,11 @@ impl Snapshot {
             let same = before.filter(|before| before.xid == open.xid);
             open.seen = same.and_then(|same| same.seen).or(Some(facts.now));
         }
-        self.slot = Some((facts, now));
+        state.slot = Some((facts, now));
     }
+}
 
-    pub fn error(&mut self, text: String) {
-        self.last_error = Some((text, Timestamp::now()));
-    }
-
+impl Snapshot {
     /// Age in seconds of the oldest event that is not published; 0 when there is none, `None` when
     /// unknown.
     pub fn oldest_unpublished(&self) -> Option<f64> {

@@ -9,7 +9,6 @@ use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::forecast::Forecast;
 use super::snapshot::{Role, Snapshot, State};
 use crate::{
     config::Config,
@@ -154,12 +153,12 @@ fn open(transaction: &Transaction, facts: &SlotFacts) -> Option<String> {
 pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
     let (warn_before, not_ready_after) = (config.wal.warn_before, config.http.not_ready_after);
     Box::new(move |facts| {
-        let mut state = state.lock();
         let Some(facts) = facts else {
-            state.slot = None;
+            state.lock().slot = None;
             return;
         };
         state.set_facts(facts.clone());
+        let mut state = state.lock();
         // Lost or missing: that is said elsewhere, and is no danger that is over.
         let is_lost = facts.retained_bytes().is_none();
         let is_reported_by_another = state.role == Role::Standby && facts.may_have_publisher();

@@ -1,4 +1,4 @@
-//! Passes of clean-up beside the publisher, which goes first.
+//! The background task that removes published rows. It pauses while the publisher lags.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,7 +6,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use crate::{
-    commands::cleanup::limits,
     config::{Config, Mode, Outbox},
     core::record::relation::Mapping,
     observe::{
@@ -16,23 +15,23 @@ use crate::{
     postgres::{
         client::conninfo::ConnInfo,
         outbox::{
-            cleanup::{Cleaner, Go, Which, hold::Hold},
+            cleanup::{Cleaner, Go, Limits, Which, hold::Hold},
             reader::Reader,
         },
     },
 };
 
-/// Sizes and new partitions of the tables are looked at this often, whoever removes their rows.
+/// How often sizes and new partitions are polled, also if another program removes the rows.
 const POLL_EVERY: Duration = Duration::from_secs(600);
 
-/// Between two looks of a standby whether it is the publisher.
+/// How often a standby checks whether it has become the publisher.
 const STANDBY: Duration = Duration::from_secs(1);
 
-/// More unconfirmed WAL, or an older event that is not published: the publisher is behind.
+/// The publisher lags if more WAL is unconfirmed, or if an older event is unpublished.
 const LAG_BYTES: u64 = 64 << 20;
 const LAG: Duration = Duration::from_secs(5);
 
-pub struct Cleanup {
+pub(super) struct Cleanup {
     pub config: Arc<Config>,
     pub info: ConnInfo,
     pub mappings: Vec<Arc<Mapping>>,
@@ -41,7 +40,7 @@ pub struct Cleanup {
 }
 
 impl Cleanup {
-    /// Until the task is dropped. What fails is tried again by the next pass.
+    /// Runs until the task is aborted. The next pass retries what failed.
     pub async fn work(self) {
         let every = self
             .config
@@ -154,6 +153,15 @@ impl Cleanup {
     }
 }
 
+/// Returns the configured limits of a table.
+pub fn limits(config: &Config, outbox: &Outbox) -> Limits {
+    Limits {
+        keep: config.keep(outbox),
+        batch_rows: config.cleanup.batch_rows,
+        lock_timeout: config.cleanup.lock_timeout,
+    }
+}
+
 /// When the tables are visited: for each pass, and at least every [`POLL_EVERY`].
 struct Schedule {
     every: Option<Duration>,
@@ -185,7 +193,7 @@ impl Schedule {
     }
 }
 
-/// Publishing goes first.
+/// Returns whether the publisher lags, so that clean-up must leave the database to it.
 fn is_behind(state: &Snapshot, config: &Config) -> bool {
     let Some(stream) = &state.stream else {
         return true;

@@ -4,8 +4,6 @@
 //! The loop never waits for Kafka or for SQL: a full producer leaves its row in the ledger, checks are made
 //! by a task of their own, and status updates go on while reading is paused.
 
-mod dead_letters;
-
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -18,22 +16,19 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-pub(super) use crate::pipeline::{
+use super::{
     observer::Observer,
-    source::{Given, Rows},
-};
-pub use crate::pipeline::{
-    replay::{FailureLog, Replay, Summary, filter::Filter, pace::Pace},
-    source::{
-        table::{Locks, Table},
-        time_limit::TimeLimit,
-    },
+    source::{Input, RowSource},
 };
 use crate::{
     config::{Config, kafka::PARTITIONER},
     core::{
-        Checked, ClientReport, Command, Core, Event, Now, Settings, SlotNews, Start, TICK,
-        Undecodable,
+        Checked, ClientReport, Command, Core, Event, Now, OwnDeadLetters, Settings, SlotNews,
+        Start, TICK, Undecodable,
+        dead_letter::{
+            model::Owner,
+            requests::{Reply, Request, RequestError},
+        },
         record::relation::Mapping,
         send::{
             Sender,
@@ -88,7 +83,7 @@ pub struct Driver {
     clients: Clients,
     metadata: Metadata,
     limits: TopicLimits,
-    pub(super) writer: Writer,
+    writer: Writer,
     /// Of dead letters, where a topic for them is configured.
     copies: Option<Copies>,
     ticks: Interval,
@@ -200,7 +195,7 @@ impl Driver {
     /// Publishes until the source fails, a stop is done, or a table is: then returns where the slot stands.
     pub async fn run(
         &mut self,
-        source: impl Rows,
+        mut source: impl RowSource,
         start: Start,
         monitor: &mut Monitor,
         shutdown: &Shutdown,
@@ -216,16 +211,81 @@ impl Driver {
         let now = clock();
         self.observer.begin(&self.core, now);
         self.core.begin(now, start);
-        let result = self.publish(source, Some(monitor), shutdown).await;
+        let result = self.publish(&mut source, Some(monitor), shutdown).await;
         self.core.end();
         self.drop_unsent();
         self.observer.end(&mut self.core);
         result
     }
 
-    pub(super) async fn publish(
+    /// Publishes all rows of the source, without checks of a slot. Dead letters are never retried.
+    pub async fn run_without_slot(
         &mut self,
-        mut source: impl Rows,
+        source: &mut impl RowSource,
+        start: Start,
+    ) -> Result<(), Failure> {
+        self.core.sender.dead_letters.keep_only();
+        self.core.begin(clock(), start);
+        self.publish(source, None, &Shutdown::default())
+            .await
+            .map(drop)
+    }
+
+    /// Waits for the reply to the request about dead letters that is in flight, if there is one.
+    pub async fn finish_write(&mut self) -> Result<(), Failure> {
+        if self.writer.is_free() {
+            return Ok(());
+        }
+        let reply = self.writer.answer().await;
+        self.handle(Event::Letters(Box::new(reply)))
+    }
+
+    /// Loads the dead letters that matter to rows from `confirmed` on. Up to `repeats_to`, the
+    /// stream repeats rows that a backfill has published.
+    pub async fn load_letters(
+        &mut self,
+        owner: Owner,
+        confirmed: Lsn,
+        repeats_to: Option<Lsn>,
+    ) -> Result<OwnDeadLetters, Failure> {
+        let request = Request::Load {
+            confirmed,
+            repeats_to,
+        };
+        let error = match self.writer.request_now(owner.clone(), request).await {
+            Ok(Reply::Loaded(loaded)) => {
+                return Ok(OwnDeadLetters {
+                    owner,
+                    loaded: *loaded,
+                });
+            }
+            Ok(_) => anyhow!("internal error: the reply does not match the request"),
+            Err(RequestError::Passing(error, _)) => {
+                error.context("cannot read walpost.dead_letter")
+            }
+            // The locks ended with a connection whose failure has not shown yet.
+            Err(RequestError::Fenced) => anyhow!(
+                "another publisher took over slot {} before the stream started",
+                self.config.postgres.slot
+            ),
+        };
+        Err(Failure::Passing(error))
+    }
+
+    /// Closes the connection that writes dead letters. It is not needed between streams, and a
+    /// smart shutdown of PostgreSQL would wait for it.
+    pub fn disconnect_writer(&self) {
+        self.writer.disconnector().notify_one();
+    }
+
+    /// Returns the number of rows settled since the driver was created.
+    pub fn settled_rows(&self) -> u64 {
+        self.core.settled_rows()
+    }
+
+    async fn publish(
+        &mut self,
+        source: &mut impl RowSource,
         mut monitor: Option<&mut Monitor>,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
@@ -239,7 +299,7 @@ impl Driver {
                         self.observer.confirms(&update);
                         source.confirm(&update);
                     }
-                    Command::NoteRows(reached) => source.note(reached),
+                    Command::NoteRows(reached) => source.save_progress(reached),
                     Command::Check(note) => {
                         if let Some(monitor) = &mut monitor {
                             monitor.ask(Question::Check(Some(note)));
@@ -264,9 +324,9 @@ impl Driver {
                 answers = self.limits.answered() => self.handle(Event::Limits(answers))?,
                 done = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(done)))?,
                 Some(done) = self.conversions.join_next() => self.handle(done.expect("a conversion does not panic"))?,
-                _ = self.ticks.tick() => self.tick(&source)?,
+                _ = self.ticks.tick() => self.tick(source)?,
                 (asked, answer) = answer(&mut monitor) => self.handle(Event::Slot { asked, news: Box::new(news(answer)) })?,
-                given = source.next(reading), if has_stream => self.read(&mut source, given)?,
+                input = source.next(reading), if has_stream => self.read(source, input)?,
             }
         }
     }
@@ -290,10 +350,10 @@ impl Driver {
         self.core.handle(clock(), event)
     }
 
-    fn tick(&mut self, source: &impl Rows) -> Result<(), Failure> {
+    fn tick(&mut self, source: &impl RowSource) -> Result<(), Failure> {
         let now = clock();
         self.tend_clients(now)?;
-        let (heard, is_sent) = source.state();
+        let (heard, is_sent) = (source.last_received_at(), source.is_flushed());
         self.core.handle(now, Event::Tick { heard, is_sent })?;
         self.observer.tick(&mut self.core, now);
         Ok(())
@@ -338,33 +398,33 @@ impl Driver {
     /// Messages of the stream, or rows of the table, as many as are here.
     fn read(
         &mut self,
-        source: &mut impl Rows,
-        first: Result<Given, Failure>,
+        source: &mut impl RowSource,
+        first: Result<Input, Failure>,
     ) -> Result<(), Failure> {
         let now = clock();
-        let mut given = first;
+        let mut input = first;
         for _ in 1..BATCH {
-            self.take_given(source, now, given)?;
+            self.take_input(source, now, input)?;
             if !self.core.is_reading(now) {
                 return Ok(());
             }
             match source.buffered() {
-                Some(next) => given = next,
+                Some(next) => input = next,
                 None => return Ok(()),
             }
         }
-        self.take_given(source, now, given)
+        self.take_input(source, now, input)
     }
 
-    fn take_given(
+    fn take_input(
         &mut self,
-        source: &mut impl Rows,
+        source: &mut impl RowSource,
         now: Now,
-        given: Result<Given, Failure>,
+        input: Result<Input, Failure>,
     ) -> Result<(), Failure> {
-        let event = match given {
-            Ok(Given::Event(event)) => event,
-            Ok(Given::Notice(notice)) => {
+        let event = match input {
+            Ok(Input::Event(event)) => event,
+            Ok(Input::Notice(notice)) => {
                 self.observer.notice(&notice, now);
                 match notice.routine.as_deref() {
                     _ if notice.severity != "WARNING" => return Ok(()),
@@ -392,7 +452,7 @@ impl Driver {
         };
         self.core.handle(now, event)?;
         if let Some((table, is_read)) = self.core.take_described() {
-            source.reads(table, is_read);
+            source.set_wanted(table, is_read);
         }
         Ok(())
     }
@@ -477,11 +537,6 @@ impl Driver {
     /// Without a stream: rows of the last one come again.
     pub fn has_left_rows(&self) -> bool {
         self.core.has_left_rows()
-    }
-
-    /// In bytes: longer messages of `walpost.emit` are cut.
-    pub fn longest_message(&self) -> usize {
-        self.config.longest_message()
     }
 
     /// What the last stream left, if it ended at a transaction that the server cannot decode.

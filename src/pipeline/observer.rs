@@ -153,11 +153,11 @@ impl Observer {
     }
 
     pub fn end(&mut self, core: &mut Core<Producer>) {
+        if let Some(error) = core.take_error() {
+            self.state.set_last_error(error);
+        }
         let mut state = self.state.lock();
         state.settled_rows = core.settled_rows();
-        if let Some(error) = core.take_error() {
-            state.error(error);
-        }
         state.stream = None;
     }
 
@@ -189,7 +189,7 @@ impl Observer {
                     .duplicates_possible
                     .inc_by(may_have_arrived.into());
                 let text = format!("a record was not delivered: {code}");
-                self.state.lock().error(text);
+                self.state.set_last_error(text);
             }
             Report::Stale => {}
         }
@@ -238,6 +238,9 @@ impl Observer {
         for (class, code) in core.sender.dead_letters.take_failures() {
             self.metrics.delivery_failure(class, &code);
         }
+        if let Some(error) = core.take_error() {
+            self.state.set_last_error(error);
+        }
         let now = now.instant;
         let ledger = &core.ledger;
         let (oldest, boundary) = (ledger.first_from(Seq(0)), ledger.boundary());
@@ -277,9 +280,6 @@ impl Observer {
         stream.dead_letters = core.letter_counts();
         stream.held_keys = core.sender.dead_letters.held_keys() as u64;
         copy(&mut stream.dead_letter_error, core.dead_letter_error());
-        if let Some(error) = core.take_error() {
-            state.error(error);
-        }
     }
 
     /// Several times a second. Logs once that nothing is published, with what the oldest event waits for, and

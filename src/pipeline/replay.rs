@@ -1,87 +1,44 @@
-//! Rows of the table once more, for an operator, beside the publisher. No slot is ours: what cannot be
-//! published is told instead of written down, and the rest goes on.
+//! `walpost replay`: publishes selected rows of a table again, beside the publisher.
+//!
+//! A replay runs the driver as for a backfill, but owns no slot and writes nothing to the database.
+//! A row that would become a dead letter is reported instead, and the other rows continue.
 
-pub mod filter;
-pub mod pace;
+mod failures;
+mod filter;
+mod pace;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use tokio::time::{Interval, interval};
-use tracing::warn;
 
+use self::failures::FailureLog;
+pub use self::{
+    failures::Failures,
+    filter::{Counts, Filter, Filtered},
+    pace::Pace,
+};
 use super::{
-    driver::{Driver, Given, Rows, clock},
-    replay::{
-        filter::{Filter, Filtered},
-        pace::Pace,
-    },
+    driver::Driver,
+    source::{Input, RowSource},
 };
 use crate::{
+    config::{Config, kafka::producer_settings},
     core::{
         Event, OwnDeadLetters, Start, TICK,
-        dead_letter::{
-            model::{Fate, Fault, Loaded, NewDeadLetter, Owner, Polled, Taken, Write},
-            requests::{Reply, Request, Written},
-        },
+        dead_letter::model::{Loaded, Owner},
         record::{
-            relation::{Shape, Types},
+            relation::{Mapping, Shape, Types},
             row::Reread,
         },
         session::table::{Reached, Requested, TableRow},
         wal::position::Lsn,
     },
-    dead_letters::writer::Writer,
     error::{Exit, Failure},
+    observe::snapshot::State,
     postgres::outbox::ranges::Ranges,
     shutdown::Shutdown,
     stop,
 };
-
-/// What became of the rows.
-#[derive(Debug, Default)]
-pub struct Summary {
-    /// All that were read.
-    pub rows: u64,
-    pub published: u64,
-    pub held: u64,
-    pub letters: u64,
-    pub failures: Failures,
-}
-
-/// Rows that could not be published.
-#[derive(Debug, Default)]
-pub struct Failures {
-    pub rows: u64,
-    /// The first of them.
-    pub first: Vec<Failed>,
-}
-
-#[derive(Clone, Debug)]
-pub struct Failed {
-    pub event_id: Option<String>,
-    /// Empty where no topic could be made of it.
-    pub topic: String,
-    pub fault: Fault,
-}
-
-/// This many are named.
-const NAMED: usize = 100;
-
-impl Summary {
-    /// `true`: the row is to be published.
-    pub fn takes(&mut self, filtered: Filtered) -> bool {
-        self.rows += 1;
-        match filtered {
-            Filtered::Passes => {}
-            Filtered::Held => self.held += 1,
-            Filtered::DeadLetter => self.letters += 1,
-        }
-        filtered == Filtered::Passes
-    }
-}
 
 /// Which rows to publish, and how fast.
 pub struct Replay {
@@ -89,189 +46,77 @@ pub struct Replay {
     pub shape: Arc<Shape>,
     pub filter: Filter,
     pub pace: Pace,
-    pub failure_log: FailureLog,
 }
 
-/// Takes the place of the task that writes dead letters: there are none, and none is written.
-#[derive(Clone, Default)]
-pub struct FailureLog(Arc<Mutex<Failures>>);
-
-impl Failures {
-    fn add(&mut self, new_letter: &NewDeadLetter) {
-        let Some(fault) = &new_letter.fault else {
-            return;
-        };
-        let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
-        let (topic, code) = (&new_letter.topic, &fault.code);
-        warn!(event_id, topic, code, "row not published: {}", fault.text);
-        self.rows += 1;
-        if self.first.len() < NAMED {
-            self.first.push(Failed {
-                event_id: new_letter.event_id.clone(),
-                topic: new_letter.topic.clone(),
-                fault: fault.clone(),
-            });
-        }
-    }
+/// The result of a replay.
+#[derive(Debug)]
+pub struct Summary {
+    pub filtered: Counts,
+    pub published: u64,
+    pub failures: Failures,
 }
 
-impl FailureLog {
-    pub fn writer(&self) -> Writer {
-        let failure_log = self.clone();
-        Writer::answering(move |request| failure_log.answer(request))
-    }
-
-    fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn answer(&self, request: Request) -> Reply {
-        match request {
-            Request::Write(writes) => {
-                let stores = writes.iter().filter_map(|write| match write {
-                    Write::NewDeadLetter(new_letter) => Some(new_letter),
-                    _ => None,
-                });
-                stores.for_each(|new_letter| self.failures().add(new_letter));
-                Reply::Written(Written {
-                    durable: Lsn::ZERO,
-                    fates: writes.iter().map(|_| Fate::Written(None)).collect(),
-                    writes,
-                })
-            }
-            Request::Load { .. } => Reply::Loaded(Box::default()),
-            Request::Take(_) => Reply::Taken(Taken {
-                letters: Vec::new(),
-                left: 0,
-                ..Default::default()
-            }),
-            // As if they had letters: their next rows don't wait once more.
-            Request::Poll(poll) => Reply::Polled(Polled {
-                closed_topics: poll.topics.into_iter().map(|topic| (topic, 1)).collect(),
-                ..Polled::default()
-            }),
-            Request::Fetch { .. } => Reply::Fetched(Vec::new()),
-            Request::Opened(..) => Reply::Opened(None),
-            Request::Retire(..) => Reply::Retired {
-                gone: 0,
-                next: None,
-            },
-        }
-    }
+/// Publishes the rows. Calls `on_progress` periodically with the number of rows that are done.
+pub async fn run(
+    config: Arc<Config>,
+    mappings: Vec<Arc<Mapping>>,
+    replay: Replay,
+    shutdown: &Shutdown,
+    mut on_progress: impl FnMut(u64),
+) -> anyhow::Result<Summary> {
+    let (state, failures) = (Arc::new(State::default()), FailureLog::default());
+    let mut driver = Driver::new(
+        config.clone(),
+        state.clone(),
+        Arc::default(),
+        mappings,
+        &producer_settings(&config.kafka)?,
+        failures.writer(),
+    )?;
+    let on_tick = |left_out| on_progress(left_out + state.lock().settled_rows);
+    let result = publish(&mut driver, replay, &failures, shutdown, on_tick).await;
+    // Dropping a client waits for brokers that may be gone, and the process is about to end.
+    std::mem::forget(driver);
+    result
 }
 
-/// The rows as a source.
-struct Source<'a, F> {
-    from: Replay,
-    summary: &'a mut Summary,
-    /// A row that is to be published, once it is its turn.
-    next: Option<TableRow>,
-    /// The core's last note is to be answered: no publisher resumes from there.
-    is_noted: bool,
-    ticks: Interval,
-    /// Hears from time to time how many rows were read.
-    on_progress: F,
-}
-
-impl<F> Source<'_, F> {
-    fn sift(&mut self, row: TableRow) {
-        let filtered = self.from.filter.apply(&self.from.shape, &row.tuple);
-        self.next = Some(row).filter(|_| self.summary.takes(filtered));
+async fn publish(
+    driver: &mut Driver,
+    replay: Replay,
+    failures: &FailureLog,
+    shutdown: &Shutdown,
+    on_tick: impl FnMut(u64),
+) -> anyhow::Result<Summary> {
+    let start = start(&replay.shape);
+    let mut source = ReplaySource {
+        replay,
+        next: None,
+        is_save_pending: false,
+        ticks: interval(TICK),
+        on_tick,
+    };
+    // A signal does not wait for records in flight: the next replay repeats them anyway.
+    let run = driver.run_without_slot(&mut source, start);
+    let result = shutdown.until_requested(run).await.unwrap_or_else(|| {
+        let what = "run it again for the rest, which publishes the first ones once more";
+        Err(stop!(Exit::Grace, "a signal came; {what}").into())
+    });
+    // A failed row counts as settled only after the reply to its write.
+    driver.finish_write().await?;
+    let failures = failures.take();
+    let published = driver.settled_rows().saturating_sub(failures.rows);
+    match result {
+        Ok(()) => Ok(Summary {
+            filtered: source.replay.filter.counts(),
+            published,
+            failures,
+        }),
+        Err(failure) => Err(anyhow::Error::from(failure)
+            .context(format!("stopped after {published} rows were published"))),
     }
 }
 
-impl<F: FnMut(&Summary)> Rows for Source<'_, F> {
-    async fn next(&mut self, reading: bool) -> Result<Given, Failure> {
-        let event = loop {
-            if std::mem::take(&mut self.is_noted) {
-                break Event::RowsNoted;
-            }
-            if reading && let Some(given) = self.buffered() {
-                return given;
-            }
-            tokio::select! {
-                biased;
-                _ = self.ticks.tick() => {
-                    (self.on_progress)(self.summary);
-                    // No other process can have these rows to publish.
-                    break Event::Locked(Instant::now());
-                }
-                row = self.from.rows.next(), if reading && self.next.is_none() => match row.map_err(Failure::Passing)? {
-                    Some(row) => self.sift(row),
-                    None => break Event::TableEnd,
-                },
-            }
-        };
-        Ok(Given::Event(event))
-    }
-
-    fn buffered(&mut self) -> Option<Result<Given, Failure>> {
-        while self.next.is_none() {
-            let row = self.from.rows.buffered()?;
-            self.sift(row);
-        }
-        let pace = &mut self.from.pace;
-        let row = self.next.take_if(|_| pace.takes(Instant::now()))?;
-        Some(Ok(Given::Event(Event::Row(row))))
-    }
-
-    fn state(&self) -> (Instant, bool) {
-        (Instant::now(), true)
-    }
-
-    fn note(&mut self, _: Reached) {
-        self.is_noted = true;
-    }
-}
-
-impl Driver {
-    /// Publishes them and reports what became of each. Calls `on_progress` from time to time.
-    pub async fn replay(
-        &mut self,
-        from: Replay,
-        shutdown: &Shutdown,
-        on_progress: impl FnMut(&Summary),
-    ) -> anyhow::Result<Summary> {
-        let failure_log = from.failure_log.clone();
-        self.core.sender.dead_letters.keep_only();
-        self.core.begin(clock(), start(&from.shape));
-        let mut summary = Summary::default();
-        let rows = Source {
-            from,
-            summary: &mut summary,
-            next: None,
-            is_noted: false,
-            ticks: interval(TICK),
-            on_progress,
-        };
-        // What is on its way isn't waited for: running it again is all there is to do.
-        let never = Shutdown::default();
-        let done = shutdown.until_requested(self.publish(rows, None, &never));
-        let done = done.await.unwrap_or_else(|| {
-            let what = "run it again for the rest, which publishes the first ones once more";
-            Err(stop!(Exit::Grace, "a signal came; {what}").into())
-        });
-        if !self.writer.is_free() {
-            // Its rows are not settled yet.
-            let done = self.writer.answer().await;
-            self.core.handle(clock(), Event::Letters(Box::new(done)))?;
-        }
-        summary.failures = std::mem::take(&mut *failure_log.failures());
-        summary.published = self
-            .core
-            .settled_rows()
-            .saturating_sub(summary.failures.rows);
-        match done {
-            Ok(_) => Ok(summary),
-            Err(failure) => Err(anyhow::Error::from(failure).context(format!(
-                "stopped after {} rows were published",
-                summary.published
-            ))),
-        }
-    }
-}
-
-/// As for a table that is read before the stream, but without take-overs.
+/// Returns the start of a backfill that has no slot, no epoch and no stored dead letters.
 fn start(shape: &Arc<Shape>) -> Start {
     let owner = Owner {
         slot: String::new(),
@@ -299,5 +144,101 @@ fn start(shape: &Arc<Shape>) -> Start {
             reason: Reread::Replay,
             letters: Vec::new(),
         }),
+    }
+}
+
+struct ReplaySource<F> {
+    replay: Replay,
+    /// A row that passed the filter and waits for the pace.
+    next: Option<TableRow>,
+    /// The engine asked to save its progress. A replay never resumes, so it only acknowledges that.
+    is_save_pending: bool,
+    ticks: Interval,
+    /// Receives the number of rows that the filter has left out.
+    on_tick: F,
+}
+
+impl<F> ReplaySource<F> {
+    fn keep_if_passing(&mut self, row: TableRow) {
+        let filtered = self.replay.filter.apply(&self.replay.shape, &row.tuple);
+        self.next = (filtered == Filtered::Passes).then_some(row);
+    }
+}
+
+impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
+    async fn next(&mut self, reading: bool) -> Result<Input, Failure> {
+        let event = loop {
+            if std::mem::take(&mut self.is_save_pending) {
+                break Event::RowsNoted;
+            }
+            if reading && let Some(input) = self.buffered() {
+                return input;
+            }
+            tokio::select! {
+                biased;
+                _ = self.ticks.tick() => {
+                    (self.on_tick)(self.replay.filter.counts().left_out());
+                    // No other process competes for these rows, so ownership is never in doubt.
+                    break Event::Locked(Instant::now());
+                }
+                row = self.replay.rows.next(), if reading && self.next.is_none() => {
+                    match row.map_err(Failure::Passing)? {
+                        Some(row) => self.keep_if_passing(row),
+                        None => break Event::TableEnd,
+                    }
+                }
+            }
+        };
+        Ok(Input::Event(event))
+    }
+
+    fn buffered(&mut self) -> Option<Result<Input, Failure>> {
+        while self.next.is_none() {
+            let row = self.replay.rows.buffered()?;
+            self.keep_if_passing(row);
+        }
+        let pace = &mut self.replay.pace;
+        let row = self.next.take_if(|_| pace.takes(Instant::now()))?;
+        Some(Ok(Input::Event(Event::Row(row))))
+    }
+
+    fn save_progress(&mut self, _: Reached) {
+        self.is_save_pending = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{
+        core::{
+            record::mapping::OnPoison,
+            send::tests::{shape_of, tuple},
+        },
+        pipeline::driver::tests::{config, with_missing_topic},
+    };
+
+    #[tokio::test]
+    async fn rows_that_are_replayed_to_a_missing_topic_all_have_an_outcome() {
+        let config = config(|config| {
+            config.outbox[0].on_poison = OnPoison::Skip;
+            config.delivery.setup_retry_for = Duration::ZERO;
+            config.dead_letters.max_held_rows = 1;
+        });
+        let failures = FailureLog::default();
+        let mut driver = with_missing_topic(config, "order", failures.writer());
+        let replay = Replay {
+            rows: Ranges::of(vec![tuple("order", Some("k"), "{}"); 5]),
+            shape: shape_of("skip").0,
+            filter: Filter::default(),
+            pace: Pace::new(None, Instant::now()),
+        };
+        let shutdown = Shutdown::default();
+        let done = publish(&mut driver, replay, &failures, &shutdown, |_| {});
+        let done = tokio::time::timeout(Duration::from_secs(60), done).await;
+        let summary = done.expect("rows wait for ever").unwrap();
+        assert_eq!((summary.filtered.rows, summary.failures.rows), (5, 5));
     }
 }

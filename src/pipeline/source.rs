@@ -1,5 +1,7 @@
-//! Where rows come from: the stream, or a table that is read before it. The loop is the same.
+//! Where the driver reads rows from: the replication stream, a table during a backfill, or the rows
+//! of a replay. The driver's loop is the same for all three.
 
+pub mod locks;
 pub mod table;
 pub mod time_limit;
 
@@ -17,50 +19,60 @@ use crate::{
     sink::kafka::producer::Producer,
 };
 
-/// What a source gives.
-pub enum Given {
+/// One item from a source.
+pub enum Input {
     Event(Event<Producer>),
     /// A warning or a notice of the server.
     Notice(ServerError),
 }
 
-/// Only one publisher's loop awaits it, in its own task.
-#[expect(async_fn_in_trait)]
-pub trait Rows {
-    /// What comes next. No rows unless `reading`. Cancel-safe.
-    async fn next(&mut self, reading: bool) -> Result<Given, Failure>;
+pub trait RowSource {
+    /// Waits for the next item, which is no row unless `reading`. Cancel-safe.
+    async fn next(&mut self, reading: bool) -> Result<Input, Failure>;
 
-    /// What comes next, if it is here already.
-    fn buffered(&mut self) -> Option<Result<Given, Failure>>;
+    /// Returns the next item if that needs no waiting.
+    fn buffered(&mut self) -> Option<Result<Input, Failure>>;
 
-    /// When the server last sent anything, and whether the system has taken all that was to be sent there.
-    fn state(&self) -> (Instant, bool);
+    /// Returns when the server last sent anything. A source with time limits of its own keeps
+    /// the default, and so never runs into `receive_timeout`.
+    fn last_received_at(&self) -> Instant {
+        Instant::now()
+    }
 
-    /// Whether rows of the table with this OID are needed.
-    fn reads(&mut self, _table: u32, _is_read: bool) {}
+    /// Returns whether all output for the server has been passed to the operating system.
+    fn is_flushed(&self) -> bool {
+        true
+    }
 
-    /// Tell the server how far the stream is.
+    /// Sets whether rows of the table with this OID are needed.
+    fn set_wanted(&mut self, _table: u32, _is_wanted: bool) {}
+
+    /// Queues a status update for the server.
     fn confirm(&mut self, _: &StatusUpdate) {}
 
-    /// Write down how far the table is.
-    fn note(&mut self, _: Reached) {}
+    /// Starts to store the progress in a table. [`Event::RowsNoted`] follows when that is done.
+    fn save_progress(&mut self, _: Reached) {}
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Rows for Stream<S> {
-    async fn next(&mut self, reading: bool) -> Result<Given, Failure> {
-        self.next(reading).await.map(Given::from)
+impl<S: AsyncRead + AsyncWrite + Unpin> RowSource for Stream<S> {
+    async fn next(&mut self, reading: bool) -> Result<Input, Failure> {
+        self.next(reading).await.map(Input::from)
     }
 
-    fn buffered(&mut self) -> Option<Result<Given, Failure>> {
-        Some(self.buffered()?.map(Given::from))
+    fn buffered(&mut self) -> Option<Result<Input, Failure>> {
+        Some(self.buffered()?.map(Input::from))
     }
 
-    fn state(&self) -> (Instant, bool) {
-        (self.heard(), self.is_sent())
+    fn last_received_at(&self) -> Instant {
+        self.heard()
     }
 
-    fn reads(&mut self, table: u32, is_read: bool) {
-        self.reads(table, is_read);
+    fn is_flushed(&self) -> bool {
+        self.is_sent()
+    }
+
+    fn set_wanted(&mut self, table: u32, is_wanted: bool) {
+        self.reads(table, is_wanted);
     }
 
     fn confirm(&mut self, update: &StatusUpdate) {
@@ -68,11 +80,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Rows for Stream<S> {
     }
 }
 
-impl From<stream::Event> for Given {
+impl From<stream::Event> for Input {
     fn from(event: stream::Event) -> Self {
         match event {
-            stream::Event::Data(frame) => Given::Event(Event::Frame(frame)),
-            stream::Event::Notice(notice) => Given::Notice(notice),
+            stream::Event::Data(frame) => Input::Event(Event::Frame(frame)),
+            stream::Event::Notice(notice) => Input::Notice(notice),
         }
     }
 }

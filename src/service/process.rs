@@ -1,54 +1,47 @@
-//! What `run` and `consume` have around their loops: signals, the HTTP server and tasks in the background.
+//! The signal handlers and the HTTP server of `run` and `consume`.
 
 use anyhow::Context as _;
 use axum::Router;
-use tokio::{
-    net::TcpListener,
-    task::{JoinHandle, JoinSet},
-};
+use tokio::task::JoinHandle;
 
-use crate::{
-    config,
-    service::http::{self, Guard},
-    shutdown::Shutdown,
-};
+use super::http::{self, Guard};
+use crate::{config, shutdown::Shutdown};
 
-pub struct Service {
-    pub shutdown: Shutdown,
-    /// They hold nothing that a stop has to wait for, and are aborted at the end.
-    pub background: JoinSet<()>,
-    /// Until there are routes; `None` also if HTTP is switched off.
-    bound: Option<(TcpListener, Guard)>,
-    serving: Option<JoinHandle<()>>,
+pub struct Process {
+    shutdown: Shutdown,
+    /// `None` if HTTP is switched off.
+    server: Option<JoinHandle<()>>,
 }
 
-impl Service {
-    /// An address in use ends the command here, before it connects to any server.
-    pub async fn start(config: &config::Http) -> anyhow::Result<Self> {
+impl Process {
+    /// Starts both. An address in use fails here, before any connection to a server. The HTTP
+    /// server outlives the first signal, so that probes are answered during the grace period.
+    pub async fn start(
+        config: &config::Http,
+        routes: impl FnOnce(Guard) -> Router,
+    ) -> anyhow::Result<Self> {
         let listener = http::bind(&config.listen).await?;
         let guard = Guard::new(config)?;
-        Ok(Service {
-            shutdown: Shutdown::on_signals()?,
-            background: JoinSet::new(),
-            bound: listener.map(|listener| (listener, guard)),
-            serving: None,
-        })
+        let shutdown = Shutdown::on_signals()?;
+        let server = listener.map(|listener| {
+            tokio::spawn(http::serve(
+                listener,
+                routes(guard),
+                shutdown.forced.clone(),
+            ))
+        });
+        Ok(Process { shutdown, server })
     }
 
-    /// Goes on after the first signal, so that probes are answered during the grace period.
-    pub fn serve(&mut self, routes: impl FnOnce(Guard) -> Router) {
-        if let Some((listener, guard)) = self.bound.take() {
-            let serving = http::serve(listener, routes(guard), self.shutdown.forced.clone());
-            self.serving = Some(tokio::spawn(serving));
-        }
+    pub fn shutdown(&self) -> &Shutdown {
+        &self.shutdown
     }
 
-    /// Waits a moment for HTTP answers that are under way.
-    pub async fn end(mut self) -> anyhow::Result<()> {
-        self.background.abort_all();
+    /// Stops the HTTP server, after a short wait for responses in progress.
+    pub async fn end(self) -> anyhow::Result<()> {
         self.shutdown.forced.cancel();
-        if let Some(serving) = self.serving {
-            serving.await.context("http server")?;
+        if let Some(server) = self.server {
+            server.await.context("http server")?;
         }
         Ok(())
     }

@@ -19,8 +19,8 @@ fn state(retained: u64, lag: u64, transaction: Value) -> State {
     facts["slot"]["confirmed_flush_lsn"] = before(lag);
     facts["oldest_transaction"] = transaction;
     let state = State::default();
+    state.set_facts(serde_json::from_value(facts).expect("facts"));
     let mut now = state.lock();
-    now.set_facts(serde_json::from_value(facts).expect("facts"));
     (now.role, now.trouble) = (Role::Publisher, None);
     now.stream = Some(Streaming {
         in_flight_rows: 1,
@@ -56,14 +56,12 @@ fn an_old_transaction_of_somebody_else_is_named_and_a_young_one_is_not() {
     let hidden = json!({"xid": "700", "pid": 4711, "application": "", "role": "app", "prepared": null, "since": null});
     let held = state(900, 1, hidden);
     assert_eq!(cause_of(&held), None);
-    let mut now = held.lock();
-    let (mut later, _) = now.slot.clone().expect("facts");
+    let (mut later, _) = held.lock().slot.clone().expect("facts");
     later.now += jiff::SignedDuration::from_secs(40);
     if let Some(open) = &mut later.oldest_transaction {
         open.seen = None;
     }
-    now.set_facts(later);
-    drop(now);
+    held.set_facts(later);
     let cause = cause_of(&held).expect("a cause");
     assert!(
         cause.ends_with("open since 2026-01-02T03:04:05Z or earlier"),
@@ -122,14 +120,12 @@ fn what_keeps_the_position_back_is_named() {
 /// The slot is not active: the publisher sends the rows of the table first.
 fn before_the_stream() -> State {
     let held = state(900, 890, Value::Null);
-    let mut now = held.lock();
-    let (mut facts, _) = now.slot.clone().expect("facts");
+    let (mut facts, _) = held.lock().slot.clone().expect("facts");
     let request = json!([{"outbox": "public.outbox", "reason": "recover", "requested_at": "2026-01-02T03:04:05Z",
         "rows_sent": 3, "rows_left": 4}]);
     facts.backfill = serde_json::from_value(request).expect("a request");
     facts.holder = None;
-    now.set_facts(facts);
-    drop(now);
+    held.set_facts(facts);
     held
 }
 

@@ -14,18 +14,13 @@ use crate::{
     config::Outbox,
     core::{
         record::{column_types::Types, mapping::Role, today::Today},
-        send::{
-            lane::TopicState,
-            outcomes::Outcome,
-            tests::{shape_of, tuple},
-        },
+        send::{lane::TopicState, outcomes::Outcome, tests::tuple},
         sink::kafka::topic_settings::TopicSettings,
     },
     env::{Env, Secret},
     observe::status::PublisherPart,
     postgres::{
         client::conninfo::ConnInfo,
-        outbox::ranges::Ranges,
         replication::stream::Stream,
         slot::{facts::tests::facts, monitor::scripted},
     },
@@ -37,7 +32,7 @@ const SICK: &str = "sick";
 /// The table's OID.
 const TABLE: u32 = 16_387;
 
-fn config(change: impl FnOnce(&mut Config)) -> Config {
+pub fn config(change: impl FnOnce(&mut Config)) -> Config {
     let outbox = "table = \"s.t\"\ntopic = \"{aggregate_type}\"\non_poison = \"stop\"";
     let mut config = Config::default();
     config
@@ -64,6 +59,16 @@ fn driver(config: Config) -> (Driver, Arc<State>) {
         topics.limited(number, TopicSettings::unknown(), Instant::now());
     }
     (driver, state)
+}
+
+/// Returns a driver that reaches no broker and treats `topic` as missing.
+pub fn with_missing_topic(config: Config, topic: &str, writer: Writer) -> Driver {
+    let (mut driver, _) = driver(config);
+    let topics = &mut driver.core.sender.topics;
+    let number = topics.number(topic);
+    topics.answer(number, TopicState::Missing);
+    driver.writer = writer;
+    driver
 }
 
 /// For tests of its parts: no broker can be reached, and the settings of topic `order` are known.
@@ -341,7 +346,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         facts.now = jiff::Timestamp::now();
         facts.server.wal_lsn = Some(Lsn::new(end));
         facts.slot.as_mut().unwrap().confirmed_flush_lsn = Some(Lsn::new(1));
-        state.lock().set_facts(facts);
+        state.set_facts(facts);
     };
     let is_ready = || told(&state).0.is_none().then_some(());
     let (stream, mut server) = Script::default().keepalive(100).write().await;
@@ -492,35 +497,6 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
         (dropped == 3).then_some(())
     })
     .await;
-}
-
-#[tokio::test]
-async fn rows_that_are_replayed_to_a_missing_topic_all_have_an_outcome() {
-    let (mut driver, _) = driver(config(|config| {
-        config.outbox[0].on_poison = crate::core::record::mapping::OnPoison::Skip;
-        config.delivery.setup_retry_for = Duration::ZERO;
-        config.dead_letters.max_held_rows = 1;
-    }));
-    let number = driver.core.sender.topics.number(TOPIC);
-    driver
-        .core
-        .sender
-        .topics
-        .answer(number, TopicState::Missing);
-    let failure_log = FailureLog::default();
-    driver.writer = failure_log.writer();
-    let replay = Replay {
-        rows: Ranges::of(vec![tuple(TOPIC, Some("k"), "{}"); 5]),
-        shape: shape_of("skip").0,
-        filter: Filter::default(),
-        pace: Pace::new(None, Instant::now()),
-        failure_log,
-    };
-    let shutdown = Shutdown::default();
-    let done = driver.replay(replay, &shutdown, |_| {});
-    let done = tokio::time::timeout(Duration::from_secs(60), done).await;
-    let summary = done.expect("rows wait for ever").unwrap();
-    assert_eq!((summary.rows, summary.failures.rows), (5, 5));
 }
 
 #[tokio::test]

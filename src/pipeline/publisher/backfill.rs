@@ -1,96 +1,123 @@
-//! Rows of the tables that `init` or `recover` requested: published before the slot is read.
+//! Backfills: rows of a table that `init` or `recover` requested. They are published before the
+//! stream starts, one table for each attempt of the publisher.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::anyhow;
 use tracing::info;
 
-use super::{HOLDS_LOCKS, Publisher};
+use super::{
+    slot::Slot,
+    take_over::{IDLE_TIMEOUT, Owned},
+};
 use crate::{
     core::{
-        OwnDeadLetters, Start, dead_letter::model::Owner, session::table::Requested,
+        Start, dead_letter::model::Owner, record::relation::Mapping, session::table::Requested,
         wal::position::Lsn,
     },
-    error::{Exit, Failure},
-    pipeline::driver::{self, Locks, TimeLimit},
+    error::{Exit, Failure, Stop},
+    pipeline::{
+        driver::Driver,
+        source::{locks::Locks, table::TableSource, time_limit::TimeLimit},
+    },
     postgres::{
-        client::tls::Stream,
         outbox::{
             columns::known_tables, extent::Pass, ranges, reader::Reader, selection::Selection,
             table::known_types,
         },
-        replication::stream::Replication,
-        slot::{
-            backfill::Work,
-            facts::{Backfill, SlotFacts},
-        },
+        slot::backfill::Work,
     },
+    shutdown::Shutdown,
+    stop,
 };
 
-/// Between two looks at transactions that must end first.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+/// The time between two polls of the transactions that must end first.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The locks are held and the slot is taken over.
-pub(super) struct Begun {
-    pub session: Replication<Stream>,
-    pub facts: SlotFacts,
-    pub epoch: i64,
+pub struct Backfills {
+    mappings: Vec<Arc<Mapping>>,
+    /// Outlives an attempt, because it grows with each attempt that exceeds it.
+    limit: TimeLimit,
 }
 
-impl Publisher {
-    /// Publishes what was requested of one table, or what is left of it when a signal comes.
-    pub(super) async fn publish_table(&mut self, begun: Begun) -> Result<(), Failure> {
-        let Some(request) = begun.facts.to_publish().cloned() else {
+impl Backfills {
+    pub fn new(mappings: Vec<Arc<Mapping>>, receive_timeout: Duration) -> Self {
+        let limit = TimeLimit::new(receive_timeout);
+        Backfills { mappings, limit }
+    }
+
+    /// Publishes the requested rows of the next table, until they are done or a signal comes.
+    pub async fn run(
+        &self,
+        slot: &mut Slot,
+        driver: &mut Driver,
+        shutdown: &Shutdown,
+        owned: Owned,
+    ) -> Result<(), Failure> {
+        let Some(table) = owned
+            .facts
+            .to_publish()
+            .map(|request| request.outbox.clone())
+        else {
             return Ok(());
         };
-        match self.publish_request(begun, &request).await {
+        match self.publish(slot, driver, shutdown, owned, &table).await {
             Err(Failure::Passing(error)) => {
-                let what = format!("cannot publish rows of table {}", request.outbox);
+                let what = format!("cannot publish rows of table {table}");
                 Err(Failure::Passing(error.context(what)))
             }
             result => result,
         }
     }
 
-    async fn publish_request(&mut self, begun: Begun, request: &Backfill) -> Result<(), Failure> {
-        let Begun {
-            session,
-            facts,
-            epoch,
-        } = begun;
-        let (pid, limit) = (session.pid(), Duration::from_millis(HOLDS_LOCKS.into()));
-        let mut locks = Locks::keep(session, limit);
-        let stop = self.shutdown.requested.clone();
-        let prepared = async {
-            let prepared = self.prepare(request, epoch, facts.server.timeline).await?;
-            let client = prepared.0.reader().client();
-            let known = async {
+    async fn publish(
+        &self,
+        slot: &mut Slot,
+        driver: &mut Driver,
+        shutdown: &Shutdown,
+        owned: Owned,
+        table: &str,
+    ) -> Result<(), Failure> {
+        let (facts, pid) = (owned.facts, owned.session.pid());
+        let mut locks = Locks::keep(owned.session, IDLE_TIMEOUT);
+        let prepare = async {
+            let (selection, work, from) = self.open(slot, table).await.map_err(classify)?;
+            let owner = Owner {
+                slot: slot.names().slot.clone(),
+                epoch: slot.epoch(),
+                timeline: facts.server.timeline,
+                generation: work.generation,
+            };
+            let letters = driver
+                .load_letters(owner, Lsn::ZERO, Some(Lsn::ZERO))
+                .await?;
+            let schema = self.limit.bound(async {
+                let client = selection.reader().client();
                 Ok((
                     known_tables(client, &facts).await?,
                     known_types(client).await?,
                 ))
-            };
-            let known = self.table_limit.bound(known).await.map_err(failure)?;
-            Ok::<_, Failure>((prepared, known))
+            });
+            let schema = schema.await.map_err(classify)?;
+            Ok::<_, Failure>((selection, work, from, letters, schema))
         };
-        let ((selection, from, mut work, letters), (tables, types)) = tokio::select! {
+        let (selection, mut work, from, letters, (tables, types)) = tokio::select! {
             biased;
-            () = stop.cancelled() => return Ok(()),
+            () = shutdown.requested.cancelled() => return Ok(()),
             lost = locks.lost() => return Err(lost),
-            prepared = prepared => prepared?,
+            prepared = prepare => prepared?,
         };
-        let confirmed = facts.confirmed().unwrap_or(Lsn::ZERO);
         let start = Start {
-            confirmed,
-            reserved: confirmed,
+            confirmed: owned.confirmed,
+            reserved: owned.confirmed,
             tables,
             types,
-            epoch,
+            epoch: slot.epoch(),
             letters: Some(letters),
             server: facts.server.identity(),
-            checked: locks.answered(),
+            checked: locks.verified_at(),
             pid,
-            wal_sender_timeout: Some(limit),
+            wal_sender_timeout: Some(IDLE_TIMEOUT),
             quiet_key: None,
             table: Some(Requested {
                 shape: selection.reader().shape().clone(),
@@ -98,75 +125,57 @@ impl Publisher {
                 letters: std::mem::take(&mut work.letters),
             }),
         };
-        let rows = driver::Table::new(
-            selection.ranges(from),
-            work,
-            &mut locks,
-            self.table_limit.clone(),
-        );
-        self.driver
-            .run(rows, start, &mut self.monitor, &self.shutdown)
-            .await?;
-        self.table_limit.reset();
-        // The stream needs them at once; one that stops doesn't wait.
-        self.shutdown.until_requested(locks.release()).await;
+        let rows = TableSource::new(selection.ranges(from), work, &mut locks, self.limit.clone());
+        driver.run(rows, start, slot.monitor(), shutdown).await?;
+        self.limit.reset();
+        // The next attempt needs the locks at once. A process that stops does not wait for this.
+        shutdown.until_requested(locks.release()).await;
         Ok(())
     }
 
-    async fn prepare(
-        &mut self,
-        request: &Backfill,
-        epoch: i64,
-        timeline: u32,
-    ) -> Result<(Selection, ranges::Start, Work, OwnDeadLetters), Failure> {
-        let (slot, limit) = (&self.names.slot, &self.table_limit);
+    /// Opens the table and its request, and finds the first row to read.
+    async fn open(
+        &self,
+        slot: &Slot,
+        table: &str,
+    ) -> anyhow::Result<(Selection, Work, ranges::Start)> {
         let mut mappings = self.mappings.iter();
-        let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == request.outbox)
-        else {
-            return Err(crate::stop!(
+        let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == table) else {
+            return Err(stop!(
                 Exit::Slot,
-                "rows of {} are to be published, but the configuration no longer has this table: run `walpost recover --all`, or add \
-                 the table again",
-                request.outbox
+                "rows of {table} are to be published, but the configuration no longer has this table: run `walpost recover --all`, or add \
+                 the table again"
             )
             .into());
         };
-        let application = format!("walpost:{slot}");
-        let reader = Reader::open_within(&self.info, mapping, &application, limit.for_server());
-        let mut selection = Selection::all(limit.bound(reader).await.map_err(failure)?);
-        let work = limit
-            .bound(Work::begin(&self.info, (slot, epoch), &request.outbox))
-            .await;
-        let work = work.map_err(failure)?;
-        let mut logged = String::new();
-        while let Some(oldest) = limit.bound(work.waits_for()).await.map_err(failure)? {
-            if oldest != logged {
-                info!(
-                    "waiting for transactions that were open when the rows were requested; the oldest is {oldest}"
-                );
-                logged = oldest;
-            }
-            tokio::time::sleep(POLL_EVERY).await;
-        }
-        let start = begin(&mut selection, &work, &request.outbox, limit).await;
-        let start = start.map_err(failure)?;
-        let owner = Owner {
-            slot: slot.clone(),
-            epoch,
-            timeline,
-            generation: work.generation,
-        };
-        let letters = self
-            .driver
-            .load_letters(owner, Lsn::ZERO, Some(Lsn::ZERO))
-            .await?;
-        Ok((selection, start, work, letters))
+        let (info, application, limit) = (slot.info(), slot.application_name(), &self.limit);
+        let reader = Reader::open_within(info, mapping, &application, limit.for_server());
+        let mut selection = Selection::all(limit.bound(reader).await?);
+        let work = Work::begin(info, (&slot.names().slot, slot.epoch()), table);
+        let work = limit.bound(work).await?;
+        wait_for_open_transactions(&work, limit).await?;
+        let start = find_start(&mut selection, &work, table, limit).await?;
+        Ok((selection, work, start))
     }
 }
 
-/// Where reading begins. A new request also gets its end, and its rows are counted.
-/// The limit applies to each slice, so a large table does not look like a silent server.
-async fn begin(
+async fn wait_for_open_transactions(work: &Work, limit: &TimeLimit) -> anyhow::Result<()> {
+    let mut logged = String::new();
+    while let Some(oldest) = limit.bound(work.waits_for()).await? {
+        if oldest != logged {
+            info!(
+                "waiting for transactions that were open when the rows were requested; the oldest is {oldest}"
+            );
+            logged = oldest;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns where reading begins. For a new request it also fixes the last row and counts the rows.
+/// The limit applies to each slice, so that a large table is not mistaken for a silent server.
+async fn find_start(
     selection: &mut Selection,
     work: &Work,
     table: &str,
@@ -184,9 +193,9 @@ async fn begin(
     selection.only_until(last.as_deref());
     let mut pass = Pass::new(selection.reader(), work.since)?;
     while limit.bound(pass.step()).await? {}
-    // Nothing is there: an empty range tells.
     let (start, rows) = match pass.extent() {
         Some(extent) => (extent.start, extent.rows),
+        // No row qualifies. Reading an empty range completes the request.
         None => (ranges::Start::Nulls, 0),
     };
     let first = match &start {
@@ -200,9 +209,9 @@ async fn begin(
     Ok(start)
 }
 
-/// What an operator must act on ends `run`; everything else is tried again.
-fn failure(error: anyhow::Error) -> Failure {
-    match error.downcast::<crate::error::Stop>() {
+/// Keeps a stop, which needs an operator. Every other error is transient.
+fn classify(error: anyhow::Error) -> Failure {
+    match error.downcast::<Stop>() {
         Ok(stop) => stop.into(),
         Err(error) => Failure::Passing(anyhow!("{error:#}")),
     }

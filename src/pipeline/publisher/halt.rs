@@ -1,5 +1,8 @@
-//! The publisher stands still and stays alive, not ready, until an operator has repaired the cause. A service manager
-//! that starts it again and again would only hide that, and each start would try the same events once more.
+//! Halts: the publisher stays alive but not ready until an operator has repaired the cause of a
+//! stop. Restarts by a service manager would only hide the problem and retry the same events.
+//!
+//! A stop at the slot (exit 4) is visible to every check, so polling detects its repair. A stop by
+//! policy (exit 5) is not. It is recorded in `walpost.slot`, and lasts until `walpost resume`.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use anyhow::anyhow;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::Publisher;
+use super::{explain::explain_stop, slot::Slot};
 use crate::{
     error::{Exit, Failure, Stop},
     observe::snapshot::Role,
@@ -19,152 +22,186 @@ use crate::{
             health::{WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
         },
     },
+    shutdown::Shutdown,
     stop,
 };
 
-/// How soon a repair is noticed.
-const POLL_EVERY: Duration = Duration::from_secs(2);
+/// The time between two checks for a repair.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A stop whose cause no check shows, and that comes back at once, is tried ever more seldom, in steps of twice the time.
-const STEPS: u32 = 5;
+/// How often the interval doubles for a stop that no check shows and that recurs at once.
+const MAX_DOUBLINGS: u32 = 5;
 
-/// The record in the database waits for no lock for longer.
-const RECORD_WITHIN: Duration = Duration::from_secs(5);
+/// How long a write to `walpost.slot` may wait for a lock.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A stop, and how often it came back.
-pub(super) struct Halted {
-    text: String,
-    again: u32,
+/// What the publisher does at a stop that needs an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnStop {
+    Halt,
+    /// `--exit-on-stop`. The next start then counts as the operator's action.
+    Exit,
 }
 
-/// An earlier start recorded this stop.
+pub struct Halts {
+    on_stop: OnStop,
+    last: Option<LastHalt>,
+}
+
+struct LastHalt {
+    message: String,
+    repeats: u32,
+}
+
+/// A halt that an earlier process recorded.
 #[derive(Debug, thiserror::Error)]
 #[error("stopped since {}: {}", .0.at, .0.reason)]
 struct Recorded(halt::Halt);
 
-impl Publisher {
-    /// An earlier stop that was not lifted holds this start, too.
-    pub(super) fn not_halted(&self, facts: &SlotFacts) -> Result<(), Stop> {
-        let record = facts.record.as_ref();
-        let halt = record.and_then(|record| record.halted.clone());
-        match halt.filter(|_| !self.exits_on_stop) {
-            None => Ok(()),
-            Some(halt) => Err(Stop::new(Exit::Policy, Recorded(halt))),
+impl Halts {
+    pub fn new(on_stop: OnStop) -> Self {
+        Halts {
+            on_stop,
+            last: None,
         }
     }
 
-    /// With `--exit-on-stop` a start is all that it takes to go on.
-    pub(super) async fn forget_halt(&self, facts: &SlotFacts) -> Result<(), Failure> {
-        let record = facts.record.as_ref();
-        if record.is_none_or(|record| record.halted.is_none()) {
-            return Ok(());
-        }
-        let lift = async {
-            let client = sql::connect(&self.info, "walpost:resume").await?;
-            halt::lift(&client, &self.names.slot).await
-        };
-        let lifted = timeout(RECORD_WITHIN, lift).await;
-        let lifted = lifted.unwrap_or_else(|_| Err(anyhow!("walpost.slot is locked")));
-        lifted.map(drop).map_err(Failure::Passing)
+    /// Returns whether this stop halts the publisher instead of ending it.
+    pub fn waits_for(&self, stop: &Stop) -> bool {
+        self.on_stop == OnStop::Halt && matches!(stop.exit, Exit::Slot | Exit::Policy)
     }
 
-    /// Returns once the cause is repaired; the stop itself when a signal comes first.
-    pub(super) async fn wait_for_operator(&mut self, stop: Stop) -> Result<(), Stop> {
-        let is_policy = stop.exit == Exit::Policy;
-        let was_waited_for = stop.cause.is::<WaitedFor>();
-        let text = stop.to_string();
-        let before = self.halted.take().filter(|halted| halted.text == text);
-        let again = before.map_or(0, |halted| (halted.again + 1).min(STEPS));
-        self.halted = Some(Halted { text, again });
-        let mut is_recorded = !is_policy || stop.cause.is::<Recorded>();
-        let stop = match again {
-            0 => self.last_words(stop).await,
-            _ => stop,
+    /// Treats the next stop as a new one, even if its message is the same.
+    pub fn reset_backoff(&mut self) {
+        self.last = None;
+    }
+
+    /// Fails if a recorded halt has not been lifted.
+    pub fn ensure_none_recorded(&self, facts: &SlotFacts) -> Result<(), Stop> {
+        match recorded(facts) {
+            Some(halt) if self.on_stop == OnStop::Halt => {
+                Err(Stop::new(Exit::Policy, Recorded(halt.clone())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the cause is repaired, and returns the exit code of that cause. Fails with the
+    /// stop itself if a signal comes first.
+    pub async fn wait(
+        &mut self,
+        slot: &mut Slot,
+        shutdown: &Shutdown,
+        stop: Stop,
+    ) -> Result<Exit, Stop> {
+        let was_synchronous = stop.cause.is::<WaitedFor>();
+        let is_new_policy_stop = stop.exit == Exit::Policy && !stop.cause.is::<Recorded>();
+        let repeats = self.count_repeats(&stop);
+        let stop = if repeats == 0 {
+            explain_stop(slot, stop).await
+        } else {
+            stop
         };
-        // What is behind a stop at an event may be a publication that leaves a column out.
-        is_recorded |= stop.exit == Exit::Slot;
+        // The root cause of a stop by policy may be at the slot, and then needs no record.
+        let mut needs_record = is_new_policy_stop && stop.exit != Exit::Slot;
         // Before the log line, so that `/ready` and `status` never lag behind it.
-        self.release().await;
-        self.set_role(Role::None, Some(stop.to_string()));
-        match (again, stop.exit) {
+        slot.release().await;
+        slot.state().set_role(Role::None, Some(stop.to_string()));
+        match (repeats, stop.exit) {
             (0, Exit::Slot) => {
                 error!("{stop}. Publishing is paused, and resumes automatically after the repair")
             }
             (0, _) => error!("{stop}. Publishing is paused"),
             _ => debug!("{stop}"),
         }
-        let shutdown = self.shutdown.clone();
-        let mut pause = POLL_EVERY * (1 << again);
+        let mut pause = POLL_INTERVAL * (1 << repeats);
         loop {
-            let query = async {
-                if is_recorded {
-                    sleep(pause).await;
+            let poll = async {
+                if std::mem::take(&mut needs_record) {
+                    record(slot, &stop).await;
                 } else {
-                    while !self.record(&stop).await {
-                        sleep(POLL_EVERY).await;
-                    }
-                    is_recorded = true;
+                    sleep(pause).await;
                 }
-                self.query_halted(was_waited_for).await
+                self.ensure_repaired(slot, was_synchronous).await
             };
-            let Some(query) = shutdown.until_requested(query).await else {
-                return Err(stop);
-            };
-            match query {
-                Ok(()) => break,
-                Err(Failure::Stop(now)) if !matches!(now.exit, Exit::Slot | Exit::Policy) => {
-                    return Err(now);
+            match shutdown.until_requested(poll).await {
+                None => return Err(stop),
+                Some(Ok(())) => break,
+                Some(Err(Failure::Stop(found))) if !self.waits_for(&found) => return Err(found),
+                Some(Err(Failure::Stop(found))) => {
+                    // A check that shows the cause also shows its repair, so no backoff is needed.
+                    (self.last, pause) = (None, POLL_INTERVAL);
+                    slot.record_missed_rows(&found).await;
+                    slot.state().set_role(Role::None, Some(found.to_string()));
                 }
-                Err(Failure::Stop(now)) => {
-                    // A check shows the cause, so it will show the repair too: no attempt is in vain.
-                    (self.halted, pause) = (None, POLL_EVERY);
-                    self.note_missed(&now).await;
-                    self.set_role(Role::None, Some(now.to_string()));
-                }
-                Err(Failure::Passing(error)) => debug!("{error:#}"),
+                Some(Err(Failure::Passing(error))) => debug!("{error:#}"),
             }
         }
-        if stop.exit == Exit::Policy {
-            self.driver.forget_failures();
-        }
-        if again == 0 || self.halted.is_none() {
+        if repeats == 0 || self.last.is_none() {
             info!(
-                slot = self.names.slot,
+                slot = slot.names().slot,
                 "the cause of the stop is repaired; going on"
             );
         }
-        Ok(())
+        Ok(stop.exit)
     }
 
-    /// All that a start would look at. Without a stream nothing is a synchronous standby, so after such
-    /// a stop the setting itself has to change.
-    async fn query_halted(&mut self, was_waited_for: bool) -> Result<(), Failure> {
-        let facts = self.check().await?;
-        if was_waited_for && may_be_waited_for(&facts, &self.names) {
+    /// Returns how often in a row this stop has recurred, at most [`MAX_DOUBLINGS`].
+    fn count_repeats(&mut self, stop: &Stop) -> u32 {
+        let message = stop.to_string();
+        let last = self.last.take().filter(|last| last.message == message);
+        let repeats = last.map_or(0, |last| (last.repeats + 1).min(MAX_DOUBLINGS));
+        self.last = Some(LastHalt { message, repeats });
+        repeats
+    }
+
+    /// Runs the checks of a start. `was_synchronous`: the server treated the stream as a
+    /// synchronous standby. That cannot be observed without a stream, so the setting must change.
+    async fn ensure_repaired(&self, slot: &mut Slot, was_synchronous: bool) -> Result<(), Failure> {
+        let facts = slot.check().await?;
+        if was_synchronous && may_be_waited_for(&facts, slot.names()) {
             return Err(stop!(
                 Exit::Slot,
                 "synchronous_standby_names is {:?}, so the server would treat the reader of slot {} as a synchronous standby: {}",
                 facts.server.synchronous_standby_names,
-                self.names.slot,
-                name_real_standbys(&format!("walpost:{}", self.names.slot)),
+                slot.names().slot,
+                name_real_standbys(&slot.application_name()),
             )
             .into());
         }
-        self.not_halted(&facts)?;
-        Ok(unmoved(&facts, &self.names)?)
+        self.ensure_none_recorded(&facts)?;
+        Ok(unmoved(&facts, slot.names())?)
     }
+}
 
-    /// Without a record of it the next start would not know.
-    async fn record(&self, stop: &Stop) -> bool {
-        let text = stop.to_string();
-        let record = halt::record(&self.info, &self.names.slot, self.epoch, &text);
-        let recorded = timeout(RECORD_WITHIN, record).await;
-        let error = match recorded {
-            Ok(Ok(())) => return true,
-            Ok(Err(error)) => error,
-            Err(_) => anyhow!("walpost.slot is locked"),
-        };
-        warn!("cannot record the stop in walpost.slot: {error:#}; trying again");
-        false
+fn recorded(facts: &SlotFacts) -> Option<&halt::Halt> {
+    facts.record.as_ref()?.halted.as_ref()
+}
+
+/// Lifts a recorded halt. Only a start with [`OnStop::Exit`] gets this far while there is one.
+pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure> {
+    if recorded(facts).is_none() {
+        return Ok(());
     }
+    let lift = async {
+        let client = sql::connect(slot.info(), "walpost:resume").await?;
+        halt::lift(&client, &slot.names().slot).await
+    };
+    let lifted = within_timeout(lift).await;
+    lifted.map(drop).map_err(Failure::Passing)
+}
+
+/// Records the halt, retrying until that succeeds. Otherwise a restart would end the halt.
+async fn record(slot: &Slot, stop: &Stop) {
+    let reason = stop.to_string();
+    let write = || halt::record(slot.info(), &slot.names().slot, slot.epoch(), &reason);
+    while let Err(error) = within_timeout(write()).await {
+        warn!("cannot record the stop in walpost.slot: {error:#}; trying again");
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn within_timeout<T>(write: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let result = timeout(WRITE_TIMEOUT, write).await;
+    result.unwrap_or_else(|_| Err(anyhow!("walpost.slot is locked")))
 }

@@ -1,11 +1,11 @@
-//! Which server it is: the two connections reach the same one, and never one that was left behind
-//! by a promotion.
+//! The identity of a PostgreSQL server. Both connections of a publisher must reach the same server,
+//! and never a former primary.
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 
 use crate::{
     error::Failure,
-    postgres::{client::tls::Stream, replication::stream::Replication, slot::facts::SlotFacts},
+    postgres::{replication::session::ReplicationSession, slot::facts::SlotFacts},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,7 @@ pub struct ServerId {
 }
 
 impl ServerId {
+    /// Identifies the server of the side connection.
     pub fn of(facts: &SlotFacts) -> Self {
         ServerId {
             system_identifier: facts.server.system_identifier.clone(),
@@ -22,23 +23,17 @@ impl ServerId {
         }
     }
 
-    /// What the replication connection leads to.
-    pub async fn identify(connection: &mut Replication<Stream>) -> Result<Self, Failure> {
-        let rows = connection.simple_query("IDENTIFY_SYSTEM").await?;
-        let cell = |column: usize| rows.first()?.get(column)?.clone();
-        let found = || {
-            Some(ServerId {
-                system_identifier: cell(0)?,
-                timeline: cell(1)?.parse().ok()?,
-            })
-        };
-        found()
-            .context("the server's answer to IDENTIFY_SYSTEM lacks its columns")
-            .map_err(Failure::Passing)
+    /// Identifies the server of the replication connection.
+    pub async fn query(session: &mut ReplicationSession) -> Result<Self, Failure> {
+        let (system_identifier, timeline) = session.identify_system().await?;
+        Ok(ServerId {
+            system_identifier,
+            timeline,
+        })
     }
 
-    /// With several hosts, each connection finds its own way.
-    pub fn same(&self, other: &ServerId) -> Result<(), Failure> {
+    /// Fails if the servers differ. With several hosts, each connection chooses its own.
+    pub fn ensure_same(&self, other: &ServerId) -> Result<(), Failure> {
         if self == other {
             return Ok(());
         }
@@ -51,11 +46,11 @@ impl ServerId {
         )))
     }
 
-    /// A primary that comes back after another one was promoted has a past of its own: what is
-    /// written there is not what the application relies on.
-    pub fn not_older_than(&self, newest: Option<&ServerId>) -> Result<(), Failure> {
-        let Some(newest) = newest.filter(|newest| {
-            newest.system_identifier == self.system_identifier && newest.timeline > self.timeline
+    /// Fails if this server is on an earlier timeline than `last`. A primary that returns after a
+    /// promotion has diverged: its rows are not those that the application relies on.
+    pub fn ensure_not_older(&self, last: Option<&ServerId>) -> Result<(), Failure> {
+        let Some(newer) = last.filter(|last| {
+            last.system_identifier == self.system_identifier && last.timeline > self.timeline
         }) else {
             return Ok(());
         };
@@ -63,7 +58,7 @@ impl ServerId {
             "the server is on timeline {}, but the slot was last read on timeline {}: this is a former primary. Nothing is read from it; stop it, \
              or connect to the new primary",
             self.timeline,
-            newest.timeline
+            newer.timeline
         )))
     }
 }

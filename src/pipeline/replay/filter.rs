@@ -1,4 +1,4 @@
-//! Rows that an operator asks for once more and that stay out, because they are a matter of their dead letters.
+//! Leaves out of a replay the rows whose delivery belongs to the publisher's dead letters.
 
 use std::collections::HashSet;
 
@@ -11,19 +11,34 @@ use crate::core::{
 #[derive(Default)]
 pub struct Filter {
     /// Topic and key of each held key of the table.
-    pub held: HashSet<(String, Vec<u8>)>,
-    /// Events whose letters are open or ignored.
-    pub letters: WithDeadLetter,
+    held: HashSet<(String, Vec<u8>)>,
+    /// Events whose dead letters are open or ignored.
+    letters: WithDeadLetter,
     mapper: Mapper,
+    counts: Counts,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filtered {
     Passes,
-    /// Its key is held: it may not overtake what comes before it.
+    /// The row's key is held, and the row must not overtake the key's dead letters.
     Held,
-    /// It is a dead letter itself.
+    /// The row has a dead letter itself.
     DeadLetter,
+}
+
+/// The rows that a filter has seen.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    pub rows: u64,
+    pub held: u64,
+    pub dead_letters: u64,
+}
+
+impl Counts {
+    pub fn left_out(self) -> u64 {
+        self.held + self.dead_letters
+    }
 }
 
 impl Filter {
@@ -31,11 +46,27 @@ impl Filter {
         Filter {
             held,
             letters,
-            mapper: Mapper::default(),
+            ..Filter::default()
         }
     }
 
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Classifies a row and counts it.
     pub fn apply(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
+        let filtered = self.classify(shape, tuple);
+        self.counts.rows += 1;
+        match filtered {
+            Filtered::Passes => {}
+            Filtered::Held => self.counts.held += 1,
+            Filtered::DeadLetter => self.counts.dead_letters += 1,
+        }
+        filtered
+    }
+
+    fn classify(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
         if self.held.is_empty() && self.letters.is_empty() {
             return Filtered::Passes;
         }

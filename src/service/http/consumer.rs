@@ -14,45 +14,52 @@ use prometheus_client::{
 };
 use serde_json::{Value, json};
 
-use crate::consume::{
-    consumer::Consumer,
-    progress::{Progress, Seen},
+use super::{
+    Client, Guard,
+    dead_letters::letter_routes,
+    probes::{Probed, probes},
 };
 use crate::{
+    consume::{
+        consumer::Consumer,
+        progress::{Progress, Seen},
+        supervisor::ConsumerHandle,
+    },
+    dead_letters::operator_session::OperatorSession,
     observe::metrics::process,
-    service::http::{Client, Guard, OperatorSession, Probed, letter_routes, probes},
 };
 
 #[derive(Clone)]
-struct Shared {
+pub struct ConsumerApi {
     consumer: Arc<Consumer>,
     progress: Arc<Progress>,
+    operator: Arc<OperatorSession>,
     guard: Arc<Guard>,
     not_ready_after: Duration,
     started_at: Timestamp,
 }
 
-pub fn routes(
-    consumer: Arc<Consumer>,
-    progress: Arc<Progress>,
-    operator: OperatorSession,
-    guard: Guard,
-    not_ready_after: Duration,
-) -> Router {
-    let shared = Shared {
-        consumer,
-        progress,
-        guard: Arc::new(guard),
-        not_ready_after,
-        started_at: Timestamp::now(),
-    };
-    probes()
-        .route("/api/status", get(status))
-        .merge(letter_routes(Arc::new(operator)))
-        .with_state(shared)
+impl ConsumerApi {
+    pub fn new(handle: ConsumerHandle, guard: Guard, not_ready_after: Duration) -> Self {
+        ConsumerApi {
+            consumer: handle.consumer,
+            progress: handle.progress,
+            operator: handle.operator,
+            guard: Arc::new(guard),
+            not_ready_after,
+            started_at: Timestamp::now(),
+        }
+    }
+
+    pub fn routes(self) -> Router {
+        probes()
+            .route("/api/status", get(status))
+            .merge(letter_routes(self.operator.clone()))
+            .with_state(self)
+    }
 }
 
-impl Probed for Shared {
+impl Probed for ConsumerApi {
     fn guard(&self) -> &Guard {
         &self.guard
     }
@@ -63,9 +70,10 @@ impl Probed for Shared {
 
     fn not_ready(&self, shows_errors: bool) -> Option<String> {
         let reason = self.progress.lock().trouble(self.not_ready_after)?;
-        match shows_errors {
-            true => Some(reason),
-            false => Some("the consumer's log says why".into()),
+        if shows_errors {
+            Some(reason)
+        } else {
+            Some("the consumer's log says why".into())
         }
     }
 
@@ -86,18 +94,18 @@ impl Probed for Shared {
 }
 
 async fn status(
-    State(shared): State<Shared>,
+    State(api): State<ConsumerApi>,
     Extension(client): Extension<Client>,
     headers: HeaderMap,
 ) -> Json<Value> {
-    let seen = shared.progress.lock().clone();
+    let seen = api.progress.lock().clone();
     let partitions = seen.reported().into_iter().map(|(partition, seen)| {
         json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
     });
-    let reason = shared.not_ready(shared.shows_errors(&headers, &client));
+    let reason = api.not_ready(api.shows_errors(&headers, &client));
     Json(json!({
-        "consumer": shared.consumer.name,
-        "topic": shared.consumer.topic,
+        "consumer": api.consumer.name,
+        "topic": api.consumer.topic,
         "ready": reason.is_none(),
         "reason": reason,
         "partitions": partitions.collect::<Vec<_>>(),

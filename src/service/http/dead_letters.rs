@@ -17,10 +17,13 @@ use serde_json::{Value, json};
 use tokio::{sync::Semaphore, time::timeout};
 use tracing::info;
 
-use super::{Client, OperatorSession, Probed, guard::Forbidden};
+use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
     core::dead_letter::state::Status,
-    dead_letters::operator::{Book, Outcome, Selection, Verb, act, content_bytes, one, page},
+    dead_letters::{
+        operator::{Book, Outcome, Selection, Verb, act, content_bytes, one, page},
+        operator_session::OperatorSession,
+    },
     time::{TimeRange, parse_time},
 };
 

@@ -1,8 +1,17 @@
 //! The four paths, and clients that send half a request.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::{
+    pin::Pin,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Instant,
+};
 
-use axum::{extract::Query, response::IntoResponse as _};
+use axum::{
+    Json,
+    extract::{Query, State},
+    http::HeaderMap,
+    response::IntoResponse as _,
+};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -13,14 +22,19 @@ use tokio::{
 use super::{
     dead_letters::{LISTS, Letters},
     probes::{Wanted, ready},
+    publisher::{PublisherApi, status},
     *,
 };
 use crate::{
     config,
-    observe::snapshot::{Role, Streaming},
+    dead_letters::operator_session::OperatorSession,
+    observe::snapshot::{Role, Snapshot, Streaming},
     postgres::{
         client::conninfo::ConnInfo,
-        slot::facts::tests::{facts, names},
+        slot::facts::{
+            SlotFacts,
+            tests::{facts, names},
+        },
     },
 };
 
@@ -28,7 +42,7 @@ struct Server {
     address: SocketAddr,
     /// How often its database was asked.
     asked: Arc<AtomicUsize>,
-    shared: Shared,
+    shared: PublisherApi,
     stop: CancellationToken,
     serving: JoinHandle<()>,
 }
@@ -43,7 +57,7 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         counter.fetch_add(1, Relaxed);
         Box::pin(std::future::ready(fresh.clone()))
     };
-    let shared = Shared {
+    let shared = PublisherApi {
         state: Arc::default(),
         metrics: Arc::default(),
         names: Arc::new(names()),
@@ -51,10 +65,10 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         not_ready_after: Duration::from_secs(60),
         operator: Arc::new(OperatorSession::new(nowhere(), names().slot, Vec::new())),
         guard: Arc::new(Guard::new(&config::Http::default()).unwrap()),
-        anybody: Arc::default(),
+        cache: Arc::default(),
     };
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(serve(listener, router(shared.clone()), stop.clone()));
+    let serving = tokio::spawn(serve(listener, shared.clone().routes(), stop.clone()));
     Server {
         address,
         asked,
@@ -253,7 +267,7 @@ async fn only_a_few_lists_are_in_memory_until_they_are_read() {
             is_here: false,
             turn: turn.clone(),
         };
-        let (state, client) = (Handed(shared.clone()), Extension(client));
+        let (state, client) = (State(shared.clone()), Extension(client));
         let answer = dead_letters::list(
             state,
             book.clone(),
@@ -284,8 +298,7 @@ async fn what_errors_say_is_not_for_strangers() {
             is_here,
             turn: Arc::default(),
         };
-        let (state, client, headers) =
-            (Handed(shared.clone()), Extension(client), HeaderMap::new());
+        let (state, client, headers) = (State(shared.clone()), Extension(client), HeaderMap::new());
         let wanted = Query(Wanted { standby: None });
         let ready = ready(state.clone(), client.clone(), wanted, headers.clone()).await;
         let ready = ready.into_response().into_body();
@@ -299,7 +312,7 @@ async fn what_errors_say_is_not_for_strangers() {
         (state.role, state.trouble) = (Role::Publisher, None);
         (state.stuck, state.kafka_trouble) = (None, None);
         state.stream = Some(Streaming::begin(Instant::now()));
-        state.error(secret());
+        state.last_error = Some((secret(), jiff::Timestamp::now()));
         change(&mut state);
     };
     let changes: [&dyn Fn(&mut Snapshot); 5] = [

@@ -5,22 +5,21 @@ use std::net::IpAddr;
 
 use tokio::task::AbortHandle;
 
-/// Connections at once.
-const MOST: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 #[derive(Default)]
-pub struct Places {
-    /// In the order in which they came.
+pub struct Connections {
+    /// Oldest first.
     open: Vec<(IpAddr, AbortHandle)>,
 }
 
-impl Places {
-    /// Without room the oldest connection of the address that has the most is closed.
-    pub fn take(&mut self, client: IpAddr, connection: AbortHandle) {
+impl Connections {
+    /// Adds a connection. At the limit, closes the oldest one of the address that has the most.
+    pub fn add(&mut self, client: IpAddr, connection: AbortHandle) {
         self.open
             .retain(|(_, connection)| !connection.is_finished());
         self.open.push((client, connection));
-        if self.open.len() > MOST {
+        if self.open.len() > MAX_CONNECTIONS {
             let count = |client| self.open.iter().filter(|(of, _)| *of == client).count();
             let counts: Vec<_> = self.open.iter().map(|(client, _)| count(*client)).collect();
             let most = counts.iter().max();

@@ -1,0 +1,13 @@
+//! `walpost run`: publishes until a signal or a fatal error.
+
+use crate::{cli, config::Config, env::Env, error::Exit, pipeline::OnStop, service};
+
+pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Result<Exit> {
+    let on_stop = if options.exit_on_stop {
+        OnStop::Exit
+    } else {
+        OnStop::Halt
+    };
+    service::publish(config, env, on_stop).await?;
+    Ok(Exit::Done)
+}

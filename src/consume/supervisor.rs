@@ -1,0 +1,201 @@
+//! Runs one consumer: verifies its tables, function and positions, then runs the driver, and runs
+//! it again with a new Kafka client whenever the credential files change.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use rdkafka::consumer::{BaseConsumer, DefaultConsumerContext};
+use tokio::{
+    sync::mpsc::{Sender, channel},
+    task::{JoinSet, block_in_place},
+    time::{sleep, timeout},
+};
+use tracing::info;
+
+use super::{
+    cleanup::Cleanup,
+    consumer::{Consumer, reader},
+    driver::{Driver, Ended},
+    guard::persist,
+    progress::{Progress, Source},
+    start::{self, agree, check, connect},
+};
+use crate::{
+    backoff::Backoff,
+    config::Config,
+    core::dead_letter::circuit_breaker::Guard,
+    dead_letters::operator_session::OperatorSession,
+    env::Env,
+    error::Failure,
+    postgres::client::conninfo::ConnInfo,
+    retry::{Attempted, Retried, keep_trying},
+    shutdown::Shutdown,
+    sink::kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
+};
+
+/// librdkafka's default of `session.timeout.ms`.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// How often the credential files are checked for changes.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A consumer whose configuration is valid, and that has not connected to any server yet.
+pub struct Supervisor<'a> {
+    config: &'a Config,
+    info: ConnInfo,
+    consumer: Arc<Consumer>,
+    progress: Arc<Progress>,
+    accept_gap: bool,
+}
+
+/// What the HTTP server needs to report on a consumer and to manage its dead letters.
+pub struct ConsumerHandle {
+    pub consumer: Arc<Consumer>,
+    pub progress: Arc<Progress>,
+    pub operator: Arc<OperatorSession>,
+}
+
+impl<'a> Supervisor<'a> {
+    pub fn new(
+        config: &'a Config,
+        env: &Env,
+        name: Option<&str>,
+        accept_gap: bool,
+    ) -> anyhow::Result<Self> {
+        let consumer = Arc::new(Consumer::of(config, name)?);
+        let info = ConnInfo::resolve(&config.postgres, env)?;
+        // A file that is missing at the start is a configuration error, not an outage.
+        reader(config, &consumer)?;
+        Ok(Supervisor {
+            config,
+            info,
+            consumer,
+            progress: Arc::default(),
+            accept_gap,
+        })
+    }
+
+    pub fn handle(&self) -> ConsumerHandle {
+        let operator = OperatorSession::of_consumer(self.info.clone(), self.consumer.name.clone());
+        ConsumerHandle {
+            consumer: self.consumer.clone(),
+            progress: self.progress.clone(),
+            operator: Arc::new(operator),
+        }
+    }
+
+    /// Applies events until a signal or a fatal error.
+    pub async fn run(mut self, shutdown: &Shutdown) -> anyhow::Result<()> {
+        info!(
+            version = env!("CARGO_PKG_VERSION"),
+            consumer = self.consumer.name,
+            topic = self.consumer.topic,
+            brokers = self.config.kafka.brokers,
+            "walpost consume starts"
+        );
+        let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+        let verify = keep_trying(&mut self, pauses, &shutdown.requested);
+        // No event is in progress yet, so a signal may cancel an attempt.
+        let is_verified = shutdown
+            .until_requested(verify)
+            .await
+            .unwrap_or(Ok(false))?;
+        if !is_verified {
+            return Ok(());
+        }
+        self.consume(shutdown).await
+    }
+
+    async fn consume(&self, shutdown: &Shutdown) -> anyhow::Result<()> {
+        let (config, consumer) = (self.config, &self.consumer);
+        // Dropping the set aborts its tasks.
+        let mut background = JoinSet::new();
+        let cleanup = Cleanup {
+            info: self.info.clone(),
+            consumer: consumer.clone(),
+            progress: self.progress.clone(),
+            keep_letters: config.dead_letters.keep_resolved,
+        };
+        background.spawn(cleanup.work());
+        let files = Files::of(&config.kafka);
+        let mut kafka = reader(config, consumer)?;
+        let (renew, mut renewed) = channel(1);
+        background.spawn(watch_files(config.clone(), consumer.clone(), files, renew));
+        let guard = config.dead_letters.guard;
+        let mut guard = Guard::new(guard.count, guard.within);
+        loop {
+            let session = kafka.settings.get("session.timeout.ms");
+            let session = session.and_then(|ms| ms.parse().ok());
+            let session = session.map_or(SESSION_TIMEOUT, Duration::from_millis);
+            let driver = Driver {
+                consumer: consumer.clone(),
+                info: self.info.clone(),
+                kafka,
+                progress: self.progress.clone(),
+                guard: &mut guard,
+                max_held: config.dead_letters.max_held_rows,
+                not_ready_after: config.http.not_ready_after,
+                revoke_within: session / 3,
+                stop_within: config.delivery.shutdown_grace,
+            };
+            match driver.run(shutdown, &mut renewed).await {
+                Ok(Ended::Outdated(settings)) => kafka = *settings,
+                Ok(Ended::Signal) => return Ok(()),
+                Err(stop) => return Err(persist(stop, &self.info, consumer).await.into()),
+            }
+        }
+    }
+}
+
+/// The checks before the group is joined.
+impl Retried for Supervisor<'_> {
+    async fn attempt(&mut self, _: &mut Backoff) -> Attempted {
+        let (info, consumer) = (&self.info, &*self.consumer);
+        let verify = async {
+            let client = connect(info, consumer).await?;
+            check(&client, info, consumer).await?;
+            let kafka = reader(self.config, consumer)?;
+            agree(&client, &kafka, consumer, self.accept_gap).await
+        };
+        let verified = timeout(start::PATIENCE, verify).await;
+        let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        verified.map_err(|error| match start::sorted(error) {
+            Failure::Passing(error) => {
+                let text = with_login_hint(format!("{error:#}"), &self.config.kafka);
+                Failure::Passing(anyhow::Error::msg(text))
+            }
+            stop => stop,
+        })?;
+        self.progress.works(Source::Start);
+        Ok(ControlFlow::Break(()))
+    }
+
+    fn failed(&mut self, error: &str) -> bool {
+        self.progress.fails(Source::Start, error.into())
+    }
+}
+
+/// Sends the settings for a new Kafka client after the credential files have changed. The files
+/// change one at a time, so the working client is replaced only once a new one can be created.
+async fn watch_files(
+    config: Config,
+    consumer: Arc<Consumer>,
+    mut files: Files,
+    renew: Sender<Factory>,
+) {
+    let mut has_changed = false;
+    loop {
+        sleep(FILE_POLL_INTERVAL).await;
+        let usable = block_in_place(|| {
+            has_changed |= files.changed();
+            let settings = has_changed.then(|| reader(&config, &consumer).ok())??;
+            let client = settings.create::<BaseConsumer, _>(DefaultConsumerContext);
+            client.ok().map(|_| settings)
+        });
+        if let Some(settings) = usable {
+            has_changed = false;
+            if renew.send(settings).await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! The publisher's view of its slot between streams: checks, the epoch, and the bookkeeping in
+//! `walpost.slot`. All requests go through the side connection, and all wait for their reply.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::anyhow;
+use tracing::{debug, warn};
+
+use super::server::ServerId;
+use crate::{
+    core::{Undecodable, ledger::ConfirmedLsn, wal::position::Lsn},
+    error::{Failure, Stop},
+    observe::snapshot::State,
+    postgres::{
+        client::conninfo::ConnInfo,
+        slot::{
+            facts::{Names, SlotFacts},
+            monitor::{Answer, Monitor, Question},
+            publication::{Missed, Unlogged},
+        },
+    },
+};
+
+/// How long a stop waits for its last write to `walpost.slot`.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Slot {
+    info: ConnInfo,
+    names: Arc<Names>,
+    state: Arc<State>,
+    monitor: Monitor,
+    /// The epoch of this process's last take-over.
+    epoch: i64,
+    /// The server that rows were last read from.
+    last_server: Option<ServerId>,
+    /// The last stream, until the next take-over.
+    last_stream: Option<StreamEnd>,
+    /// An advance that a lagging standby server prevented.
+    deferred_advance: Option<Advance>,
+}
+
+#[derive(Clone, Copy)]
+struct StreamEnd {
+    epoch: i64,
+    /// No position beyond this one was confirmed in the epoch.
+    confirmed: Lsn,
+}
+
+#[derive(Clone, Copy)]
+struct Advance {
+    to: ConfirmedLsn,
+    /// Standby servers must have the WAL up to here, as it holds dead letters of the passed rows.
+    letters_end: Lsn,
+}
+
+impl Slot {
+    pub fn new(info: ConnInfo, names: Arc<Names>, state: Arc<State>, monitor: Monitor) -> Self {
+        Slot {
+            info,
+            names,
+            state,
+            monitor,
+            epoch: 0,
+            last_server: None,
+            last_stream: None,
+            deferred_advance: None,
+        }
+    }
+
+    pub fn info(&self) -> &ConnInfo {
+        &self.info
+    }
+
+    pub fn names(&self) -> &Names {
+        &self.names
+    }
+
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub fn epoch(&self) -> i64 {
+        self.epoch
+    }
+
+    /// Lends the side connection to the driver, which checks the slot while rows flow.
+    pub fn monitor(&mut self) -> &mut Monitor {
+        &mut self.monitor
+    }
+
+    /// Returns the `application_name` of the connections that read rows.
+    pub fn application_name(&self) -> String {
+        format!("walpost:{}", self.names.slot)
+    }
+
+    /// Returns the result of the last check, unless the side connection has failed since.
+    pub fn last_facts(&self) -> Option<SlotFacts> {
+        let state = self.state.lock();
+        state.slot.as_ref().map(|(facts, _)| facts.clone())
+    }
+
+    /// Returns the slot's position at the last check, or zero.
+    pub fn last_seen_lsn(&self) -> Lsn {
+        let confirmed = self.last_facts().and_then(|facts| facts.confirmed());
+        confirmed.unwrap_or(Lsn::ZERO)
+    }
+
+    /// Queries slot, publication and tables, and fails unless they are fit for publishing.
+    pub async fn check(&mut self) -> Result<SlotFacts, Failure> {
+        match self.monitor.ask_now(Question::Check(None)).await {
+            Answer::Fine(facts) => Ok(*facts),
+            other => Err(failure_of(other)),
+        }
+    }
+
+    /// Fails if `server` is a former primary.
+    pub fn accept_server(&mut self, server: &ServerId) -> Result<(), Failure> {
+        server.ensure_not_older(self.last_server.as_ref())?;
+        if self.last_server.as_ref() != Some(server) {
+            // Its positions refer to the WAL of the previous server.
+            self.deferred_advance = None;
+        }
+        Ok(())
+    }
+
+    pub fn set_last_server(&mut self, server: ServerId) {
+        self.last_server = Some(server);
+    }
+
+    /// Starts a new epoch, which fences earlier publishers. The caller holds the locks.
+    pub async fn take_over(&mut self, facts: &SlotFacts, confirmed: Lsn) -> Result<(), Failure> {
+        let last_epoch = facts.record.as_ref().and_then(|record| record.epoch);
+        let question = Question::TakeOver {
+            stands: confirmed,
+            after: last_epoch.unwrap_or_default(),
+        };
+        match self.monitor.ask_now(question).await {
+            Answer::TakenOver { epoch } => self.epoch = epoch,
+            other => return Err(failure_of(other)),
+        }
+        self.last_stream = None;
+        Ok(())
+    }
+
+    /// Remembers how far the stream of the current epoch has confirmed.
+    pub fn end_stream(&mut self, confirmed: Lsn) {
+        let epoch = self.epoch;
+        self.last_stream = Some(StreamEnd { epoch, confirmed });
+    }
+
+    /// Lowers `reserved_lsn` to what the last stream confirmed. `run`, `check` and `recover`
+    /// compare the slot with it to detect that another reader moved the slot.
+    pub async fn lower_reserve(&mut self) -> Result<(), Failure> {
+        let Some(StreamEnd { epoch, confirmed }) = self.last_stream else {
+            return Ok(());
+        };
+        let question = Question::Release { epoch, confirmed };
+        match self.monitor.ask_now(question).await {
+            Answer::Released => Ok(()),
+            other => Err(failure_of(other)),
+        }
+    }
+
+    /// Tries to lower the reserve at a stop. A failure only makes the next start less strict.
+    pub async fn release(&mut self) {
+        let lowered = tokio::time::timeout(RELEASE_TIMEOUT, self.lower_reserve()).await;
+        if !matches!(lowered, Ok(Ok(()))) {
+            debug!("reserved_lsn was not lowered");
+        }
+    }
+
+    /// Advances the slot over what was settled before an undecodable transaction, which the failed
+    /// stream could not confirm. Returns the new position. After a failure the next attempt
+    /// publishes the same rows and tries again.
+    pub async fn advance(&mut self, left: &Undecodable) -> Option<Lsn> {
+        let step = |(to, letters_end)| Advance { to, letters_end };
+        let before_letters = left.settled.map(|to| step((to, Lsn::ZERO)));
+        let past_letters = left.past_letters.map(step);
+        // Each attempt has a later `letters_end` for the same dead letters, and a lagging standby
+        // would never reach the newest one. So the deferred advance is tried first.
+        let deferred = self.deferred_advance.take().zip(past_letters);
+        let deferred = deferred.map(|(old, new)| step((old.to.min(new.to), old.letters_end)));
+        let (mut previous, mut reached) = (None, None);
+        for advance in [before_letters, deferred, past_letters]
+            .into_iter()
+            .flatten()
+        {
+            let Advance { to, letters_end } = advance;
+            if previous.replace(to) >= Some(to) {
+                continue;
+            }
+            let question = Question::Advance {
+                epoch: self.epoch,
+                to,
+                letters_end,
+            };
+            match self.monitor.ask_now(question).await {
+                Answer::Advanced => reached = reached.max(Some(to.lsn())),
+                Answer::StandbyBehind(standby) => {
+                    self.deferred_advance = Some(advance);
+                    warn!(
+                        "slot {} cannot pass its last dead letters until physical slot {standby} has reached {letters_end}: let that standby catch up",
+                        self.names.slot
+                    );
+                    break;
+                }
+                answer => {
+                    debug!(?answer, "the slot was not advanced");
+                    break;
+                }
+            }
+        }
+        reached
+    }
+
+    /// If the stop is about rows that the slot never delivered, records where `recover` has to
+    /// start. Returns whether it is such a stop.
+    pub async fn record_missed_rows(&mut self, stop: &Stop) -> bool {
+        let after = match stop.cause.downcast_ref::<Missed>() {
+            Some(missed) => missed.after,
+            None if stop.cause.is::<Unlogged>() => self.last_seen_lsn(),
+            None => return false,
+        };
+        let answer = self.monitor.ask_now(Question::Missed { after }).await;
+        if !matches!(answer, Answer::Noted) {
+            warn!(
+                ?answer,
+                "cannot record in walpost.slot that rows were missed"
+            );
+        }
+        true
+    }
+}
+
+/// Converts a reply other than the expected one.
+fn failure_of(answer: Answer) -> Failure {
+    match answer {
+        Answer::Broken(stop) => stop.into(),
+        Answer::Lost(error) => Failure::Passing(error),
+        Answer::ServerStopping => Failure::Passing(anyhow!("the server is starting or stopping")),
+        _ => Failure::Passing(anyhow!(
+            "internal error: unexpected answer of the slot monitor"
+        )),
+    }
+}

@@ -1,0 +1,204 @@
+//! The steps from no connection to a running stream: [`connect`], [`acquire`], [`start_stream`].
+//!
+//! The slot is checked three times. The first check finds the server and the tables to lock. The
+//! second runs under the locks, so no other walpost can change its result. The third runs once the
+//! slot is active, so no other reader can either.
+
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, anyhow};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::{
+    halt::{self, Halts},
+    server::ServerId,
+    slot::Slot,
+    standby,
+};
+use crate::{
+    core::{Start, dead_letter::model::Owner, wal::position::Lsn},
+    error::Failure,
+    pipeline::driver::Driver,
+    postgres::{
+        outbox::stream_schema,
+        replication::session::ReplicationSession,
+        slot::{
+            facts::{Found, SlotFacts},
+            health::{behind_record, unmoved},
+        },
+    },
+};
+
+/// The server ends a session that holds the locks without streaming once it is idle for this long,
+/// which frees the locks of a dead client. It exceeds the checks between two statements.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often that session is used while a slow step runs on another connection.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A replication connection to the server that the side connection has checked.
+pub struct Connected {
+    session: ReplicationSession,
+    server: ServerId,
+    table_oids: Vec<u32>,
+}
+
+/// The slot in a new epoch, with the session that holds its locks.
+pub struct Owned {
+    pub session: ReplicationSession,
+    /// The result of the check under the locks.
+    pub facts: SlotFacts,
+    /// The slot's position.
+    pub confirmed: Lsn,
+}
+
+impl Owned {
+    pub fn server(&self) -> ServerId {
+        ServerId::of(&self.facts)
+    }
+}
+
+/// Checks the slot and opens the replication connection.
+pub async fn connect(
+    slot: &mut Slot,
+    halts: &Halts,
+    receive_timeout: Duration,
+) -> Result<Connected, Failure> {
+    let facts = slot.check().await?;
+    halts.ensure_none_recorded(&facts)?;
+    let server = ServerId::of(&facts);
+    slot.accept_server(&server)?;
+    let application = slot.application_name();
+    let mut session = ReplicationSession::open(slot.info(), &application, receive_timeout).await?;
+    server.ensure_same(&ServerId::query(&mut session).await?)?;
+    let table_oids = table_oids(&facts)?;
+    session.set_idle_timeout(IDLE_TIMEOUT).await?;
+    Ok(Connected {
+        session,
+        server,
+        table_oids,
+    })
+}
+
+/// Takes the locks, as a standby for as long as another process holds them, and starts an epoch.
+pub async fn acquire(
+    slot: &mut Slot,
+    halts: &Halts,
+    connected: Connected,
+) -> Result<Owned, Failure> {
+    let mut session = connected.session;
+    standby::take_locks(slot, &mut session, connected.table_oids).await?;
+    slot.lower_reserve().await?;
+    let facts = slot.check().await?;
+    halts.ensure_none_recorded(&facts)?;
+    connected.server.ensure_same(&ServerId::of(&facts))?;
+    unmoved(&facts, slot.names())?;
+    let confirmed = facts
+        .confirmed()
+        .context("the slot has no position")
+        .map_err(Failure::Passing)?;
+    // This happens only on a new timeline, where the record may be older than the slot.
+    if let Some(reserved) = facts.record.as_ref().and_then(|record| record.reserved_lsn)
+        && reserved < confirmed
+    {
+        warn!(
+            "slot {} stands at {confirmed}, beyond the last position that this server has on record, {reserved}. That is normal if it was \
+             behind when it was promoted. If another program moved the slot before that, run `walpost recover --since {reserved}`",
+            slot.names().slot
+        );
+    }
+    slot.take_over(&facts, confirmed).await?;
+    if let Some(warning) = behind_record(&facts, slot.names()) {
+        warn!("{warning}");
+    }
+    halt::lift_recorded(slot, &facts).await?;
+    Ok(Owned {
+        session,
+        facts,
+        confirmed,
+    })
+}
+
+/// Loads what the engine needs before the first row, and starts replication.
+pub async fn start_stream(
+    slot: &mut Slot,
+    driver: &mut Driver,
+    owned: Owned,
+) -> Result<(ReplicationSession, Start), Failure> {
+    let Owned {
+        mut session,
+        facts,
+        confirmed,
+    } = owned;
+    let (record, epoch) = (facts.record.as_ref(), slot.epoch());
+    let owner = Owner {
+        slot: slot.names().slot.clone(),
+        epoch,
+        timeline: facts.server.timeline,
+        generation: record
+            .and_then(|record| record.generation)
+            .unwrap_or_default(),
+    };
+    let letters = driver.load_letters(owner, confirmed, facts.repeats_to());
+    let letters = keep_alive_during(&mut session, letters).await?;
+    let wal_sender_timeout = session.wal_sender_timeout().await?;
+    let (tables, types) = stream_schema::read(&mut session, &facts).await?;
+    standby::start_replication(slot, &mut session).await?;
+    let checked = Instant::now();
+    ensure_unchanged(slot).await?;
+    slot.set_last_server(ServerId::of(&facts));
+    let start = Start {
+        reserved: confirmed,
+        confirmed,
+        letters: Some(letters),
+        tables,
+        types,
+        epoch,
+        server: facts.server.identity(),
+        checked,
+        pid: session.pid(),
+        wal_sender_timeout,
+        table: None,
+        quiet_key: record.and_then(|record| record.quiet_key.clone()),
+    };
+    Ok((session, start))
+}
+
+/// Fails if the slot was moved or recreated since the take-over. Until the stream starts, a reader
+/// that ignores the locks (pg_recvlogical, an SQL function) can consume rows.
+async fn ensure_unchanged(slot: &mut Slot) -> Result<(), Failure> {
+    let facts = slot.check().await?;
+    unmoved(&facts, slot.names())?;
+    if facts.record.and_then(|record| record.epoch) != Some(slot.epoch()) {
+        return Err(Failure::Passing(anyhow!(
+            "slot {} was made again while its stream began",
+            slot.names().slot
+        )));
+    }
+    Ok(())
+}
+
+/// Runs `work` and pings the session meanwhile, so that [`IDLE_TIMEOUT`] does not end its locks.
+async fn keep_alive_during<T>(
+    session: &mut ReplicationSession,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(result) = timeout(PING_INTERVAL, &mut work).await {
+            return result;
+        }
+        session.ping().await?;
+    }
+}
+
+fn table_oids(facts: &SlotFacts) -> Result<Vec<u32>, Failure> {
+    let oid = |found: &Found| Some(found.table.as_ref()?.oid);
+    let oids: Option<_> = facts.tables.iter().map(oid).collect();
+    oids.context("a table was dropped")
+        .map_err(Failure::Passing)
+}

@@ -1,0 +1,164 @@
+//! The routes of a publisher: the probes, `/api/status` and `/api/dead-letters`.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::{Extension, Json, Router, extract, http::HeaderMap, routing::get};
+use futures_util::future::BoxFuture;
+use tokio::{sync::Mutex, time::timeout};
+
+use super::{
+    Client, Guard,
+    dead_letters::letter_routes,
+    probes::{Probed, probes},
+};
+use crate::{
+    dead_letters::{operator::Counted, operator_session::OperatorSession},
+    observe::{
+        metrics::Metrics,
+        snapshot::{Role, Snapshot, State},
+        status::{PublisherPart, StatusObject, object},
+    },
+    pipeline::PipelineHandle,
+    postgres::slot::facts::{Names, SlotFacts},
+};
+
+/// How long `/api/status` waits for fresh facts before it uses those of the last check.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The server's limit for counting dead letters. It is shorter, so that the reply is still awaited.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// How long a result is reused. The route needs no token, so this bounds the load on the database.
+const CACHE_FOR: Duration = Duration::from_secs(1);
+
+/// Queries the slot. Returns `None` if the database is unavailable.
+type Refresh = Arc<dyn Fn() -> BoxFuture<'static, Option<SlotFacts>> + Send + Sync>;
+
+/// The slot and its dead letters according to the database; `None` where the query failed.
+type Queried = (Option<SlotFacts>, Option<Counted>);
+
+#[derive(Clone)]
+pub struct PublisherApi {
+    pub(super) state: Arc<State>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) names: Arc<Names>,
+    pub(super) refresh: Refresh,
+    pub(super) not_ready_after: Duration,
+    pub(super) operator: Arc<OperatorSession>,
+    pub(super) guard: Arc<Guard>,
+    /// The last result for `/api/status`, and its time.
+    pub(super) cache: Arc<Mutex<Option<(Instant, Queried)>>>,
+}
+
+impl PublisherApi {
+    pub fn new(pipeline: PipelineHandle, guard: Guard, not_ready_after: Duration) -> Self {
+        let monitor = pipeline.refresh;
+        PublisherApi {
+            state: pipeline.state,
+            metrics: pipeline.metrics,
+            names: pipeline.names,
+            refresh: Arc::new(move || {
+                let monitor = monitor.clone();
+                Box::pin(async move { monitor.facts().await })
+            }),
+            not_ready_after,
+            operator: pipeline.operator,
+            guard: Arc::new(guard),
+            cache: Arc::default(),
+        }
+    }
+
+    pub fn routes(self) -> Router {
+        probes()
+            .route("/api/status", get(status))
+            .merge(letter_routes(self.operator.clone()))
+            .with_state(self)
+    }
+
+    /// Returns the current state, with the text of errors only if the client may see it.
+    fn snapshot(&self, shows_errors: bool) -> Snapshot {
+        let state = self.state.lock();
+        if shows_errors {
+            state.clone()
+        } else {
+            state.without_errors()
+        }
+    }
+
+    async fn query(&self) -> Queried {
+        let mut cache = self.cache.lock().await;
+        if let Some((at, queried)) = &*cache
+            && at.elapsed() < CACHE_FOR
+        {
+            return queried.clone();
+        }
+        let (facts, counted) = tokio::join!(
+            timeout(REFRESH_TIMEOUT, (self.refresh)()),
+            timeout(REFRESH_TIMEOUT, self.operator.count(COUNT_TIMEOUT)),
+        );
+        let counted = counted.ok().and_then(Result::ok).flatten();
+        let queried = (facts.ok().flatten(), counted);
+        *cache = Some((Instant::now(), queried.clone()));
+        queried
+    }
+}
+
+impl Probed for PublisherApi {
+    fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    fn turned(&self) -> Option<Instant> {
+        Some(self.state.lock().stream.as_ref()?.turned)
+    }
+
+    fn not_ready(&self, shows_errors: bool) -> Option<String> {
+        self.snapshot(shows_errors).not_ready(self.not_ready_after)
+    }
+
+    fn metrics_text(&self) -> String {
+        self.metrics
+            .text(&self.state, &self.names.slot, self.not_ready_after)
+    }
+
+    fn is_healthy_standby(&self) -> bool {
+        let state = self.state.lock();
+        state.role == Role::Standby && state.kafka_unanswered.is_none()
+    }
+
+    fn refused(&self, code: u16) {
+        self.metrics.refused_request(code);
+    }
+}
+
+pub(super) async fn status(
+    extract::State(api): extract::State<PublisherApi>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+) -> Json<StatusObject> {
+    // The facts are read first, so that the confirmed position never exceeds the received one.
+    let (fresh, counted) = api.query().await;
+    let shows_errors = api.shows_errors(&headers, &client);
+    let state = api.snapshot(shows_errors);
+    let last_counted = || {
+        let stream = state.stream.as_ref()?;
+        Some(Counted {
+            letters: stream.dead_letters?,
+            held_keys: stream.held_keys,
+        })
+    };
+    let counted = counted.or_else(last_counted);
+    let facts = fresh
+        .as_ref()
+        .or(state.slot.as_ref().map(|(facts, _)| facts));
+    let lag = facts.and_then(SlotFacts::confirmed_lag_bytes);
+    let publisher = PublisherPart::of(&state, lag, api.not_ready_after);
+    let mut object = object(&api.names, facts, counted, Some(&publisher));
+    if let Some(holder) = object.holder.as_mut().filter(|_| !shows_errors) {
+        (holder.client, holder.application) = (None, None);
+    }
+    Json(object)
+}
