@@ -13,11 +13,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
-use self::hold::Hold;
 pub use self::{
     batches::{Go, Pass},
     coverage::note_before,
 };
+use self::{coverage::Coverage, hold::Hold};
 use super::{read_only, reader::Reader, table::Order};
 use crate::{
     core::wal::position::Lsn,
@@ -183,6 +183,23 @@ impl Cleaner {
     async fn query(&self, text: &str) -> anyhow::Result<Vec<Row>> {
         let rows = self.client().query_typed(text, &[]).await;
         rows.map_err(|error| self.explain(error))
+    }
+
+    /// Removes batch after batch. `go` is asked before each one. `slot` is the caller's own.
+    pub async fn pass(
+        &self,
+        which: Which,
+        slot: &str,
+        go: &(dyn Fn() -> Go + Send + Sync),
+    ) -> anyhow::Result<Pass> {
+        batches::pass(self, which, slot, go).await
+    }
+
+    /// Records which rows the stream never contained, where that is still unknown or was recorded
+    /// for another `order_by`. Unless it `may_read` the rows, it records only that a table or
+    /// partition is empty.
+    pub async fn record_coverage(&self, may_read: bool) -> anyhow::Result<()> {
+        Coverage::of(self).record(may_read).await
     }
 
     /// Whether the table's owner can act as this role anyway, so that reading needs no consent.

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::debug;
 
-use super::{Cleaner, Which, hold::Hold};
+use super::{Cleaner, Which, coverage::Coverage, hold::Hold};
 use crate::{
     error::Exit,
     postgres::{
@@ -68,83 +68,82 @@ pub struct Pass {
     pub hold: Option<Hold>,
 }
 
-impl Cleaner {
-    /// Removes batch after batch. `go` is asked before each one. `slot` is the caller's own.
-    pub async fn pass(
-        &self,
-        which: Which,
-        slot: &str,
-        go: &(dyn Fn() -> Go + Send + Sync),
-    ) -> anyhow::Result<Pass> {
-        self.record_coverage(true).await?;
-        let mut batches = Batches {
-            cleaner: self,
-            which,
-            pass: Pass::default(),
-            given_up: 0,
-            batch_rows: u64::from(self.limits.batch_rows),
-        };
-        let (low, is_due) = self.cursor().await?;
-        if which == Which::BeforeSlot {
-            if let Some(published) = self.published_xid("true").await?
-                && batches.sweep(go).await?
-            {
-                self.give_up_earlier_rows(published).await?;
-            }
-            return Ok(batches.pass);
+pub(super) async fn pass(
+    cleaner: &Cleaner,
+    which: Which,
+    slot: &str,
+    go: &(dyn Fn() -> Go + Send + Sync),
+) -> anyhow::Result<Pass> {
+    cleaner.record_coverage(true).await?;
+    let mut batches = Batches {
+        cleaner,
+        which,
+        pass: Pass::default(),
+        given_up: 0,
+        batch_rows: u64::from(cleaner.limits.batch_rows),
+    };
+    let (low, is_due) = cursor(cleaner).await?;
+    if which == Which::BeforeSlot {
+        if let Some(published) = published_xid(cleaner, "true").await?
+            && batches.sweep(go).await?
+        {
+            Coverage::of(cleaner)
+                .give_up_earlier_rows(published)
+                .await?;
         }
-        // Spares reading a table of which no row can go.
-        let has_old_rows = "p.above IS DISTINCT FROM 'Infinity' AND (p.old_xid IS NOT NULL OR p.old_number IS NOT NULL)";
-        let mut changes = Vec::new();
-        if self.published_xid(has_old_rows).await?.is_some() {
-            if is_due || self.reader.order() != Order::Indexed {
-                if batches.sweep(go).await? {
-                    changes.push("swept_at = pg_catalog.now()".to_owned());
-                }
-            } else if let Some(low) = batches.ascend(low, go).await? {
-                changes.push(format!("low = {}", literal(&low)));
-            }
-        }
-        let hold = self.hold(slot).await?;
-        if hold.is_none() && !batches.pass.more {
-            changes.push("succeeded_at = pg_catalog.now()".to_owned());
-        }
-        if !changes.is_empty() {
-            let (changes, outbox) = (changes.join(", "), self.outbox());
-            let text = format!("UPDATE walpost.cleanup SET {changes} WHERE outbox = {outbox}");
-            self.query(&text).await?;
-        }
-        Ok(Pass {
-            hold,
-            ..batches.pass
-        })
+        return Ok(batches.pass);
     }
+    // Spares reading a table of which no row can go.
+    let has_old_rows = "p.above IS DISTINCT FROM 'Infinity' AND (p.old_xid IS NOT NULL OR p.old_number IS NOT NULL)";
+    let mut changes = Vec::new();
+    if published_xid(cleaner, has_old_rows).await?.is_some() {
+        if is_due || cleaner.reader.order() != Order::Indexed {
+            if batches.sweep(go).await? {
+                changes.push("swept_at = pg_catalog.now()".to_owned());
+            }
+        } else if let Some(low) = batches.ascend(low, go).await? {
+            changes.push(format!("low = {}", literal(&low)));
+        }
+    }
+    let hold = cleaner.hold(slot).await?;
+    if hold.is_none() && !batches.pass.more {
+        changes.push("succeeded_at = pg_catalog.now()".to_owned());
+    }
+    if !changes.is_empty() {
+        let (changes, outbox) = (changes.join(", "), cleaner.outbox());
+        let text = format!("UPDATE walpost.cleanup SET {changes} WHERE outbox = {outbox}");
+        cleaner.query(&text).await?;
+    }
+    Ok(Pass {
+        hold,
+        ..batches.pass
+    })
+}
 
-    /// The value of `order_by` above which a pass begins, and whether a sweep is due. Resets what
-    /// was stored for another `order_by`.
-    async fn cursor(&self) -> anyhow::Result<(Option<String>, bool)> {
-        let (outbox, order_by) = (self.outbox(), self.order_by());
-        self.query(&format!(
+/// The value of `order_by` above which a pass begins, and whether a sweep is due. Resets what
+/// was stored for another `order_by`.
+async fn cursor(cleaner: &Cleaner) -> anyhow::Result<(Option<String>, bool)> {
+    let (outbox, order_by) = (cleaner.outbox(), cleaner.order_by());
+    cleaner.query(&format!(
             "INSERT INTO walpost.cleanup AS c (outbox, order_by) VALUES ({outbox}, {order_by})
              ON CONFLICT (outbox) DO UPDATE SET order_by = excluded.order_by, low = NULL, removed_to = CASE WHEN c.order_by IS NULL THEN c.removed_to END
              WHERE c.order_by IS DISTINCT FROM excluded.order_by"
         ))
         .await?;
-        let text = format!(
-            "SELECT low, coalesce(swept_at < pg_catalog.now() - interval '{SWEEP_EVERY}', true) FROM walpost.cleanup WHERE outbox = {outbox}"
-        );
-        let row = self.client().query_typed_one(&text, &[]).await;
-        let row = row.map_err(|error| self.explain(error))?;
-        Ok((row.try_get(0)?, row.try_get(1)?))
-    }
+    let text = format!(
+        "SELECT low, coalesce(swept_at < pg_catalog.now() - interval '{SWEEP_EVERY}', true) FROM walpost.cleanup WHERE outbox = {outbox}"
+    );
+    let row = cleaner.client().query_typed_one(&text, &[]).await;
+    let row = row.map_err(|error| cleaner.explain(error))?;
+    Ok((row.try_get(0)?, row.try_get(1)?))
+}
 
-    /// The transaction below which rows are published. `None`: no row may go, or the proof `p` of
-    /// no partition meets the condition.
-    async fn published_xid(&self, condition: &str) -> anyhow::Result<Option<i64>> {
-        let proof = self.proof();
-        let text = format!("SELECT min(p.published_xid) FROM {proof} WHERE {condition}");
-        Ok(self.query(&text).await?[0].try_get(0)?)
-    }
+/// The transaction below which rows are published. `None`: no row may go, or the proof `p` of
+/// no partition meets the condition.
+async fn published_xid(cleaner: &Cleaner, condition: &str) -> anyhow::Result<Option<i64>> {
+    let proof = cleaner.proof();
+    let text = format!("SELECT min(p.published_xid) FROM {proof} WHERE {condition}");
+    Ok(cleaner.query(&text).await?[0].try_get(0)?)
 }
 
 /// A pass under way.

@@ -71,20 +71,27 @@ pub async fn note_before(
     Ok(())
 }
 
-impl Cleaner {
-    /// Records what is still unknown, or was recorded for another `order_by`. Unless it `may_read`
-    /// the rows, it records only that a table or partition is empty.
-    pub async fn record_coverage(&self, may_read: bool) -> anyhow::Result<()> {
+/// Writes the records of one table.
+pub(super) struct Coverage<'a> {
+    cleaner: &'a Cleaner,
+}
+
+impl<'a> Coverage<'a> {
+    pub fn of(cleaner: &'a Cleaner) -> Self {
+        Coverage { cleaner }
+    }
+
+    pub async fn record(&self, may_read: bool) -> anyhow::Result<()> {
         self.record_table(may_read).await?;
         self.record_partitions(may_read).await
     }
 
     async fn record_table(&self, may_read: bool) -> anyhow::Result<()> {
-        let (outbox, oid) = (self.outbox(), self.oid);
+        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let covered = format!("SELECT FROM walpost.covered WHERE outbox = {outbox}");
-        if self.query(&covered).await?.is_empty() {
+        if self.cleaner.query(&covered).await?.is_empty() {
             // The table was renamed, or an early release set it up: only later rows count.
-            self.query(&format!(
+            self.cleaner.query(&format!(
                 "INSERT INTO walpost.covered (slot, outbox, since_xid)
                  SELECT slot, {outbox}, pg_catalog.pg_current_xact_id() FROM walpost.horizon({oid}) ON CONFLICT DO NOTHING"
             ))
@@ -94,17 +101,17 @@ impl Cleaner {
             "SELECT slot, since_xid::text, above, order_by FROM walpost.covered
              WHERE outbox = {outbox} AND since_xid <> '0' AND above IS DISTINCT FROM ''"
         );
-        for row in self.query(&text).await? {
+        for row in self.cleaner.query(&text).await? {
             let (slot, since): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
             let bound = Bound {
                 above: row.try_get(2)?,
                 column: row.try_get(3)?,
             };
             if let Some(above) = self.new_bound(oid, "true", &bound, may_read).await? {
-                self.query(&format!(
+                self.cleaner.query(&format!(
                     "UPDATE walpost.covered SET above = {}, order_by = {} WHERE slot = {} AND outbox = {outbox} AND since_xid = '{since}'",
                     literal(&above),
-                    self.order_by(),
+                    self.cleaner.order_by(),
                     literal(slot),
                 ))
                 .await?;
@@ -146,14 +153,14 @@ impl Cleaner {
 
     /// Partitions that were attached after the slot began and are not recorded as empty then.
     async fn open_partitions(&self) -> anyhow::Result<Vec<Partition>> {
-        let (outbox, oid) = (self.outbox(), self.oid);
+        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let text = format!(
             "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
                EXISTS (SELECT FROM walpost.backfill b WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached)
              FROM walpost.partition_coverage({oid}) p
              WHERE p.attached > (SELECT since_xid FROM walpost.coverage({oid})) AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
         );
-        let rows = self.query(&text).await?;
+        let rows = self.cleaner.query(&text).await?;
         rows.iter()
             .map(|row| {
                 Ok(Partition {
@@ -181,9 +188,9 @@ impl Cleaner {
         let text = format!(
             "SELECT coalesce(pg_catalog.pg_get_partition_constraintdef({oid}), 'true')
              WHERE NOT EXISTS (SELECT FROM {} WHERE false)",
-            self.reader.table().source()
+            self.cleaner.reader.table().source()
         );
-        let constraint: String = self.query(&text).await?[0].try_get(0)?;
+        let constraint: String = self.cleaner.query(&text).await?[0].try_get(0)?;
         Ok(format!("tableoid = {oid} AND ({constraint})"))
     }
 
@@ -199,9 +206,9 @@ impl Cleaner {
             "WITH dropped AS (DELETE FROM walpost.covered_partition r WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.oid = r.partition))
              INSERT INTO walpost.covered_partition VALUES ({oid}, '{attached}', '{since}', {}, {}) {REPLACE}",
             above.map_or("NULL".into(), literal),
-            self.order_by(),
+            self.cleaner.order_by(),
         );
-        self.query(&text).await.map(drop)
+        self.cleaner.query(&text).await.map(drop)
     }
 
     /// The value of `above` to record for the rows of `relation`, which `filter` selects from the
@@ -214,8 +221,8 @@ impl Cleaner {
         may_read: bool,
     ) -> anyhow::Result<Option<String>> {
         let (column, order_type) = (
-            &self.reader.order_by().name,
-            self.reader.order_by().type_oid,
+            &self.cleaner.reader.order_by().name,
+            self.cleaner.reader.order_by().type_oid,
         );
         let recorded = bound.above.as_deref();
         if recorded.is_some_and(|above| is_value_of(above, order_type)) {
@@ -244,7 +251,7 @@ impl Cleaner {
         let text = format!(
             "SELECT pg_catalog.max(n)::text FROM (SELECT {} FROM {} WHERE {filter} {}) AS r (n)",
             ident(column),
-            self.reader.table().source(),
+            self.cleaner.reader.table().source(),
             if earlier.is_some() { "OFFSET 0" } else { "" },
         );
         Ok(self.read(&text).await?[0].try_get(0)?)
@@ -257,9 +264,12 @@ impl Cleaner {
         };
         let text =
             "SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attname = $2";
-        let values = [(&self.oid as _, Type::OID), (column as _, Type::TEXT)];
-        let rows = self.client().query_typed(text, &values).await;
-        let rows = rows.map_err(|error| self.explain(error))?;
+        let values = [
+            (&self.cleaner.oid as _, Type::OID),
+            (column as _, Type::TEXT),
+        ];
+        let rows = self.cleaner.client().query_typed(text, &values).await;
+        let rows = rows.map_err(|error| self.cleaner.explain(error))?;
         let fits = rows.iter().any(|row| is_value_of(above, row.get(0)));
         let column = ident(column);
         Ok(fits.then(|| format!("({column} <= {} OR {column} IS NULL)", literal(above))))
@@ -270,35 +280,35 @@ impl Cleaner {
         let text = format!(
             "SELECT FROM walpost.partition_coverage({relation}) WHERE pg_catalog.pg_relation_size(partition) > 0 LIMIT 1"
         );
-        Ok(self.query(&text).await?.is_empty())
+        Ok(self.cleaner.query(&text).await?.is_empty())
     }
 
     async fn has_rows(&self, filter: &str) -> anyhow::Result<bool> {
-        let source = self.reader.table().source();
+        let source = self.cleaner.reader.table().source();
         let text = format!("SELECT FROM {source} WHERE {filter} LIMIT 1");
         Ok(!self.read(&text).await?.is_empty())
     }
 
     async fn read(&self, text: &str) -> anyhow::Result<Vec<tokio_postgres::Row>> {
-        let rows = match self.reader.begin().await {
-            Ok(()) => self.query(text).await,
+        let rows = match self.cleaner.reader.begin().await {
+            Ok(()) => self.cleaner.query(text).await,
             Err(error) => Err(error),
         };
-        self.reader.end().await?;
+        self.cleaner.reader.end().await?;
         rows
     }
 
     /// Records that an operator has given up the rows from before the slot. `published` is
     /// `published_xid` at the start of the pass that removed them: it missed rows of later
     /// transactions.
-    pub(super) async fn give_up_earlier_rows(&self, published: i64) -> anyhow::Result<()> {
-        let (outbox, oid) = (self.outbox(), self.oid);
+    pub async fn give_up_earlier_rows(&self, published: i64) -> anyhow::Result<()> {
+        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let text = format!(
             "WITH partitions AS (INSERT INTO walpost.covered_partition
                SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= '{published}' {REPLACE})
              UPDATE walpost.covered SET since_xid = '0', above = NULL WHERE outbox = {outbox} AND since_xid <= '{published}'"
         );
-        self.query(&text).await.map(drop)
+        self.cleaner.query(&text).await.map(drop)
     }
 }
 
