@@ -155,7 +155,7 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
     }
     for (topic, keys) in &topics {
         for (key, sights) in keys {
-            verdict.judge_key(&(topic, key), sights);
+            key::judge_key(&mut verdict, &(topic, key), sights);
         }
     }
     let mut once: Vec<&Arrived> = first.into_iter().flatten().collect();

@@ -7,73 +7,71 @@ use super::{Fault, Sight, Stream, Verdict, excerpt};
 /// This many runs tell how a violation came about.
 const RUNS: usize = 12;
 
-impl Verdict {
-    /// One key in one topic. What is lost was said already: order is judged among what arrived.
-    pub(super) fn judge_key(&mut self, (topic, key): &Stream, sights: &[Sight]) {
-        let of = || format!("key {} of topic {topic}: ", excerpt(&Some(key.to_vec())));
-        let home = sights[0].record.partition;
-        if let Some(away) = sights.iter().find(|s| s.record.partition != home) {
-            // No order exists between partitions, so nothing more can be said of this key.
-            return self.add(Fault::Split, || {
-                format!("{}{}, then {away}", of(), sights[0])
-            });
-        }
-        self.judge_stream(of, sights);
+/// One key in one topic. What is lost was said already: order is judged among what arrived.
+pub(super) fn judge_key(verdict: &mut Verdict, (topic, key): &Stream, sights: &[Sight]) {
+    let of = || format!("key {} of topic {topic}: ", excerpt(&Some(key.to_vec())));
+    let home = sights[0].record.partition;
+    if let Some(away) = sights.iter().find(|s| s.record.partition != home) {
+        // No order exists between partitions, so nothing more can be said of this key.
+        return verdict.add(Fault::Split, || {
+            format!("{}{}, then {away}", of(), sights[0])
+        });
     }
+    judge_stream(verdict, of, sights);
+}
 
-    /// Each event by its rank among what arrived of the key.
-    fn judge_stream(&mut self, of: impl Fn() -> String, sights: &[Sight]) {
-        let mut order: Vec<&Sight> = sights.iter().collect();
-        let place = |sight: &Sight| (sight.event.seq, sight.number);
-        order.sort_by_key(|s| place(s));
-        order.dedup_by_key(|s| s.number);
-        let rank = |sight: &Sight| order.partition_point(|s| place(s) <= place(sight));
+/// Each event by its rank among what arrived of the key.
+fn judge_stream(verdict: &mut Verdict, of: impl Fn() -> String, sights: &[Sight]) {
+    let mut order: Vec<&Sight> = sights.iter().collect();
+    let place = |sight: &Sight| (sight.event.seq, sight.number);
+    order.sort_by_key(|s| place(s));
+    order.dedup_by_key(|s| s.number);
+    let rank = |sight: &Sight| order.partition_point(|s| place(s) <= place(sight));
 
-        let (mut seen, mut highest) = (vec![false; order.len() + 1], 0);
-        let (mut last, mut before) = (0, &sights[0]);
-        for (i, sight) in sights.iter().enumerate() {
-            let n = rank(sight);
-            if !std::mem::replace(&mut seen[n], true) && n < highest {
-                let is_ahead = |s: &&Sight| rank(s) > n;
-                let ahead = sights.iter().find(is_ahead).unwrap_or(sight);
-                self.add(Fault::OutOfOrder, || {
-                    format!(
-                        "{}{ahead}, and only then {sight}{}",
-                        of(),
-                        course(&sights[..=i])
-                    )
-                });
-            } else if n > last + 1 && n <= highest + 1 {
-                self.add(Fault::NoSuffix, || {
-                    format!(
-                        "{}after going back {before}, then {sight}{}",
-                        of(),
-                        course(&sights[..=i])
-                    )
-                });
-            }
-            (highest, last, before) = (highest.max(n), n, sight);
-        }
-        if let Some(newest) = order.last()
-            && newest.event.id != before.event.id
-        {
-            self.add(Fault::Stale, || {
+    let (mut seen, mut highest) = (vec![false; order.len() + 1], 0);
+    let (mut last, mut before) = (0, &sights[0]);
+    for (i, sight) in sights.iter().enumerate() {
+        let n = rank(sight);
+        if !std::mem::replace(&mut seen[n], true) && n < highest {
+            let is_ahead = |s: &&Sight| rank(s) > n;
+            let ahead = sights.iter().find(is_ahead).unwrap_or(sight);
+            verdict.add(Fault::OutOfOrder, || {
                 format!(
-                    "{}newest is {newest}, but it ends with {before}{}",
+                    "{}{ahead}, and only then {sight}{}",
                     of(),
-                    course(sights)
+                    course(&sights[..=i])
+                )
+            });
+        } else if n > last + 1 && n <= highest + 1 {
+            verdict.add(Fault::NoSuffix, || {
+                format!(
+                    "{}after going back {before}, then {sight}{}",
+                    of(),
+                    course(&sights[..=i])
                 )
             });
         }
-        order.retain(|sight| !sight.is_reread());
-        for pair in order
-            .windows(2)
-            .filter(|pair| pair[0].record.position >= pair[1].record.position)
-        {
-            self.add(Fault::Misplaced, || {
-                format!("{}{} is not before {}", of(), pair[0], pair[1])
-            });
-        }
+        (highest, last, before) = (highest.max(n), n, sight);
+    }
+    if let Some(newest) = order.last()
+        && newest.event.id != before.event.id
+    {
+        verdict.add(Fault::Stale, || {
+            format!(
+                "{}newest is {newest}, but it ends with {before}{}",
+                of(),
+                course(sights)
+            )
+        });
+    }
+    order.retain(|sight| !sight.is_reread());
+    for pair in order
+        .windows(2)
+        .filter(|pair| pair[0].record.position >= pair[1].record.position)
+    {
+        verdict.add(Fault::Misplaced, || {
+            format!("{}{} is not before {}", of(), pair[0], pair[1])
+        });
     }
 }
 

@@ -27,7 +27,7 @@ use super::{
     owner::{News, Owner},
     pool::Pool,
     progress::{Progress, Source},
-    records::{Records, is_final, is_gap},
+    records::{Records, broken, is_final, is_gap},
 };
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
@@ -446,8 +446,4 @@ async fn finish(hands: Vec<Hand>, within: Duration) -> bool {
         }
     }
     is_finished
-}
-
-pub fn broken(error: &KafkaError) -> Stop {
-    stop!(Exit::Error, "the Kafka client cannot go on: {error}")
 }

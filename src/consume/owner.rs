@@ -17,10 +17,9 @@ use super::{
     consumer::Consumer,
     core::{Done, Owned, Record, Session as _, Window},
     database::Lost,
-    driver::broken,
     pool::Pool,
     progress::{Progress, Source},
-    records::{Records, is_final, is_gap},
+    records::{Records, broken, is_final, is_gap},
     start::sorted,
 };
 use crate::{

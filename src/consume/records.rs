@@ -26,6 +26,10 @@ use crate::core::{
     dead_letter::model::Fault,
     record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
 };
+use crate::{
+    error::{Exit, Stop},
+    stop,
+};
 
 /// An id must fit into an index entry, and a little more.
 pub const LONGEST_ID: usize = 1000;
@@ -168,6 +172,11 @@ fn no_event_id(header: &str) -> Fault {
             "header {header} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the header"
         ),
     }
+}
+
+/// The stop for an error after which the client is of no use.
+pub fn broken(error: &KafkaError) -> Stop {
+    stop!(Exit::Error, "the Kafka client cannot go on: {error}")
 }
 
 #[cfg(test)]

@@ -50,12 +50,29 @@ pub struct Done {
 /// What a transaction settles.
 #[derive(Default)]
 pub(super) struct Batch<'a> {
-    pub letters: Vec<NewDeadLetter<'a>>,
-    pub repeated: Vec<&'a Record>,
-    pub done: Done,
+    letters: Vec<NewDeadLetter<'a>>,
+    repeated: Vec<&'a Record>,
+    done: Done,
 }
 
 impl<'a> Batch<'a> {
+    pub fn count_applied(&mut self, events: u64) {
+        self.done.applied += events;
+    }
+
+    pub fn dead_letters(&self) -> &[NewDeadLetter<'a>] {
+        &self.letters
+    }
+
+    /// The records that must leave no claim in the inbox: see [`Decision::Repeated`].
+    pub fn repeated(&self) -> &[&'a Record] {
+        &self.repeated
+    }
+
+    pub fn into_done(self) -> Done {
+        self.done
+    }
+
     /// A record that isn't called.
     pub fn settle(&mut self, decision: Decision, record: &'a Record, known: &mut Known) {
         match decision {

@@ -324,7 +324,7 @@ impl Lane {
         for entry in self.queue.iter().filter(|entry| entry.is_unwritten()) {
             let record = &entry.record;
             match &entry.state {
-                State::Applied => batch.done.applied += 1,
+                State::Applied => batch.count_applied(1),
                 State::Waits(decision) => batch.settle(*decision, record, &mut known),
                 State::Failed(fault) => {
                     let pause = self.settings.pause(0, &mut self.random);
@@ -345,7 +345,7 @@ impl Lane {
         for (id, letter) in &self.letters {
             if let Some(end) = &letter.end {
                 session.end_letter(*id, end).await?;
-                batch.done.applied += u64::from(*end == DeadLetterEnd::Resolved);
+                batch.count_applied(u64::from(*end == DeadLetterEnd::Resolved));
             }
         }
         let settled = self.queue.iter().take_while(|entry| entry.is_settled());
@@ -354,8 +354,8 @@ impl Lane {
             position: position.unwrap_or(self.owned.position),
             ..self.owned
         };
-        let token = session.commit(&owned, &batch.letters).await?;
-        let done = batch.done;
+        let token = session.commit(&owned, batch.dead_letters()).await?;
+        let done = batch.into_done();
         self.owned = Owned { token, ..owned };
         for (id, letter) in &self.letters {
             letter.end.iter().for_each(|end| end.log(*id));

@@ -187,7 +187,7 @@ impl Lane {
             }
             self.health.answers(call);
         }
-        batch.done.applied = calls.len() as u64;
+        batch.count_applied(calls.len() as u64);
         self.commit(session, records, batch).await
     }
 
@@ -255,7 +255,7 @@ impl Lane {
                 return self.again(session, Some(1)).await;
             }
             match fault {
-                None => batch.done.applied += 1,
+                None => batch.count_applied(1),
                 Some(fault) => {
                     let retry_after = self.settings.pause(0, &mut self.random);
                     batch.fail(record, fault, retry_after, &mut known);
@@ -295,10 +295,10 @@ impl Lane {
             position,
             ..self.owned
         };
-        if !batch.repeated.is_empty() {
-            session.unclaim(&batch.repeated).await?;
+        if !batch.repeated().is_empty() {
+            session.unclaim(batch.repeated()).await?;
         }
-        let token = session.commit(&owned, &batch.letters).await?;
+        let token = session.commit(&owned, batch.dead_letters()).await?;
         self.owned = Owned { token, ..owned };
         for (_, suspect) in self.suspects.extract_if(|offset, _| *offset < position) {
             if !suspect.is_blamed() {
@@ -307,10 +307,11 @@ impl Lane {
         }
         self.backoff.reset();
         self.cut = None;
-        if !batch.done.failed.is_empty() || self.singly_to.is_some_and(|to| to < position) {
+        let done = batch.into_done();
+        if !done.failed.is_empty() || self.singly_to.is_some_and(|to| to < position) {
             self.singly_to = None;
         }
-        Ok((Step::Worked(batch.done), true))
+        Ok((Step::Worked(done), true))
     }
 
     async fn run<S: Session>(
