@@ -1,5 +1,7 @@
 //! The manual: the pages of `docs/`, which `walpost docs` prints.
 
+mod wrap;
+
 use std::fmt::Write as _;
 
 use clap::ValueEnum;
@@ -48,7 +50,17 @@ pages! {
     Architecture "architecture",
 }
 
+/// The width of a page that goes to a pipe, and the most that a wide terminal gets.
+const WIDTH: u16 = 100;
+
 impl Page {
+    /// The page, wrapped for standard output.
+    pub fn wrapped(self) -> String {
+        let size = console::Term::stdout().size_checked();
+        let columns = size.map_or(WIDTH, |(_, columns)| columns.clamp(40, WIDTH));
+        wrap::wrap(self.text(), columns)
+    }
+
     /// What is below this heading, up to the next one.
     pub fn section(self, heading: &str) -> &'static str {
         let (_, below) = self

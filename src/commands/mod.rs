@@ -35,7 +35,7 @@ use crate::{
 pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     match &cli.command {
         Command::Docs { page } => {
-            let text = page.map_or_else(docs::list, |page| page.text().trim_end().to_owned());
+            let text = page.map_or_else(docs::list, docs::Page::wrapped);
             return output::print(&text).map(|()| Exit::Done);
         }
         Command::Completions { shell } => {

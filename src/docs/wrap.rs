@@ -1,0 +1,157 @@
+//! Fits a page of Markdown into a terminal. Code blocks stay as they are, so that they can be copied.
+
+use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+
+/// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
+pub fn wrap(page: &str, width: u16) -> String {
+    let mut out = Vec::new();
+    let mut lines = page.lines().peekable();
+    while let Some(line) = lines.next() {
+        let text = line.trim_start();
+        if text.starts_with("```") {
+            out.push(line.to_owned());
+            for line in lines.by_ref() {
+                out.push(line.to_owned());
+                if line.trim_start().starts_with("```") {
+                    break;
+                }
+            }
+        } else if text.starts_with('|') {
+            let mut rows = vec![text];
+            while let Some(row) = lines.next_if(|line| line.trim_start().starts_with('|')) {
+                rows.push(row.trim_start());
+            }
+            out.push(table(&rows, width));
+        } else if text.is_empty() || text.starts_with('#') {
+            out.push(line.to_owned());
+        } else {
+            let mut joined = line.to_owned();
+            while let Some(more) = lines.next_if(|line| continues(line)) {
+                joined.push(' ');
+                joined.push_str(more.trim());
+            }
+            paragraph(&joined, width.into(), &mut out);
+        }
+    }
+    out.join("\n")
+}
+
+/// Whether a line belongs to the paragraph or list item above it.
+fn continues(line: &str) -> bool {
+    let text = line.trim_start();
+    !text.is_empty()
+        && !text.starts_with(['#', '|'])
+        && !text.starts_with("```")
+        && marker(text) == 0
+}
+
+/// The length of the `- ` or `1. ` that begins a list item; 0 for other text.
+fn marker(text: &str) -> usize {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let mark = if digits > 0 { ". " } else { "- " };
+    if text[digits..].starts_with(mark) {
+        digits + 2
+    } else {
+        0
+    }
+}
+
+fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
+    let body = text.trim_start();
+    let indent = text.len() - body.len() + marker(body);
+    let (mut line, body) = (text[..indent].to_owned(), &text[indent..]);
+    let length = |text: &str| text.chars().count();
+    // A command in backticks stays on one line if it fits on one.
+    let mut in_code = false;
+    let pieces = body.split(|c| {
+        in_code ^= c == '`';
+        c == ' ' && !in_code
+    });
+    let words = pieces.flat_map(|piece| {
+        let is_long = indent + length(piece) > width;
+        piece.split(move |c| is_long && c == ' ')
+    });
+    for word in words.filter(|word| !word.is_empty()) {
+        if line.len() > indent {
+            if length(&line) + 1 + length(word) > width {
+                out.push(std::mem::replace(&mut line, " ".repeat(indent)));
+            } else {
+                line.push(' ');
+            }
+        }
+        line.push_str(word);
+    }
+    out.push(line);
+}
+
+/// `rows` are the header, the line below it, and the body.
+fn table(rows: &[&str], width: u16) -> String {
+    let cells = |row: &&str| -> Vec<String> {
+        let row = row.trim_end().replace("\\|", "\0");
+        let cells = row[1..].split_terminator('|');
+        cells.map(|cell| cell.trim().replace('\0', "|")).collect()
+    };
+    let rows: Vec<_> = rows.iter().map(cells).collect();
+    let mut table = Table::new();
+    table
+        .set_content_arrangement(ContentArrangement::Dynamic)
+        .set_width(width);
+    table.set_header(&rows[0]).add_rows(rows.iter().skip(2));
+    for (n, column) in table.column_iter_mut().enumerate() {
+        let words = rows
+            .iter()
+            .filter_map(|row| row.get(n))
+            .flat_map(|cell| cell.split(' '));
+        let longest = words
+            .map(|word| word.chars().count())
+            .max()
+            .unwrap_or_default();
+        let least = u16::try_from(longest)
+            .unwrap_or(width)
+            .saturating_add(column.padding_width());
+        column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(least)));
+    }
+    // Rows of several lines need a line between them.
+    if table.load_style(presets::ASCII_MARKDOWN).lines().count() > rows.len() {
+        table.load_style(presets::ASCII_FULL);
+    }
+    table.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::*;
+    use crate::docs::Page;
+
+    #[test]
+    fn prose_is_wrapped_and_code_is_kept() {
+        let page = "# A title\n\nFirst run\nthe `walpost init` command.\n\n- one two three four five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
+        let wrapped = "# A title\n\nFirst run the\n`walpost init`\ncommand.\n\n- one two three four\n  five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
+        assert_eq!(wrap(page, 22), wrapped);
+    }
+
+    #[test]
+    fn every_page_keeps_its_words_and_fits_but_for_code_and_long_words() {
+        for page in Page::value_variants() {
+            let wrapped = wrap(page.text(), 100);
+            let words = page.text().split_whitespace();
+            let kept: std::collections::HashSet<_> = wrapped.split_whitespace().collect();
+            for word in words.filter(|word| !word.contains('|')) {
+                assert!(
+                    kept.contains(word) || word.contains("--"),
+                    "{page:?}: {word}"
+                );
+            }
+            for line in wrapped.split("```").step_by(2).flat_map(str::lines) {
+                let is_table = line.starts_with(['|', '+']);
+                let limit = if is_table { 160 } else { 100 };
+                assert!(
+                    line.chars().count() <= limit || !line.trim().contains(' '),
+                    "{page:?}: {line}"
+                );
+            }
+        }
+    }
+}
