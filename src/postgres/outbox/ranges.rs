@@ -1,5 +1,10 @@
-//! Some rows of the table, read in ranges of `order_by`: no lock and no snapshot outlives a range, so
-//! a change of the table does not wait for them, nor does the application that is queued behind it.
+//! Reads a [`Selection`](super::selection::Selection) in ranges of `order_by`, each in a transaction
+//! of its own. DDL on the table then waits for one range at most, and so does the application that
+//! is queued behind the DDL.
+//!
+//! Rows with a value in `order_by` come first, then those with NULL. With the values 1 to 250 and
+//! one NULL, the ranges are 1 to 100, 101 to 250 (less than the doubled limit, so the values end),
+//! and the NULL row.
 
 use std::vec;
 
@@ -21,14 +26,14 @@ use crate::{
 const ROWS: usize = 5_000;
 const BYTES: usize = 4 << 20;
 
-/// How large the rows are is not known yet.
+/// The first range is small, because the size of the rows is unknown.
 const FIRST_ROWS: usize = 100;
 
-/// Rows that are read as they are taken, one range ahead, but not beyond a giant row.
+/// The receiving end of the ranges. It reads one range ahead, but not beyond a giant row.
 pub struct Ranges {
     ranges: mpsc::Receiver<anyhow::Result<Range>>,
     rows: vec::IntoIter<Vec<u8>>,
-    /// The last row of the range that is being taken.
+    /// The sort key of the current range's last row.
     last: Option<RowPlace>,
     is_end: bool,
     brake: Option<oneshot::Sender<()>>,
@@ -73,7 +78,7 @@ impl Ranges {
         }
     }
 
-    /// These rows and no more.
+    /// Returns exactly these rows, without a server.
     #[cfg(test)]
     pub fn of(rows: Vec<Vec<u8>>) -> Ranges {
         Ranges {
@@ -85,7 +90,7 @@ impl Ranges {
         }
     }
 
-    /// The next row; `None` behind the last one. Cancel-safe.
+    /// Returns the next row, or `None` after the last one. Cancel-safe.
     pub async fn next(&mut self) -> anyhow::Result<Option<TableRow>> {
         loop {
             if let Some(row) = self.buffered() {
@@ -102,7 +107,7 @@ impl Ranges {
         }
     }
 
-    /// The next row, if it is here already.
+    /// Returns the next row if it has been received.
     pub fn buffered(&mut self) -> Option<TableRow> {
         let tuple = self.rows.next()?.into();
         let ends = self.last.take_if(|_| self.rows.len() == 0);
@@ -110,13 +115,13 @@ impl Ranges {
     }
 }
 
-/// Where a reading begins.
+/// The first row to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
     First,
     /// At this value of `order_by`.
     At(String),
-    /// At the rows without one, which come last.
+    /// At the rows where it is NULL, which come last.
     Nulls,
     After(RowPlace),
 }
@@ -152,7 +157,7 @@ impl Start {
     }
 }
 
-/// Takes the values that tell a row's place off the end of its tuple.
+/// Removes the sort key, which is the last `values` columns, from a tuple and returns it.
 fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
     let whole = Tuple::from_bytes(tuple);
     let columns = whole.count().saturating_sub(values);

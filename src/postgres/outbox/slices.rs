@@ -1,5 +1,5 @@
-//! A pass over a table that sends no rows, in slices of `order_by` with a transaction each: a change of the table
-//! waits for one slice at most, and so does the application that is queued behind it.
+//! Aggregates over a table in slices of `order_by`, each in a transaction of its own. DDL on the
+//! table then waits for one slice at most, and so does the application that is queued behind it.
 
 use crate::postgres::{
     client::{error::explain, quote::literal},
@@ -9,7 +9,7 @@ use crate::postgres::{
 /// Rows in a slice. The server does not send them, so a slice may have more than a range.
 const ROWS: u64 = 20_000;
 
-/// Rows in a slice that is only a look at one end of the index.
+/// Rows in a slice that only probes one end of the index.
 const FEW_ROWS: u64 = 1_000;
 
 /// Without statistics, as after an upgrade, the server would read or sort the whole table for a slice. A sort that it cannot
@@ -23,9 +23,9 @@ const DOWN: (&str, &str) = ("DESC", "ASC");
 
 pub(super) struct Slices<'a> {
     reader: &'a Reader,
-    /// True of all rows of the pass, as SQL.
+    /// Selects the rows of all slices, as SQL.
     among: String,
-    /// True of those that no slice had, as SQL.
+    /// Selects the rows after the current slice, as SQL; `None` after the last slice.
     left: Option<String>,
     is_open: bool,
 }
@@ -164,7 +164,7 @@ async fn scan_all(reader: &Reader, among: &str, wanted: &str) -> anyhow::Result<
     })
 }
 
-/// The value of the first row that meets the condition, after skipping `others` such rows.
+/// Returns the value of the first row that meets the condition, after skipping `others` such rows.
 async fn nth(reader: &Reader, condition: &str, others: u64) -> anyhow::Result<Option<Start>> {
     let (n, source) = (reader.order_by().quoted(), reader.table().source());
     let text = format!(
