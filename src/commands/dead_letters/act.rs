@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::OperatorSession;
+use super::Operator;
 use crate::{
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
     commands::output::TO_STDOUT,
@@ -99,173 +99,170 @@ impl Report {
     }
 }
 
-impl OperatorSession {
-    pub(super) async fn replay(&self, options: &Replay) -> anyhow::Result<Exit> {
-        let mut report = Report::new(options.json);
-        let letters = self
-            .letters(&options.selectors, Change::Replay, &mut report)
-            .await?;
-        let behind = held_behind(&self.client, &self.book, &letters).await;
-        let behind = behind.map_err(|error| self.trouble(error))?;
-        let mut replayed = Vec::new();
-        for id in letters {
-            let outcome = act(&self.client, &self.book, Verb::Replay(id), None).await;
-            match outcome.map_err(|error| self.trouble(error))? {
-                Outcome::Done { id, .. } => replayed.push(id),
-                refused @ Outcome::Refused(_) => report.outcome(Some(id), refused)?,
-            }
+pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Result<Exit> {
+    let mut report = Report::new(options.json);
+    let letters = choose_letters(operator, &options.selectors, Change::Replay, &mut report).await?;
+    let behind = held_behind(&operator.client, &operator.book, &letters).await;
+    let behind = behind.map_err(|error| operator.trouble(error))?;
+    let mut replayed = Vec::new();
+    for id in letters {
+        let outcome = act(&operator.client, &operator.book, Verb::Replay(id), None).await;
+        match outcome.map_err(|error| operator.trouble(error))? {
+            Outcome::Done { id, .. } => replayed.push(id),
+            refused @ Outcome::Refused(_) => report.outcome(Some(id), refused)?,
         }
-        self.report_fates(replayed, &behind, &mut report).await?;
-        report.end()
     }
+    report_fates(operator, replayed, &behind, &mut report).await?;
+    report.end()
+}
 
-    /// Waits for a while for what becomes of the letters. Without a publisher nothing does.
-    async fn report_fates(
-        &self,
-        mut ids: Vec<i64>,
-        behind: &HashMap<i64, i64>,
-        report: &mut Report,
-    ) -> anyhow::Result<()> {
-        let until = Instant::now() + FARED_WITHIN;
-        let is_read = is_read(&self.client, &self.book).await;
-        let is_read = is_read.map_err(|error| self.trouble(error))?;
-        while is_read && !ids.is_empty() && Instant::now() < until {
-            sleep(POLL_EVERY).await;
-            let fared = fared(&self.client, &self.book, &ids).await;
-            for letter in fared.map_err(|error| self.trouble(error))? {
-                let id = letter.id;
-                ids.retain(|waiting| *waiting != id);
-                match (letter.status.as_str(), letter.error_text) {
-                    ("resolved", _) => {
-                        let follow = match behind.get(&id) {
-                            None => String::new(),
-                            Some(1) => "; the event that waited for it follows".into(),
-                            Some(rows) => format!("; {rows} events that waited for it follow"),
-                        };
-                        report.add(id, letter.status, &format!("{}{follow}", self.book.done()))?;
-                    }
-                    ("pending", Some(text)) if letter.is_outage => {
-                        let text =
-                            format!("pending; {text}. It is published as soon as that is over");
-                        report.add(id, letter.status, &text)?;
-                    }
-                    ("pending" | "dead", text) => {
-                        let text = text.unwrap_or_else(|| "for an unknown reason".into());
-                        let error = format!(
-                            "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`"
-                        );
-                        report.refused(Some(id), error);
-                    }
-                    _ => report.done(id, letter.status)?,
+/// Waits for a while for what becomes of the letters. Without a publisher nothing does.
+async fn report_fates(
+    operator: &Operator,
+    mut ids: Vec<i64>,
+    behind: &HashMap<i64, i64>,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let until = Instant::now() + FARED_WITHIN;
+    let is_read = is_read(&operator.client, &operator.book).await;
+    let is_read = is_read.map_err(|error| operator.trouble(error))?;
+    while is_read && !ids.is_empty() && Instant::now() < until {
+        sleep(POLL_EVERY).await;
+        let fared = fared(&operator.client, &operator.book, &ids).await;
+        for letter in fared.map_err(|error| operator.trouble(error))? {
+            let id = letter.id;
+            ids.retain(|waiting| *waiting != id);
+            match (letter.status.as_str(), letter.error_text) {
+                ("resolved", _) => {
+                    let follow = match behind.get(&id) {
+                        None => String::new(),
+                        Some(1) => "; the event that waited for it follows".into(),
+                        Some(rows) => format!("; {rows} events that waited for it follow"),
+                    };
+                    report.add(
+                        id,
+                        letter.status,
+                        &format!("{}{follow}", operator.book.done()),
+                    )?;
                 }
-            }
-        }
-        for id in ids {
-            let text = match (is_read, &self.book) {
-                (true, Book::Slot(_)) => {
-                    "replaying; Kafka has not accepted it yet, see `walpost status`"
+                ("pending", Some(text)) if letter.is_outage => {
+                    let text = format!("pending; {text}. It is published as soon as that is over");
+                    report.add(id, letter.status, &text)?;
                 }
-                (true, Book::Consumer(_)) => "replaying; its function has not returned yet",
-                (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",
-                (false, Book::Consumer(_)) => "replaying, as soon as `walpost consume` is started",
-            };
-            report.add(id, "replaying".into(), text)?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn ignore(&self, options: &Ignore) -> anyhow::Result<Exit> {
-        let mut report = Report::new(options.json);
-        let letters = self
-            .letters(&options.selectors, Change::Ignore, &mut report)
-            .await?;
-        // The newest first: once the first letter of a key is ignored, those behind it are published.
-        for id in letters.into_iter().rev() {
-            let verb = Verb::Ignore(id, &options.reason);
-            self.act(verb, Some(id), &mut report).await?;
-        }
-        report.done.reverse();
-        report.end()
-    }
-
-    pub(super) async fn resend(&self, options: &Resend) -> anyhow::Result<Exit> {
-        let mut report = Report::new(options.json);
-        for &id in &options.ids {
-            let found = one(&self.client, &self.book, id, false).await;
-            match found.map_err(|error| self.trouble(error))? {
-                None => report.refused(Some(id), self.no_letter(id)),
-                Some(found) => match &found.letter.event_id {
-                    None => report.refused(
-                        Some(id),
-                        format!("dead letter {id} cannot be resent: its event has no id"),
-                    ),
-                    Some(event_id) => {
-                        let outbox = &found.letter.outbox;
-                        let verb = Verb::Resend { event_id, outbox };
-                        self.act(verb, Some(id), &mut report).await?;
-                    }
-                },
+                ("pending" | "dead", text) => {
+                    let text = text.unwrap_or_else(|| "for an unknown reason".into());
+                    let error = format!(
+                        "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`"
+                    );
+                    report.refused(Some(id), error);
+                }
+                _ => report.done(id, letter.status)?,
             }
         }
-        if let Some(event_id) = &options.event_id {
-            let outbox = options.table.as_deref().unwrap_or_default();
-            let verb = Verb::Resend { event_id, outbox };
-            self.act(verb, None, &mut report).await?;
-        }
-        report.end()
     }
+    for id in ids {
+        let text = match (is_read, &operator.book) {
+            (true, Book::Slot(_)) => {
+                "replaying; Kafka has not accepted it yet, see `walpost status`"
+            }
+            (true, Book::Consumer(_)) => "replaying; its function has not returned yet",
+            (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",
+            (false, Book::Consumer(_)) => "replaying, as soon as `walpost consume` is started",
+        };
+        report.add(id, "replaying".into(), text)?;
+    }
+    Ok(())
+}
 
-    async fn act(
-        &self,
-        verb: Verb<'_>,
-        id: Option<i64>,
-        report: &mut Report,
-    ) -> anyhow::Result<()> {
-        let outcome = act(&self.client, &self.book, verb, None).await;
-        report.outcome(id, outcome.map_err(|error| self.trouble(error))?)
+pub(super) async fn ignore(operator: &Operator, options: &Ignore) -> anyhow::Result<Exit> {
+    let mut report = Report::new(options.json);
+    let letters = choose_letters(operator, &options.selectors, Change::Ignore, &mut report).await?;
+    // The newest first: once the first letter of a key is ignored, those behind it are published.
+    for id in letters.into_iter().rev() {
+        let verb = Verb::Ignore(id, &options.reason);
+        act_and_report(operator, verb, Some(id), &mut report).await?;
     }
+    report.done.reverse();
+    report.end()
+}
 
-    fn no_letter(&self, id: i64) -> String {
-        format!("{} has no dead letter {id}", self.book)
+pub(super) async fn resend(operator: &Operator, options: &Resend) -> anyhow::Result<Exit> {
+    let mut report = Report::new(options.json);
+    for &id in &options.ids {
+        let found = one(&operator.client, &operator.book, id, false).await;
+        match found.map_err(|error| operator.trouble(error))? {
+            None => report.refused(Some(id), no_letter(operator, id)),
+            Some(found) => match &found.letter.event_id {
+                None => report.refused(
+                    Some(id),
+                    format!("dead letter {id} cannot be resent: its event has no id"),
+                ),
+                Some(event_id) => {
+                    let outbox = &found.letter.outbox;
+                    let verb = Verb::Resend { event_id, outbox };
+                    act_and_report(operator, verb, Some(id), &mut report).await?;
+                }
+            },
+        }
     }
+    if let Some(event_id) = &options.event_id {
+        let outbox = options.table.as_deref().unwrap_or_default();
+        let verb = Verb::Resend { event_id, outbox };
+        act_and_report(operator, verb, None, &mut report).await?;
+    }
+    report.end()
+}
 
-    /// The letters to try: those named by id or status whatever they are, otherwise those that the
-    /// verb can act on. When the selectors name only others, these are tried, so that it is told
-    /// what they are.
-    async fn letters(
-        &self,
-        selectors: &Selectors,
-        change: Change,
-        report: &mut Report,
-    ) -> anyhow::Result<Vec<i64>> {
-        let mut selection = self.selection(selectors);
-        let named = !selectors.ids.is_empty() || !selectors.status.is_empty();
-        if !named {
-            selection.statuses = Some(change.sources().collect());
-        }
-        let mut found = self.ids(&selection).await?;
-        if selectors.all {
-            return Ok(found);
-        }
-        if found.is_empty() && !named {
-            selection.statuses = None;
-            found = self.ids(&selection).await?;
-        }
-        // With a limit the rest was not looked for.
-        let unseen = |id: &&i64| selection.limit.is_none() && !found.contains(*id);
-        for id in selectors.ids.iter().filter(unseen) {
-            report.refused(Some(*id), self.no_letter(*id));
-        }
-        if found.is_empty() && selectors.ids.is_empty() {
-            let book = &self.book;
-            return Err(stop!(Exit::Error, "{book} has no matching dead letter").into());
-        }
-        Ok(found)
-    }
+async fn act_and_report(
+    operator: &Operator,
+    verb: Verb<'_>,
+    id: Option<i64>,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let outcome = act(&operator.client, &operator.book, verb, None).await;
+    report.outcome(id, outcome.map_err(|error| operator.trouble(error))?)
+}
 
-    async fn ids(&self, selection: &Selection) -> anyhow::Result<Vec<i64>> {
-        ids(&self.client, selection)
-            .await
-            .map_err(|error| self.trouble(error))
+fn no_letter(operator: &Operator, id: i64) -> String {
+    format!("{} has no dead letter {id}", operator.book)
+}
+
+/// The letters to try: those named by id or status whatever they are, otherwise those that the
+/// verb can act on. When the selectors name only others, these are tried, so that it is told
+/// what they are.
+async fn choose_letters(
+    operator: &Operator,
+    selectors: &Selectors,
+    change: Change,
+    report: &mut Report,
+) -> anyhow::Result<Vec<i64>> {
+    let mut selection = operator.selection(selectors);
+    let named = !selectors.ids.is_empty() || !selectors.status.is_empty();
+    if !named {
+        selection.statuses = Some(change.sources().collect());
     }
+    let mut found = select(operator, &selection).await?;
+    if selectors.all {
+        return Ok(found);
+    }
+    if found.is_empty() && !named {
+        selection.statuses = None;
+        found = select(operator, &selection).await?;
+    }
+    // With a limit the rest was not looked for.
+    let unseen = |id: &&i64| selection.limit.is_none() && !found.contains(*id);
+    for id in selectors.ids.iter().filter(unseen) {
+        report.refused(Some(*id), no_letter(operator, *id));
+    }
+    if found.is_empty() && selectors.ids.is_empty() {
+        let book = &operator.book;
+        return Err(stop!(Exit::Error, "{book} has no matching dead letter").into());
+    }
+    Ok(found)
+}
+
+async fn select(operator: &Operator, selection: &Selection) -> anyhow::Result<Vec<i64>> {
+    ids(&operator.client, selection)
+        .await
+        .map_err(|error| operator.trouble(error))
 }

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use comfy_table::{Table, presets};
 use jiff::Timestamp;
 
-use super::OperatorSession;
+use super::Operator;
 use crate::{
     cli::dead_letters::List,
     commands::output::TO_STDOUT,
@@ -19,55 +19,55 @@ use crate::{
 /// A table for people ends after this many unless more is asked for.
 const SHORT: u64 = 100;
 
-impl OperatorSession {
-    pub(super) async fn list(&self, options: &List) -> anyhow::Result<Exit> {
-        let mut selection = self.selection(&options.selectors);
-        let asked = options.selectors.all || !options.selectors.ids.is_empty();
-        let short = !options.json && selection.limit.is_none() && !asked;
-        if short {
-            // One more tells whether that is all.
-            selection.limit = Some(SHORT + 1);
-        }
-        let mut out = Out::new(options.json);
-        let (mut after, mut so_far) = (0, 0);
-        let mut unseen = options.selectors.ids.clone();
-        loop {
-            let letters = page(&self.client, &selection, options.payload, after, so_far)
-                .await
-                .map_err(|error| self.trouble(error))?;
-            let Some(last) = letters.last() else { break };
-            (after, so_far) = (last.letter.id, so_far + letters.len() as u64);
-            unseen.retain(|id| !letters.iter().any(|found| found.letter.id == *id));
-            for letter in &letters {
-                if !(short && out.listed == SHORT) {
-                    out.add(letter).context(TO_STDOUT)?;
-                }
+pub(super) async fn list(operator: &Operator, options: &List) -> anyhow::Result<Exit> {
+    let mut selection = operator.selection(&options.selectors);
+    let asked = options.selectors.all || !options.selectors.ids.is_empty();
+    let short = !options.json && selection.limit.is_none() && !asked;
+    if short {
+        // One more tells whether that is all.
+        selection.limit = Some(SHORT + 1);
+    }
+    let mut out = Out::new(options.json);
+    let (mut after, mut so_far) = (0, 0);
+    let mut unseen = options.selectors.ids.clone();
+    loop {
+        let letters = page(&operator.client, &selection, options.payload, after, so_far)
+            .await
+            .map_err(|error| operator.trouble(error))?;
+        let Some(last) = letters.last() else { break };
+        (after, so_far) = (last.letter.id, so_far + letters.len() as u64);
+        unseen.retain(|id| !letters.iter().any(|found| found.letter.id == *id));
+        for letter in &letters {
+            if !(short && out.listed == SHORT) {
+                out.add(letter).context(TO_STDOUT)?;
             }
         }
-        out.end().context(TO_STDOUT)?;
-        if short && so_far > SHORT {
-            tracing::info!("only the first {SHORT} are listed; use --all or --limit for more");
-        }
-        // With a limit the rest was not looked for.
-        match selection.limit {
-            None => self.known(&unseen).map(|()| Exit::Done).map_err(Into::into),
-            Some(_) => Ok(Exit::Done),
-        }
     }
+    out.end().context(TO_STDOUT)?;
+    if short && so_far > SHORT {
+        tracing::info!("only the first {SHORT} are listed; use --all or --limit for more");
+    }
+    // With a limit the rest was not looked for.
+    match selection.limit {
+        None => require_found(operator, &unseen)
+            .map(|()| Exit::Done)
+            .map_err(Into::into),
+        Some(_) => Ok(Exit::Done),
+    }
+}
 
-    /// Ids that were named and not found are an error.
-    fn known(&self, unseen: &[i64]) -> Result<(), Stop> {
-        if unseen.is_empty() {
-            return Ok(());
-        }
-        let ids: Vec<_> = unseen.iter().map(i64::to_string).collect();
-        Err(stop!(
-            Exit::Error,
-            "{} has no dead letter {}",
-            self.book,
-            ids.join(", ")
-        ))
+/// Ids that were named and not found are an error.
+fn require_found(operator: &Operator, unseen: &[i64]) -> Result<(), Stop> {
+    if unseen.is_empty() {
+        return Ok(());
     }
+    let ids: Vec<_> = unseen.iter().map(i64::to_string).collect();
+    Err(stop!(
+        Exit::Error,
+        "{} has no dead letter {}",
+        operator.book,
+        ids.join(", ")
+    ))
 }
 
 /// A JSON array that is written as it comes, or a table.

@@ -51,24 +51,24 @@ pub async fn dead_letters(
         return Err(stop!(Exit::Usage, "{why}").into());
     }
     prepare(&client, &info, &config.postgres.slot).await?;
-    let operator = OperatorSession { client, info, book };
+    let operator = Operator { client, info, book };
     match &options.verb {
-        Verb::List(options) => operator.list(options).await,
-        Verb::Show(options) => operator.show(options).await,
-        Verb::Replay(options) => operator.replay(options).await,
-        Verb::Ignore(options) => operator.ignore(options).await,
-        Verb::Resend(options) => operator.resend(options).await,
+        Verb::List(options) => list::list(&operator, options).await,
+        Verb::Show(options) => show::show(&operator, options).await,
+        Verb::Replay(options) => act::replay(&operator, options).await,
+        Verb::Ignore(options) => act::ignore(&operator, options).await,
+        Verb::Resend(options) => act::resend(&operator, options).await,
     }
 }
 
-/// Where an operator works: a connection, and whose letters.
-struct OperatorSession {
+/// The connection of one command, and the publisher or consumer whose dead letters it concerns.
+struct Operator {
     client: Client,
     info: ConnInfo,
     book: Book,
 }
 
-impl OperatorSession {
+impl Operator {
     fn selection(&self, selectors: &Selectors) -> Selection {
         let some = |list: &Vec<_>| (!list.is_empty()).then(|| list.clone());
         Selection {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    OperatorSession,
+    Operator,
     list::{position, seconds},
 };
 use crate::{
@@ -34,23 +34,21 @@ struct Shown {
     audit_log: Vec<Deed>,
 }
 
-impl OperatorSession {
-    pub(super) async fn show(&self, options: &Show) -> anyhow::Result<Exit> {
-        let found = one(&self.client, &self.book, options.id, true).await;
-        let Some(letter) = found.map_err(|error| self.trouble(error))? else {
-            let book = &self.book;
-            return Err(stop!(Exit::Error, "{book} has no dead letter {}", options.id).into());
-        };
-        let audit_log = deeds(&self.client, &self.book, options.id).await;
-        let audit_log = audit_log.map_err(|error| self.trouble(error))?;
-        let found = Shown { letter, audit_log };
-        let text = match options.json {
-            true => serde_json::to_string(&found)?,
-            false => human(&found, io::stdout().is_terminal()),
-        };
-        writeln!(io::stdout(), "{}", shown(&text)).context(TO_STDOUT)?;
-        Ok(Exit::Done)
-    }
+pub(super) async fn show(operator: &Operator, options: &Show) -> anyhow::Result<Exit> {
+    let found = one(&operator.client, &operator.book, options.id, true).await;
+    let Some(letter) = found.map_err(|error| operator.trouble(error))? else {
+        let book = &operator.book;
+        return Err(stop!(Exit::Error, "{book} has no dead letter {}", options.id).into());
+    };
+    let audit_log = deeds(&operator.client, &operator.book, options.id).await;
+    let audit_log = audit_log.map_err(|error| operator.trouble(error))?;
+    let found = Shown { letter, audit_log };
+    let text = match options.json {
+        true => serde_json::to_string(&found)?,
+        false => human(&found, io::stdout().is_terminal()),
+    };
+    writeln!(io::stdout(), "{}", shown(&text)).context(TO_STDOUT)?;
+    Ok(Exit::Done)
 }
 
 /// `is_short`: only the start of long values, which would fill the terminal.
