@@ -199,40 +199,12 @@ impl<P: Enqueue> Sender<P> {
                 };
                 match sent {
                     Sent::Gone => self.topics.leave(number),
-                    Sent::Waits => {
-                        self.try_by_letter(ledger, number);
-                        break;
-                    }
-                    Sent::Poison => break,
+                    Sent::Waits | Sent::Poison => break,
                     Sent::Full => return,
                     Sent::Fatal => return self.abandon_main(),
                 }
             }
         }
-    }
-
-    /// The first row of a topic that refused records cannot try it if its key is held. Then only a letter can, and that
-    /// may stand behind the row. One that belongs behind another goes back to the table, so that the other is taken.
-    fn try_by_letter(&mut self, ledger: &mut Ledger, number: usize) {
-        while let Some(letter) = self.letter_to_try(ledger, number)
-            && matches!(self.send(ledger, letter, false), Sent::Gone)
-        {
-            self.topics.take_waiting(number, |seq| seq == letter);
-        }
-    }
-
-    fn letter_to_try(&self, ledger: &Ledger, number: usize) -> Option<Seq> {
-        let (topic, letters) = (self.topics.get(number), &self.dead_letters);
-        if !topic.state.refuses_records() || topic.alone.is_some() {
-            return None;
-        }
-        let may_try = |row: &Row| {
-            row.letter.is_some()
-                && matches!(row.state, RowState::Waiting | RowState::Suspect)
-                && (letters.goes_behind(row) || !letters.comes_too_early(ledger, topic, row))
-        };
-        let mut waiting = topic.all_waiting();
-        waiting.find(|seq| !self.is_beyond_poison(*seq) && ledger.row(*seq).is_some_and(may_try))
     }
 
     fn is_beyond_poison(&self, seq: Seq) -> bool {
@@ -255,7 +227,7 @@ impl<P: Enqueue> Sender<P> {
             return Sent::Gone;
         };
         let is_letter = row.letter.is_some();
-        let (topic, result) = self.enqueue(ledger, row, seq, is_first);
+        let (topic, result) = self.enqueue(row, seq, is_first);
         if let Some((number, size)) = topic {
             ledger.set_topic(seq, number, size);
         }
@@ -282,7 +254,7 @@ impl<P: Enqueue> Sender<P> {
                 let Some((number, _)) = topic else {
                     return Sent::Waits;
                 };
-                self.topics.close(number, state);
+                self.topics.close(number, state, self.now.instant);
                 let topic = self.topics.get(number);
                 let stores = topic.has_letters && !self.stays_in_slot(number);
                 if topic.is_closed() && (is_letter || stores) {
@@ -298,7 +270,6 @@ impl<P: Enqueue> Sender<P> {
     /// now.
     fn enqueue(
         &mut self,
-        ledger: &Ledger,
         row: &Row,
         seq: Seq,
         is_first: bool,
@@ -319,28 +290,18 @@ impl<P: Enqueue> Sender<P> {
         let topic = self.topics.get(number);
         if self.dead_letters.holds(row, number, record.key) {
             let stays = topic.is_closed() && self.dead_letters.room_for_letters(topic) == 0;
-            // It cannot try the topic. Perhaps its letter is closed by now: the table is asked, once after each answer.
-            if stays && is_first {
-                self.dead_letters.wake(row, number, record.key);
-                self.topics.spend_trial(number);
-            }
             return refused(if stays { Refusal::Waits } else { Refusal::Held });
         }
         let is_suspect = row.state == RowState::Suspect;
         if !is_suspect && self.suspicions.of(&record, number, self.now.instant) {
             return refused(Refusal::Suspicious);
         }
-        let way = topic.way(is_suspect, row.letter.is_some());
+        let way = topic.way(is_suspect);
         if way == Way::Closed {
             return refused(Refusal::Closed(topic.state.clone()));
         }
-        // A letter tries a closed topic although rows wait there, but not before an earlier one.
-        let tries = row.letter.is_some()
-            && topic.is_closed()
-            && !self.dead_letters.comes_too_early(ledger, topic, row);
         let has_turn = is_first
             || topic.waiting.is_empty()
-            || tries
             || crate::faults::is_on(crate::faults::PASS_WAITING);
         if way == Way::Waits || !has_turn {
             return refused(Refusal::Waits);
@@ -366,9 +327,7 @@ impl<P: Enqueue> Sender<P> {
         if is_large && self.topics.renews_limit(number, self.now.instant) {
             return refused(Refusal::Waits);
         }
-        if let Some(partition) = partition {
-            record.partition = Some(partition as i32);
-        }
+        record.partition = Some(partition as i32);
         let sizes = [record.key, record.payload].map(|part| part.map_or(0, <[u8]>::len));
         let producer = match way {
             Way::Alone => &mut self.second.producer,
@@ -412,8 +371,7 @@ impl<P: Enqueue> Sender<P> {
         (Some((number, size)), Ok(state))
     }
 
-    /// Takes what the brokers said of a topic; `true` when it is news. What denied us is believed
-    /// to take records again only when one was delivered: a topic may be seen and not written to.
+    /// Takes what the brokers said of a topic; `true` when it is news.
     pub fn answered(&mut self, ledger: &mut Ledger, number: usize, answer: Answer) -> bool {
         let (state, now) = (answer.state, self.now.instant);
         self.topics
@@ -422,12 +380,7 @@ impl<P: Enqueue> Sender<P> {
         if self.topics.get(number).state == TopicState::Open {
             return false;
         }
-        self.topics.seen(number, state == TopicState::Open);
-        if self.topics.get(number).state.refuses_records() && state == TopicState::Open {
-            self.topics.try_again(number);
-            return false;
-        }
-        let news = self.topics.answer(number, state);
+        let news = self.topics.on_metadata(number, state, now);
         if self.topics.get(number).is_closed() {
             self.expel_letters(ledger, number);
             if self.topics.get(number).has_letters {

@@ -429,7 +429,7 @@ fn trouble_with_rows_waiting_ends_with_an_acknowledgement() {
     core.on_client(now, ClientReport::Refused("wrong password".into()));
     assert!(answer(&mut core, TopicState::Open));
     // Then its rows wait for the topic.
-    core.sender.topics.close(topic, TopicState::Unasked);
+    core.sender.topics.answer(topic, TopicState::Unasked);
     assert!(!answer(&mut core, TopicState::Missing));
 }
 

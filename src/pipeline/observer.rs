@@ -403,6 +403,9 @@ impl Observer {
         let topics = &core.sender.topics;
         self.warned.retain(|earlier| {
             let topic = topics.get(earlier.number);
+            if topic.is_on_trial() {
+                return true;
+            }
             if topic.state == TopicState::Open {
                 info!(topic = %topic.name, "the topic accepts records again");
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use walpost::core::{
-    Fatal,
+    Fatal, TopicQuestion,
     ledger::Seq,
     record::mapper::Record,
     send::{
@@ -34,6 +34,8 @@ use crate::dice::Dice;
 
 pub const TOPICS: [&str; 3] = ["order", "invoice", "user"];
 pub const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
+/// The brokers show this topic to every login, and do not report the rights on it.
+const HIDES_RIGHTS: usize = 2;
 /// At the beginning.
 const PARTITIONS: usize = 2;
 const MOST_REQUESTS: usize = 5;
@@ -676,14 +678,16 @@ impl Kafka {
         self.reset_limits();
     }
 
-    /// What the brokers say of a topic. One that refuses records can be seen, now and then.
-    pub fn describe(&self, name: &str, dice: &mut Dice) -> Answer {
-        let topic = TOPICS.iter().position(|known| *known == name);
+    /// Returns a topic's metadata. A login without the right to write may have the right to describe.
+    pub fn describe(&self, question: &TopicQuestion, dice: &mut Dice) -> Answer {
+        let topic = TOPICS.iter().position(|known| **known == *question.name);
         let state = topic.map_or(TopicState::Missing, |topic| {
             self.topics[topic].state.clone()
         });
         let state = match state {
-            state if state.refuses_records() && !dice.one_in(3) => TopicState::Open,
+            TopicState::Unsupported => TopicState::Open,
+            TopicState::Denied if topic == Some(HIDES_RIGHTS) => TopicState::Open,
+            TopicState::Denied if !question.is_denied && !dice.one_in(3) => TopicState::Open,
             state => state,
         };
         let open = topic.filter(|_| state == TopicState::Open);

@@ -723,7 +723,7 @@ impl Process {
             let is_lost = outside.setup.loses_answers && outside.dice.one_in(4);
             let is_lost = is_lost || !kafka.is_reachable();
             let answer = |question: TopicQuestion| {
-                let answer = kafka.describe(&question.name, outside.dice);
+                let answer = kafka.describe(&question, outside.dice);
                 if answer.state == TopicState::Open && !is_lost {
                     kafka.described(self.number, &question.name, question.again);
                 }

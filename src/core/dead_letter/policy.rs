@@ -188,27 +188,6 @@ impl DeadLetterState {
         first.map(|row| self.place(row))
     }
 
-    /// A letter of a held key, and something before it waits in the lane: a letter of that key, or a row that came back from
-    /// a producer since the letter was taken.
-    pub(in crate::core) fn comes_too_early(
-        &self,
-        ledger: &Ledger,
-        topic: &Topic,
-        row: &Row,
-    ) -> bool {
-        fn hold(row: &Row) -> Option<(&HoldKey, LogPosition)> {
-            let letter = row.letter.as_ref()?;
-            Some((&letter.taken.as_ref()?.hold_key, letter.place?))
-        }
-        let Some((key, place)) = hold(row) else {
-            return false;
-        };
-        let first_row = self.first_waiting(ledger, topic);
-        let mut letters = topic.all_waiting().filter_map(|seq| hold(ledger.row(seq)?));
-        first_row.is_some_and(|first| first < place)
-            || letters.any(|(other, earlier)| other == key && earlier < place)
-    }
-
     /// What is to be written next, in order; at most this many.
     pub fn take_tasks(&mut self, most: usize) -> Vec<Task> {
         let count = self.tasks.len().min(most);
@@ -303,14 +282,6 @@ impl DeadLetterState {
             return false;
         };
         self.behind(row, self.group_of(shape), topic, key).is_some()
-    }
-
-    /// The table is asked for the letters that hold this row's key.
-    pub(in crate::core) fn wake(&mut self, row: &Row, topic: usize, key: Option<&[u8]>) {
-        if let (Content::Tuple { shape, .. }, Some(key)) = (&row.content, key) {
-            let (group, key) = (self.group_of(shape), key.into());
-            self.held.wake(&HoldKey { group, topic, key });
-        }
     }
 
     /// The letter that the row waits behind.

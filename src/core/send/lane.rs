@@ -5,7 +5,10 @@
 //! | asking | wait | the brokers say that the topic exists, and what its settings are |
 //! | flowing | go into the main producer, in batches | a record is refused, or the topic is closed |
 //! | careful | a suspect goes alone, through the second producer | the second producer reports it |
-//! | closed | wait; of a topic that refuses records one row goes alone after each answer | a record is delivered, or the answer changes |
+//! | closed | wait | the brokers say that the topic exists and may be written to |
+//! | on trial | go alone | a record is delivered, or is refused and closes the topic again |
+//!
+//! A trial follows a refusal that the metadata does not explain, such as an unsupported compression.
 //!
 //! The two producers never have records of one topic at the same time, of whatever stream: otherwise an
 //! old record could land behind newer ones.
@@ -67,7 +70,7 @@ pub enum TopicState {
 }
 
 impl TopicState {
-    /// It refused a record. It can be seen all the same, so only a record that arrives opens it.
+    /// Whether the topic refuses records although it may exist.
     pub fn refuses_records(&self) -> bool {
         matches!(self, TopicState::Denied | TopicState::Unsupported)
     }
@@ -90,6 +93,9 @@ const COUNT_HOLDS: Duration = Duration::from_secs(5);
 
 /// How long the brokers are asked about a missing topic for which no event waits.
 const MISSED_FOR: Duration = Duration::from_secs(600);
+
+/// How long a refusal that the metadata does not explain keeps its topic closed.
+pub const TRIAL_AFTER: Duration = Duration::from_secs(30);
 
 /// Up to this number of topics, comparing their names is faster than hashing one.
 const FEW: usize = 4;
@@ -131,8 +137,8 @@ pub struct Topic {
     /// Its record in the second producer, likewise.
     pub alone: Option<Seq>,
     pub unavailable: Unavailable,
-    /// It refused a record and can be seen since: one row may try it.
-    trial: bool,
+    /// When a refused record closed the topic. Cleared by a delivery, or by metadata that explains the refusal.
+    refused_at: Option<Instant>,
     partitions: Partitions,
     /// When the brokers last told how many partitions there are.
     counted: Option<Instant>,
@@ -160,14 +166,17 @@ pub struct Topic {
     /// Its records wait for the next answer.
     awaits_limit: bool,
     min_in_sync: Option<usize>,
-    /// The brokers showed it the last time they were asked.
-    visible: bool,
 }
 
 impl Topic {
     /// Records may be enqueued behind those that wait.
     fn is_open(&self) -> bool {
         self.state == TopicState::Open
+    }
+
+    /// Whether the topic was opened by time alone, and has accepted no record yet.
+    pub fn is_on_trial(&self) -> bool {
+        self.is_open() && self.refused_at.is_some()
     }
 
     /// Its first answers are awaited: whether it is there, and its settings.
@@ -224,27 +233,22 @@ impl Topic {
             || self.wanted
     }
 
-    /// All that waits for it: its rows in their order, then the letters that go alone.
-    pub fn all_waiting(&self) -> impl Iterator<Item = Seq> {
-        self.waiting.iter().chain(&self.letters_alone).copied()
-    }
-
-    /// The way of its next row. A letter tries a topic that refused records at once: that is what an
-    /// operator or a new right asks for.
-    pub fn way(&self, is_suspect: bool, is_letter: bool) -> Way {
+    /// Chooses the producer of the topic's next record.
+    pub fn way(&self, is_suspect: bool) -> Way {
         let is_empty = (self.in_main == 0 && self.alone.is_none())
             || crate::faults::is_on(crate::faults::ALONE_IN_COMPANY);
-        match self.state {
-            TopicState::Missing => Way::Closed,
-            TopicState::Denied | TopicState::Unsupported => match self.trial || is_letter {
-                true if is_empty => Way::Alone,
-                true => Way::Waits,
-                false => Way::Closed,
-            },
-            _ if self.is_unasked() => Way::Waits,
-            _ if is_suspect && is_empty => Way::Alone,
-            _ if is_suspect || self.alone.is_some() => Way::Waits,
-            _ => Way::Main,
+        // A refusal would end the main producer, and delay all topics.
+        let goes_alone = is_suspect || self.is_on_trial();
+        if self.is_closed() {
+            Way::Closed
+        } else if self.is_unasked() {
+            Way::Waits
+        } else if goes_alone && is_empty {
+            Way::Alone
+        } else if goes_alone || self.alone.is_some() {
+            Way::Waits
+        } else {
+            Way::Main
         }
     }
 
@@ -304,7 +308,7 @@ impl Topics {
             in_main: 0,
             alone: None,
             unavailable: Unavailable::default(),
-            trial: false,
+            refused_at: None,
             partitions: Partitions::default(),
             counted: None,
             asked: None,
@@ -321,7 +325,6 @@ impl Topics {
             limit_answered: None,
             awaits_limit: false,
             min_in_sync: None,
-            visible: false,
         });
         self.numbers.insert(name, number);
         number
@@ -387,13 +390,11 @@ impl Topics {
         self.topics[number].asked = Some(now);
     }
 
-    /// The partition of a record that is sent now. `None`: the brokers have never shown the topic. Then the record tries
-    /// it alone, and the client library chooses by the same rule.
-    pub fn choose(&mut self, number: usize, record: &Record<'_>, now: Instant) -> Option<usize> {
-        self.topics[number].counted?;
+    /// Chooses the partition of a record that is sent now to an open topic.
+    pub fn choose(&mut self, number: usize, record: &Record<'_>, now: Instant) -> usize {
         let fixed = self.partition(number, record.key, record.partition);
         let (topic, linger) = (&mut self.topics[number], self.partitioner.linger);
-        Some(fixed.unwrap_or_else(|| topic.partitions.choose(now, linger, topic.min_in_sync)))
+        fixed.unwrap_or_else(|| topic.partitions.choose(now, linger, topic.min_in_sync))
     }
 
     /// Where a row goes, as far as that follows from its key or its own choice.
@@ -410,12 +411,9 @@ impl Topics {
     }
 
     /// Whether the next record of a partition that knows nothing of the producer waits for the first one.
-    pub fn is_blocked(&self, number: usize, partition: Option<usize>) -> bool {
-        if crate::faults::is_on(crate::faults::TRUST_BROKERS) {
-            return false;
-        }
-        let partitions = &self.topics[number].partitions;
-        partition.is_some_and(|partition| !partitions.accepts_more(partition))
+    pub fn is_blocked(&self, number: usize, partition: usize) -> bool {
+        !crate::faults::is_on(crate::faults::TRUST_BROKERS)
+            && !self.topics[number].partitions.accepts_more(partition)
     }
 
     /// Lets a row wait behind the others of its topic.
@@ -451,29 +449,24 @@ impl Topics {
     /// Topics with rows or letters that may have a way now.
     pub fn is_waiting(&self, number: usize) -> bool {
         let topic = &self.topics[number];
-        let is_closed = topic.is_closed() && !topic.trial;
-        let is_stuck = topic.is_unasked() || is_closed || topic.alone.is_some();
+        let is_stuck = topic.is_unasked() || topic.is_closed() || topic.alone.is_some();
         !is_stuck && (!topic.waiting.is_empty() || !topic.letters_alone.is_empty())
     }
 
     /// A record went into the main producer.
-    pub fn enqueued(&mut self, number: usize, partition: Option<usize>, seq: Seq, now: Instant) {
+    pub fn enqueued(&mut self, number: usize, partition: usize, seq: Seq, now: Instant) {
         let topic = &mut self.topics[number];
         topic.in_main += 1;
-        if let Some(partition) = partition {
-            topic.partitions.sent(partition, now);
-            topic.partitions.enqueued(partition, seq);
-        }
+        topic.partitions.sent(partition, now);
+        topic.partitions.enqueued(partition, seq);
     }
 
     /// A record went into the second producer.
-    pub fn sent_alone(&mut self, number: usize, partition: Option<usize>, seq: Seq, now: Instant) {
+    pub fn sent_alone(&mut self, number: usize, partition: usize, seq: Seq, now: Instant) {
         let topic = &mut self.topics[number];
         topic.unavailable.begin(now);
-        (topic.alone, topic.trial) = (Some(seq), false);
-        if let Some(partition) = partition {
-            topic.partitions.sent(partition, now);
-        }
+        topic.alone = Some(seq);
+        topic.partitions.sent(partition, now);
     }
 
     /// A producer told what became of one of them.
@@ -561,54 +554,46 @@ impl Topics {
         }
     }
 
-    /// Notes what the brokers said; `true` when it is news.
+    /// Applies the state that the metadata gives, and returns whether it is a change.
+    pub fn on_metadata(&mut self, number: usize, state: TopicState, now: Instant) -> bool {
+        let topic = &mut self.topics[number];
+        if state != TopicState::Open {
+            topic.refused_at = None;
+        }
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < TRIAL_AFTER;
+        !topic.refused_at.is_some_and(is_recent) && self.answer(number, state)
+    }
+
+    /// Sets the topic's state, and returns whether it is a change.
     pub fn answer(&mut self, number: usize, state: TopicState) -> bool {
         let topic = &mut self.topics[number];
-        let news = topic.state != state;
-        if state == TopicState::Open {
-            topic.since = None;
-        }
-        if state == TopicState::Open && std::mem::take(&mut topic.has_letters) {
-            self.opened.push(topic.name.clone());
-        }
+        let news = std::mem::replace(&mut topic.state, state) != topic.state;
         topic.wanted = false;
-        topic.state = state;
+        if topic.is_open() && !topic.is_on_trial() {
+            topic.since = None;
+            if std::mem::take(&mut topic.has_letters) {
+                self.opened.push(topic.name.clone());
+            }
+        }
         news
     }
 
-    /// A record that went alone has arrived. If the brokers have never shown the topic, the next ones wait for the number of
-    /// its partitions.
-    pub fn open(&mut self, number: usize) {
-        self.answer(number, TopicState::Open);
+    /// Ends the topic's trial, if there is one, because a record that went alone was delivered.
+    pub fn end_trial(&mut self, number: usize) {
         let topic = &mut self.topics[number];
-        if topic.counted.is_none() {
-            (topic.state, topic.wanted) = (TopicState::Unasked, true);
+        if topic.refused_at.take().is_some() && topic.is_open() {
+            self.answer(number, TopicState::Open);
         }
     }
 
-    /// A record failed for its topic's state. What refuses records does so until one arrives.
-    pub fn close(&mut self, number: usize, state: TopicState) {
-        if state != TopicState::Unasked || !self.topics[number].state.refuses_records() {
+    /// Closes the topic because a record failed for its state. Only metadata opens a topic that refuses records.
+    pub fn close(&mut self, number: usize, state: TopicState, now: Instant) {
+        let topic = &mut self.topics[number];
+        if !topic.state.refuses_records() {
+            if state.refuses_records() {
+                topic.refused_at = Some(now);
+            }
             self.answer(number, state);
-        }
-    }
-
-    /// A topic that refused records can be seen: its first row may try it.
-    pub fn try_again(&mut self, number: usize) {
-        self.topics[number].trial = true;
-    }
-
-    /// The first row cannot try the topic. The next answer of the brokers allows another try.
-    pub fn spend_trial(&mut self, number: usize) {
-        self.topics[number].trial = false;
-    }
-
-    /// A topic that denied us can be seen now: perhaps it takes records, and its letters are tried.
-    pub fn seen(&mut self, number: usize, visible: bool) {
-        let topic = &mut self.topics[number];
-        let was_visible = std::mem::replace(&mut topic.visible, visible);
-        if visible && !was_visible && topic.has_letters {
-            self.opened.push(topic.name.clone());
         }
     }
 
@@ -715,8 +700,11 @@ impl Topics {
             {
                 topic.state = TopicState::Unasked;
             }
-            topic.closed_since = topic.is_closed().then(|| topic.closed_since.unwrap_or(now));
-            let waits = !topic.is_open() && !topic.waiting.is_empty();
+            // A failed trial must not restart these times, or the rows would wait without limit.
+            let is_closed = topic.is_closed() || topic.is_on_trial();
+            topic.closed_since = is_closed.then(|| topic.closed_since.unwrap_or(now));
+            let has_rows = !topic.waiting.is_empty() || (is_closed && topic.alone.is_some());
+            let waits = has_rows && (is_closed || !topic.is_open());
             topic.since = waits.then(|| topic.since.unwrap_or(now));
         }
     }
@@ -866,18 +854,5 @@ mod tests {
         assert_eq!(asked(&topics), [rows, letters]);
         topics.wait(idle, Seq(2), now);
         assert_eq!(asked(&topics), all);
-    }
-
-    #[test]
-    fn a_topic_that_refuses_records_is_opened_by_a_record_and_not_by_doubt() {
-        let mut topics = Topics::new(Partitioner::named("murmur2_random"));
-        let topic = topics.number("t");
-        topics.close(topic, TopicState::Unsupported);
-        topics.close(topic, TopicState::Unasked);
-        assert!(topics.get(topic).is_closed());
-        assert!(topics.get(topic).reason().contains("compression.type"));
-        topics.answer(topic, TopicState::Open);
-        topics.close(topic, TopicState::Unasked);
-        assert!(!topics.get(topic).is_closed());
     }
 }

@@ -75,10 +75,9 @@ impl<P: Enqueue> Sender<P> {
             (Outcome::Delivered, Some(number)) => {
                 match source {
                     Source::Main => self.topics.delivered(number, partition, seq),
-                    // Only a record that arrives opens a topic that refused one.
                     Source::Probe => {
                         self.topics.accepts(number, partition);
-                        self.topics.open(number);
+                        self.topics.end_trial(number);
                         self.batches_too_large |= self.topics.clears_size(number, seq);
                     }
                 }
@@ -142,7 +141,7 @@ impl<P: Enqueue> Sender<P> {
         let (topic, is_letter) = (row.topic, row.letter.is_some());
         if let Some(number) = topic {
             if class == Class::Setup {
-                self.topics.close(number, closed_by(code));
+                self.topics.close(number, closed_by(code), self.now.instant);
             }
             if code == Code::InvalidTimestamp {
                 self.topics.refuses_times(number);

@@ -190,6 +190,8 @@ struct Run {
     shape: Arc<Shape>,
     /// Every event that was opened, in order.
     events: Vec<Event>,
+    /// How far the clock was set forward.
+    skipped: Duration,
 }
 
 impl Run {
@@ -205,6 +207,7 @@ impl Run {
             probe: probe_queue,
             shape: shape(),
             events: Vec::new(),
+            skipped: Duration::ZERO,
             world,
         }
     }
@@ -240,7 +243,10 @@ impl Run {
     }
 
     fn pump(&mut self) {
-        self.sender.pump(&mut self.ledger, at_epoch(), true);
+        let mut now = at_epoch();
+        now.instant += self.skipped;
+        self.sender.pump(&mut self.ledger, now, true);
+        self.sender.topics.monitor_closed(now);
     }
 
     fn settle(&mut self, source: Source, seq: Seq, outcome: Outcome) {
@@ -357,9 +363,11 @@ impl Run {
             .collect();
         for (number, name) in ask {
             let topic: usize = name[1..].parse().unwrap();
-            // A topic that refuses records can still be seen.
+            // The right to write is reported only on request, and a format never.
+            let is_denied = self.sender.topics.get(number).state == TopicState::Denied;
             let state = match self.world.borrow().state(topic) {
-                state if state.refuses_records() => TopicState::Open,
+                TopicState::Denied if !is_denied => TopicState::Open,
+                TopicState::Unsupported => TopicState::Open,
                 state => state,
             };
             let partitions = PARTITIONS;
@@ -395,6 +403,7 @@ impl Run {
     fn finish(&mut self) {
         self.world.borrow_mut().closed.clear();
         for _ in 0..5000 {
+            self.skipped += Duration::from_secs(1);
             self.pump();
             self.main_batch(3, true);
             self.probe_report();
@@ -756,7 +765,6 @@ fn a_letter_of_a_topic_that_refuses_records_holds_up_no_other_letter() {
         run.pump();
         run.main_batch(3, false);
         run.probe_report();
-        // Each answer has the closed topic's row tried again.
         if turn % 4 == 0 {
             run.answer_topics();
         }
@@ -890,6 +898,7 @@ enum Step {
     FailMain,
     Restart,
     Cool,
+    Wait,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -905,6 +914,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::FailMain),
         1 => Just(Step::Restart),
         1 => Just(Step::Cool),
+        1 => Just(Step::Wait),
     ]
 }
 
@@ -927,6 +937,7 @@ proptest! {
                 Step::Reopen(topic) => drop(run.world.borrow_mut().closed.remove(&topic)),
                 Step::FailMain => run.sender.abandon_main(),
                 Step::Restart => run.restart(),
+                Step::Wait => run.skipped += lane::TRIAL_AFTER,
                 Step::Cool => run.sender.topics.cool(),
             }
             run.pump();

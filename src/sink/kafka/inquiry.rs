@@ -20,7 +20,7 @@ use rdkafka::{
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use super::{context::Context, factory, log_line::with_origin};
+use super::{context::Context, factory, log_line::with_origin, topic_id::may_write};
 use crate::core::{
     send::lane::{Answer, TopicState},
     sink::kafka::partition_health::{Health, Leader},
@@ -56,6 +56,11 @@ impl Inquiry {
             Some(with_origin(text, &self.brokers))
         };
         Ok((answer(&metadata, topic, failure)?, metadata.brokers().len()))
+    }
+
+    /// Returns whether the login has the right Write on the topic, if the brokers say.
+    pub fn may_write(&self, topic: &str, timeout: Duration) -> Option<bool> {
+        may_write(self.producer.client(), topic, timeout)
     }
 
     pub fn reaches(&self, timeout: Duration) -> bool {

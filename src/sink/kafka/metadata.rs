@@ -71,6 +71,13 @@ impl Metadata {
                 if is_open && topic.again {
                     answer = ask(&probe, &topic.name);
                 }
+                if let Some(answer) = &mut answer
+                    && answer.state == TopicState::Open
+                    && topic.is_denied
+                    && main.may_write(&topic.name, ANSWER_TIMEOUT) == Some(false)
+                {
+                    answer.state = TopicState::Denied;
+                }
                 let is_answered = answer.is_some();
                 answers.push((topic.number, answer));
                 if !is_answered {

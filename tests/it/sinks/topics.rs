@@ -95,6 +95,36 @@ fn rows_of_a_forbidden_topic_wait_named_until_it_is_allowed() {
     assert!(!run.says("alice-secret"), "the password is in the log");
 }
 
+/// No event and no retry tries the topic: only the metadata can show the new right.
+#[test]
+fn dead_letters_of_a_visible_topic_are_published_once_write_is_granted() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.create_topic("secret", 1, &[]);
+    let secret = scene.topic("secret");
+    scene.kafka.allow("alice", &scene.topic("order"));
+    scene.kafka.allow_to_see("alice", &secret);
+    as_alice(&mut walpost);
+    walpost
+        .set("delivery.setup_retry_for", "8s")
+        .set("dead_letters.retry_after", vec!["1h".to_owned()]);
+    let mut run = scene.started(&walpost);
+    for _ in 0..2 {
+        scene.insert_row(&[("aggregate_type", "'secret'"), ("aggregate_id", "'s'")]);
+    }
+    scene.wait_confirmed(60);
+    assert!(!run.says("the topic accepts records again"));
+    scene.kafka.allow("alice", &secret);
+    // Sooner than a trial would come.
+    run.wait_says("the topic accepts records again", 15);
+    let open = "SELECT count(*) FROM walpost.dead_letter WHERE status <> 'resolved'";
+    until("both are published", 100, || {
+        (scene.sql.value(open)? == "0").then_some(())
+    });
+    scene.judge_once(2);
+    run.assert_alive();
+}
+
 #[test]
 fn rows_of_a_topic_deleted_under_it_wait_until_it_is_there_again() {
     let scene = Scene::new();

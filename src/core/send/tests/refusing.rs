@@ -25,6 +25,9 @@ fn hold_key() -> HoldKey {
 fn held_letter(id: i64) -> model::DeadLetter {
     let mut letter = letter(id, "t0");
     (letter.place, letter.failed) = (Some(place(id)), false);
+    if let model::Body::StoredRecord(stored) = &mut letter.body {
+        stored.key = KEYS[0].map(Into::into);
+    }
     letter
 }
 
@@ -43,7 +46,7 @@ impl Run {
 
     fn refuse(&mut self) {
         self.world.borrow_mut().closed.insert(0, TopicState::Denied);
-        self.sender.topics.close(0, TopicState::Denied);
+        self.sender.topics.answer(0, TopicState::Denied);
     }
 
     fn grant(&mut self) {
@@ -103,30 +106,17 @@ impl Run {
     }
 }
 
-/// The walk may pause between two letters, as for a giant one.
-#[test]
-fn a_letter_does_not_try_the_topic_before_an_earlier_letter_of_its_key() {
-    let mut run = Run::with_held_key();
-    let relations = shape_of("hold-key").1;
-    run.refuse();
-    // The first one waits while a letter of another key tries the topic in vain.
-    (run.sender).fetched(&mut run.ledger, &relations, vec![letter(9, "t0")]);
-    run.walk(1);
-    run.probe_report();
-    run.grant();
-    run.walk(2);
-    assert_eq!(run.flow(), [101, 102]);
-}
-
 #[test]
 fn a_key_that_is_held_again_waits_for_the_letters_of_its_last_release() {
     let mut run = Run::with_held_key();
     assert!(run.asks());
-    run.refuse();
+    run.world.borrow_mut().rejected.insert(101);
     run.gets(&[1, 2]);
+    run.main_batch(3, false);
+    run.renew();
+    run.pump();
     run.probe_report();
     run.write_letters();
-    run.grant();
     // An operator ignores the first letter. The second one is still in the lane, so the table would give the third.
     if run.asks() {
         run.gets(&[3]);
@@ -148,6 +138,7 @@ fn a_key_stays_held_if_a_row_came_into_the_lane_while_its_last_letters_were_take
     run.open(0, 0, false);
     run.pump();
     run.grant();
+    run.answer_topics();
     run.gets(&[1, 2]);
     assert_eq!(run.flow(), [101, 102]);
 }
@@ -181,19 +172,62 @@ fn a_letter_that_stands_behind_held_rows_of_its_key_goes_back_to_the_table() {
     assert!(run.asks());
 }
 
-#[test]
-fn letters_are_due_each_time_that_their_topic_can_be_seen_again() {
+/// Returns a run whose topic 0 has a dead letter, and has just refused event 4 for this reason.
+fn refused_for(state: TopicState) -> Run {
     let mut run = Run::with_held_key();
-    run.refuse();
-    run.sender.topics.set_letters(0, 1);
-    let mut is_due_after = |state| {
-        let partitions = PARTITIONS;
-        (run.sender).answered(&mut run.ledger, 0, Answer::new(state, partitions));
-        run.sender.topics.take_opened().is_some()
+    run.world.borrow_mut().closed.insert(0, state.clone());
+    run.open(0, 1, false);
+    run.pump();
+    run.main_batch(1, false);
+    run.renew();
+    assert_eq!(run.flow(), [0; 0]);
+    assert_eq!(run.sender.topics.get(0).state, state);
+    run.sender.topics.set_letters(0, u64::MAX);
+    run
+}
+
+#[test]
+fn a_denied_topic_gets_no_record_until_the_metadata_shows_the_right() {
+    let mut run = refused_for(TopicState::Denied);
+    run.skipped += 2 * lane::TRIAL_AFTER;
+    run.pump();
+    run.answer_topics();
+    run.pump();
+    assert!(run.probe.borrow().is_empty() && run.main.0.borrow().is_empty());
+    assert!(run.sender.topics.take_opened().is_none());
+    run.grant();
+    run.answer_topics();
+    assert!(run.sender.topics.take_opened().is_some(), "letters are due");
+    assert_eq!(run.flow(), [4]);
+}
+
+#[test]
+fn an_unexplained_refusal_is_followed_by_trials_that_do_not_restart_the_wait() {
+    let mut run = refused_for(TopicState::Unsupported);
+    let since = |run: &Run| run.sender.topics.get(0).since.unwrap().instant;
+    let first = since(&run);
+    let trial = |run: &mut Run| {
+        run.skipped += lane::TRIAL_AFTER;
+        run.pump();
+        run.answer_topics();
+        run.pump();
+        run.answer_topics();
+        run.pump();
+        assert_eq!(run.probe.borrow().len(), 1, "it spares the main producer");
+        run.flow()
     };
-    for _ in 0..2 {
-        assert!(!is_due_after(TopicState::Denied));
-        assert!(is_due_after(TopicState::Open));
-        assert!(!is_due_after(TopicState::Open));
-    }
+    assert_eq!(trial(&mut run), [0; 0]);
+    assert!(
+        run.sender
+            .topics
+            .get(0)
+            .reason()
+            .contains("compression.type")
+    );
+    assert_eq!(since(&run), first);
+    assert!(run.sender.topics.take_opened().is_none());
+    run.grant();
+    assert_eq!(run.flow(), [0; 0], "the next trial is not due");
+    assert_eq!(trial(&mut run), [4]);
+    assert!(run.sender.topics.take_opened().is_some(), "letters are due");
 }

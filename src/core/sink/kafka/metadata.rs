@@ -37,6 +37,8 @@ pub struct TopicQuestion {
     pub name: Box<str>,
     /// It was asked for before.
     pub again: bool,
+    /// The answer must also say whether the right to write has been granted.
+    pub is_denied: bool,
 }
 
 pub struct Questions {
@@ -89,6 +91,7 @@ impl<P: Enqueue> Core<P> {
             number,
             name: topic.name.clone(),
             again: number < asked,
+            is_denied: topic.state == TopicState::Denied,
         };
         // Those that are known to be closed come last, and in turn.
         let is_unasked = |(_, topic): &(usize, &Topic)| topic.state == TopicState::Unasked;
@@ -119,6 +122,7 @@ impl<P: Enqueue> Core<P> {
             number,
             name: topic.name.clone(),
             again: true,
+            is_denied: false,
         };
         let asks: Vec<_> = due.take(ASKED_AT_ONCE).map(question).collect();
         if !asks.is_empty() {
