@@ -1,3 +1,4 @@
 //! The I/O half of each sink.
 
 pub mod kafka;
+pub mod sample;

@@ -2,11 +2,8 @@
 //! its fix. Changes nothing.
 
 mod cleanup;
-mod consumers;
 mod dead_letters;
 mod exposure;
-mod kafka;
-mod keys;
 pub mod misfits;
 mod origins;
 mod paths;
@@ -17,7 +14,6 @@ mod rows;
 mod server;
 mod slot;
 mod table;
-mod topic;
 mod wal;
 
 use std::{
@@ -30,12 +26,12 @@ use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-pub(super) use self::kafka::missing_topics;
-use self::rows::AtHand;
+pub(super) use crate::sink::kafka::check::missing_topics;
 use crate::{
     cli,
     commands::{output::TO_STDOUT, status},
     config::{Config, mappings},
+    consume,
     env::{Env, Setting},
     error::Exit,
     finding::{Findings, Then},
@@ -44,6 +40,7 @@ use crate::{
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
+    sink::{kafka, sample::Sample},
     terminal::shown,
 };
 
@@ -69,7 +66,8 @@ pub async fn check(
     } else {
         publisher(config, &info, options, &mut findings).await?
     };
-    consumers::check(config, &info, client.as_ref(), &mut findings).await?;
+    let running = async |name: &str| status::consumers::ask_process(config, name).await;
+    consume::check::check(config, &info, client.as_ref(), running, &mut findings).await?;
     print(&findings, options)?;
     Ok(if findings.has_failure() {
         Exit::Findings
@@ -107,10 +105,10 @@ async fn publisher(
     findings: &mut Findings,
 ) -> anyhow::Result<Option<Client>> {
     let names = Names::of(config)?;
-    let mut at_hand = AtHand::default();
+    let mut sample = Sample::default();
     for mapping in mappings(config)? {
         match mapping.route.flaw() {
-            None => at_hand.expect(&mapping),
+            None => sample.expect(&mapping),
             Some(flaw) => {
                 let (table, fix) = (quote::table(&mapping.table), "correct its `topic`");
                 let message = format!("table {table}: no row can get a valid topic: {flaw}");
@@ -123,26 +121,26 @@ async fn publisher(
     if let Some(client) = &client {
         let facts = slot::check(client, info, &names, findings).await;
         if let Some(facts) = facts {
-            waiting(config, &names, &facts, &mut at_hand).await;
-            dead_letters::check(client, &names.slot, &facts, &mut at_hand, findings).await;
+            waiting(config, &names, &facts, &mut sample).await;
+            dead_letters::check(client, &names.slot, &facts, &mut sample, findings).await;
             let what = (info, &names, &facts);
-            table::check(client, config, what, &mut at_hand, findings).await?;
+            table::check(client, config, what, &mut sample, findings).await?;
         }
     }
     announce("Kafka", options);
-    kafka::check(config, &at_hand, findings).await;
+    kafka::check::check(config, &sample, findings).await;
     Ok(client)
 }
 
 /// The topics that rows wait for, if a publisher is at work and answers.
-async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, at_hand: &mut AtHand) {
+async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, sample: &mut Sample) {
     if !facts.may_have_publisher() {
         return;
     }
     let publisher = status::publisher(&config.http.listen, names, facts).await;
     let topics = publisher.and_then(|publisher| publisher.waiting_topics);
     for waiting in topics.iter().flatten() {
-        at_hand.waits(&waiting.topic, waiting.rows);
+        sample.waits(&waiting.topic, waiting.rows);
     }
 }
 

@@ -7,7 +7,6 @@
 
 mod compare;
 mod report;
-mod topics;
 mod waiting;
 
 use std::{
@@ -20,15 +19,15 @@ use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 use self::{
-    compare::{Class, Difference, Record, Rules},
+    compare::{Class, Difference, Rules, id_text},
     report::Report,
-    topics::{Checkpoint, Found, Topics},
     waiting::{Event, Waiting},
 };
 use super::slot_copy::{self, Row, SlotCopy, is_before_publication};
 use crate::{
     cli,
     config::{Config, kafka::largest_record},
+    consume::topic_reader::{Checkpoint, Found, Record, Topics},
     core::{
         record::{
             event_time::own_time,
@@ -249,7 +248,7 @@ impl Shadow<'_> {
             .rules
             .compare(ours, partition, &found.record, is_overtaken);
         self.report
-            .add(event.position, ours.id_text(), Some(found), differences)
+            .add(event.position, id_text(ours), Some(found), differences)
     }
 
     fn watch_new_topics(&mut self) -> anyhow::Result<()> {
@@ -301,7 +300,7 @@ impl Shadow<'_> {
                     false => "none, and the topic does not exist".into(),
                 },
             };
-            let id = event.record.id_text();
+            let id = id_text(&event.record);
             self.report
                 .add(event.position, id, None, vec![difference])?;
         }

@@ -2,6 +2,7 @@
 //! positions in the WAL: a record is known by its row's sequence number.
 
 pub mod bootstrap;
+pub mod check;
 pub mod clients;
 pub mod cluster;
 pub mod contact;

@@ -2,12 +2,13 @@
 
 use tokio_postgres::Client;
 
-use super::{rows::AtHand, within};
+use super::within;
 use crate::{
     commands::status::unpublished,
     dead_letters::operator::{count, ignored_events},
     finding::Findings,
     postgres::slot::{facts::SlotFacts, schema_version},
+    sink::sample::Sample,
 };
 
 /// The newest ignored events that are looked up. Only the newest rows of a table are sampled.
@@ -19,7 +20,7 @@ pub async fn check(
     client: &Client,
     slot: &str,
     facts: &SlotFacts,
-    at_hand: &mut AtHand,
+    sample: &mut Sample,
     findings: &mut Findings,
 ) {
     if facts.schema_version != Some(schema_version::VERSION) {
@@ -38,5 +39,5 @@ pub async fn check(
         }
     }
     let ignored = within(ignored_events(client, slot, MOST_IGNORED)).await;
-    at_hand.ignored.extend(ignored.unwrap_or_default());
+    sample.ignore(ignored.unwrap_or_default());
 }

@@ -1,63 +1,21 @@
 //! What the rows at hand become, and so which topics there must be.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
-use super::{keys::Expected, paths::Paths};
+use super::paths::Paths;
 use crate::core::{
     record::{
         event_time::other_unit,
         mapper::Mapper,
-        mapping::Mapping,
         relation::Shape,
         row::{Origin, OutboxRow},
-        topic_template::is_valid_topic,
     },
     wal::{
         pgoutput::Tuple,
         position::{Lsn, PgTime, Position},
     },
 };
-
-/// This many topics are asked for; names made of columns may be without number.
-const MOST_TOPICS: usize = 100;
-
-/// Topics that records go to, with what the rows at hand ask of them.
-#[derive(Debug, Default)]
-pub struct AtHand {
-    pub topics: BTreeMap<String, Use>,
-    /// By topic: the keys that it would get.
-    pub expected: BTreeMap<String, Expected>,
-    /// More topics than these were named.
-    pub more: bool,
-    /// Tables without a row, whose topics depend on the row.
-    pub unknown: Vec<Unknown>,
-    /// Table and id of events that an operator gave up. Their rows ask for nothing any more.
-    pub ignored: HashSet<(String, String)>,
-}
-
-/// An example of a topic that a table will need.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Unknown {
-    pub table: String,
-    pub topic: String,
-    /// The rows that go there, as SQL.
-    pub rows: String,
-}
-
-/// What the records of a topic are like.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Use {
-    /// The largest partition that a column names, and in which event.
-    pub partition: Option<(i32, String)>,
-    /// The earliest time of a record, in milliseconds since 1970.
-    pub oldest: Option<i64>,
-    /// An event without key.
-    pub keyless: Option<String>,
-    /// By the table's statistics or a proposed mapping alone, so perhaps no later row goes there.
-    pub is_guessed: bool,
-    /// This many rows wait for it in the publisher that is running.
-    pub waiting: usize,
-}
+use crate::sink::sample::Sample;
 
 /// What the rows of one table become.
 #[derive(Default)]
@@ -78,98 +36,16 @@ pub struct Fault {
     pub event: String,
 }
 
-impl AtHand {
-    /// The topic of a table whose rows all go to one.
-    pub fn expect(&mut self, mapping: &Mapping) {
-        if let Some(topic) = mapping.route.only() {
-            self.topic(&topic);
-            self.expected(&topic, mapping);
-        }
-    }
-
-    /// Nothing is known of this table's topics.
-    pub fn is_unknown(&mut self, table: &str, mapping: &Mapping) {
-        const EXAMPLE: &str = "order";
-        let columns = mapping.route.template.columns();
-        let rows: Vec<_> = columns
-            .map(|name| format!("{name} = '{EXAMPLE}'"))
-            .collect();
-        if let Some(topic) = mapping
-            .route
-            .of(|_| Some(EXAMPLE))
-            .filter(|_| !rows.is_empty())
-        {
-            self.unknown.push(Unknown {
-                table: table.to_owned(),
-                topic,
-                rows: rows.join(" and "),
-            });
-        }
-    }
-
-    /// Rows wait for it now.
-    pub fn waits(&mut self, topic: &str, rows: usize) {
-        if let Some(seen) = self.topic(topic) {
-            seen.waiting = rows;
-            seen.is_guessed = false;
-        }
-    }
-
-    /// The topics of a table by the values that its columns have most often. Of several columns not
-    /// every combination exists, so only one of them may vary.
-    pub fn guess(&mut self, mapping: &Mapping, values: &BTreeMap<String, Vec<String>>) {
-        let varies = |column: &&str| values.get(*column).is_some_and(|values| values.len() > 1);
-        let mut varying = mapping.route.template.columns().filter(varies);
-        let (column, None) = (varying.next(), varying.next()) else {
-            return;
-        };
-        let choices = column.map_or(1, |column| values[column].len());
-        for choice in 0..choices {
-            let value = |name: &str| {
-                let at = if Some(name) == column { choice } else { 0 };
-                values.get(name)?.get(at).map(String::as_str)
-            };
-            let topic = mapping
-                .route
-                .of(value)
-                .filter(|topic| is_valid_topic(topic));
-            if let Some(topic) = topic
-                && !self.topics.contains_key(&topic)
-                && let Some(seen) = self.topic(&topic)
-            {
-                seen.is_guessed = true;
-                self.expected(&topic, mapping);
-            }
-        }
-    }
-
-    fn expected(&mut self, topic: &str, mapping: &Mapping) -> &mut Expected {
-        let entry = self.expected.entry(topic.to_owned());
-        entry.or_insert_with(|| Expected::new(mapping))
-    }
-
-    fn topic(&mut self, name: &str) -> Option<&mut Use> {
-        if !self.topics.contains_key(name) {
-            if self.topics.len() >= MOST_TOPICS {
-                self.more = true;
-                return None;
-            }
-            self.topics.insert(name.to_owned(), Use::default());
-        }
-        self.topics.get_mut(name)
-    }
-}
-
 impl Tried {
     /// Maps a row; without a time of its own it has that of `now`.
-    pub fn row(&mut self, shape: &Shape, tuple: Tuple<'_>, now: PgTime, at_hand: &mut AtHand) {
+    pub fn row(&mut self, shape: &Shape, tuple: Tuple<'_>, now: PgTime, sample: &mut Sample) {
         let row = OutboxRow::new(shape, tuple);
         let event = row.as_ref().ok().and_then(OutboxRow::event_id);
         let event = event.map_or("without id".into(), |id| {
             String::from_utf8_lossy(id).into_owned()
         });
         let table = shape.mapping.table.to_string();
-        if at_hand.ignored.contains(&(table, event.clone())) {
+        if sample.is_ignored(&table, &event) {
             return;
         }
         self.rows += 1;
@@ -188,29 +64,8 @@ impl Tried {
         let mapped = mapped.and_then(|row| self.mapper.record(row, Origin::Stream, nowhere, now));
         match mapped {
             Ok(record) => {
-                let Some(seen) = at_hand.topic(record.topic) else {
-                    return;
-                };
-                seen.is_guessed = false;
-                let time = record.timestamp;
-                seen.oldest = Some(seen.oldest.map_or(time, |oldest| oldest.min(time)));
-                if record.key.is_none() {
-                    seen.keyless.get_or_insert_with(|| event.clone());
-                }
-                let known = seen.partition.as_ref().map(|(partition, _)| *partition);
-                if let Some(partition) = record.partition
-                    && Some(partition) > known
-                {
-                    seen.partition = Some((partition, event));
-                }
-                let expected = at_hand.expected(record.topic, &shape.mapping);
-                expected.add(
-                    row.as_ref()
-                        .ok()
-                        .and_then(OutboxRow::event_id)
-                        .unwrap_or_default(),
-                    &record,
-                );
+                let id = row.as_ref().ok().and_then(OutboxRow::event_id);
+                sample.add(&shape.mapping, &record, id.unwrap_or_default(), event);
             }
             Err(fault) => {
                 let known = self.faults.entry(fault.code).or_insert(Fault {
@@ -240,6 +95,7 @@ mod tests {
         },
         wal::pgoutput::{Column, Relation},
     };
+    use crate::sink::sample::Use;
 
     #[test]
     fn rows_tell_their_topics_and_what_they_ask_of_them() {
@@ -266,9 +122,9 @@ mod tests {
             columns: columns.map(column).into(),
         };
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        let (mut at_hand, mut tried) = (AtHand::default(), Tried::default());
-        at_hand.expect(&mapping);
-        assert!(at_hand.topics.is_empty(), "it depends on the row");
+        let (mut sample, mut tried) = (Sample::default(), Tried::default());
+        sample.expect(&mapping);
+        assert!(sample.topics().is_empty(), "it depends on the row");
         for values in [
             ["1", "a", "k", "0", "2000"],
             ["2", "a", "", "7", "1000"],
@@ -292,7 +148,7 @@ mod tests {
                 &shape,
                 Tuple::from_bytes(&tuple),
                 PgTime::new(0),
-                &mut at_hand,
+                &mut sample,
             );
         }
         let seen = Use {
@@ -301,9 +157,9 @@ mod tests {
             keyless: Some("2".into()),
             ..Use::default()
         };
-        assert_eq!(at_hand.topics["t.a"], seen);
-        assert_eq!(at_hand.topics["t.b"].partition, None);
-        assert_eq!((at_hand.topics.len(), tried.rows), (2, 7));
+        assert_eq!(sample.topics()["t.a"], seen);
+        assert_eq!(sample.topics()["t.b"].partition, None);
+        assert_eq!((sample.topics().len(), tried.rows), (2, 7));
         let faults: Vec<_> = tried
             .faults
             .iter()
@@ -345,7 +201,7 @@ mod tests {
             tuple.extend(number.as_bytes());
             let mut tried = Tried::default();
             let tuple = Tuple::from_bytes(&tuple);
-            tried.row(&shape, tuple, now, &mut AtHand::default());
+            tried.row(&shape, tuple, now, &mut Sample::default());
             assert_eq!(tried.unit.map(|(unit, _)| unit), unit, "{number}");
         }
     }
@@ -357,13 +213,13 @@ mod tests {
                 let values = values.iter().map(|value| (*value).to_owned());
                 ((*column).to_owned(), values.collect())
             });
-            let mut at_hand = AtHand::default();
-            at_hand.guess(
+            let mut sample = Sample::default();
+            sample.guess(
                 &mapping(&format!("table = \"t\"\ntopic = \"{topic}\"")),
                 &values.collect(),
             );
-            assert!(at_hand.topics.values().all(|seen| seen.is_guessed));
-            at_hand.topics.into_keys().collect::<Vec<_>>()
+            assert!(sample.topics().values().all(|seen| seen.is_guessed));
+            sample.topics().keys().cloned().collect::<Vec<_>>()
         };
         let kinds: (&str, &[&str]) = ("kind", &["order", "no topic", "invoice"]);
         assert_eq!(guessed("t.{kind}", &[kinds]), ["t.invoice", "t.order"]);

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use super::{
     APPLICATION, cleanup,
     propose::{meant, propose},
-    rows::{AtHand, Tried, is_of_route},
+    rows::{Tried, is_of_route},
     slot::is_to_be_made,
     within,
 };
@@ -45,6 +45,7 @@ use crate::{
             tables::is_table,
         },
     },
+    sink::sample::Sample,
 };
 
 /// This many rows are mapped.
@@ -61,7 +62,7 @@ pub async fn check(
     client: &Client,
     config: &Config,
     (info, names, facts): (&ConnInfo, &Names, &SlotFacts),
-    at_hand: &mut AtHand,
+    sample: &mut Sample,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let mappings = mappings(config)?;
@@ -80,7 +81,7 @@ pub async fn check(
         if one.is_there(names_of, found, findings).await
             && one.condition(facts, names_of, found, findings).await
         {
-            let uniqueness = one.columns(names_of, found, at_hand, findings).await;
+            let uniqueness = one.columns(names_of, found, sample, findings).await;
             ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
             if facts.publication.is_some() {
                 let covers = covers_table(facts, names, names_of, found);
@@ -180,7 +181,7 @@ impl One<'_> {
         &self,
         names: &facts::Outbox,
         found: &Found,
-        at_hand: &mut AtHand,
+        sample: &mut Sample,
         findings: &mut Findings,
     ) -> Option<Uniqueness> {
         let name = &self.name;
@@ -204,7 +205,7 @@ impl One<'_> {
         };
         let may_read = self.may_read(&reader, findings).await;
         if let Err(error) = columns {
-            self.misfit(&error, &reader, may_read, at_hand, findings)
+            self.misfit(&error, &reader, may_read, sample, findings)
                 .await;
             return None;
         }
@@ -224,10 +225,10 @@ impl One<'_> {
             cleaned.check(self.client, self.config, findings).await;
         }
         let rows = match may_read {
-            true => self.rows(&reader, at_hand, findings).await,
+            true => self.rows(&reader, sample, findings).await,
             false => 0,
         };
-        self.topics(self.mapping, may_read, rows, at_hand).await;
+        self.topics(self.mapping, may_read, rows, sample).await;
         uniqueness
     }
 
@@ -266,7 +267,7 @@ impl One<'_> {
     }
 
     /// More topics than those of the rows at hand, and an example if there are none.
-    async fn topics(&self, mapping: &Mapping, may_read: bool, rows: u64, at_hand: &mut AtHand) {
+    async fn topics(&self, mapping: &Mapping, may_read: bool, rows: u64, sample: &mut Sample) {
         let columns: Vec<_> = mapping.route.template.columns().collect();
         // Statistics are of all rows, also of those that are no events.
         let values = match may_read && mapping.condition.is_none() {
@@ -277,9 +278,9 @@ impl One<'_> {
             }
             false => Default::default(),
         };
-        at_hand.guess(mapping, &values);
+        sample.guess(mapping, &values);
         if rows == 0 && values.is_empty() {
-            at_hand.is_unknown(&self.name, mapping);
+            sample.add_unknown(&self.name, mapping);
         }
     }
 
@@ -290,7 +291,7 @@ impl One<'_> {
         error: &Stop,
         reader: &Reader,
         may_read: bool,
-        at_hand: &mut AtHand,
+        sample: &mut Sample,
         findings: &mut Findings,
     ) {
         let (id, name) = ("table.columns", &self.name);
@@ -305,8 +306,7 @@ impl One<'_> {
                 let (message, _) = split(&error.to_string());
                 findings.fail(id, name, message, &proposal.fix);
                 let rows = proposal.has_rows.into();
-                self.topics(&proposal.mapping, may_read, rows, at_hand)
-                    .await;
+                self.topics(&proposal.mapping, may_read, rows, sample).await;
             }
             None => findings.error(id, name, error),
         }
@@ -441,9 +441,9 @@ impl One<'_> {
     }
 
     /// How many were tried.
-    async fn rows(&self, reader: &Reader, at_hand: &mut AtHand, findings: &mut Findings) -> u64 {
+    async fn rows(&self, reader: &Reader, sample: &mut Sample, findings: &mut Findings) -> u64 {
         let name = &self.name;
-        let tried = match within(self.read(reader, at_hand)).await {
+        let tried = match within(self.read(reader, sample)).await {
             Ok(tried) => tried,
             Err(error) => {
                 let message = format!("table {name}: rows could not be read in time: {error:#}");
@@ -493,12 +493,12 @@ impl One<'_> {
         rows
     }
 
-    async fn read(&self, reader: &Reader, at_hand: &mut AtHand) -> anyhow::Result<Tried> {
+    async fn read(&self, reader: &Reader, sample: &mut Sample) -> anyhow::Result<Tried> {
         let now = PgTime::from(jiff::Timestamp::now());
         let mut tried = Tried::default();
         let mut rows = reader.some_rows(ROWS, READ_WITHIN).await?;
         while let Some(tuple) = rows.next().await? {
-            tried.row(reader.shape(), Tuple::from_bytes(&tuple), now, at_hand);
+            tried.row(reader.shape(), Tuple::from_bytes(&tuple), now, sample);
         }
         Ok(tried)
     }

@@ -3,10 +3,10 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::Ignored;
-
-/// Headers with the event id, the router's first.
-const ID_HEADERS: [&[u8]; 3] = [b"id", b"event_id", b"ce_id"];
+use crate::{
+    cli::Ignored,
+    consume::topic_reader::{Header, Record},
+};
 
 /// Debezium names its connector, task and run in headers with this prefix.
 const CONTEXT: &[u8] = b"__debezium.context.";
@@ -15,42 +15,9 @@ const CONTEXT: &[u8] = b"__debezium.context.";
 const SHOWN: usize = 200;
 const SHOWN_BEFORE: usize = 60;
 
-pub type Header = (Vec<u8>, Option<Vec<u8>>);
-
-/// A record of either side.
-#[derive(Clone, Debug, Default)]
-pub struct Record {
-    pub topic: String,
-    /// `None` of ours: the key decides.
-    pub partition: Option<i32>,
-    pub key: Option<Vec<u8>>,
-    pub value: Option<Vec<u8>>,
-    pub headers: Vec<Header>,
-    /// `None` of ours: no column gives it, so it is not compared.
-    pub timestamp: Option<i64>,
-}
-
-impl Record {
-    /// Without the quotes that a JSON converter for headers adds.
-    pub fn id(&self) -> Option<&[u8]> {
-        let value = |name: &&[u8]| self.headers.iter().find(|h| h.0 == *name)?.1.as_deref();
-        Some(match ID_HEADERS.iter().find_map(value)? {
-            [b'"', inner @ .., b'"'] => inner,
-            id => id,
-        })
-    }
-
-    pub fn id_text(&self) -> Option<String> {
-        self.id().map(|id| excerpt(Some(id), 0))
-    }
-
-    /// About what it takes in memory, with its entries in indexes.
-    pub fn bytes(&self) -> usize {
-        let length = |part: &Option<Vec<u8>>| part.as_ref().map_or(0, Vec::len);
-        let headers = self.headers.iter();
-        let headers: usize = headers.map(|h| 64 + h.0.len() + length(&h.1)).sum();
-        400 + self.topic.len() + length(&self.key) + length(&self.value) + headers
-    }
+/// Returns the event id as it is shown.
+pub fn id_text(record: &Record) -> Option<String> {
+    record.id().map(|id| excerpt(Some(id), 0))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

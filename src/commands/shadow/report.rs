@@ -13,10 +13,8 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tracing::{info, warn};
 
-use super::{
-    compare::{Class, Difference},
-    topics::Found,
-};
+use super::compare::{Class, Difference};
+use crate::consume::topic_reader::Found;
 use crate::{
     cli::{self, Ignored},
     commands::output::{Out, print, quantity},

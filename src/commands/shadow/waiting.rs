@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use super::compare::Record;
+use crate::consume::topic_reader::Record;
 use crate::core::wal::position::Position;
 
 /// No more events are read while those that wait take this much memory.

@@ -20,13 +20,11 @@ use tokio::{sync::oneshot, time::timeout};
 use tracing::debug;
 
 use super::factory::{Client, Factory};
+use crate::sink::sample::MAX_BYTES;
 
 /// The sample: this many records of each partition, of at most this many partitions in all.
 const RECORDS: i64 = 5;
 const MAX_PARTITIONS: usize = 128;
-
-/// Longer keys and header values are not kept.
-pub const MAX_BYTES: usize = 4096;
 
 /// Reading ends after this with the records that have arrived.
 const READ_WITHIN: Duration = Duration::from_secs(4);

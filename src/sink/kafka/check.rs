@@ -1,4 +1,7 @@
-//! The brokers, and the topics that records go to.
+//! Kafka's part of `walpost check`: the brokers, and the topics that records go to.
+
+mod keys;
+mod topic;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,19 +10,14 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout};
 
-use super::{
-    PATIENCE,
-    keys::Compared,
-    rows::{AtHand, Unknown},
-    topic::Topic,
-};
-use crate::finding::{Findings, Then};
+use self::{keys::Compared, topic::Topic};
 use crate::{
     config::{
         Config,
         kafka::{PARTITIONER, producer_settings, read_property_files, uses_oidc},
     },
     core::{send::lane::TopicState, sink::kafka::partitioner::Partitioner},
+    finding::{Findings, Then},
     sink::kafka::{
         cluster::{Broker, Cluster, Found, Settings},
         factory::Factory,
@@ -28,7 +26,11 @@ use crate::{
         settings::{main_producer, reader},
         tools::Tools,
     },
+    sink::sample::{Sample, Unknown},
 };
+
+/// How long the brokers may take to answer.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// One topic is not waited for any longer.
 const TOPIC_PATIENCE: Duration = Duration::from_secs(5);
@@ -36,8 +38,8 @@ const TOPIC_PATIENCE: Duration = Duration::from_secs(5);
 /// The records of at most this many topics are read.
 const MAX_COMPARED: usize = 10;
 
-pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
-    let mut topics = at_hand.topics.clone();
+pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
+    let mut topics = sample.topics().clone();
     let letters = &config.dead_letters.topic;
     if !letters.is_empty() {
         topics.entry(letters.clone()).or_default();
@@ -156,7 +158,7 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
         );
         findings.fail("kafka.idempotence", brokers, message, &fix);
     }
-    if at_hand.more {
+    if sample.has_more() {
         let message = format!(
             "brokers {brokers}: only the first {} topics of the sampled rows were checked",
             topics.len()
@@ -170,7 +172,7 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
     }
     // Later on an empty table is one whose rows are deleted once they are published.
     let is_new = matches!(findings.then(), Then::Init | Then::TakeOver);
-    for Unknown { table, topic, rows } in at_hand.unknown.iter().filter(|_| is_new) {
+    for Unknown { table, topic, rows } in sample.unknown().iter().filter(|_| is_new) {
         let message = format!(
             "the topics of table {table} are not known yet: rows with {rows} go to topic {topic}, and wait until it exists"
         );
@@ -199,13 +201,13 @@ pub async fn check(config: &Config, at_hand: &AtHand, findings: &mut Findings) {
             None => {}
         }
     }
-    compare_keys(config, at_hand, &queried, findings).await;
+    compare_keys(config, sample, &queried, findings).await;
 }
 
 /// Compares the newest records of the topics with what walpost would send.
 async fn compare_keys(
     config: &Config,
-    at_hand: &AtHand,
+    sample: &Sample,
     queried: &Queried,
     findings: &mut Findings,
 ) {
@@ -213,7 +215,7 @@ async fn compare_keys(
         let found = queried.topics.get(topic)?.as_ref().ok()?;
         (found.state == TopicState::Open).then_some(found.partitions)
     };
-    let topics = at_hand.expected.keys();
+    let topics = sample.expected().keys();
     let topics = topics.filter_map(|topic| Some((topic.clone(), partitions(topic)?)));
     let topics: Vec<_> = topics.take(MAX_COMPARED).collect();
     let (Ok(properties), false) = (properties(config), topics.is_empty()) else {
@@ -223,7 +225,8 @@ async fn compare_keys(
     let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, name)| name));
     let settings = reader(&config.kafka.brokers, &properties, "walpost-check");
     for (topic, records) in &newest(Factory::new(settings, &config.kafka), topics).await {
-        if let (Some(expected), Some(partitions)) = (at_hand.expected.get(topic), partitions(topic))
+        if let (Some(expected), Some(partitions)) =
+            (sample.expected().get(topic), partitions(topic))
         {
             let compared = Compared {
                 topic,

@@ -1,4 +1,4 @@
-//! What consumers need: their function, their topic, and all events since their positions.
+//! The consumers' part of `walpost check`: their function, their topic, and all events since their positions.
 
 mod group;
 mod sample;
@@ -9,10 +9,7 @@ use rdkafka::consumer::BaseConsumer;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
-use super::PATIENCE;
-use crate::finding::Findings;
 use crate::{
-    commands::status::consumers::ask_process,
     config::{
         Config,
         kafka::{producer_settings, read_property_files},
@@ -22,6 +19,7 @@ use crate::{
         group::LastFailure,
         start::{self, Topic, compare},
     },
+    finding::Findings,
     postgres::client::conninfo::ConnInfo,
     sink::kafka::{
         cluster::{Cluster, Settings},
@@ -30,11 +28,16 @@ use crate::{
     },
 };
 
-/// `client`: of the consumers' database, if it answers.
+/// How long the brokers may take to answer.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// `client`: of the consumers' database, if it answers. `ask_process` returns the status of a
+/// consumer that is running.
 pub async fn check(
     config: &Config,
     info: &ConnInfo,
     client: Option<&Client>,
+    ask_process: impl AsyncFn(&str) -> Option<serde_json::Value>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     for one in &config.consumer {
@@ -53,7 +56,7 @@ pub async fn check(
             findings.judge("consumer.receiver", name, receiver.reach().await, well);
         }
         // Only a call with an event shows how the handler answers, and `check` makes none.
-        if let Some(answer) = ask_process(config, name).await
+        if let Some(answer) = ask_process(name).await
             && let Some(reason) = answer["reason"].as_str()
         {
             let message = format!("consumer {name} runs and is not ready: {reason}");

@@ -2,14 +2,14 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::rows::Use;
-use crate::finding::Findings;
 use crate::{
     core::{send::lane::TopicState, sink::kafka::topic_settings::Window},
+    finding::Findings,
     sink::kafka::{
         cluster::{Found, Settings},
         tools::Tools,
     },
+    sink::sample::Use,
 };
 
 /// One topic, what it is like, and what its records ask.

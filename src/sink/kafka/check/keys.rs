@@ -3,20 +3,15 @@
 //!
 //! Keys are the application's data, so messages describe them and never show them.
 
-use std::collections::HashMap;
-
 use serde_json::Value;
 
-use crate::finding::Findings;
 use crate::{
-    core::{
-        record::{
-            mapper::Record,
-            mapping::{Encoding, Mapping, Placement, Role},
-        },
-        sink::kafka::partitioner::Partitioner,
+    core::{record::mapping::Encoding, sink::kafka::partitioner::Partitioner},
+    finding::Findings,
+    sink::{
+        kafka::newest::Sampled,
+        sample::{Expected, Row},
     },
-    sink::kafka::newest::{MAX_BYTES, Sampled},
 };
 
 const ID: &str = "kafka.keys";
@@ -31,53 +26,14 @@ const PARTITIONERS: [(&str, &str); 3] = [
 /// Headers in which publishers send an event's id, in lower case and without punctuation.
 const ID_HEADERS: [&str; 5] = ["id", "ceid", "eventid", "messageid", "capmsgid"];
 
-/// What walpost would send to one topic.
-#[derive(Debug, Default)]
-pub struct Expected {
-    /// `None`: records have no key.
-    encoding: Option<Encoding>,
-    chooses_partition: bool,
-    /// Additional headers that hold the event id.
-    id_headers: Vec<String>,
-    /// The sampled rows, by event id. One row without an id is kept under the empty one, as an
-    /// example of a key.
-    rows: HashMap<Vec<u8>, Row>,
-}
-
-#[derive(Debug)]
-struct Row {
-    key: Option<Vec<u8>>,
-    partition: Option<i32>,
-}
-
-impl Expected {
-    pub fn new(mapping: &Mapping) -> Expected {
-        let id_headers = mapping.additional.iter().filter(|one| {
-            one.placement == Placement::Header && mapping.column(Role::EventId) == Some(&one.column)
-        });
-        Expected {
-            encoding: mapping.key.as_ref().map(|_| mapping.key_encoding),
-            chooses_partition: mapping.chooses_partition(),
-            id_headers: id_headers.map(|one| one.name().to_owned()).collect(),
-            rows: HashMap::new(),
-        }
-    }
-
-    pub fn add(&mut self, event_id: &[u8], record: &Record<'_>) {
-        if event_id.len().max(record.key.map_or(0, <[u8]>::len)) <= MAX_BYTES {
-            let (key, partition) = (record.key.map(<[u8]>::to_vec), record.partition);
-            self.rows.insert(event_id.to_vec(), Row { key, partition });
-        }
-    }
-
-    fn row_of(&self, record: &Sampled) -> Option<&Row> {
-        let is_id = |name: &String| {
-            let plain = name.to_lowercase().replace(['_', '-', '.'], "");
-            ID_HEADERS.contains(&plain.as_str()) || self.id_headers.contains(name)
-        };
-        let mut ids = record.headers.iter().filter(|(name, _)| is_id(name));
-        ids.find_map(|(_, id)| self.rows.get(&decode(id).1).filter(|_| !id.is_empty()))
-    }
+/// Returns the sampled row whose event id is in one of the record's headers.
+fn row_of<'a>(expected: &'a Expected, record: &Sampled) -> Option<&'a Row> {
+    let is_id = |name: &String| {
+        let plain = name.to_lowercase().replace(['_', '-', '.'], "");
+        ID_HEADERS.contains(&plain.as_str()) || expected.id_headers.contains(name)
+    };
+    let mut ids = record.headers.iter().filter(|(name, _)| is_id(name));
+    ids.find_map(|(_, id)| expected.rows.get(&decode(id).1).filter(|_| !id.is_empty()))
 }
 
 /// Returns the encoding that a key appears to have, and the text inside it. A number is the same
@@ -165,7 +121,7 @@ impl Compared<'_> {
         let (topic, Some(newest)) = (self.topic, self.records.first()) else {
             return;
         };
-        let row = self.expected.row_of(newest);
+        let row = row_of(self.expected, newest);
         let key = match (row, newest.key.as_deref()) {
             (Some(row), key) => key_of_row(key, row.key.as_deref()),
             (None, key) => key.and_then(|key| key_without_row(key, self.expected)),

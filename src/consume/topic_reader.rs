@@ -1,4 +1,4 @@
-//! Reads the connector's records. It joins no group, commits no offset and creates no topic. Its calls block.
+//! Reads a connector's records for `walpost shadow`. It joins no group, commits no offset and creates no topic. Its calls block.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,6 @@ use rdkafka::{
 };
 use tracing::debug;
 
-use super::compare::Record;
 use crate::{
     config::{
         Config,
@@ -46,6 +45,43 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// A search reads at most so many partitions, for at most so long.
 const SEARCH_PARTITIONS: usize = 2000;
 const SEARCH_TIME: Duration = Duration::from_secs(10);
+
+/// Headers with the event id, the router's first.
+const ID_HEADERS: [&[u8]; 3] = [b"id", b"event_id", b"ce_id"];
+
+pub type Header = (Vec<u8>, Option<Vec<u8>>);
+
+/// A record of either side.
+#[derive(Clone, Debug, Default)]
+pub struct Record {
+    pub topic: String,
+    /// `None` of ours: the key decides.
+    pub partition: Option<i32>,
+    pub key: Option<Vec<u8>>,
+    pub value: Option<Vec<u8>>,
+    pub headers: Vec<Header>,
+    /// `None` of ours: no column gives it, so it is not compared.
+    pub timestamp: Option<i64>,
+}
+
+impl Record {
+    /// Without the quotes that a JSON converter for headers adds.
+    pub fn id(&self) -> Option<&[u8]> {
+        let value = |name: &&[u8]| self.headers.iter().find(|h| h.0 == *name)?.1.as_deref();
+        Some(match ID_HEADERS.iter().find_map(value)? {
+            [b'"', inner @ .., b'"'] => inner,
+            id => id,
+        })
+    }
+
+    /// About what it takes in memory, with its entries in indexes.
+    pub fn bytes(&self) -> usize {
+        let length = |part: &Option<Vec<u8>>| part.as_ref().map_or(0, Vec::len);
+        let headers = self.headers.iter();
+        let headers: usize = headers.map(|h| 64 + h.0.len() + length(&h.1)).sum();
+        400 + self.topic.len() + length(&self.key) + length(&self.value) + headers
+    }
+}
 
 /// A record of the connector.
 pub struct Found {
