@@ -147,11 +147,7 @@ async fn wait(
 /// All that was committed up to `target` is in Kafka or a dead letter. Rows in flight are later ones then.
 pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool, Stop> {
     let is_reached = facts.confirmed() >= Some(target) && facts.to_publish().is_none();
-    // Another program may have moved the slot. After a promotion the record can be older than the slot, until a publisher
-    // takes over.
-    if is_reached || facts.former_timeline().is_none() {
-        unmoved(facts, names)?;
-    }
+    unmoved(facts, names)?;
     // Within the reserve only a publisher can tell: it reads on from there, or has written the position down.
     let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
     let ours = format!("walpost:{}", names.slot);

@@ -101,16 +101,6 @@ pub async fn acquire(
         .confirmed()
         .context("the slot has no position")
         .map_err(Failure::Passing)?;
-    // This happens only on a new timeline, where the record may be older than the slot.
-    if let Some(reserved) = facts.record.as_ref().and_then(|record| record.reserved_lsn)
-        && reserved < confirmed
-    {
-        warn!(
-            "slot {} stands at {confirmed}, beyond the last position that this server has on record, {reserved}. That is normal if it was \
-             behind when it was promoted. If another program moved the slot before that, run `walpost recover --since {reserved}`",
-            slot.names().slot
-        );
-    }
     slot.take_over(&facts, confirmed).await?;
     if let Some(warning) = behind_record(&facts, slot.names()) {
         warn!("{warning}");

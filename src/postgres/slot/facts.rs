@@ -470,10 +470,11 @@ impl SlotFacts {
         (was < self.server.timeline && !self.server.in_recovery).then_some(was)
     }
 
-    /// No position beyond this one was confirmed by walpost. Of another timeline only what both have
-    /// in common counts: the record of it may be older than the slot, or reach beyond the end.
+    /// Returns the position beyond which a slot counts as moved. After a promotion the reserve
+    /// counts only up to the end of the former timeline: no publisher has read the new one yet.
     pub fn reserved(&self) -> Option<Lsn> {
-        self.parted.or(self.record.as_ref()?.reserved_lsn)
+        let reserved = self.record.as_ref()?.reserved_lsn;
+        reserved.into_iter().chain(self.parted).min()
     }
 
     /// WAL written since this position, in bytes.

@@ -365,19 +365,28 @@ fn new_since<'a>(
     })
 }
 
-/// At start: the slot stands where we left it, or before. Beyond what was recorded ahead of
-/// confirming it, it was moved, or dropped and made again, by somebody else.
+/// Fails if the slot stands beyond the reserve, which a publisher records before it confirms: then
+/// another program moved the slot, or dropped it and created it again.
+///
+/// A promoted standby can have the slot's position and lack the record of it. That looks the same
+/// and fails too, because a needless `recover` only repeats events.
 pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    match (facts.confirmed(), facts.reserved()) {
-        (Some(stands), Some(reserved)) if stands > reserved => Err(stop!(
-            Exit::Slot,
-            "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost never confirmed a position after \
-             {reserved}. Rows committed in between are not in it. {recover}",
-            slot = names.slot,
-            recover = recover(),
-        )),
-        _ => Ok(()),
-    }
+    let positions = facts.confirmed().zip(facts.reserved());
+    let Some((stands, reserved)) = positions.filter(|(stands, reserved)| stands > reserved) else {
+        return Ok(());
+    };
+    let unless = if facts.parted >= Some(stands) {
+        " (A standby that was promoted before it received walpost's last record looks the same.)"
+    } else {
+        ""
+    };
+    Err(stop!(
+        Exit::Slot,
+        "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost never confirmed a position after \
+         {reserved}. Rows committed in between are not in it.{unless} {recover}",
+        slot = names.slot,
+        recover = recover(),
+    ))
 }
 
 /// What keeps `run` from starting, or from going on. A publisher looks whether the slot was moved when it takes over, and

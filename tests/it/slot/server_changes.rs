@@ -304,14 +304,14 @@ fn a_promoted_standby_that_kept_the_slot_in_step_goes_on_without_loss_on_every_v
 }
 
 #[test]
-fn a_slot_kept_in_step_may_be_ahead_of_what_was_recorded_of_it_on_every_version() {
+fn a_slot_that_was_moved_before_a_failover_is_refused_after_it_on_every_version() {
     let Some(mut pair) = Pair::new() else { return };
     let mut run = pair.scene.started(&pair.walpost);
     let mut wanted = pair.scene.insert("a", 3);
     pair.scene.wait_confirmed(60);
     pair.wait_in_step();
-    run.kill();
-    // Another program passes two rows. After the failover that looks the same as a record that is behind.
+    run.stop(0);
+    // Another program passes two rows, and the standby copies that position.
     let passed = pair.scene.insert("b", 2);
     until("the slot is free", 60, || {
         pair.scene.slot()?.active_pid.is_none().then_some(())
@@ -325,37 +325,17 @@ fn a_slot_kept_in_step_may_be_ahead_of_what_was_recorded_of_it_on_every_version(
     until("promoted", 60, || {
         promoted.value("SELECT 1 WHERE NOT pg_is_in_recovery()")
     });
-    // The row that recorded the position did not come over.
-    promoted.run("UPDATE walpost.slot SET reserved_lsn = consistent_point");
-    pair.walpost
-        .command(&["recover"])
-        .expect(0, &["nothing to recover"]);
+    let words = ["was moved, or dropped", "was promoted", "walpost recover"];
+    pair.walpost.run_to_end().expect(4, &words);
+    pair.walpost.command(&["recover"]).expect(0, &[]);
     let mut run = pair.walpost.start();
     let row = pair.scene.row(&[("aggregate_id", "'a'")]);
     wanted.push(promoted.value(&row).expect("an event id"));
-    until("it goes on", 60, || {
+    until("the passed rows and the new one arrive", 60, || {
         run.assert_alive();
-        pair.have_arrived(&wanted).then_some(())
-    });
-    assert!(!pair.have_arrived(&passed));
-    let log = run.log();
-    let advised = log.split("walpost recover --since ").nth(1);
-    let since = advised.and_then(|rest| rest.split('`').next()).expect(&log);
-    let recover = pair.walpost.command(&["recover", "--since", since]);
-    recover.expect(0, &[]);
-    until("the advice brings them", 60, || {
-        run.assert_alive();
-        pair.have_arrived(&passed).then_some(())
-    });
-    until("the stream goes on", 60, || {
-        promoted.value("SELECT 1 FROM pg_replication_slots WHERE active")
+        (pair.have_arrived(&passed) && pair.have_arrived(&wanted)).then_some(())
     });
     run.stop(0);
-    // From then on it is a primary like any other.
-    promoted.run("UPDATE walpost.slot SET reserved_lsn = consistent_point");
-    pair.walpost
-        .run_to_end()
-        .expect(4, &["was moved, or dropped"]);
 }
 
 #[test]

@@ -50,15 +50,12 @@ impl Keeper<'_> {
             self.end_all(is_clean || matches!(way, Way::MadeAnew | Way::MovedAhead));
         }
         self.history.pass(dice.between(0, 3_000));
-        // A failover would hide what was done to the slot: see "Somebody moved the slot" in docs/incidents.md.
-        let no_failover = matches!(way, Way::MadeAnew | Way::MovedAhead).then(|| cluster.lock());
         let way = self.take_place(way, cluster);
         self.history.fault("slot", &format!("{way:?}"), "");
         self.history.pass(dice.between(0, 3_000));
         if self.all_refuse(&["walpost recover"]) {
             self.recover(dice);
         }
-        drop(no_failover);
         self.history.distrust_slot(false);
         self.start_all();
     }

@@ -1,11 +1,15 @@
 //! A standby that is behind, and its promotion.
 
+use walpost::postgres::slot::health::unmoved;
+
 use super::*;
 
 /// What the standby has received.
 pub struct Standby {
     disk: Disk,
     has_slot: bool,
+    /// The position of its copy of a slot that another program has moved.
+    moved_to: Option<Lsn>,
     /// For the verdict: an operator gave up a repeat that the standby would not finish either.
     misses_cut: bool,
 }
@@ -13,9 +17,14 @@ pub struct Standby {
 impl Postgres {
     pub fn catch_up(&mut self) {
         let (disk, has_slot) = (self.disk.clone(), self.has_slot);
+        let moved_to = match self.ruin {
+            Some(Ruin::Moved(to)) if disk.installed.row == Row::Ready => Some(to),
+            _ => None,
+        };
         self.standby = Some(Standby {
             disk,
             has_slot,
+            moved_to,
             misses_cut: false,
         });
         self.synced = self.confirmed;
@@ -63,7 +72,13 @@ impl Postgres {
 
     /// After a crash. Returns the events that the standby never had.
     pub fn promote(&mut self, keeps_slot: bool) -> std::ops::Range<usize> {
-        let Some(Standby { disk, has_slot, .. }) = self.standby.take() else {
+        let Some(Standby {
+            disk,
+            has_slot,
+            moved_to,
+            ..
+        }) = self.standby.take()
+        else {
             return 0..0;
         };
         let gone = disk.events..self.disk.events;
@@ -73,14 +88,27 @@ impl Postgres {
             ..disk
         };
         self.disk.removed.extend(gone.clone());
+        let copy = moved_to.or(has_slot.then_some(self.synced));
+        let copy = copy.filter(|_| keeps_slot);
+        // A copy that is used although it was moved passes events, which the verdict then misses.
+        let refused = copy.filter(|at| self.looks_moved(*at));
+        let usable = copy.filter(|_| refused.is_none());
+        (self.has_slot, self.ruin) = (usable.is_some(), refused.map(Ruin::Moved));
+        self.synced = usable.unwrap_or(self.synced);
         (self.confirmed, self.saved) = (self.synced, self.synced);
-        self.disk.reserved = self.disk.reserved.max(self.synced);
         self.passed = self
             .disk
             .log
             .partition_point(|t| t.at < self.synced.bytes());
-        (self.has_slot, self.ruin) = (has_slot && keeps_slot, None);
         self.was_lost |= !self.has_slot;
         gone
+    }
+
+    /// Asks the real `unmoved` about a slot at this position, on a server that was just promoted.
+    fn looks_moved(&mut self, at: Lsn) -> bool {
+        (self.has_slot, self.ruin) = (false, Some(Ruin::Moved(at)));
+        let mut facts = self.facts(Duration::ZERO);
+        facts.parted = Some(Lsn::new(self.disk.end));
+        self.disk.installed.row == Row::Ready && unmoved(&facts, &NAMES).is_err()
     }
 }

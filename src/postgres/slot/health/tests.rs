@@ -402,7 +402,7 @@ fn what_an_earlier_version_did_not_record_is_no_change_of_the_publication() {
 }
 
 #[test]
-fn on_a_new_timeline_a_slot_is_ours_up_to_where_the_timelines_part() {
+fn on_a_new_timeline_a_slot_is_ours_up_to_the_reserve_and_the_end_of_the_former_timeline() {
     let health_of = |timeline: u32, parted: Value, reserved: &str| {
         let mut facts = good();
         facts["record"]["timeline"] = json!(1);
@@ -413,14 +413,19 @@ fn on_a_new_timeline_a_slot_is_ours_up_to_where_the_timelines_part() {
         assert_eq!(facts.former_timeline(), (timeline > 1).then_some(1));
         unmoved(&facts, &names()).map_err(|stop| stop.exit)
     };
-    // It stands at 0/1000100. The record may reach beyond the end of its timeline, or be too old.
+    // It stands at 0/1000100. The reserve may reach beyond the end of its timeline.
     assert_eq!(health_of(1, Value::Null, "0/5000000"), Ok(()));
     assert_eq!(health_of(1, Value::Null, "0/1000000"), Err(Exit::Slot));
     assert_eq!(
         health_of(2, json!("0/1000000"), "0/5000000"),
         Err(Exit::Slot)
     );
-    assert_eq!(health_of(2, json!("0/1000100"), "0/1000000"), Ok(()));
+    assert_eq!(health_of(2, json!("0/1000100"), "0/5000000"), Ok(()));
+    // It was moved before the promotion.
+    assert_eq!(
+        health_of(2, json!("0/1000100"), "0/1000000"),
+        Err(Exit::Slot)
+    );
 }
 
 #[test]
