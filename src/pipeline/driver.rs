@@ -23,8 +23,8 @@ use super::{
 use crate::{
     config::{Config, kafka::PARTITIONER},
     core::{
-        Checked, ClientReport, Command, Core, Event, Now, OwnDeadLetters, Settings, SlotNews,
-        Start, TICK, Undecodable,
+        ClientReport, Command, Core, Event, Now, OwnDeadLetters, Settings, SlotNews, Start, TICK,
+        Undecodable,
         dead_letter::{
             model::Owner,
             requests::{Reply, Request, RequestError},
@@ -43,11 +43,7 @@ use crate::{
     observe::{metrics::Metrics, snapshot::State},
     postgres::{
         client::server_error::ServerError,
-        slot::{
-            facts::SlotFacts,
-            monitor::{Answer, Monitor, Question},
-            publication::Missed,
-        },
+        slot::{monitor::Monitor, publication::Missed},
     },
     shutdown::Shutdown,
     sink::kafka::{
@@ -200,12 +196,7 @@ impl Driver {
         monitor: &mut Monitor,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
-        // A check of an older stream says nothing of this one.
-        while monitor.is_waiting() {
-            if let (false, Answer::Broken(stop)) = monitor.answer().await {
-                return Err(stop.into());
-            }
-        }
+        monitor.discard_check().await?;
         // To its end: what it still drops may be a record of this stream.
         self.dropping.shutdown().await;
         let now = clock();
@@ -302,7 +293,7 @@ impl Driver {
                     Command::NoteRows(reached) => source.save_progress(reached),
                     Command::Check(note) => {
                         if let Some(monitor) = &mut monitor {
-                            monitor.ask(Question::Check(Some(note)));
+                            monitor.begin_check(note);
                         }
                     }
                     command => self.carry_out(command),
@@ -325,7 +316,7 @@ impl Driver {
                 done = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(done)))?,
                 Some(done) = self.conversions.join_next() => self.handle(done.expect("a conversion does not panic"))?,
                 _ = self.ticks.tick() => self.tick(source)?,
-                (asked, answer) = answer(&mut monitor) => self.handle(Event::Slot { asked, news: Box::new(news(answer)) })?,
+                (asked, news) = slot_news(&mut monitor) => self.handle(Event::Slot { asked, news: Box::new(news) })?,
                 input = source.next(reading), if has_stream => self.read(source, input)?,
             }
         }
@@ -553,44 +544,10 @@ impl Driver {
 }
 
 /// What the side connection says; without one nothing ever.
-async fn answer(monitor: &mut Option<&mut Monitor>) -> (bool, Answer) {
+async fn slot_news(monitor: &mut Option<&mut Monitor>) -> (bool, SlotNews) {
     match monitor {
-        Some(monitor) => monitor.answer().await,
+        Some(monitor) => monitor.news().await,
         None => std::future::pending().await,
-    }
-}
-
-fn news(answer: Answer) -> SlotNews {
-    match answer {
-        Answer::Fine(facts) => SlotNews::Fine(checked(&facts)),
-        Answer::Broken(stop) => SlotNews::Broken(stop),
-        Answer::Lost(error) => SlotNews::Unknown(error),
-        Answer::ServerStopping => SlotNews::ServerStopping,
-        Answer::Heard(epoch) => SlotNews::TakenOver(epoch),
-        Answer::Reconnected => SlotNews::Reconnected,
-        // These are asked for only without a stream.
-        Answer::TakenOver { .. }
-        | Answer::Released
-        | Answer::Advanced
-        | Answer::StandbyBehind(_)
-        | Answer::Noted => SlotNews::Unknown(anyhow!(
-            "internal error: the reply does not match the request"
-        )),
-    }
-}
-
-fn checked(facts: &SlotFacts) -> Checked {
-    let (slot, record) = (facts.slot.as_ref(), facts.record.as_ref());
-    Checked {
-        server: facts.server.identity(),
-        reader: slot.and_then(|slot| slot.active_pid),
-        is_at_work: facts.holder.as_ref().is_some_and(|holder| holder.at_work),
-        epoch: record.and_then(|record| record.epoch),
-        reserved: record.and_then(|record| record.reserved_lsn),
-        noted: record.and_then(|record| record.confirmed_lsn),
-        stands: slot.and_then(|slot| slot.confirmed_flush_lsn),
-        is_changing: facts.is_changing,
-        has_backfill: facts.to_publish().is_some(),
     }
 }
 

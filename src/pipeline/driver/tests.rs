@@ -22,7 +22,10 @@ use crate::{
     postgres::{
         client::conninfo::ConnInfo,
         replication::stream::Stream,
-        slot::{facts::tests::facts, monitor::scripted},
+        slot::{
+            facts::{SlotFacts, tests::facts},
+            monitor::scripted,
+        },
     },
 };
 
@@ -280,8 +283,8 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
     }));
     let seen = state.clone();
     let mut monitor = scripted::answering(move || match in_flight(&seen) {
-        0 => Answer::Lost(anyhow!("no answer")),
-        _ => Answer::ServerStopping,
+        0 => SlotNews::Unknown(anyhow!("no answer")),
+        _ => SlotNews::ServerStopping,
     });
     let (stream, mut server) = Script::default().write().await;
     let rows = async {
@@ -426,8 +429,8 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     let number = topics.number(TOPIC);
     topics.answer(number, TopicState::Open);
     let mut monitor = scripted::answering(move || match in_flight(&state) {
-        0 => Answer::Noted,
-        _ => Answer::ServerStopping,
+        0 => SlotNews::Unknown(anyhow!("no answer")),
+        _ => SlotNews::ServerStopping,
     });
     let script = Script::default().begin(100).rows(TOPIC, 3).commit(100);
     let (stream, _server) = script.write().await;

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::anyhow;
 use tracing::{debug, warn};
 
 use super::server::ServerId;
@@ -15,7 +14,7 @@ use crate::{
         client::conninfo::ConnInfo,
         slot::{
             facts::{Names, SlotFacts},
-            monitor::{Answer, Monitor, Question},
+            monitor::Monitor,
             publication::{Missed, Unlogged},
         },
     },
@@ -107,10 +106,7 @@ impl Slot {
 
     /// Queries slot, publication and tables, and fails unless they are fit for publishing.
     pub async fn check(&mut self) -> Result<SlotFacts, Failure> {
-        match self.monitor.ask_now(Question::Check(None)).await {
-            Answer::Fine(facts) => Ok(*facts),
-            other => Err(failure_of(other)),
-        }
+        self.monitor.facts().await
     }
 
     /// Fails if `server` is a former primary.
@@ -130,14 +126,10 @@ impl Slot {
     /// Starts a new epoch, which fences earlier publishers. The caller holds the locks.
     pub async fn take_over(&mut self, facts: &SlotFacts, confirmed: Lsn) -> Result<(), Failure> {
         let last_epoch = facts.record.as_ref().and_then(|record| record.epoch);
-        let question = Question::TakeOver {
-            stands: confirmed,
-            after: last_epoch.unwrap_or_default(),
-        };
-        match self.monitor.ask_now(question).await {
-            Answer::TakenOver { epoch } => self.epoch = epoch,
-            other => return Err(failure_of(other)),
-        }
+        let taken = self
+            .monitor
+            .take_over(confirmed, last_epoch.unwrap_or_default());
+        self.epoch = taken.await?;
         self.last_stream = None;
         Ok(())
     }
@@ -154,11 +146,7 @@ impl Slot {
         let Some(StreamEnd { epoch, confirmed }) = self.last_stream else {
             return Ok(());
         };
-        let question = Question::Release { epoch, confirmed };
-        match self.monitor.ask_now(question).await {
-            Answer::Released => Ok(()),
-            other => Err(failure_of(other)),
-        }
+        self.monitor.release(epoch, confirmed).await
     }
 
     /// Tries to lower the reserve at a stop. A failure only makes the next start less strict.
@@ -189,14 +177,9 @@ impl Slot {
             if previous.replace(to) >= Some(to) {
                 continue;
             }
-            let question = Question::Advance {
-                epoch: self.epoch,
-                to,
-                letters_end,
-            };
-            match self.monitor.ask_now(question).await {
-                Answer::Advanced => reached = reached.max(Some(to.lsn())),
-                Answer::StandbyBehind(standby) => {
+            match self.monitor.advance(self.epoch, to, letters_end).await {
+                Ok(None) => reached = reached.max(Some(to.lsn())),
+                Ok(Some(standby)) => {
                     self.deferred_advance = Some(advance);
                     warn!(
                         "slot {} cannot pass its last dead letters until physical slot {standby} has reached {letters_end}: let that standby catch up",
@@ -204,7 +187,7 @@ impl Slot {
                     );
                     break;
                 }
-                answer => {
+                Err(answer) => {
                     debug!(?answer, "the slot was not advanced");
                     break;
                 }
@@ -221,25 +204,12 @@ impl Slot {
             None if stop.cause.is::<Unlogged>() => self.last_seen_lsn(),
             None => return false,
         };
-        let answer = self.monitor.ask_now(Question::Missed { after }).await;
-        if !matches!(answer, Answer::Noted) {
+        if let Err(answer) = self.monitor.record_missed(after).await {
             warn!(
                 ?answer,
                 "cannot record in walpost.slot that rows were missed"
             );
         }
         true
-    }
-}
-
-/// Converts a reply other than the expected one.
-fn failure_of(answer: Answer) -> Failure {
-    match answer {
-        Answer::Broken(stop) => stop.into(),
-        Answer::Lost(error) => Failure::Passing(error),
-        Answer::ServerStopping => Failure::Passing(anyhow!("the server is starting or stopping")),
-        _ => Failure::Passing(anyhow!(
-            "internal error: unexpected answer of the slot monitor"
-        )),
     }
 }

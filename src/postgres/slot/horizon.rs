@@ -2,6 +2,8 @@
 //! transaction wrote was committed below the position. That separates published rows from the others when
 //! the slot is lost. Each is a row of `walpost.mark`; messages and the manual call it a "mark".
 
+use std::collections::VecDeque;
+
 use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
@@ -212,32 +214,63 @@ pub async fn forget_foreign(client: &Client) -> anyhow::Result<()> {
 /// A horizon that is not written yet.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingHorizon {
-    pub lsn: Lsn,
+    lsn: Lsn,
     xid: u64,
 }
 
-/// The end of the WAL with the oldest transaction that is open there.
-pub async fn current(client: &Client) -> Result<PendingHorizon, tokio_postgres::Error> {
-    let text = "SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint,
-        pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
-    let row = client.query_typed_one(text, &[]).await?;
-    Ok(PendingHorizon {
-        lsn: Lsn::new(row.try_get::<_, i64>(0)?.cast_unsigned()),
-        xid: row.try_get::<_, i64>(1)?.cast_unsigned(),
-    })
+impl PendingHorizon {
+    /// Queries the end of the WAL and the oldest transaction that is open there.
+    pub async fn current(client: &Client) -> Result<Self, tokio_postgres::Error> {
+        let text =
+            "SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint,
+            pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
+        let row = client.query_typed_one(text, &[]).await?;
+        Ok(PendingHorizon {
+            lsn: Lsn::new(row.try_get::<_, i64>(0)?.cast_unsigned()),
+            xid: row.try_get::<_, i64>(1)?.cast_unsigned(),
+        })
+    }
+
+    /// Writes it with the sequence values of the previous horizon, which can only overstate the
+    /// number of deleted rows.
+    pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
+        let PendingHorizon { lsn, xid } = self;
+        let text = format!(
+            "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
+               (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
+             ON CONFLICT DO NOTHING"
+        );
+        client.batch_execute(&text).await
+    }
 }
 
-/// Writes a horizon of an earlier moment. Sequences are taken as of the horizon before it: they count rather
-/// too many deleted rows than too few.
-pub async fn write_pending(
-    client: &Client,
-    of: PendingHorizon,
-) -> Result<(), tokio_postgres::Error> {
-    let PendingHorizon { lsn, xid } = of;
-    let text = format!(
-        "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
-           (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
-         ON CONFLICT DO NOTHING"
-    );
-    client.batch_execute(&text).await
+/// The horizons of recent checks, oldest first. A clean stop writes the newest one that the slot
+/// has passed, so that `recover` repeats a second of events and not a minute. A horizon taken at
+/// the stop would not do: on a busy server it lies beyond the last confirmed position.
+#[derive(Default)]
+pub struct PendingHorizons(VecDeque<PendingHorizon>);
+
+impl PendingHorizons {
+    const MOST: usize = 100;
+
+    pub fn push(&mut self, horizon: PendingHorizon) {
+        self.0.push_back(horizon);
+        // The slot stands still, and any of them will do.
+        if self.0.len() > Self::MOST {
+            self.0.remove(Self::MOST / 2);
+        }
+    }
+
+    /// Keeps only the newest of those that the slot has passed, and the later ones.
+    pub fn prune(&mut self, confirmed: Option<Lsn>) {
+        let is_passed = |horizon: &PendingHorizon| Some(horizon.lsn) <= confirmed;
+        while self.0.get(1).is_some_and(is_passed) {
+            self.0.pop_front();
+        }
+    }
+
+    pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {
+        let mut horizons = self.0.iter().copied();
+        horizons.rfind(|horizon| horizon.lsn <= confirmed)
+    }
 }

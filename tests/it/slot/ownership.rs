@@ -6,6 +6,7 @@ use tokio::time::timeout;
 use walpost::{
     config::Config,
     core::{
+        SlotNews,
         dead_letter::model::{Body, Failure, Fault, Owner, Tables, Take, Write},
         ledger::{ConfirmedLsn, Ledger},
         record::stored::LogPosition,
@@ -17,7 +18,7 @@ use walpost::{
         client::conninfo::ConnInfo,
         slot::{
             facts::Names,
-            monitor::{Answer, Monitor, Question, Refresh},
+            monitor::{Monitor, Refresh},
         },
     },
 };
@@ -71,45 +72,40 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     let walpost = scene.walpost();
     walpost.init();
     let mut monitor = monitor(&walpost);
-    let mut ask = |question| block_on(monitor.ask_now(question));
     let epoch = || scene.sql.number("SELECT epoch FROM walpost.slot");
     let (first, stands) = (epoch(), scene.confirmed());
 
     // Another publisher took the slot over since we looked.
     let after = first - 1;
-    let late = ask(Question::TakeOver { stands, after });
+    let late = block_on(monitor.take_over(stands, after));
     let text = format!("{late:?}");
     assert!(text.contains("another publisher"), "{text}");
     assert_eq!(epoch(), first);
     let after = first;
-    let taken = ask(Question::TakeOver { stands, after });
-    assert!(matches!(taken, Answer::TakenOver { epoch } if epoch == first + 1));
+    let taken = block_on(monitor.take_over(stands, after));
+    assert!(matches!(taken, Ok(epoch) if epoch == first + 1));
 
     // Who takes it over has its lock, and compares where it stands with what he knows.
     scene.insert("a", 1);
     let to = settled(scene.current_lsn());
-    let question = |epoch| Question::Advance {
-        epoch,
-        to,
-        letters_end: to.lsn(),
-    };
+    let mut advance = |epoch| block_on(monitor.advance(epoch, to, to.lsn()));
     let next = Sql::new(scene.server.superuser(&scene.tag));
     next.run(&format!(
         "BEGIN; SELECT pg_advisory_xact_lock(hashtext('walpost.slot'), hashtext('{}'))",
         scene.tag
     ));
     thread::scope(|scope| {
-        let late = scope.spawn(|| ask(question(first + 1)));
+        let late = scope.spawn(|| advance(first + 1));
         until("it waits for the lock", 20, || {
             let waits = "SELECT 1 FROM pg_locks l JOIN pg_database d ON d.oid = l.database
                 WHERE l.locktype = 'advisory' AND NOT l.granted AND d.datname = current_database()";
             scene.sql.value(waits)
         });
         next.run("UPDATE walpost.slot SET epoch = epoch + 1; COMMIT");
-        assert!(matches!(late.join(), Ok(Answer::Advanced)));
+        assert!(matches!(late.join(), Ok(Ok(None))));
     });
     assert_eq!(scene.confirmed(), stands);
-    assert!(matches!(ask(question(first + 2)), Answer::Advanced));
+    assert!(matches!(advance(first + 2), Ok(None)));
     assert!(scene.confirmed() >= to.lsn());
 
     // Of a slot that is made again nobody has an epoch yet.
@@ -294,14 +290,17 @@ fn a_lost_side_connection_is_told_whoever_notices_it() {
     let walpost = scene.walpost();
     walpost.init();
     let (mut monitor, refresh) = watch_and_refresh(&walpost);
-    block_on(monitor.ask_now(Question::Connect));
+    block_on(monitor.facts()).expect("a connection");
     scene.sql.run(&format!(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'walpost:{}'",
         scene.tag
     ));
     block_on(refresh.facts());
-    let told = block_on(async { timeout(Duration::from_secs(20), monitor.answer()).await });
-    let is_told = matches!(told, Ok((false, Answer::Reconnected | Answer::Lost(_))));
+    let told = block_on(async { timeout(Duration::from_secs(20), monitor.news()).await });
+    let is_told = matches!(
+        told,
+        Ok((false, SlotNews::Reconnected | SlotNews::Unknown(_)))
+    );
     assert!(is_told, "{told:?}");
 }
 
@@ -311,15 +310,13 @@ fn what_is_asked_in_a_flood_of_notifications_is_done() {
     let walpost = scene.walpost();
     walpost.init();
     let mut monitor = monitor(&walpost);
-    let mut ask = |question| block_on(monitor.ask_now(question));
-    ask(Question::Connect);
+    block_on(monitor.facts()).expect("a connection");
     scene.sql.run(&format!(
         "SELECT pg_notify('walpost.slot', '{} 99' || g) FROM generate_series(1, 300) g",
         scene.tag
     ));
-    let after = Lsn::new(1);
-    let answer = ask(Question::Missed { after });
-    assert!(matches!(answer, Answer::Noted), "{answer:?}");
+    let recorded = block_on(monitor.record_missed(Lsn::new(1)));
+    assert!(recorded.is_ok(), "{recorded:?}");
 }
 
 /// After a backup was restored, epochs count on from its own: the next publisher's may have been ours before, with
@@ -332,15 +329,11 @@ fn a_standby_writes_no_position_over_that_of_the_publisher_before_it() {
     scene.insert("a", 1);
     scene.wait_confirmed(60);
     let mut monitor = monitor(&walpost);
-    let mut ask = |question| block_on(monitor.ask_now(question));
-    let looked = ask(Question::Check(None));
-    assert!(matches!(looked, Answer::Fine(_)), "{looked:?}");
+    block_on(monitor.facts()).expect("a healthy slot");
     run.stop(0);
     let stands = "SELECT confirmed_lsn, reserved_lsn FROM walpost.slot";
     let before = scene.sql.rows(stands);
-    ask(Question::Release {
-        epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
-        confirmed: Lsn::new(u64::MAX >> 1),
-    });
+    let epoch = scene.sql.number("SELECT epoch FROM walpost.slot");
+    block_on(monitor.release(epoch, Lsn::new(u64::MAX >> 1))).expect("no error");
     assert_eq!(scene.sql.rows(stands), before);
 }

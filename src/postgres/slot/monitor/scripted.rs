@@ -1,30 +1,22 @@
-//! A side connection whose server says what a test wants.
+//! A monitor for tests of the driver: a closure supplies the result of each check.
 
 use super::*;
 
-/// Each question is a check, and finds `facts`.
+/// Each check succeeds and finds `facts`.
 pub fn monitor(mut facts: impl FnMut() -> SlotFacts + Send + 'static) -> Monitor {
-    answering(move || Answer::Fine(Box::new(facts())))
+    answering(move || result_of(Ok(facts())))
 }
 
-pub fn answering(mut next: impl FnMut() -> Answer + Send + 'static) -> Monitor {
-    let (questions, mut questioned) = mpsc::channel(1);
-    let (answer, answers) = mpsc::channel(4);
-    let (hear, heard) = watch::channel(Hints::default());
+pub fn answering(mut next: impl FnMut() -> SlotNews + Send + 'static) -> Monitor {
+    let (hints_sender, hints) = watch::channel(Hints::default());
+    let (monitor, mut requests, news) = Monitor::with_channels(hints);
     tokio::spawn(async move {
-        while let Some((number, _)) = questioned.recv().await {
-            if answer.send((Some(number), next())).await.is_err() {
+        while let Some(Request::Check(_)) = requests.recv().await {
+            if news.send((true, next())).await.is_err() {
                 break;
             }
         }
-        drop(hear);
+        drop(hints_sender);
     });
-    Monitor {
-        questions,
-        answers,
-        heard,
-        hinted: None,
-        asked: 0,
-        waiting: false,
-    }
+    monitor
 }

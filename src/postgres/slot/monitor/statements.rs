@@ -9,7 +9,7 @@ use crate::{
         slot::{
             facts::SlotFacts,
             health::MISSED_AFTER,
-            horizon::{self, PendingHorizon, write_pending},
+            horizon::{self, PendingHorizon},
             timeline::TIMELINE,
         },
     },
@@ -241,7 +241,7 @@ pub(super) async fn release(
     horizon: Option<PendingHorizon>,
 ) -> Result<(), tokio_postgres::Error> {
     if let Some(horizon) = horizon {
-        write_pending(client, horizon).await?;
+        horizon.write(client).await?;
     }
     client
         .query_typed(

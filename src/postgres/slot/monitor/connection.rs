@@ -1,0 +1,409 @@
+//! The monitor's SQL connection. Statements run inside [`SideConnection::request`], which opens it
+//! if necessary and sets the time limit.
+//!
+//! A new connection may lead to a promoted standby or to a restored copy, whose WAL differs. So
+//! positions are written only on a connection that took the slot over, or that has seen our
+//! walsender read the slot.
+
+use std::{pin::Pin, time::Duration};
+
+use anyhow::anyhow;
+use tokio::{sync::watch, time::timeout};
+use tokio_postgres::{Client, Notification};
+use tracing::{debug, warn};
+
+use super::{Seen, statements};
+use crate::{
+    core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
+    error::Failure,
+    postgres::{
+        client::{
+            conninfo::ConnInfo,
+            error::{CannotConnectNow, of_statement},
+            quote::ident,
+            sql,
+        },
+        slot::{
+            facts::{Names, SlotFacts},
+            health::{health, rewritten},
+            horizon::{PendingHorizon, PendingHorizons},
+            query::{Prepared, Shape, facts_in, prepare, shape},
+            timeline::History,
+        },
+    },
+};
+
+/// The time limit of a request, including the time to connect.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeouts end an abandoned statement or session on the server too; otherwise each attempt
+/// would leave a session behind. No commit of this connection settles a row, so none waits for a
+/// standby; if walpost were taken for one, it would wait for itself. The check is planned once.
+const SETTINGS: &str = "-c lock_timeout=5s -c statement_timeout=8s -c idle_session_timeout=60s -c synchronous_commit=local \
+    -c plan_cache_mode=force_generic_plan -c jit=off";
+
+/// More notifications than this on one connection are no take-overs, and delay its replies.
+const FLOOD: u64 = 100;
+
+/// Notifications of take-overs on one connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Hints {
+    /// The highest epoch that they name.
+    pub epoch: i64,
+    count: u64,
+}
+
+/// The server refuses new connections.
+#[derive(Debug, thiserror::Error)]
+#[error("the server is starting or stopping")]
+pub(super) struct ServerStopping;
+
+/// What became of the note of a check.
+enum NoteOutcome {
+    /// There was nothing to write, or the connection is not verified.
+    Skipped,
+    Written,
+    /// Another session holds a lock. The text is the warning.
+    Locked(String),
+}
+
+pub(super) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// One run of a request, on an open connection.
+pub(super) type Attempt<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+
+pub(super) struct SideConnection {
+    info: ConnInfo,
+    names: Names,
+    seen: Seen,
+    hints: watch::Sender<Hints>,
+    client: Option<Client>,
+    times_opened: u64,
+    /// `client` is known to be connected to the server of our stream.
+    is_verified: bool,
+    /// Cleared for good by a flood of notifications.
+    is_listening: bool,
+    history: History,
+    /// The variant of the query for facts that the last check used.
+    shape: Option<Shape>,
+    /// The statements of that variant, prepared on `client`.
+    prepared: Option<Prepared>,
+    /// The warning for the last note, if a lock kept it from being written.
+    lock_warning: Option<String>,
+    /// The warnings of the last check, without their digits.
+    warned: Vec<String>,
+    pending_horizons: PendingHorizons,
+}
+
+impl SideConnection {
+    pub fn new(info: ConnInfo, names: Names, seen: Seen, hints: watch::Sender<Hints>) -> Self {
+        SideConnection {
+            info,
+            names,
+            seen,
+            hints,
+            client: None,
+            times_opened: 0,
+            is_verified: false,
+            is_listening: true,
+            history: History::default(),
+            shape: None,
+            prepared: None,
+            lock_warning: None,
+            warned: Vec::new(),
+            pending_horizons: PendingHorizons::default(),
+        }
+    }
+
+    pub fn times_opened(&self) -> u64 {
+        self.times_opened
+    }
+
+    pub fn is_closed_by_server(&self) -> bool {
+        self.client.as_ref().is_some_and(Client::is_closed)
+    }
+
+    /// Returns whether it was open.
+    pub fn close(&mut self) -> bool {
+        self.client.take().is_some()
+    }
+
+    /// Runs a request, and closes the connection after a transient failure. A flood of
+    /// notifications makes it run twice, so each request must be safe to repeat.
+    pub async fn request<T>(
+        &mut self,
+        attempt: impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
+    ) -> Result<T, Failure> {
+        let (mut hints, is_listening) = (self.hints.subscribe(), self.is_listening);
+        let is_flood = move |hints: &Hints| is_listening && hints.count > FLOOD;
+        let flood = async move { hints.wait_for(is_flood).await.is_ok() };
+        let first = tokio::select! {
+            result = self.attempt(&attempt) => Some(result),
+            true = flood => None,
+        };
+        let result = match first {
+            Some(result) => result,
+            // The reply would come after all notifications. The next connection does not listen.
+            None => {
+                self.client = None;
+                self.attempt(&attempt).await
+            }
+        };
+        if let Err(Failure::Passing(_)) = result {
+            self.client = None;
+            (self.seen)(None);
+        }
+        result
+    }
+
+    async fn attempt<T>(
+        &mut self,
+        attempt: &impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
+    ) -> Result<T, Failure> {
+        let connected = async {
+            if self.stop_listening_to_flood() || self.client.as_ref().is_none_or(Client::is_closed)
+            {
+                self.connect().await?;
+            }
+            attempt(self).await
+        };
+        let result = timeout(TIMEOUT, connected).await;
+        result.unwrap_or_else(|_| {
+            Err(Failure::Passing(anyhow!(
+                "the check of slot {} had no answer within {} s",
+                self.names.slot,
+                TIMEOUT.as_secs()
+            )))
+        })
+    }
+
+    fn client(&self) -> &Client {
+        self.client.as_ref().expect("each attempt connects first")
+    }
+
+    pub async fn release(&self, epoch: i64, confirmed: Lsn) -> Result<(), Failure> {
+        // The next publisher then finds the reserve too high, and an older horizon.
+        if !self.is_verified {
+            return Ok(());
+        }
+        let (client, slot) = (self.client(), &self.names.slot);
+        let horizon = self.pending_horizons.newest_passed(confirmed);
+        let released = statements::release(client, slot, epoch, confirmed, horizon).await;
+        released.map_err(|error| self.failure(error))
+    }
+
+    pub async fn advance(
+        &self,
+        epoch: i64,
+        to: ConfirmedLsn,
+        letters_end: Lsn,
+    ) -> Result<Option<String>, Failure> {
+        if !self.is_verified {
+            let lost = anyhow!("the connection to the server of the stream was lost");
+            return Err(Failure::Passing(lost));
+        }
+        let (client, slot) = (self.client(), &self.names.slot);
+        let advanced = statements::advance(client, slot, epoch, to, letters_end).await;
+        advanced.map_err(|error| self.failure(error))
+    }
+
+    pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
+        let recorded = statements::missed(self.client(), &self.names.slot, after).await;
+        recorded.map_err(|error| self.failure(error))
+    }
+
+    pub async fn take_over(&mut self, stands: Lsn, after: i64) -> Result<i64, Failure> {
+        let (client, slot) = (self.client(), &self.names.slot);
+        match statements::take_over(client, slot, stands, after).await {
+            Ok(Some(epoch)) => {
+                self.is_verified = true;
+                Ok(epoch)
+            }
+            Ok(None) => Err(Failure::Passing(anyhow!(
+                "another publisher took over slot {slot} meanwhile"
+            ))),
+            Err(error) if statements::is_locked(&error) => {
+                let ended = statements::end_waits(client, slot).await;
+                ended.map_err(|error| self.failure(error))?;
+                let holders = self.holders().await?;
+                Err(Failure::Passing(anyhow!(
+                    "slot {slot} cannot be taken over, as its row in walpost.slot is locked by {holders}: end that transaction"
+                )))
+            }
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// Writes the note, then returns the facts if slot and publication are healthy.
+    pub async fn check(&mut self, note: Option<Note>) -> Result<SlotFacts, Failure> {
+        let walsender = note.as_ref().map(|note| note.pid);
+        let note = note.filter(|_| self.is_verified);
+        let mut facts = self.write_and_query(note.as_ref()).await?;
+        self.history.complete(&self.info, &mut facts).await?;
+        let verdict = health(&facts, &self.names);
+        if verdict.is_ok() && !facts.server.in_recovery && rewritten(&facts, &self.names).is_some()
+        {
+            // Otherwise the next start would stop at this rewrite.
+            let recorded =
+                statements::record_fingerprint(self.client(), &self.names.slot, &facts).await;
+            recorded.map_err(|error| self.failure(error))?;
+        }
+        self.pending_horizons.prune(facts.confirmed());
+        // The epoch proves nothing: after a restore another publisher may have our number.
+        let reader = facts.slot.as_ref().and_then(|slot| slot.active_pid);
+        self.is_verified |= walsender.is_some() && reader == walsender;
+        (self.seen)(Some(&facts));
+        if facts.server.in_recovery {
+            // A standby shows an earlier state of the slot.
+            return Err(Failure::Passing(anyhow!(
+                "database {} is on a standby in recovery, not on the primary",
+                self.info.database
+            )));
+        }
+        let mut warnings = verdict?;
+        warnings.extend(self.lock_warning.clone());
+        self.warn_once(&warnings);
+        Ok(facts)
+    }
+
+    /// Takes one round trip unless the variant of the query has changed. The statements run in
+    /// this order: the horizon precedes the WAL of the note, and the facts include the note.
+    async fn write_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
+        let (client, names) = (self.client(), &self.names);
+        let written = async {
+            let Some(note) = note else {
+                return Ok((None, NoteOutcome::Skipped));
+            };
+            let (horizon, outcome) =
+                tokio::join!(biased; PendingHorizon::current(client), self.write(note));
+            let horizon = horizon.map_err(|error| self.failure(error))?;
+            Ok::<_, Failure>((Some(horizon), outcome?))
+        };
+        let shape = shape(client, names, self.prepared.as_ref());
+        let expected = async {
+            let facts = facts_in(client, names, self.shape.as_ref()?, self.prepared.as_ref());
+            facts.await.ok()
+        };
+        let prepared = async {
+            match (&self.shape, &self.prepared) {
+                (Some(shape), None) => prepare(client, shape).await.ok(),
+                (_, prepared) => prepared.clone(),
+            }
+        };
+        let (written, shape, expected, prepared) =
+            tokio::join!(biased; written, shape, expected, prepared);
+        let (horizon, outcome) = written?;
+        let shape = shape.map_err(|error| self.failure(error))?;
+        let (facts, prepared) = match expected.filter(|_| self.shape.as_ref() == Some(&shape)) {
+            Some(facts) => (Ok(facts), prepared),
+            None => (facts_in(client, names, &shape, None).await, None),
+        };
+        (self.shape, self.prepared) = (Some(shape), prepared);
+        if let Some(horizon) = horizon {
+            self.pending_horizons.push(horizon);
+        }
+        match outcome {
+            NoteOutcome::Skipped => {}
+            NoteOutcome::Written => self.lock_warning = None,
+            NoteOutcome::Locked(warning) => self.lock_warning = Some(warning),
+        }
+        facts.map_err(|error| self.failure(error))
+    }
+
+    /// Does not wait for a lock or fail because of one: sending depends on the check.
+    async fn write(&self, note: &Note) -> Result<NoteOutcome, Failure> {
+        if note.is_empty() {
+            return Ok(NoteOutcome::Skipped);
+        }
+        let slot = &self.names.slot;
+        match statements::write(self.client(), slot, note).await {
+            Ok(()) => Ok(NoteOutcome::Written),
+            Err(error) if statements::is_locked(&error) => {
+                let holders = self.holders().await?;
+                Ok(NoteOutcome::Locked(format!(
+                    "the progress of slot {slot} cannot be written, as walpost.slot or walpost.mark is locked by {holders}. Publishing \
+                     goes on, but the slot moves at most {} MiB further: end that transaction",
+                    RESERVE >> 20
+                )))
+            }
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    async fn holders(&self) -> Result<String, Failure> {
+        let holders = statements::holders(self.client()).await;
+        holders.map_err(|error| self.failure(error))
+    }
+
+    /// Logs the warnings that the last check did not have. Their figures may differ.
+    fn warn_once(&mut self, warnings: &[String]) {
+        let kind = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
+        let kinds: Vec<_> = warnings.iter().map(kind).collect();
+        for (warning, kind) in warnings.iter().zip(&kinds) {
+            if !self.warned.contains(kind) {
+                warn!("{warning}");
+            }
+        }
+        self.warned = kinds;
+    }
+
+    /// A missing privilege stops the publisher; every other error is transient.
+    fn failure(&self, error: tokio_postgres::Error) -> Failure {
+        of_statement(error, "check the slot", &self.info)
+    }
+
+    /// Returns `true` when it first detects a flood. A new connection is then the fastest way to a
+    /// reply.
+    fn stop_listening_to_flood(&mut self) -> bool {
+        let count = self.hints.borrow().count;
+        if !self.is_listening || count <= FLOOD {
+            return false;
+        }
+        self.is_listening = false;
+        warn!(
+            "{count} notifications reported a take-over of slot {} that did not happen: they are ignored until this process restarts, and \
+             only the regular check detects a take-over. Any role that may connect can send them: REVOKE CONNECT ON DATABASE {} FROM \
+             PUBLIC",
+            self.names.slot,
+            ident(&self.info.database),
+        );
+        true
+    }
+
+    async fn connect(&mut self) -> Result<(), Failure> {
+        (self.client, self.prepared, self.is_verified) = (None, None, false);
+        self.pending_horizons = PendingHorizons::default();
+        let application = format!("walpost:{}", self.names.slot);
+        let (hints, slot) = (self.hints.clone(), self.names.slot.clone());
+        if self.is_listening {
+            hints.send_if_modified(|hints| {
+                hints.count = 0;
+                false
+            });
+        }
+        let on_notification = move |notification: Notification| {
+            if let Some(epoch) = statements::heard(&notification, &slot) {
+                hints.send_if_modified(|hints| {
+                    hints.epoch = hints.epoch.max(epoch);
+                    hints.count += 1;
+                    hints.count <= FLOOD + 1
+                });
+            }
+        };
+        let connecting = sql::connect_and_hear(&self.info, &application, SETTINGS, on_notification);
+        let client = connecting.await.map_err(|failure| match failure {
+            Failure::Passing(error) if error.is::<CannotConnectNow>() => {
+                Failure::Passing(ServerStopping.into())
+            }
+            other => other,
+        })?;
+        if self.is_listening {
+            let listening = statements::listen(&client).await;
+            listening.map_err(|error| self.failure(error))?;
+        }
+        debug!("side connection open");
+        self.client = Some(client);
+        self.times_opened += 1;
+        Ok(())
+    }
+}
