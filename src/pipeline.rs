@@ -111,7 +111,7 @@ impl Pipeline {
             Writer::of(&self.config, &self.info),
         )?;
         let background = self.spawn_background();
-        let slot = Slot::new(self.info, names, state, self.monitor);
+        let slot = Slot::new(self.info, names, self.mappings.clone(), state, self.monitor);
         let (config, mappings, shutdown) = (self.config, self.mappings, shutdown.clone());
         let mut publisher =
             Publisher::new(config, mappings, slot, driver, metrics, shutdown, on_stop);

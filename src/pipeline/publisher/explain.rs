@@ -19,7 +19,7 @@ pub async fn explain_stop(slot: &mut Slot, stop: Stop) -> Stop {
     let Some(facts) = slot.last_facts().filter(|_| stop.exit == Exit::Slot) else {
         return stop;
     };
-    match at_stake(slot.info(), slot.names(), &facts).await {
+    match at_stake(slot.info(), slot.names(), slot.mappings(), &facts).await {
         Some(stake) => Stop::new(Exit::Slot, anyhow!("{stop}. {stake}")),
         None => stop,
     }

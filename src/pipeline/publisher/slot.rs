@@ -7,7 +7,7 @@ use tracing::{debug, warn};
 
 use super::server::ServerId;
 use crate::{
-    core::{Undecodable, ledger::ConfirmedLsn, wal::position::Lsn},
+    core::{Undecodable, ledger::ConfirmedLsn, record::relation::Mapping, wal::position::Lsn},
     error::{Failure, Stop},
     observe::snapshot::State,
     postgres::{
@@ -26,6 +26,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Slot {
     info: ConnInfo,
     names: Arc<Names>,
+    mappings: Vec<Arc<Mapping>>,
     state: Arc<State>,
     monitor: Monitor,
     /// The epoch of this process's last take-over.
@@ -53,10 +54,17 @@ struct Advance {
 }
 
 impl Slot {
-    pub fn new(info: ConnInfo, names: Arc<Names>, state: Arc<State>, monitor: Monitor) -> Self {
+    pub fn new(
+        info: ConnInfo,
+        names: Arc<Names>,
+        mappings: Vec<Arc<Mapping>>,
+        state: Arc<State>,
+        monitor: Monitor,
+    ) -> Self {
         Slot {
             info,
             names,
+            mappings,
             state,
             monitor,
             epoch: 0,
@@ -72,6 +80,10 @@ impl Slot {
 
     pub fn names(&self) -> &Names {
         &self.names
+    }
+
+    pub fn mappings(&self) -> &[Arc<Mapping>] {
+        &self.mappings
     }
 
     pub fn state(&self) -> &State {

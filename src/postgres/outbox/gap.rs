@@ -1,13 +1,13 @@
 //! From which position on something was not published, and how much that is.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
 
 use crate::{
-    core::wal::position::Lsn,
+    core::{record::relation::Mapping, wal::position::Lsn},
     postgres::{
         client::{
             conninfo::ConnInfo,
@@ -15,7 +15,11 @@ use crate::{
             quote::{ident, table},
             sql,
         },
-        outbox::read_only::{self, COUNT_TO, is_owned_by_us, may_read},
+        outbox::{
+            read_only::{self, COUNT_TO, is_owned_by_us, may_read},
+            reader::Reader,
+            sequence_gaps,
+        },
         slot::{
             facts::{Names, Record, SlotFacts},
             horizon::{self, Horizon},
@@ -57,7 +61,12 @@ pub fn is_recorded(record: &Record, oid: u32) -> bool {
 
 /// What may be unpublished, for the last words of a publisher: a stretch of the log, and rows where
 /// they can be counted. `None` when nothing is known.
-pub async fn at_stake(info: &ConnInfo, names: &Names, facts: &SlotFacts) -> Option<String> {
+pub async fn at_stake(
+    info: &ConnInfo,
+    names: &Names,
+    mappings: &[Arc<Mapping>],
+    facts: &SlotFacts,
+) -> Option<String> {
     let record = facts.record.as_ref().filter(|r| r.state == "ready")?;
     let position = lost_position(facts, record);
     let is_known = position > Lsn::ZERO && !is_elsewhere(facts, record);
@@ -66,7 +75,8 @@ pub async fn at_stake(info: &ConnInfo, names: &Names, facts: &SlotFacts) -> Opti
         let bytes = end.bytes().saturating_sub(position.bytes());
         format!("the WAL from {position} to {end} ({bytes} bytes)")
     });
-    let rows = match timeout(COUNT_WITHIN, count(info, facts, record, names, position)).await {
+    let counting = count(info, facts, record, names, mappings, position);
+    let rows = match timeout(COUNT_WITHIN, counting).await {
         Ok(Ok(rows)) => rows,
         Ok(Err(error)) => {
             debug!("cannot count the rows at stake: {error:#}");
@@ -89,7 +99,7 @@ struct Counted {
     /// Counted to [`COUNT_TO`].
     rows: i64,
     /// Numbers that the table's sequence gave out since and no row has; `None` where that is not known.
-    without_row: Option<i64>,
+    without_row: Option<u64>,
 }
 
 impl fmt::Display for Counted {
@@ -111,7 +121,7 @@ impl fmt::Display for Counted {
             _ => write!(f, "at most {rows} rows of table {outbox}")?,
         }
         match without_row.unwrap_or(0) {
-            ..=0 => Ok(()),
+            0 => Ok(()),
             1 => write!(f, ", at most 1 row that was deleted from it"),
             deleted => write!(f, ", at most {deleted} rows that were deleted from it"),
         }
@@ -158,6 +168,7 @@ async fn count(
     facts: &SlotFacts,
     record: &Record,
     names: &Names,
+    mappings: &[Arc<Mapping>],
     position: Lsn,
 ) -> anyhow::Result<Vec<Counted>> {
     let client = sql::connect(info, "walpost:run").await?;
@@ -165,7 +176,7 @@ async fn count(
     let limit = format!("SET statement_timeout = {}", COUNT_WITHIN.as_millis());
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();
-    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+    for ((outbox, found), mapping) in names.tables.iter().zip(&facts.tables).zip(mappings) {
         let (condition, outbox) = (outbox.condition(), &outbox.table);
         let oid = found.table.as_ref().map(|table| table.oid);
         // Of a table that the slot never published, all rows are.
@@ -186,8 +197,9 @@ async fn count(
         let values = [(&COUNT_TO as _, Type::INT8)];
         let rows = client.query_typed(&text, &values).await.map_err(explain)?;
         let rows = rows[0].try_get(0)?;
-        let without_row = match horizon {
-            Some(horizon) => horizon.numbers_without_row(&client, &outbox).await?,
+        client.batch_execute("ROLLBACK").await.map_err(explain)?;
+        let without_row = match horizon.filter(|_| rows < COUNT_TO) {
+            Some(horizon) => count_deleted(info, mapping, horizon).await,
             None => None,
         };
         counted.push(Counted {
@@ -195,9 +207,16 @@ async fn count(
             rows,
             without_row,
         });
-        client.batch_execute("ROLLBACK").await.map_err(explain)?;
     }
     Ok(counted)
+}
+
+/// Counts deleted rows as `recover` does, if the table's sequence bounds the count at both ends.
+async fn count_deleted(info: &ConnInfo, mapping: &Arc<Mapping>, since: &Horizon) -> Option<u64> {
+    let reader = Reader::open_within(info, mapping, "walpost:run", COUNT_WITHIN).await;
+    let gaps = sequence_gaps::since(&reader.ok()?, Some(since)).await;
+    let gaps = gaps.ok()?.ok()?;
+    (!gaps.is_open_below && !gaps.is_open_above).then_some(gaps.missing)
 }
 
 #[cfg(test)]

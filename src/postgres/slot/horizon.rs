@@ -107,38 +107,6 @@ impl Horizon {
         let numbers: serde_json::Value = serde_json::from_str(self.numbers.as_deref()?).ok()?;
         numbers[sequence.to_string()].as_i64()
     }
-
-    /// How many numbers the table's sequence gave out since that no row has, but for those that clean-up removed;
-    /// `None` where that is not known. The name is one in SQL.
-    pub async fn numbers_without_row(
-        &self,
-        client: &Client,
-        outbox: &str,
-    ) -> anyhow::Result<Option<i64>> {
-        let text = "SELECT pg_catalog.quote_ident(a.attname), greatest(($2::text::jsonb ->> q.seqrelid::text)::int8, c.removed_to), pg_catalog.pg_sequence_last_value(q.seqrelid)
-            FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_sequence q ON q.seqrelid = d.objid
-              JOIN pg_catalog.pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
-              JOIN pg_catalog.pg_class t ON t.oid = d.refobjid JOIN pg_catalog.pg_namespace n ON n.oid = t.relnamespace
-              LEFT JOIN walpost.cleanup c ON c.outbox = n.nspname || '.' || t.relname
-            WHERE d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refobjid = $1::text::pg_catalog.regclass
-              AND d.classid = d.refclassid AND d.deptype IN ('a', 'i') AND q.seqincrement = 1 AND $2::text::jsonb ? q.seqrelid::text
-              AND pg_catalog.has_sequence_privilege(q.seqrelid, 'SELECT, USAGE') LIMIT 1";
-        let values = [(&outbox as _, Type::TEXT), (&self.numbers as _, Type::TEXT)];
-        let rows = client.query_typed(text, &values).await.map_err(explain)?;
-        let Some(row) = rows.first() else {
-            return Ok(None);
-        };
-        let (column, at): (String, i64) = (row.try_get(0)?, row.try_get(1)?);
-        // The sequence may have given out none yet, or have begun again.
-        let last: Option<i64> = row.try_get(2)?;
-        let given = last.map_or(0, |last| (last - at).max(0));
-        let text = format!(
-            "SELECT pg_catalog.count(*) FROM (SELECT FROM {outbox} WHERE {column} > $1 LIMIT $2) AS r"
-        );
-        let values = [(&at as _, Type::INT8), (&given as _, Type::INT8)];
-        let there = client.query_typed(&text, &values).await.map_err(explain)?;
-        Ok(Some(given - there[0].try_get::<_, i64>(0)?))
-    }
 }
 
 /// The transaction in a row's `xmin` with all 64 bits, as SQL. A row has the last 32 bits of a
