@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::{
-    gap::{Gap, count_planned, plans, since},
+    gap::{Gap, Planner, count_planned, plans, since},
     gap_report::{GapReport, counted},
 };
 use crate::{
@@ -53,9 +53,9 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
     recovery.setup.lock().await?;
     let facts = recovery.setup.facts().await?;
     possible(&facts, &recovery.setup.session().await?)?;
-    let gap = recovery.gap(&facts)?;
+    let gap = recovery.planner().gap(&facts)?;
     let done = match gap {
-        Some(gap) if options.accept_gap => recovery.accept(&facts, &gap).await?,
+        Some(gap) if options.accept_gap => recovery.accept_gap(&facts, &gap).await?,
         None if options.accept_gap || !(options.all || options.since.is_some()) => {
             let slot = &recovery.setup.names().slot;
             let left = facts
@@ -65,7 +65,7 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
             out.print_line(&format!("slot {slot} is ready; nothing to recover{left}"))?;
             Recovered::of(slot, Outcome::NothingToRecover)
         }
-        gap => recovery.go(&facts, gap.as_ref()).await?,
+        gap => recovery.request_rows(&facts, gap.as_ref()).await?,
     };
     recovery.setup.note_before(config).await?;
     out.object(&done)?;
@@ -76,6 +76,7 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
     Ok(Exit::Done)
 }
 
+/// Carries out what the [`Planner`] finds, and reports it.
 struct Recovery<'a> {
     setup: Setup,
     config: &'a Config,
@@ -129,21 +130,35 @@ impl<'a> Recovered<'a> {
 }
 
 impl Recovery<'_> {
+    fn planner(&self) -> Planner<'_> {
+        Planner {
+            setup: &self.setup,
+            config: self.config,
+            options: self.options,
+        }
+    }
+
     fn print_line(&self, line: &str) -> anyhow::Result<()> {
         self.setup.out().print_line(line)
     }
 
-    async fn go(&self, facts: &SlotFacts, gap: Option<&Gap>) -> anyhow::Result<Recovered<'_>> {
-        let slot = &self.setup.names().slot;
+    /// Requests the rows, and replaces the slot if there is a gap.
+    async fn request_rows(
+        &self,
+        facts: &SlotFacts,
+        gap: Option<&Gap>,
+    ) -> anyhow::Result<Recovered<'_>> {
+        let (slot, planner) = (&self.setup.names().slot, self.planner());
         let readers = self.setup.readers(self.config).await?;
-        let horizon = self.horizon(gap).await?;
-        let late_time = self.judge_time(facts, horizon.as_ref())?;
-        let requests = self
+        let horizon = planner.horizon(gap).await?;
+        let late_time = planner.judge_time(facts, horizon.as_ref())?;
+        let requests = planner
             .requests(facts, gap, horizon.as_ref(), &readers)
             .await?;
         let plans = plans(&readers, &requests).await?;
         if let Some(horizon) = horizon.as_ref().filter(|_| self.options.since.is_none()) {
-            self.refuse_rewritten(facts, horizon, &readers, &plans)
+            planner
+                .refuse_rewritten(facts, horizon, &readers, &plans)
                 .await?;
         }
         let lost = gap
@@ -218,10 +233,10 @@ impl Recovery<'_> {
         Ok(done)
     }
 
-    /// A new slot without what lies before it.
-    async fn accept(&self, facts: &SlotFacts, gap: &Gap) -> anyhow::Result<Recovered<'_>> {
-        let slot = &self.setup.names().slot;
-        let horizon = self.horizon(Some(gap)).await?;
+    /// Replaces the slot, and leaves the rows of the gap unpublished.
+    async fn accept_gap(&self, facts: &SlotFacts, gap: &Gap) -> anyhow::Result<Recovered<'_>> {
+        let (slot, planner) = (&self.setup.names().slot, self.planner());
+        let horizon = planner.horizon(Some(gap)).await?;
         let detail = json!({"slot": slot, "lost_lsn": gap.position});
         bookkeeping::audit(self.setup.client(), "accept-gap", &detail).await?;
         let at = self.setup.new_slot(facts, Some(&[])).await?;
@@ -229,7 +244,7 @@ impl Recovery<'_> {
         let counted = async {
             let readers = self.setup.readers(self.config).await?;
             numbers = self.count_gaps(&readers, horizon.as_ref(), &[]).await?;
-            let left_out = self.requests(facts, Some(gap), horizon.as_ref(), &readers);
+            let left_out = planner.requests(facts, Some(gap), horizon.as_ref(), &readers);
             count_planned(&readers, &plans(&readers, &left_out.await?).await?).await
         };
         let count = match counted.await {

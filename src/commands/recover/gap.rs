@@ -1,14 +1,15 @@
-//! What is lost: from which position on, and from which row on each table is published again.
+//! Plans a recovery: finds the lost position, and the row of each table at which publishing starts
+//! again. Nothing here changes the database.
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::Recovery;
 use crate::{
-    cli::LostSince,
+    cli::{self, LostSince},
     commands::{
         output::quantity,
-        setup::{held, warn_all},
+        setup::{Setup, held, warn_all},
     },
+    config::Config,
     core::{record::row::Reread, wal::position::Lsn},
     error::{Exit, Stop},
     postgres::{
@@ -42,7 +43,13 @@ pub(super) struct Gap {
     pub position: Lsn,
 }
 
-impl Recovery<'_> {
+pub(super) struct Planner<'a> {
+    pub setup: &'a Setup,
+    pub config: &'a Config,
+    pub options: &'a cli::Recover,
+}
+
+impl Planner<'_> {
     /// `None`: the slot is fine. A problem that a new slot would not fix is an error.
     pub(super) fn gap(&self, facts: &SlotFacts) -> anyhow::Result<Option<Gap>> {
         let names = self.setup.names();
