@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use super::{output::Out, status::publisher};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     error::{Exit, Stop},
     observe::status::{InFlight, PublisherPart},
     postgres::{
-        admin::activity::has_publisher,
+        admin::{activity::has_publisher, slot_position},
         client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
             facts::{Names, SlotFacts},
@@ -126,10 +126,10 @@ async fn wait(
     };
     let target = drain.begin().await?;
     loop {
-        let mut seen = drain.query().await?;
+        let mut seen = drain.observe().await?;
         if is_drained(&seen.facts, names, target).is_err() {
             // The slot is read a moment later than the reserve, and a publisher may have raised both in between.
-            seen = drain.query().await?;
+            seen = drain.observe().await?;
         }
         let done = is_drained(&seen.facts, names, target)?;
         if done {
@@ -177,7 +177,7 @@ impl Drain<'_> {
     /// Where the WAL ends now. Taken once: on a server where anything at all goes on, a target that
     /// moves along would never be reached.
     async fn begin(&self) -> anyhow::Result<Lsn> {
-        let seen = self.query().await?;
+        let seen = self.observe().await?;
         if seen.is_idle() {
             return Err(stop!(
                 Exit::Error,
@@ -188,21 +188,10 @@ impl Drain<'_> {
             )
             .into());
         }
-        // A transaction with synchronous_commit = off may be committed and still lie behind the
-        // written end of the WAL. The commit of a message of our own writes everything before it.
-        // It waits for no standby, which we could be taken for ourselves.
-        let text = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true),
-            pg_catalog.pg_logical_emit_message(true, 'walpost.drain', $1)";
-        self.client
-            .query_typed(text, &[(&self.names.slot, Type::TEXT)])
-            .await
-            .map_err(explain)?;
-        let text = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
-        let rows = self.client.query_typed(text, &[]).await.map_err(explain)?;
-        Ok(rows[0].try_get::<_, String>(0)?.parse()?)
+        slot_position::after_all_commits(&self.client, &self.names.slot).await
     }
 
-    async fn query(&self) -> anyhow::Result<Seen> {
+    async fn observe(&self) -> anyhow::Result<Seen> {
         let facts = query_facts(&self.client, self.names, self.role).await?;
         if facts.server.in_recovery {
             let text = "the server is a standby: run `walpost drain` against the primary";

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_postgres::{Client, error::SqlState, types::Type};
+use tokio::time::timeout;
+use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     cli,
@@ -26,9 +27,8 @@ use crate::{
     error::{Exit, Failure, Stop},
     memory::NoRoom,
     postgres::{
-        client::{
-            conninfo::ConnInfo, error::explain, quote::literal, server_error::ServerError, sql, tls,
-        },
+        admin::slot_position,
+        client::{conninfo::ConnInfo, quote::literal, server_error::ServerError, sql, tls},
         outbox::columns::known_tables,
         replication::{
             connect,
@@ -139,9 +139,7 @@ impl Skip {
     ) -> anyhow::Result<(Stream<tls::Stream>, Proof)> {
         let mut connection = connect::connect(info, "walpost:skip").await?;
         let keys = lock::of_slot(&self.names.slot);
-        let take = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
-        let rows = connection.simple_query(&take).await?;
-        if rows.first().and_then(|row| row.first()?.as_deref()) != Some("t") {
+        if !lock::try_take(&mut connection, &keys).await? {
             let (holder, _) = lock::read_holder(&mut connection, &keys).await?;
             return Err(self.held(&holder).into());
         }
@@ -162,16 +160,11 @@ impl Skip {
 
     /// Takes over the lock of a stream that was closed.
     async fn lock_again(&self) -> anyhow::Result<()> {
-        let (keys, within) = (lock::of_slot(&self.names.slot), RELEASE_TIMEOUT.as_millis());
-        let text = format!(
-            "SET LOCAL lock_timeout = {within}; SELECT pg_catalog.pg_advisory_lock({keys})"
-        );
-        match self.client.batch_execute(&text).await {
-            Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
-                Err(self.held("another session").into())
-            }
-            taken => taken.map_err(explain),
+        let keys = lock::of_slot(&self.names.slot);
+        if lock::queue_for(&self.client, &keys, RELEASE_TIMEOUT).await? {
+            return Ok(());
         }
+        Err(self.held("another session").into())
     }
 
     async fn read(
@@ -295,27 +288,13 @@ impl Skip {
     }
 
     async fn advance(&self) -> anyhow::Result<()> {
-        let text = "SELECT pg_catalog.pg_replication_slot_advance($1, $2::pg_catalog.pg_lsn)";
-        let to = self.behind().to_string();
-        let values = [(&self.names.slot as _, Type::TEXT), (&to as _, Type::TEXT)];
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        loop {
-            match self.client.query_typed(text, &values).await {
-                Ok(_) => return Ok(()),
-                Err(error)
-                    if error.code() == Some(&SqlState::OBJECT_IN_USE)
-                        && Instant::now() < deadline =>
-                {
-                    sleep(Duration::from_millis(100)).await;
-                }
-                Err(error) => {
-                    return Err(explain(error).context(format!(
-                        "cannot advance slot {}, nothing was skipped, although walpost.dead_letter has an entry that says so: run `walpost skip` again",
-                        self.names.slot
-                    )));
-                }
-            }
-        }
+        let slot = &self.names.slot;
+        let advanced = slot_position::advance(&self.client, slot, self.behind(), RELEASE_TIMEOUT);
+        advanced.await.with_context(|| {
+            format!(
+                "cannot advance slot {slot}, nothing was skipped, although walpost.dead_letter has an entry that says so: run `walpost skip` again"
+            )
+        })
     }
 
     fn refuse(&self, why: &str) -> Stop {

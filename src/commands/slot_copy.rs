@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
-use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_postgres::{Client, error::SqlState};
 use tracing::warn;
 
@@ -24,14 +24,12 @@ use crate::{
     },
     error::{Exit, Failure, Stop},
     postgres::{
-        client::{
-            conninfo::ConnInfo, error::explain, quote::literal, server_error::ServerError,
-            tls::Stream as Socket,
-        },
+        admin::slot_position,
+        client::{conninfo::ConnInfo, server_error::ServerError, tls::Stream as Socket},
         outbox::{columns::known_tables, table::known_types},
         replication::{
             connect,
-            stream::{Event, Replication, Stream},
+            stream::{Event, Stream},
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -45,9 +43,6 @@ pub const PGOUTPUT: &str = "pgoutput";
 
 /// How often the server is asked how far it is.
 const ASK_EVERY: Duration = Duration::from_millis(200);
-
-/// So often a copy is tried that was overtaken by the slot's own progress.
-const COPY_ATTEMPTS: u32 = 10;
 
 /// A row or a message that is an event.
 pub struct Row<'a> {
@@ -91,7 +86,7 @@ impl<'a> SlotCopy<'a> {
         relations.restart(tables, known_types(client).await?);
         let mut connection = connect::connect(info, application).await?;
         let name = format!("{}_{}", application.replace(':', "_"), connection.pid());
-        copy(&mut connection, &names.slot, &name, true, PGOUTPUT).await?;
+        slot_position::copy(&mut connection, &names.slot, &name, true, PGOUTPUT).await?;
         let started = connection.start_replication(&name, &names.publication);
         started.await?;
         Ok(SlotCopy {
@@ -108,9 +103,7 @@ impl<'a> SlotCopy<'a> {
 
     /// All that was committed until now lies before this position.
     pub async fn end_of_wal(&self) -> anyhow::Result<Lsn> {
-        let text = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
-        let rows = self.client.query_typed(text, &[]).await.map_err(explain)?;
-        Ok(rows[0].try_get::<_, String>(0)?.parse()?)
+        slot_position::flushed_wal_end(self.client).await
     }
 
     /// All that was committed before this position was read.
@@ -362,52 +355,5 @@ pub fn position(facts: &SlotFacts, name: &str) -> Result<Lsn, Stop> {
         ),
         (_, None) => refused("is still being created: run the command again when its reader runs"),
         (_, Some(position)) => Ok(position),
-    }
-}
-
-/// Copies a slot at its position, which it returns. A temporary copy lives as long as its connection.
-pub async fn copy(
-    connection: &mut Replication<Socket>,
-    slot: &str,
-    name: &str,
-    is_temporary: bool,
-    plugin: &str,
-) -> anyhow::Result<Lsn> {
-    let text = format!(
-        "SELECT lsn FROM pg_catalog.pg_copy_logical_replication_slot({}, {}, {is_temporary}, {})",
-        literal(slot),
-        literal(name),
-        literal(plugin)
-    );
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let failure = match connection.simple_query(&text).await {
-            Ok(rows) => {
-                let position = rows.first().and_then(|row| row.first()?.as_deref());
-                return Ok(position.context("the copy has no position")?.parse()?);
-            }
-            Err(failure) => anyhow::Error::from(failure),
-        };
-        let error = ServerError::code_of(&failure);
-        let is_full = error == Some(SqlState::CONFIGURATION_LIMIT_EXCEEDED);
-        // Its reader moved it meanwhile, or a temporary copy is not gone yet.
-        let again = is_full || error == Some(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE);
-        if again && attempts < COPY_ATTEMPTS {
-            sleep(Duration::from_millis(50)).await;
-            continue;
-        }
-        let fix = match is_full {
-            true => {
-                "; the copy needs a free slot: drop an unused slot (`SELECT slot_name, active FROM pg_replication_slots`), or raise \
-                 max_replication_slots and restart the server"
-            }
-            false => "",
-        };
-        return Err(stop!(
-            Exit::of(&failure),
-            "cannot copy slot {slot}: {failure:#}{fix}"
-        )
-        .into());
     }
 }

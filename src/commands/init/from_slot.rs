@@ -18,7 +18,7 @@ use crate::{
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::{activity::older_than_publication, install::Place, take_over},
+        admin::{activity::older_than_publication, install::Place, slot_position, take_over},
         client::quote::literal,
         replication::connect,
         slot::{
@@ -263,7 +263,7 @@ impl<'a> TakeOver<'a> {
         let facts = self.facts_of(name).await?;
         let Some(there) = &facts.slot else {
             let mut connection = connect::connect(self.setup.conninfo(), APPLICATION).await?;
-            return slot_copy::copy(&mut connection, slot, name, false, plugin).await;
+            return slot_position::copy(&mut connection, slot, name, false, plugin).await;
         };
         if there.active {
             return Err(held(name, &facts).into());

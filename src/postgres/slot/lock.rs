@@ -6,7 +6,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep},
 };
-use tokio_postgres::Client;
+use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     error::{Exit, Failure},
@@ -44,6 +44,28 @@ pub async fn take(
     let rows = rows.map_err(explain)?;
     let holder = rows.first().map(|row| row.try_get(0)).transpose()?;
     Ok(Err(holder.unwrap_or("it ended just now".to_owned())))
+}
+
+/// Takes the lock until the connection ends, unless another session holds it.
+pub async fn try_take<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut Replication<S>,
+    keys: &str,
+) -> Result<bool, Failure> {
+    let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
+    let rows = connection.simple_query(&text).await?;
+    Ok(rows.first().and_then(|row| row.first()?.as_deref()) == Some("t"))
+}
+
+/// Waits in the server's queue for the lock, ahead of publishers that poll for it. Returns `false`
+/// after `limit`.
+pub async fn queue_for(client: &Client, keys: &str, limit: Duration) -> anyhow::Result<bool> {
+    let limit = limit.as_millis();
+    let text =
+        format!("SET LOCAL lock_timeout = {limit}; SELECT pg_catalog.pg_advisory_lock({keys})");
+    match client.batch_execute(&text).await {
+        Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(false),
+        taken => taken.map(|()| true).map_err(explain),
+    }
 }
 
 /// One command at a time creates or drops things in a database. `limit` names the deadline for people.
