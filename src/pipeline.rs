@@ -1,4 +1,5 @@
-//! One replication slot, published to one sink. Imports neither `service` nor `commands`.
+//! One replication slot, published to one sink. Imports neither `service` nor `commands`, and
+//! reaches the broker only through [`SinkIo`].
 //!
 //! - [`Pipeline`] builds the parts from the configuration and runs them.
 //! - `publisher` takes the slot over, starts a stream, and starts another when that one fails.
@@ -28,7 +29,7 @@ use self::{
     publisher::{Publisher, Slot},
 };
 use crate::{
-    config::{Config, kafka::producer_settings, mappings},
+    config::{Config, mappings},
     core::record::relation::Mapping,
     dead_letters::{operator, operator_session::OperatorSession, writer::Writer},
     env::Env,
@@ -41,6 +42,7 @@ use crate::{
         },
     },
     shutdown::Shutdown,
+    sink::{SinkIo, with_sink},
 };
 
 /// A pipeline whose configuration is valid, and that has not connected to any server yet.
@@ -66,7 +68,7 @@ impl Pipeline {
     pub fn new(config: Arc<Config>, env: &Env) -> anyhow::Result<Self> {
         let names = Names::of(&config)?;
         let info = ConnInfo::resolve(&config.postgres, env)?;
-        producer_settings(&config.kafka)?;
+        with_sink!(config, Io => Io::validate(&config))?;
         let mappings = mappings(&config)?;
         let state = Arc::new(State::default());
         let on_facts = wal::seen(state.clone(), names.slot.clone(), &config);
@@ -95,19 +97,22 @@ impl Pipeline {
 
     /// Publishes until a signal or a fatal error.
     pub async fn run(self, shutdown: &Shutdown, on_stop: OnStop) -> anyhow::Result<()> {
-        self.log_start();
+        with_sink!(self.config, Io => self.publish::<Io>(shutdown, on_stop).await)
+    }
+
+    async fn publish<Io: SinkIo>(self, shutdown: &Shutdown, on_stop: OnStop) -> anyhow::Result<()> {
+        self.log_start(Io::address(&self.config));
         let PipelineHandle {
             names,
             state,
             metrics,
             ..
         } = self.handle();
-        let driver = Driver::new(
+        let driver = Driver::<Io>::new(
             self.config.clone(),
             state.clone(),
             metrics.clone(),
             self.mappings.clone(),
-            &producer_settings(&self.config.kafka)?,
             Writer::of(&self.config, &self.info),
         )?;
         let background = self.spawn_background();
@@ -121,14 +126,14 @@ impl Pipeline {
         Ok(result?)
     }
 
-    fn log_start(&self) {
+    fn log_start(&self, brokers: &str) {
         let hosts: Vec<_> = self.info.hosts.iter().map(ToString::to_string).collect();
         info!(
             version = env!("CARGO_PKG_VERSION"),
             slot = self.handle.names.slot,
             postgres = hosts.join(","),
             sslmode = %self.info.tls.mode,
-            brokers = self.config.kafka.brokers,
+            brokers,
             "walpost starts"
         );
     }

@@ -1,4 +1,103 @@
-//! The I/O half of each sink.
+//! The I/O half of each sink: clients, threads and files. It executes the commands of its
+//! [`Sink`], which makes all decisions, and turns what the broker says into that sink's events.
+//!
+//! Must not import `postgres`, `observe` or `pipeline`. A record is known by its sequence number.
 
 pub mod kafka;
 pub mod sample;
+
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+
+use self::sample::Sample;
+use crate::{
+    config::Config,
+    core::{
+        Now,
+        dead_letter::copy::Copy,
+        sink::{ClosureKind, Sink},
+    },
+    error::Stop,
+    finding::Findings,
+};
+
+/// Evaluates an expression in which `$io` names the [`SinkIo`] that the configuration selects.
+///
+/// This is the only place that lists the sinks. The expression is compiled once for each, so the
+/// path of a row has no `dyn`.
+macro_rules! with_sink {
+    ($config:expr, $io:ident => $body:expr) => {{
+        let _: &$crate::config::Config = &$config;
+        type $io = $crate::sink::kafka::KafkaIo;
+        $body
+    }};
+}
+pub(crate) use with_sink;
+
+pub type Event<Io> = <<Io as SinkIo>::Sink as Sink>::Event;
+pub type Command<Io> = <<Io as SinkIo>::Sink as Sink>::Command;
+
+/// Is called with the reason of each failure, from any thread.
+pub type OnFailure = Box<dyn Fn(&str) + Send + Sync>;
+
+/// Returns the shell command that opens a closed destination, if one does.
+pub type Fixes = Box<dyn Fn(&str, ClosureKind) -> Option<String> + Send>;
+
+/// The I/O half of a sink. The pipeline calls it from one task, and no method may block that task.
+pub trait SinkIo: Sized + Send + 'static {
+    type Sink: Sink<Event: Send, Command: Send> + Send + 'static;
+
+    /// Returns the brokers' addresses for the log, without credentials.
+    fn address(config: &Config) -> &str;
+
+    /// Rejects settings that would break a guarantee. Opens no connection.
+    fn validate(config: &Config) -> Result<(), Stop>;
+
+    /// Creates both halves. They connect in the background, so an outage is no error here.
+    fn open(
+        config: Arc<Config>,
+        now: Now,
+        on_copy_failure: OnFailure,
+    ) -> anyhow::Result<(Self::Sink, Self)>;
+
+    /// Starts a command of the sink. Its result, if it has one, comes as an event.
+    fn execute(&mut self, sink: &Self::Sink, command: Command<Self>);
+
+    /// Waits for the next event. Cancel-safe.
+    fn next_event(&mut self) -> impl Future<Output = Event<Self>> + Send;
+
+    /// Returns the next event of the batch that [`Self::next_event`] began, so that many
+    /// acknowledgements cost one wake-up.
+    fn buffered_event(&mut self) -> Option<Event<Self>>;
+
+    /// Looks for changes that cause no wake-up, such as new credentials. Is called at each tick.
+    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Self>>, Stop>;
+
+    /// Keeps unsent records from being sent until [`Self::resume`]. The sink gets no ticks
+    /// between two streams, and another publisher may take over the slot meanwhile.
+    fn suspend(&mut self, sink: &Self::Sink);
+
+    /// Returns once no further record can be dropped because of [`Self::suspend`].
+    fn resume(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Returns a future that ends once a broker has accepted the login. A standby sends nothing,
+    /// so nothing else would show a wrong address or password.
+    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+
+    fn fixes(&self) -> Fixes;
+
+    /// Publishes the copy of a dead letter, as a best effort.
+    fn copy(&self, copy: Copy);
+
+    /// Waits briefly for copies that are in flight.
+    fn finish(&self) -> impl Future<Output = ()> + Send;
+
+    /// Returns, for each of these destinations that does not exist, the command that creates it.
+    fn missing_destinations(
+        config: &Config,
+        names: Vec<String>,
+    ) -> impl Future<Output = anyhow::Result<BTreeMap<String, String>>> + Send;
+
+    /// Adds the findings of `walpost check` about the brokers and the sample's destinations.
+    fn check(config: &Config, sample: &Sample, findings: &mut Findings)
+    -> impl Future<Output = ()>;
+}

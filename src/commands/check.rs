@@ -26,7 +26,6 @@ use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-pub(super) use crate::sink::kafka::check::missing_topics;
 use crate::{
     cli,
     commands::{output::TO_STDOUT, status},
@@ -40,7 +39,7 @@ use crate::{
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
-    sink::{kafka, sample::Sample},
+    sink::{SinkIo as _, sample::Sample, with_sink},
     terminal::shown,
 };
 
@@ -128,7 +127,7 @@ async fn publisher(
         }
     }
     announce("Kafka", options);
-    kafka::check::check(config, &sample, findings).await;
+    with_sink!(config, Io => Io::check(config, &sample, findings).await);
     Ok(client)
 }
 

@@ -17,9 +17,9 @@ use crate::{
         output::{Out, quantity},
         progress::Progress,
     },
-    config::{Config, Outbox, kafka::producer_settings, mappings},
+    config::{Config, Outbox, mappings},
     core::{
-        dead_letter::model::Owner, record::mapping::OnPoison, session::table::TableRow,
+        dead_letter::messages::Owner, record::mapping::OnPoison, session::table::TableRow,
         wal::position::Lsn,
     },
     dead_letters::store::{self, Refused},
@@ -43,6 +43,7 @@ use crate::{
         },
     },
     shutdown::Shutdown,
+    sink::{SinkIo, with_sink},
     stop,
 };
 
@@ -70,7 +71,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         .into());
     };
     // Also for a dry run: it is to fail where the real one would.
-    producer_settings(&config.kafka)?;
+    with_sink!(config, Io => Io::validate(config))?;
     let client = sql::connect(&info, APPLICATION).await?;
     let facts = query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
@@ -285,7 +286,7 @@ impl Printer<'_> {
             quantity(summary.filtered.rows, "row"),
             self.left_out(&summary)
         ))?;
-        let topics = topics.query(config).await;
+        let topics = topics.look_up(config).await;
         for topic in &topics {
             self.out.print_line(&topic.to_string())?;
         }
@@ -385,7 +386,7 @@ fn failures(summary: &Summary) -> impl Iterator<Item = Row<'_>> {
     summary.failures.first.iter().map(|failed| Row {
         event_id: failed.event_id.as_deref(),
         topic: &failed.topic,
-        error_class: failed.fault.class,
+        error_class: failed.fault.class.name(),
         error_code: &failed.fault.code,
         error_text: &failed.fault.text,
     })

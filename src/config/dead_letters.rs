@@ -5,10 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::{Delivery, Problem, units};
-use crate::core::{
-    dead_letter::{circuit_breaker, policy::DeadLetterState},
-    record::topic_template::is_valid_topic,
-};
+use crate::core::{dead_letter::Settings, record::topic_template::is_valid_topic};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -74,15 +71,18 @@ impl Default for Guard {
 }
 
 impl DeadLetters {
-    /// How the publisher deals with them.
-    pub fn dead_letters(&self, delivery: &Delivery) -> DeadLetterState {
-        DeadLetterState::new(
-            self.retry_after.clone(),
-            self.max_held_rows,
-            circuit_breaker::Guard::new(self.guard.count, self.guard.within),
-            delivery.in_flight_rows,
-            delivery.in_flight_bytes,
-        )
+    /// Returns the settings of the publisher's dead letters.
+    pub fn settings(&self, delivery: &Delivery) -> Settings {
+        Settings {
+            retry_after: self.retry_after.clone(),
+            max_held_rows: self.max_held_rows,
+            guard_count: self.guard.count,
+            guard_within: self.guard.within,
+            keep_resolved: self.keep_resolved,
+            copies: !self.topic.is_empty(),
+            in_flight_rows: delivery.in_flight_rows,
+            in_flight_bytes: delivery.in_flight_bytes,
+        }
     }
 
     /// The limits that types don't express.

@@ -7,18 +7,19 @@
 //! is settled costs nothing, however long one row in front of it waits.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
-    fmt,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
 
 use bytes::Bytes;
 
+pub use crate::core::wal::position::ConfirmedLsn;
 use crate::core::{
-    dead_letter::hold_key::HoldKey,
     record::{
         GIANT,
         giant::{Conversion, Converted},
+        hold_key::Release,
+        lane_id::LaneId,
         relation::Shape,
         row::Origin,
         stored::{LogPosition, StoredRecord},
@@ -26,28 +27,7 @@ use crate::core::{
     wal::position::{Lsn, PgTime, Position},
 };
 
-/// Every row committed at or before it is in Kafka. Only [`Ledger`] makes one for a publisher's slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ConfirmedLsn(Lsn);
-
-impl ConfirmedLsn {
-    /// For a temporary copy of a slot, which no other process reads: what was read may go.
-    pub fn of_copy(read: Lsn) -> Self {
-        ConfirmedLsn(read)
-    }
-
-    pub fn lsn(self) -> Lsn {
-        self.0
-    }
-}
-
-impl fmt::Display for ConfirmedLsn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-/// A row's number, counted from 1 over the life of the process; rdkafka carries it as the opaque.
+/// A row's number, counted from 1 over the life of the process; a sink's reports name records by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
@@ -67,7 +47,7 @@ pub fn row_count(rows: usize) -> String {
 
 /// Deliberate faults, and the rows that the slot passes with each.
 const PASSING: [(&str, RowState); 2] = [
-    (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::Enqueued),
+    (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::InSink),
     (crate::faults::CONFIRM_UNWRITTEN, RowState::Storing),
 ];
 
@@ -76,12 +56,8 @@ const PASSING: [(&str, RowState); 2] = [
 pub enum RowState {
     /// To be sent.
     Waiting,
-    /// To be sent alone: it failed by its own fault or a batch-mate's.
-    Suspect,
-    /// In the main producer; its outcome will come.
-    Enqueued,
-    /// In the second producer, as the only record of its topic.
-    Alone,
+    /// The sink has accepted its record, and will report the result.
+    InSink,
     /// What became of it is being written into the table of dead letters.
     Storing,
 }
@@ -116,20 +92,12 @@ pub struct DeadLetter {
     pub event_id: Option<String>,
     /// `None`: an operator sends an event once more.
     pub place: Option<LogPosition>,
-    /// The held key that it was taken of.
-    pub taken: Option<Taken>,
+    /// The hold that it was taken from, if its key is held.
+    pub release: Option<Release>,
     /// Sent once more for an operator.
     pub resend: bool,
     /// It failed before, so it goes alone. Its key stays held meanwhile: rows of others may pass it.
     pub alone: bool,
-}
-
-/// The hold that a letter was taken of.
-#[derive(Debug)]
-pub struct Taken {
-    pub hold_key: HoldKey,
-    pub born: u64,
-    pub revision: u64,
 }
 
 /// What was taken out of a row's tuple.
@@ -152,10 +120,12 @@ pub struct Row {
     pub content: Content,
     pub giant: Option<Box<Giant>>,
     pub letter: Option<Box<DeadLetter>>,
-    /// The number of its topic, known once it was mapped.
-    pub topic: Option<usize>,
-    /// Bytes of key and value in Kafka, known once it was enqueued.
+    /// Known once the row was mapped.
+    pub lane: Option<LaneId>,
+    /// Bytes of key and payload, known once the sink has accepted the record.
     pub sent_bytes: u64,
+    /// The record is to be sent in isolation: it failed, by its own fault or by that of its batch.
+    pub isolate: bool,
     pub state: RowState,
     /// The newest boundary before its transaction.
     boundary_before: Option<Lsn>,
@@ -186,24 +156,24 @@ impl Row {
         };
         value.filter(|value| value.len() > GIANT)
     }
+}
 
-    /// Takes giant values out of the tuple, once.
-    fn take_giant(&mut self) -> Option<Box<Conversion>> {
-        let Content::Tuple { shape, tuple } = &mut self.content else {
-            return None;
-        };
-        let before = tuple.len();
-        if before <= GIANT {
-            return None;
-        }
-        let read = (self.origin, self.position, self.committed_at);
-        let conversion = Conversion::take(shape, tuple, GIANT, read)?;
-        self.giant = Some(Box::new(Giant {
-            weight: before - tuple.len(),
-            converted: None,
-        }));
-        Some(Box::new(conversion))
+/// Takes giant values out of the row's tuple, once.
+fn take_giant(row: &mut Row) -> Option<Box<Conversion>> {
+    let Content::Tuple { shape, tuple } = &mut row.content else {
+        return None;
+    };
+    let before = tuple.len();
+    if before <= GIANT {
+        return None;
     }
+    let read = (row.origin, row.position, row.committed_at);
+    let conversion = Conversion::take(shape, tuple, GIANT, read)?;
+    row.giant = Some(Box::new(Giant {
+        weight: before - tuple.len(),
+        converted: None,
+    }));
+    Some(Box::new(conversion))
 }
 
 #[derive(Debug)]
@@ -244,9 +214,7 @@ pub struct Ledger {
     bytes: u64,
     /// Of these bytes, what dead letters take.
     letter_bytes: u64,
-    enqueued: usize,
-    /// Topics of records that producers still have, though their rows went with an older stream.
-    left: HashMap<Seq, usize>,
+    in_sink: usize,
     transaction: Option<Transaction>,
     /// An earlier stream ended inside this transaction, with all of its rows up to the ordinal settled.
     settled: Option<Transaction>,
@@ -279,8 +247,7 @@ impl Ledger {
             rows: 0,
             bytes: 0,
             letter_bytes: 0,
-            enqueued: 0,
-            left: HashMap::new(),
+            in_sink: 0,
             transaction: None,
             settled: None,
             start: Lsn::ZERO,
@@ -302,19 +269,10 @@ impl Ledger {
             true => 1,
             false => self.next_seq().0,
         };
-        let mut left = std::mem::take(&mut self.left);
-        let mut from = Seq(0);
-        while let Some(seq) = self.first_from(from) {
-            let is_sent = |row: &&Row| matches!(row.state, RowState::Enqueued | RowState::Alone);
-            let row = self.row(seq).filter(is_sent);
-            left.extend(row.and_then(|row| Some((seq, row.topic?))));
-            from = seq.next();
-        }
         *self = Ledger {
             base,
             start,
             reserved,
-            left,
             settled: self.settled.take(),
             ..Ledger::new(self.max_rows, self.max_bytes)
         };
@@ -392,7 +350,6 @@ impl Ledger {
         committed_at: PgTime,
         content: Content,
         letter: DeadLetter,
-        state: RowState,
     ) -> Seq {
         let nowhere = Position {
             commit: Lsn::ZERO,
@@ -402,8 +359,8 @@ impl Ledger {
         self.letter_bytes += Row::cost(content.weight());
         let seq = self.open(origin, position, committed_at, content);
         if let Some(row) = self.row_mut(seq) {
+            row.isolate = letter.alone;
             row.letter = Some(Box::new(letter));
-            row.state = state;
         }
         seq
     }
@@ -426,8 +383,9 @@ impl Ledger {
             content,
             giant: None,
             letter: None,
-            topic: None,
+            lane: None,
             sent_bytes: 0,
+            isolate: false,
             state: RowState::Waiting,
             boundary_before: self.boundary,
         }));
@@ -490,7 +448,7 @@ impl Ledger {
         }
     }
 
-    /// The row is in Kafka. `None` when it isn't open: settled before, or of an older stream.
+    /// The broker has the row. `None` when it isn't open: settled before, or of an older stream.
     pub fn settle(&mut self, seq: Seq) -> Option<Row> {
         // Counted where it lies: a row is large, and is moved only once.
         let row = self.row(seq)?;
@@ -500,7 +458,7 @@ impl Ledger {
         self.rows -= 1;
         self.bytes -= cost;
         self.letter_bytes -= if is_letter { cost } else { 0 };
-        self.enqueued -= usize::from(state == RowState::Enqueued);
+        self.in_sink -= usize::from(state == RowState::InSink);
         let row = match seq.0.checked_sub(self.base) {
             Some(0) => {
                 self.base += 1;
@@ -568,14 +526,19 @@ impl Ledger {
         }
     }
 
+    #[inline]
+    pub fn state(&self, seq: Seq) -> Option<RowState> {
+        self.row(seq).map(|row| row.state)
+    }
+
     /// Notes where an open row went; `false` when it isn't open.
     pub fn set_state(&mut self, seq: Seq, state: RowState) -> bool {
         let Some(row) = self.row_mut(seq) else {
             return false;
         };
         let was = std::mem::replace(&mut row.state, state);
-        self.enqueued += usize::from(state == RowState::Enqueued);
-        self.enqueued -= usize::from(was == RowState::Enqueued);
+        self.in_sink += usize::from(state == RowState::InSink);
+        self.in_sink -= usize::from(was == RowState::InSink);
         true
     }
 
@@ -584,7 +547,7 @@ impl Ledger {
         let Some(row) = self.row_mut(seq) else {
             return false;
         };
-        if let Some(conversion) = row.take_giant() {
+        if let Some(conversion) = take_giant(row) {
             *begun = Some((seq, conversion));
         }
         row.is_converting()
@@ -613,17 +576,35 @@ impl Ledger {
         self.bytes += growth as u64;
     }
 
-    pub fn set_topic(&mut self, seq: Seq, topic: usize, sent_bytes: u64) {
+    pub fn set_lane(&mut self, seq: Seq, lane: LaneId) {
         if let Some(row) = self.row_mut(seq) {
-            row.topic = Some(topic);
-            row.sent_bytes = sent_bytes;
+            row.lane = Some(lane);
         }
     }
 
-    /// The topic of a record whose outcome is known now, also where its row went with an older stream.
-    pub fn reported_topic(&mut self, seq: Seq) -> Option<usize> {
-        let topic = self.row(seq).and_then(|row| row.topic);
-        topic.or_else(|| self.left.remove(&seq))
+    /// Notes that the sink has accepted a waiting row's record.
+    pub fn set_in_sink(&mut self, seq: Seq, lane: LaneId, sent_bytes: u64) {
+        if let Some(row) = self.row_mut(seq) {
+            debug_assert_eq!(row.state, RowState::Waiting, "{seq:?} was offered");
+            (row.state, row.lane, row.sent_bytes) = (RowState::InSink, Some(lane), sent_bytes);
+            self.in_sink += 1;
+        }
+    }
+
+    /// Notes that the sink has given a row's record back.
+    pub fn set_returned(&mut self, seq: Seq, isolate: bool) {
+        self.set_state(seq, RowState::Waiting);
+        if let Some(row) = self.row_mut(seq) {
+            row.isolate = isolate;
+        }
+    }
+
+    /// Lets all rows go in batches again. Dead letters stay isolated.
+    pub fn clear_isolation(&mut self) {
+        let window = self.window.iter_mut().flatten();
+        for row in self.stragglers.values_mut().chain(window) {
+            row.isolate &= row.letter.is_some();
+        }
     }
 
     /// The first open row at or after `from`, in commit order.
@@ -688,9 +669,9 @@ impl Ledger {
         self.letter_bytes
     }
 
-    /// Rows in the producer.
-    pub fn enqueued(&self) -> usize {
-        self.enqueued
+    /// Counts the open rows whose records the sink has.
+    pub fn in_sink(&self) -> usize {
+        self.in_sink
     }
 
     pub fn in_transaction(&self) -> bool {
@@ -815,7 +796,7 @@ impl Ledger {
     pub fn confirmed(&mut self) -> Option<ConfirmedLsn> {
         let now = self
             .before_letters(self.settled_lsn().min(self.verified_lsn))
-            .map(ConfirmedLsn);
+            .map(ConfirmedLsn::of_ledger);
         if now.is_some_and(|now| now.lsn() > self.reserved) {
             return self.confirmed;
         }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+/// Each field has the value of the configuration key of the same name.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub slot: String,
-    pub brokers: String,
     pub status_interval: Duration,
     pub receive_timeout: Duration,
     pub server_shutdown_grace: Duration,
@@ -13,9 +13,4 @@ pub struct Settings {
     pub in_flight_rows: usize,
     pub in_flight_bytes: u64,
     pub setup_retry_for: Duration,
-    pub keep_resolved: Duration,
-    /// Dead letters are copied to a topic.
-    pub copies: bool,
-    /// Of the producers, in bytes.
-    pub batch_size: u32,
 }

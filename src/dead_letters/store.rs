@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::core::record::stored::LogPosition;
 use crate::core::{
-    dead_letter::model::Owner,
+    dead_letter::messages::Owner,
     wal::position::{Lsn, Position},
 };
 use crate::postgres::slot::timeline::TIMELINE;

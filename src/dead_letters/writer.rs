@@ -18,10 +18,7 @@ use super::store::{self, Closed, Loading, Moved, Refused, STATEMENT_TIMEOUT, Sou
 use crate::{
     config::Config,
     core::{
-        dead_letter::{
-            model::{DeadLetter, Fate, Owner},
-            requests::{Reply, Request, RequestError, Written},
-        },
+        dead_letter::messages::{DeadLetter, Fate, Owner, Reply, Request, RequestError, Written},
         wal::position::Lsn,
     },
     error::Failure,

@@ -53,16 +53,16 @@ pub struct Metrics {
     published: Family<Topic, Counter>,
     delivery_failures: Family<Failure, Counter>,
     restarts: Family<Restart, Counter>,
-    /// Bytes of keys and values that Kafka acknowledged.
-    pub published_bytes: Counter,
-    /// Seconds from a row's commit to Kafka's acknowledgement; observed once a record.
-    pub latency: Histogram,
+    /// Bytes of keys and values that the broker acknowledged.
+    published_bytes: Counter,
+    /// Seconds from a row's commit to the broker's acknowledgement; observed once a record.
+    latency: Histogram,
     /// Records that were sent again although an earlier attempt may have arrived.
-    pub duplicates_possible: Counter,
+    duplicates_possible: Counter,
     /// Entries of the JSON column that were left out for their built-in name.
-    pub dropped_headers: Counter,
+    dropped_headers: Counter,
     /// Rows that were left out because their transaction called `walpost.quiet()`.
-    pub quiet_rows: Counter,
+    quiet_rows: Counter,
     replaced_times: Family<ReplacedTime, Counter>,
     copy_failures: Family<CopyFailure, Counter>,
     refused_requests: Family<RefusedRequest, Counter>,
@@ -255,7 +255,29 @@ impl Metrics {
         })
     }
 
-    /// `class`: passing, setup or event; `code`: librdkafka's name of the error.
+    #[inline]
+    pub fn add_published_bytes(&self, bytes: u64) {
+        self.published_bytes.inc_by(bytes);
+    }
+
+    #[inline]
+    pub fn observe_latency(&self, seconds: f64) {
+        self.latency.observe(seconds);
+    }
+
+    pub fn add_possible_duplicates(&self, records: u64) {
+        self.duplicates_possible.inc_by(records);
+    }
+
+    pub fn add_dropped_headers(&self, headers: u64) {
+        self.dropped_headers.inc_by(headers);
+    }
+
+    pub fn add_quiet_rows(&self, rows: u64) {
+        self.quiet_rows.inc_by(rows);
+    }
+
+    /// `class`: passing, setup or event; `code`: the sink's name for the error.
     pub fn delivery_failure(&self, class: &str, code: &str) {
         let labels = Failure {
             class: class.to_owned(),
@@ -264,7 +286,7 @@ impl Metrics {
         self.delivery_failures.get_or_create_owned(&labels).inc();
     }
 
-    /// `code`: librdkafka's name of the error.
+    /// `code`: the sink's name for the error.
     pub fn copy_failure(&self, code: &str) {
         let code = code.to_owned();
         self.copy_failures

@@ -1,5 +1,5 @@
-//! What the publisher knows about itself, as `/ready`, `/metrics` and `/api/status` tell it. The
-//! driver and the side connection write it, HTTP reads it; nothing is decided from it.
+//! The state of a pipeline that `/ready`, `/metrics` and `/api/status` report. The publisher, the
+//! driver and the side connection write it, and the HTTP server reads it.
 
 mod behind;
 
@@ -15,7 +15,7 @@ use self::behind::Behind;
 use super::forecast::Forecast;
 use crate::{
     core::{
-        dead_letter::model::DeadLetterCounts,
+        dead_letter::messages::DeadLetterCounts,
         ledger::{Seq, row_count},
         wal::position::{Lsn, PgTime},
     },
@@ -25,20 +25,20 @@ use crate::{
 /// The slot is checked every 10 s at least, and a check may take as long.
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
 
-/// With nothing to send, Kafka is asked every few seconds whether its trouble is over.
-const KAFKA_LIMIT: Duration = Duration::from_secs(15);
+/// Without rows to send, a sink's error counts after this long. An idle sink retries sooner.
+const SINK_ERROR_LIMIT: Duration = Duration::from_secs(15);
 
 /// A publisher that was paused, or has reconnected, sends again after the next check: that takes less.
 const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
 
 pub const UNANSWERED: &str = "no broker has answered yet";
 
-/// Who this process is at the moment.
+/// The current role of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Not connected, or not yet told whether the locks are ours.
+    /// Not connected, or still taking the locks.
     None,
-    /// Another process holds the slot or the table; waiting for it to let go.
+    /// Another process holds the slot or the table.
     Standby,
     /// Holds the locks and the stream.
     Publisher,
@@ -59,21 +59,23 @@ pub struct WaitingTopic {
 pub struct Snapshot {
     pub started_at: Timestamp,
     pub role: Role,
-    /// What is known of the stream goes with it.
+    /// `None` between two streams.
     pub stream: Option<Streaming>,
     /// Why there is no stream, or why the slot check fails; cleared when it works again.
     pub trouble: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
     /// the slot is past it.
     pub stuck: Option<(Lsn, String)>,
-    /// Why Kafka does not take records; cleared by the next delivery or answer.
-    pub kafka_trouble: Option<String>,
-    pub kafka_trouble_since: Option<Instant>,
+    /// The kind of broker, as messages name it.
+    pub sink_name: &'static str,
+    /// Why the sink accepts no records; cleared by the next delivery or reply.
+    pub sink_error: Option<String>,
+    pub sink_error_since: Option<Instant>,
     /// Until a broker has answered this process for the first time: why none does.
-    pub kafka_unanswered: Option<String>,
+    pub sink_unanswered: Option<String>,
     /// The last trouble and when it was, for `status`; stays when it is over.
     pub last_error: Option<(String, Timestamp)>,
-    /// What the side connection last saw, and when; `None` while it sees nothing.
+    /// The result of the last check, and its time; `None` while the side connection is down.
     pub slot: Option<(SlotFacts, Instant)>,
     pub behind: Behind,
     pub forecast: Forecast,
@@ -157,9 +159,10 @@ impl Default for State {
             stream: None,
             trouble: Some("starting".into()),
             stuck: None,
-            kafka_trouble: None,
-            kafka_trouble_since: None,
-            kafka_unanswered: None,
+            sink_name: "sink",
+            sink_error: None,
+            sink_error_since: None,
+            sink_unanswered: None,
             last_error: None,
             slot: None,
             behind: Behind::default(),
@@ -240,7 +243,7 @@ impl Snapshot {
         moves.then(|| lag_bytes as f64 / rate)
     }
 
-    /// For whoever can reach the port: what errors and servers say may name hosts, databases, roles and data.
+    /// Returns a copy for clients without a token. Errors may name hosts, databases, roles and data.
     pub fn without_errors(&self) -> Snapshot {
         let short = |what: &str| format!("{what}: the publisher's log says why");
         let mut state = self.clone();
@@ -249,10 +252,10 @@ impl Snapshot {
         if let Some((_, text)) = &mut state.stuck {
             *text = short("the server cannot decode a transaction");
         }
-        if let Some(text) = &mut state.kafka_trouble {
+        if let Some(text) = &mut state.sink_error {
             *text = short("does not accept records");
         }
-        if let Some(text) = &mut state.kafka_unanswered {
+        if let Some(text) = &mut state.sink_unanswered {
             *text = short(UNANSWERED);
         }
         if let Some((text, _)) = &mut state.last_error {
@@ -282,8 +285,8 @@ impl Snapshot {
                 .trouble
                 .as_deref()
                 .unwrap_or("another publisher holds the slot");
-            return Some(match &self.kafka_unanswered {
-                Some(kafka) => format!("standby: {why}; kafka {kafka}"),
+            return Some(match &self.sink_unanswered {
+                Some(error) => format!("standby: {why}; {} {error}", self.sink_name),
                 None => format!("standby: {why}"),
             });
         }
@@ -321,7 +324,7 @@ impl Snapshot {
         self.obstacle().or_else(|| self.standstill(not_ready_after))
     }
 
-    /// What keeps rows from Kafka, be they of the stream or of a table.
+    /// Returns what keeps rows from the sink, whether they come from the stream or from a table.
     fn obstacle(&self) -> Option<String> {
         let stream = self.stream.as_ref()?;
         if let Some(trouble) = &stream.dead_letter_error {
@@ -342,12 +345,12 @@ impl Snapshot {
                 .collect();
             return Some(waiting.join("; "));
         }
-        let since = self.kafka_trouble_since.map(|since| since.elapsed());
-        let lasts = since.is_some_and(|since| since >= KAFKA_LIMIT);
-        let unanswered = self.kafka_unanswered.as_ref();
-        let kafka = self.kafka_trouble.as_ref().or(unanswered)?;
+        let since = self.sink_error_since.map(|since| since.elapsed());
+        let lasts = since.is_some_and(|since| since >= SINK_ERROR_LIMIT);
+        let unanswered = self.sink_unanswered.as_ref();
+        let error = self.sink_error.as_ref().or(unanswered)?;
         let counts = lasts || stream.in_flight_rows > 0 || unanswered.is_some();
-        counts.then(|| format!("kafka {kafka}"))
+        counts.then(|| format!("{} {error}", self.sink_name))
     }
 
     /// How far the table is that is published before the stream.

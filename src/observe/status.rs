@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    core::{dead_letter::model::DeadLetterCounts, wal::position::Lsn},
+    core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
     dead_letters::operator::Counted,
     observe::{
         snapshot::{Role, Snapshot, Streaming},

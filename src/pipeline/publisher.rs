@@ -46,16 +46,17 @@ use crate::{
     postgres::replication::session::ReplicationSession,
     retry::{Attempted, Retried, keep_trying},
     shutdown::Shutdown,
+    sink::SinkIo,
     stop,
 };
 
 /// An attempt that lasted this long counts as a success, so the next pause is short again.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
-pub struct Publisher {
+pub struct Publisher<Io: SinkIo> {
     config: Arc<Config>,
     slot: Slot,
-    driver: Driver,
+    driver: Driver<Io>,
     backfills: Backfills,
     halts: Halts,
     /// The transaction that ended the last stream because the server could not decode it.
@@ -72,12 +73,12 @@ enum Work {
     Stream(Box<(ReplicationSession, Start)>),
 }
 
-impl Publisher {
+impl<Io: SinkIo> Publisher<Io> {
     pub fn new(
         config: Arc<Config>,
         mappings: Vec<Arc<Mapping>>,
         slot: Slot,
-        driver: Driver,
+        driver: Driver<Io>,
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
         on_stop: OnStop,
@@ -178,7 +179,7 @@ impl Publisher {
             return Err(explain_stream_failure(&mut self.slot, failure).await);
         };
         if let Some(advanced_to) = self.slot.advance(&undecodable).await {
-            self.driver.slot_stands(advanced_to);
+            self.driver.slot_advanced(advanced_to);
         }
         let commit_lsn = undecodable.commit_lsn;
         Err(undecodable::explain(
@@ -196,7 +197,7 @@ impl Publisher {
         }
         let halted = self.halts.wait(&mut self.slot, &self.shutdown, stop);
         if halted.await? == Exit::Policy {
-            self.driver.forget_failures();
+            self.driver.reset_circuit_breaker();
         }
         Ok(())
     }
@@ -204,7 +205,7 @@ impl Publisher {
     /// Decides the exit code for a signal between two streams. Rows of the last stream may be
     /// published again, because the server may have missed the last confirmation.
     fn stop_without_stream(&self) -> Result<(), Stop> {
-        if self.is_standby() || !self.driver.has_left_rows() {
+        if self.is_standby() || !self.driver.has_unconfirmed_rows() {
             return Ok(());
         }
         let left = match self.driver.in_flight() {
@@ -218,7 +219,7 @@ impl Publisher {
         self.slot.state().lock().role == Role::Standby
     }
 
-    fn log_end(&mut self) {
+    fn log_end(&self) {
         // Rows that a standby read before it lost the slot belong to the current publisher.
         let in_flight_rows = if self.is_standby() {
             0
@@ -244,7 +245,7 @@ impl Publisher {
     }
 }
 
-impl Retried for Publisher {
+impl<Io: SinkIo> Retried for Publisher<Io> {
     async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted {
         let began = Instant::now();
         let shutdown = self.shutdown.clone();

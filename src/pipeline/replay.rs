@@ -22,10 +22,10 @@ use super::{
     source::{Input, RowSource},
 };
 use crate::{
-    config::{Config, kafka::producer_settings},
+    config::Config,
     core::{
         Event, OwnDeadLetters, Start, TICK,
-        dead_letter::model::{Loaded, Owner},
+        dead_letter::messages::{Loaded, Owner},
         record::{
             relation::{Mapping, Shape, Types},
             row::Reread,
@@ -37,6 +37,7 @@ use crate::{
     observe::snapshot::State,
     postgres::outbox::ranges::Ranges,
     shutdown::Shutdown,
+    sink::{SinkIo, with_sink},
     stop,
 };
 
@@ -65,23 +66,19 @@ pub async fn run(
     mut on_progress: impl FnMut(u64),
 ) -> anyhow::Result<Summary> {
     let (state, failures) = (Arc::new(State::default()), FailureLog::default());
-    let mut driver = Driver::new(
-        config.clone(),
-        state.clone(),
-        Arc::default(),
-        mappings,
-        &producer_settings(&config.kafka)?,
-        failures.writer(),
-    )?;
-    let on_tick = |left_out| on_progress(left_out + state.lock().settled_rows);
-    let result = publish(&mut driver, replay, &failures, shutdown, on_tick).await;
-    // Dropping a client waits for brokers that may be gone, and the process is about to end.
-    std::mem::forget(driver);
-    result
+    let (writer, settled) = (failures.writer(), state.clone());
+    let on_tick = |left_out| on_progress(left_out + settled.lock().settled_rows);
+    with_sink!(config, Io => {
+        let mut driver = Driver::<Io>::new(config, state, Arc::default(), mappings, writer)?;
+        let result = publish(&mut driver, replay, &failures, shutdown, on_tick).await;
+        // Dropping a client waits for brokers that may be gone, and the process is about to end.
+        std::mem::forget(driver);
+        result
+    })
 }
 
 async fn publish(
-    driver: &mut Driver,
+    driver: &mut Driver<impl SinkIo>,
     replay: Replay,
     failures: &FailureLog,
     shutdown: &Shutdown,
@@ -214,10 +211,10 @@ mod tests {
     use super::*;
     use crate::{
         core::{
+            dispatch::tests::{shape_of, tuple},
             record::mapping::OnPoison,
-            send::tests::{shape_of, tuple},
         },
-        pipeline::driver::tests::{config, with_missing_topic},
+        pipeline::driver::tests::{config, without_topics},
     };
 
     #[tokio::test]
@@ -228,7 +225,7 @@ mod tests {
             config.dead_letters.max_held_rows = 1;
         });
         let failures = FailureLog::default();
-        let mut driver = with_missing_topic(config, "order", failures.writer());
+        let mut driver = without_topics(config, failures.writer());
         let replay = Replay {
             rows: Ranges::of(vec![tuple("order", Some("k"), "{}"); 5]),
             shape: shape_of("skip").0,

@@ -16,12 +16,11 @@ use crate::{
         client::server_error::ServerError,
         replication::stream::{self, Stream},
     },
-    sink::kafka::producer::Producer,
 };
 
 /// One item from a source.
 pub enum Input {
-    Event(Event<Producer>),
+    Event(Event),
     /// A warning or a notice of the server.
     Notice(ServerError),
 }

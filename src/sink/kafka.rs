@@ -1,25 +1,28 @@
-//! Kafka: producers and what they report, topics and whether they take records. Knows nothing of
-//! positions in the WAL: a record is known by its row's sequence number.
+//! Kafka's clients. [`KafkaIo`] is the I/O half of the sink; `consume` uses the parts that all
+//! clients share, such as [`factory`] and [`settings`].
 
 pub mod bootstrap;
-pub mod check;
-pub mod clients;
+mod check;
+mod clients;
 pub mod cluster;
-pub mod contact;
+mod contact;
 pub mod context;
-pub mod copies;
+mod copies;
 pub mod credential_files;
 pub mod errors;
 pub mod factory;
 pub mod group_rights;
 pub mod inquiry;
+mod io;
 pub mod log_line;
-pub mod metadata;
-pub mod newest;
+mod metadata;
+mod newest;
 mod poller;
 pub mod producer;
 pub mod settings;
 mod tokens;
 pub mod tools;
 pub mod topic_id;
-pub mod topic_limits;
+mod topic_limits;
+
+pub use self::io::KafkaIo;

@@ -4,7 +4,8 @@
 use std::{hint::black_box, sync::Arc};
 
 use walpost::core::{
-    ledger::{Ledger, RowState, Seq},
+    lane::LaneId,
+    ledger::{Ledger, Seq},
     record::{
         mapper::Mapper,
         relation::{Relations, Shape, Table},
@@ -116,8 +117,7 @@ fn ledger(count: u64) {
         let seq = ledger
             .open_row(shape.clone(), tuple.as_slice().into())
             .expect("in turn");
-        ledger.set_topic(seq, 0, 400);
-        ledger.set_state(seq, RowState::Enqueued);
+        ledger.set_in_sink(seq, LaneId::new(0), 400);
         ledger.commit(Lsn::new(n * 1000 + 8)).expect("in turn");
         ledger.verify_to(ledger.boundary());
         if n > WINDOW {

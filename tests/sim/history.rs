@@ -14,7 +14,7 @@ use walpost::core::{
         GIANT,
         column_types::{INT8, TEXT},
     },
-    send::lane::TopicState,
+    sink::kafka::TopicState,
 };
 
 use crate::{
@@ -517,7 +517,7 @@ impl World {
                 ];
                 let state = match self.dice.below(2) {
                     0 => TopicState::Open,
-                    _ => closed[self.dice.below(3)].clone(),
+                    _ => closed[self.dice.below(3)],
                 };
                 self.trace.say(clock, "kafka", || {
                     format!("topic {} is {state:?}", TOPICS[topic])

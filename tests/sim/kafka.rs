@@ -1,6 +1,7 @@
 //! Brokers, and producers as librdkafka behaves: a queue and up to five requests for each partition,
 //! reports in the order of a partition, a fatal end after the first refusal where the order counts.
 
+mod contract;
 mod login;
 mod retries;
 mod topics;
@@ -13,15 +14,12 @@ use std::{
 };
 
 use walpost::core::{
-    Fatal, TopicQuestion,
     ledger::Seq,
     record::mapper::Record,
-    send::{
-        Enqueue,
-        lane::{Answer, TopicState},
-        outcomes::{Outcome, Settled, Source},
+    sink::kafka::{
+        Answer, Enqueue, Fatal, Outcome, Settled, Source, TopicQuestion, TopicState,
+        error_code::Code, partitioner::Partitioner,
     },
-    sink::kafka::{error_code::Code, partitioner::Partitioner},
     wal::position::Position,
 };
 
@@ -681,9 +679,7 @@ impl Kafka {
     /// Returns a topic's metadata. A login without the right to write may have the right to describe.
     pub fn describe(&self, question: &TopicQuestion, dice: &mut Dice) -> Answer {
         let topic = TOPICS.iter().position(|known| **known == *question.name);
-        let state = topic.map_or(TopicState::Missing, |topic| {
-            self.topics[topic].state.clone()
-        });
+        let state = topic.map_or(TopicState::Missing, |topic| self.topics[topic].state);
         let state = match state {
             TopicState::Unsupported => TopicState::Open,
             TopicState::Denied if topic == Some(HIDES_RIGHTS) => TopicState::Open,

@@ -10,11 +10,11 @@ use std::{
 
 use walpost::core::{
     dead_letter::{
-        again::{Cause, Known, Left, RANK, Rank},
-        model::{
-            Body, DeadLetter, DeadLetterCounts, Fate, HeldKey, Loaded, Noted, Poll, Polled, Take,
-            Taken, Wanted, Write,
+        messages::{
+            Body, Class, DeadLetter, DeadLetterCounts, Fate, HeldKey, Loaded, Noted, Poll, Polled,
+            Take, Taken, Wanted, Write,
         },
+        reread::{Cause, Known, Left, RANK, Rank},
         rule::{Candidate, Choice, choose, first_status},
         state::{Change, Status},
     },
@@ -37,7 +37,7 @@ pub struct Stored {
     order_by: Option<String>,
     topic: String,
     key: Option<Vec<u8>>,
-    class: Option<&'static str>,
+    class: Option<Class>,
     attempts: i32,
     retry_at: Option<Duration>,
     /// Shared with the standby's copy.
@@ -181,7 +181,7 @@ impl Letters {
                 continue;
             }
             loaded.counts.count(letter.status, 1);
-            if letter.class == Some("setup") {
+            if letter.class == Some(Class::Setup) {
                 let known = loaded.closed_topics.iter_mut();
                 match known.into_iter().find(|(topic, _)| *topic == letter.topic) {
                     Some((_, letters)) => *letters += 1,
@@ -454,7 +454,7 @@ impl Letters {
 
     fn of_setup(&self, topic: &str) -> Vec<i64> {
         let is_its = |letter: &Stored| {
-            letter.status.is_open() && letter.topic == topic && letter.class == Some("setup")
+            letter.status.is_open() && letter.topic == topic && letter.class == Some(Class::Setup)
         };
         let found = self.rows.iter().filter(|(_, letter)| is_its(letter));
         found.map(|(id, _)| *id).collect()

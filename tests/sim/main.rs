@@ -4,6 +4,7 @@
 mod check;
 mod commands;
 mod consume;
+mod contract;
 mod dice;
 mod excuses;
 mod history;

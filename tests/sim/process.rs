@@ -1,4 +1,4 @@
-//! A publisher: the core as it is, and around it what `commands/run.rs` and `driver.rs` do, without tasks.
+//! A publisher: the real engine and Kafka sink, and around them what `src/pipeline` does, without tasks.
 
 mod table;
 
@@ -14,22 +14,17 @@ use jiff::{SignedDuration, Timestamp};
 use walpost::{
     config::{self, Outbox},
     core::{
-        ClientReport, Command, Core, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start,
-        TICK, TopicQuestion,
+        Command, Engine, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start, TICK,
         dead_letter::{
-            circuit_breaker::Guard,
-            model::{Owner, Write},
-            policy::DeadLetterState,
-            requests::{Reply, Request, RequestError, Written},
+            self, DeadLetters,
+            messages::{Owner, Reply, Request, RequestError, Write, Written},
         },
+        lane::LaneId,
         ledger::Seq,
         record::{GIANT, column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
-        send::{
-            Enqueue, Sender,
-            lane::TopicState,
-            outcomes::{Settled, Source},
-        },
         sink::kafka::{
+            self as sink, ClientReport, Enqueue, KafkaSink, Settled, Source, TopicQuestion,
+            TopicState,
             partitioner::Partitioner,
             topic_settings::{Limit, TopicSettings},
         },
@@ -145,8 +140,8 @@ pub enum Hint {
 pub struct Process {
     number: usize,
     pub phase: Phase,
-    core: Option<Core<Handle>>,
-    commands: Vec<Command<Handle>>,
+    engine: Option<Engine<KafkaSink<Handle>>>,
+    commands: Vec<Command<sink::Command<Handle>>>,
     reports: Vec<Settled>,
     /// Its loop stands still until then, and since when.
     pub asleep: Option<(Duration, Duration)>,
@@ -157,7 +152,7 @@ pub struct Process {
     request: Option<(Owner, Request, Duration)>,
     reply: Option<Result<Reply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
-    limits: Option<Vec<(usize, String)>>,
+    limits: Option<Vec<(LaneId, String)>>,
     makes: Vec<(Source, Duration, Option<u32>)>,
     conversions: Vec<(Seq, Box<Conversion>)>,
     /// So far its clock on the wall is wrong.
@@ -183,7 +178,7 @@ impl Process {
         Process {
             number,
             phase: Phase::Down(Duration::ZERO),
-            core: None,
+            engine: None,
             commands: Vec::new(),
             reports: Vec::new(),
             asleep: None,
@@ -225,8 +220,13 @@ impl Process {
 
     /// It streams, and reports no trouble with Kafka or the slot.
     pub fn is_ready(&self) -> bool {
-        let core = self.core.as_ref().filter(|_| self.streams());
-        core.is_some_and(|core| core.kafka_trouble().or(core.slot_error()).is_none())
+        let now = Now {
+            instant: *ORIGIN + self.moment,
+            time: wall(self.moment, self.skew),
+        };
+        let engine = self.engine.as_ref().filter(|_| self.streams());
+        let status = engine.map(|engine| engine.status(now));
+        status.is_some_and(|status| status.sink_error.or(status.slot_error).is_none())
     }
 
     /// Its statements get no answer.
@@ -247,7 +247,6 @@ impl Process {
         let setup = outside.setup;
         let settings = Settings {
             slot: "walpost".into(),
-            brokers: "kafka".into(),
             status_interval: SECOND,
             receive_timeout: 30 * SECOND,
             server_shutdown_grace: 10 * SECOND,
@@ -255,32 +254,39 @@ impl Process {
             in_flight_rows: setup.in_flight_rows,
             in_flight_bytes: setup.in_flight_bytes(),
             setup_retry_for: 20 * SECOND,
+        };
+        let dead_letters = dead_letter::Settings {
+            retry_after: vec![5 * SECOND; setup.retries],
+            max_held_rows: setup.max_held_rows,
+            guard_count: 1000,
+            guard_within: 60 * SECOND,
             keep_resolved: 300 * SECOND,
             copies: false,
-            batch_size: 1 << 20,
+            in_flight_rows: setup.in_flight_rows,
+            in_flight_bytes: setup.in_flight_bytes(),
         };
-        let dead_letters = DeadLetterState::new(
-            vec![5 * SECOND; setup.retries],
-            setup.max_held_rows,
-            Guard::new(1000, 60 * SECOND),
-            setup.in_flight_rows,
-            setup.in_flight_bytes(),
-        );
-        let now = self.now(outside.clock);
-        let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
-        let sender = Sender::new(
-            make(Source::Main),
-            make(Source::Probe),
-            Partitioner::configured("murmur2_random", |name| {
+        let kafka = sink::Settings {
+            brokers: "kafka".into(),
+            batch_size: 1 << 20,
+            partitioner: Partitioner::configured("murmur2_random", |name| {
                 (name == "topic.metadata.refresh.interval.ms").then_some("5000")
             }),
-            dead_letters,
-            now,
-        );
+        };
+        let now = self.now(outside.clock);
+        let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
+        let (main, probe) = (make(Source::Main), make(Source::Probe));
         let mapping = MAPPINGS[usize::from(setup.stops_at_poison)].clone();
         let seed = outside.dice.number();
+        let sink = KafkaSink::new(now, kafka, main, probe, seed);
+        let dead_letters = DeadLetters::new(now, dead_letters, !seed);
         *self = Process {
-            core: Some(Core::new(now, settings, vec![mapping], sender, seed)),
+            engine: Some(Engine::new(
+                now,
+                settings,
+                vec![mapping],
+                sink,
+                dead_letters,
+            )),
             phase: Phase::Starting(Stage::Connect),
             cut_off: self.cut_off,
             ..Process::new(self.number)
@@ -290,7 +296,7 @@ impl Process {
 
     /// The process ends at once.
     pub fn kill(&mut self, outside: &mut Outside, until: Duration) {
-        if self.core.take().is_some() {
+        if self.engine.take().is_some() {
             if let Some((owner, mut request, _)) = self.request.take()
                 && outside.dice.one_in(2)
             {
@@ -327,7 +333,10 @@ impl Process {
         }
         // As `Driver::drop_unsent`, by a timer: what was on its way comes back into the queue when its connection breaks.
         if matches!(self.phase, Phase::Pause(_) | Phase::Starting(_)) {
-            self.core().sender.producers().for_each(Handle::purge_queue);
+            self.engine()
+                .sink()
+                .producers()
+                .for_each(Handle::purge_queue);
         }
         match self.phase {
             Phase::Down(until) if clock >= until => self.begin(outside),
@@ -510,8 +519,8 @@ impl Process {
         true
     }
 
-    fn core(&mut self) -> &mut Core<Handle> {
-        self.core.as_mut().expect("a process that runs")
+    fn engine(&mut self) -> &mut Engine<KafkaSink<Handle>> {
+        self.engine.as_mut().expect("a process that runs")
     }
 
     fn take_over(&mut self, outside: &mut Outside) {
@@ -584,7 +593,7 @@ impl Process {
     fn stream(&mut self, outside: &mut Outside, start: Start) {
         let now = self.now(outside.clock);
         self.began_at = start.confirmed;
-        self.core().begin(now, start);
+        self.engine().begin(now, start);
         self.question = Question::None;
         (self.phase, self.ticked) = (Phase::Streaming, outside.clock);
         self.turn(outside);
@@ -607,8 +616,8 @@ impl Process {
         let now = self.now(outside.clock);
         let mut moved = false;
         for _ in 0..most {
-            let core = self.core();
-            if !core.has_stream() || !core.is_reading(now) {
+            let engine = self.engine();
+            if !engine.is_reading(now) || !engine.status(now).has_stream {
                 break;
             }
             let event = match self.link.buffer.pop_front() {
@@ -727,46 +736,48 @@ impl Process {
                 if answer.state == TopicState::Open && !is_lost {
                     kafka.described(self.number, &question.name, question.again);
                 }
-                (question.number, Some(answer).filter(|_| !is_lost))
+                (question.lane, Some(answer).filter(|_| !is_lost))
             };
             events.push(match topics.is_empty() {
-                true => Event::Reached(!is_lost),
-                false => Event::Topics(topics.into_iter().map(answer).collect()),
+                true => sink::Event::Reached(!is_lost),
+                false => sink::Event::Topics(topics.into_iter().map(answer).collect()),
             });
         }
         if let Some(limits) = self.limits.take() {
             let kafka = outside.kafka.borrow();
-            let answer = |(number, name): (usize, String)| {
+            let answer = |(lane, name): (LaneId, String)| {
                 let limit = match outside.setup.tells_limits && kafka.is_reachable() {
                     true => kafka.limit(&name),
                     false => Limit::Unknown,
                 };
                 (
-                    number,
+                    lane,
                     TopicSettings {
                         limit,
                         ..TopicSettings::unknown()
                     },
                 )
             };
-            events.push(Event::Limits(limits.into_iter().map(answer).collect()));
+            events.push(sink::Event::Limits(
+                limits.into_iter().map(answer).collect(),
+            ));
         }
         if outside.kafka.borrow_mut().has_new_files(self.number) {
             outside.say(self.number, || "finds a new password".into());
-            events.push(Event::Credentials);
+            events.push(sink::Event::Credentials);
         }
         let is_due = |(_, at, _): &mut (Source, Duration, _)| outside.clock >= *at;
         for (source, _, batch_size) in self.makes.extract_if(.., is_due) {
             let room = outside.setup.in_flight_rows;
             let made = make(outside.kafka, self.number, source, room).with_batches(batch_size);
-            events.push(Event::Producer(source, Box::new(Ok(made))));
+            events.push(sink::Event::Producer(source, Box::new(Ok(made))));
         }
-        if let Some((seq, conversion)) = self.conversions.pop() {
-            events.push(Event::Converted(seq, Box::new(conversion.run(|_| None))));
-        }
-        let moved = !events.is_empty();
-        for event in events {
-            self.handle(outside, event);
+        let conversion = self.conversions.pop();
+        let moved = !events.is_empty() || conversion.is_some();
+        self.handle_sink(outside, events);
+        if let Some((seq, conversion)) = conversion {
+            let converted = Box::new(conversion.run(|_| None));
+            self.handle(outside, Event::Converted(seq, converted));
         }
         if moved {
             self.turn(outside);
@@ -786,29 +797,36 @@ impl Process {
             .reports(self.number, &mut reports);
         let complaints = outside.kafka.borrow_mut().complaints(self.number);
         let moved = !reports.is_empty() || !failed.is_empty() || !complaints.is_empty();
-        for settled in reports.drain(..) {
-            self.core().settled(settled);
-        }
+        self.handle_sink(outside, reports.drain(..).map(sink::Event::Delivery));
         self.reports = reports;
-        for report in failed
+        let news = failed
             .into_iter()
             .map(ClientReport::Error)
-            .chain(complaints)
-        {
-            self.handle(outside, Event::Client(report));
-        }
+            .chain(complaints);
+        self.handle_sink(outside, news.map(sink::Event::Client));
         if moved {
             self.turn(outside);
         }
         moved
     }
 
-    fn handle(&mut self, outside: &mut Outside, event: Event<Handle>) {
+    fn handle_sink(
+        &mut self,
+        outside: &Outside,
+        events: impl IntoIterator<Item = sink::Event<Handle>>,
+    ) {
+        for event in events {
+            let now = self.now(outside.clock);
+            self.engine().handle_sink(now, event, |_, _| {});
+        }
+    }
+
+    fn handle(&mut self, outside: &mut Outside, event: Event) {
         if !self.streams() {
             return;
         }
         let now = self.now(outside.clock);
-        if let Err(failure) = self.core().handle(now, event) {
+        if let Err(failure) = self.engine().handle(now, event) {
             self.ends(outside, failure);
         }
     }
@@ -819,14 +837,17 @@ impl Process {
         }
         let now = self.now(outside.clock);
         let mut commands = std::mem::take(&mut self.commands);
-        let done = self.core().turn(now, &mut commands);
+        let done = self.engine().turn(now, &mut commands);
         // Dead letters that are sent again have room of their own, which those of several keys may pass by a few.
-        let (rows, room) = (self.core().ledger.rows(), 3 * outside.setup.in_flight_rows);
+        let (rows, room) = (
+            self.engine().ledger().rows(),
+            3 * outside.setup.in_flight_rows,
+        );
         if rows > room {
             outside.blame(format!("{rows} rows are in flight, with room for {room}"));
         }
         // The stream's rows have this room, and so have dead letters. A giant one is taken whatever the limit is.
-        let ledger = &self.core().ledger;
+        let ledger = self.engine().ledger();
         let bytes = (ledger.bytes() - ledger.letter_bytes()).max(ledger.letter_bytes());
         let room = outside.setup.in_flight_bytes();
         if bytes > room && bytes < GIANT as u64 {
@@ -848,7 +869,10 @@ impl Process {
             }
             Ok(Some(_)) if self.table.is_some() => self.kill(outside, outside.clock + SECOND),
             Ok(Some(confirmed)) => {
-                let (rows, read_to) = (self.core().ledger.rows(), self.core().ledger.boundary());
+                let (rows, read_to) = (
+                    self.engine().ledger().rows(),
+                    self.engine().ledger().boundary(),
+                );
                 // A crash that ended the stream at this moment may have taken the slot back, and `recover` may have replaced it.
                 let stands = outside.postgres.confirmed;
                 let is_ours = outside.postgres.slots == self.slot;
@@ -869,7 +893,7 @@ impl Process {
         }
     }
 
-    fn carry_out(&mut self, outside: &mut Outside, command: Command<Handle>) {
+    fn carry_out(&mut self, outside: &mut Outside, command: Command<sink::Command<Handle>>) {
         let clock = outside.clock;
         match command {
             Command::Confirm(update) if self.cut_off.is_none() => {
@@ -885,28 +909,32 @@ impl Process {
                 }
                 self.request = Some((owner, request, clock));
             }
-            Command::MakeProducer {
-                source,
-                after,
-                batch_size,
-            } => self.makes.push((source, clock + after, batch_size)),
-            Command::EndProducer(_, producer) => outside.kafka.borrow_mut().end(&producer),
-            Command::AskTopics(topics) => self.topics = Some(topics),
             Command::Convert(seq, conversion) => self.conversions.push((seq, conversion)),
-            Command::AskLimits(topics) => self.limits = Some(topics),
+            Command::Sink(command) => match command {
+                sink::Command::MakeProducer {
+                    source,
+                    after,
+                    batch_size,
+                } => self.makes.push((source, clock + after, batch_size)),
+                sink::Command::EndProducer(_, producer) => {
+                    outside.kafka.borrow_mut().end(&producer)
+                }
+                sink::Command::AskTopics(topics) => self.topics = Some(topics),
+                sink::Command::AskLimits(topics) => self.limits = Some(topics),
+            },
         }
     }
 
     /// The stream is over.
     fn ends(&mut self, outside: &mut Outside, failure: Failure) {
         outside.say(self.number, || format!("{failure}"));
-        let core = self.core();
-        let confirmed = core.confirmed();
-        core.sender.producers().for_each(Handle::purge_queue);
+        let engine = self.engine();
+        let end = engine.end();
+        engine.sink().producers().for_each(Handle::purge_queue);
         if self.table.take().is_none() && self.streams() {
-            self.left = Some((self.taken.0, confirmed.max(self.began_at)));
+            self.left = Some((self.taken.0, end.confirmed.max(self.began_at)));
         }
-        if let Some(left) = self.core().take_undecodable()
+        if let Some(left) = end.undecodable
             && self.can_reach(outside)
         {
             self.close(outside);

@@ -6,12 +6,13 @@ use serde::Serialize;
 use tracing::warn;
 
 use crate::{
-    commands::{check::missing_topics, output::quantity},
+    commands::output::quantity,
     config::Config,
     core::{
         record::{mapper::Mapper, relation::Shape, row::OutboxRow},
         wal::pgoutput::Tuple,
     },
+    sink::{SinkIo, with_sink},
 };
 
 /// This many are named; names made of columns may be without number.
@@ -27,7 +28,7 @@ pub struct Topics {
 pub struct Topic {
     topic: String,
     rows: u64,
-    /// `null`: Kafka did not answer.
+    /// `null`: the brokers did not answer.
     exists: Option<bool>,
     /// The command that creates it.
     #[serde(skip)]
@@ -49,9 +50,9 @@ impl Topics {
         }
     }
 
-    pub async fn query(self, config: &Config) -> Vec<Topic> {
+    pub async fn look_up(self, config: &Config) -> Vec<Topic> {
         let names = self.rows.keys().cloned().collect();
-        let missing = missing_topics(config, names).await;
+        let missing = with_sink!(config, Io => Io::missing_destinations(config, names).await);
         if let Err(error) = &missing {
             warn!("whether the topics exist is not known: {error:#}");
         }

@@ -1,12 +1,22 @@
-//! The copy of a letter for a topic of Kafka: the original record, with headers that tell why it is a
-//! letter.
+//! The copy of a dead letter for `dead_letters.topic`: the original record, with headers that
+//! describe its failure.
 
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::model::{Fault, Noted};
-use crate::core::record::headers::{Headers, trace_id};
-use crate::core::record::stored::{Header, LogPosition, StoredRecord};
+use super::{
+    messages::{Noted, Write},
+    row::StoredRow,
+};
+use crate::core::{
+    ledger::Row,
+    record::{
+        headers::{Headers, trace_id},
+        mapper::Mapper,
+        stored::{Header, LogPosition, StoredRecord},
+    },
+    sink::Fault,
+};
 
 /// A record for the topic of copies.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,6 +45,47 @@ pub struct Details<'a> {
 }
 
 impl Copy {
+    /// Returns the copy that a durable write causes: one at a dead letter's first failure, and one
+    /// when it becomes `dead`.
+    pub(super) fn of_write(
+        mapper: &mut Mapper,
+        write: &Write,
+        row: &Row,
+        noted: &Noted,
+    ) -> Option<Copy> {
+        match write {
+            Write::NewDeadLetter(letter) if noted.is_new() => Some(Copy::of(&Details {
+                outbox: &letter.outbox,
+                event_id: letter.event_id.as_deref(),
+                place: Some(letter.place),
+                topic: &letter.topic,
+                partition: letter.partition,
+                key: letter.key.as_deref(),
+                stored: letter.stored.as_ref(),
+                raw: letter.raw.as_ref().map(|raw| &raw.columns),
+                fault: letter.fault.as_ref()?,
+                noted,
+            })),
+            Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
+                let letter = row.letter.as_ref()?;
+                let stored = StoredRow::of(mapper, row);
+                Some(Copy::of(&Details {
+                    outbox: &letter.outbox,
+                    event_id: letter.event_id.as_deref(),
+                    place: letter.place,
+                    topic: &stored.topic,
+                    partition: None,
+                    key: stored.key.as_deref(),
+                    stored: stored.record.as_ref(),
+                    raw: stored.raw.as_ref().map(|raw| &raw.columns),
+                    fault: &failure.fault,
+                    noted,
+                }))
+            }
+            _ => None,
+        }
+    }
+
     /// Without a record the value is the row: a JSON object of its columns' texts.
     pub fn of(details: &Details<'_>) -> Copy {
         let mut headers = details
@@ -61,7 +112,7 @@ impl Copy {
             "position",
             details.place.map(|place| place.position.to_string()),
         );
-        add_header("class", Some(fault.class.to_owned()));
+        add_header("class", Some(fault.class.name().to_owned()));
         add_header("code", Some(fault.code.clone()));
         add_header("text", Some(fault.text.clone()));
         add_header("attempts", Some(noted.attempts.to_string()));
@@ -106,11 +157,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::wal::position::{Lsn, Position};
+    use crate::core::{
+        sink::Class,
+        wal::position::{Lsn, Position},
+    };
 
     fn fault() -> Fault {
         Fault {
-            class: "event",
+            class: Class::Event,
             code: "MESSAGE_SIZE_TOO_LARGE".into(),
             text: "too large for the topic's max.message.bytes of 20000".into(),
         }

@@ -6,13 +6,12 @@
 //! 4. A letter that fails is tried again after each configured pause, and is then `dead`. It stays open ([`pause`], [`after_failure`]).
 //!
 //! They differ in where they look a key up. The publisher cannot wait for SQL and has held keys in memory
-//! ([`Held`](super::hold_key::Held)); a consumer reads them in each transaction.
+//! ([`HeldKeys`](super::held_keys::HeldKeys)); a consumer reads them in each transaction.
 
 use std::time::Duration;
 
 use super::state::{Change, Status};
-use crate::core::Random;
-use crate::core::record::stored::LogPosition;
+use crate::core::{random::Random, record::stored::LogPosition};
 
 /// What an event waits behind. `holder` looks for an earlier open letter of a key.
 pub fn behind<L>(key: Option<&[u8]>, holder: impl FnOnce(&[u8]) -> Option<L>) -> Option<L> {

@@ -1,533 +1,290 @@
-//! When dead letters are written, looked for and read: what is next for the task that does it, one request at
-//! a time, and what follows from its answers.
+//! The timing of requests to `walpost.dead_letter`: one at a time, a backoff after errors, and when
+//! to poll and to clean up.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use tracing::{debug, info, warn};
 
+use super::messages::{Owner, Polled, Request};
 use crate::{
     backoff::Backoff,
-    core::{
-        Command, Core, Now, OwnDeadLetters,
-        dead_letter::{
-            copy::{Copy, Details},
-            hold_key::HoldKey,
-            model::{
-                self, DeadLetterCounts, Fate, Fault, NewDeadLetter, Noted, Owner, Polled, Write,
-            },
-            release::Named,
-            requests::{Reply, Request, RequestError, Written},
-        },
-        ledger::{Row, Seq},
-        send::Enqueue,
-    },
+    core::{clock::Now, random::Random},
 };
 
-/// The table is polled this often although no message asks for it: one may be lost.
+/// The table is polled this often without a reason, because an operator's message can be lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A message is answered by a poll at once, and by two more.
-const ECHOES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
+/// An operator's message causes a poll at once, and one after each of these delays. A commit is
+/// streamed a moment before it is visible, so the first poll can be too early.
+const FOLLOW_UPS: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
 
-/// But not more often than this, and after each poll that found nothing to do after twice the pause: any role may
-/// write such messages.
+/// The shortest pause between polls. It doubles after each poll that finds nothing, up to
+/// `MAX_IDLE_POLLS` times, because any role can write messages that cause polls.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
-const IDLE_POLLS: u32 = 5;
+const MAX_IDLE_POLLS: u32 = 5;
 
-/// A letter that waits for the stream is looked at again after this.
-const POLL_AGAIN: Duration = Duration::from_millis(500);
-
-/// And then only after a pause this many times as long as the last one took.
+/// The pause is also at least this multiple of the last poll's duration.
 const POLL_PAUSE_FACTOR: u32 = 4;
 
-/// Letters that operators acted on which are remembered; what is done to more at once shows at the next
-/// event of each key.
-const ACTED_ON: usize = 10_000;
+/// The interval of polls while a dead letter waits for the stream, or a row for room.
+const POLL_AGAIN: Duration = Duration::from_millis(500);
 
-/// For so long: by then what was done to them can be seen.
-const SEEN_WITHIN: Duration = Duration::from_secs(60);
+/// The number of operators' actions that are tracked. The keys of further ones are looked at when
+/// their next event is held.
+const MAX_ACTIONS: usize = 10_000;
 
-/// Closed letters are removed this often.
+/// An action is tracked for this long; by then its commit is visible.
+const ACTION_VISIBLE_WITHIN: Duration = Duration::from_secs(60);
+
+/// The interval at which closed dead letters are deleted.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Reading pauses no longer than this for the last letters of a key.
-const FINAL_RELEASE: Duration = Duration::from_secs(5);
+/// The longest time that reading pauses for the final release of a key.
+const MAX_READING_PAUSE: Duration = Duration::from_secs(5);
 
-/// Writes in one transaction: few enough that a slow server is through in time.
-const BATCH: usize = 500;
-
-/// What the task is doing.
+/// The kinds of request whose failures are handled differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doing {
-    Nothing,
-    Writing,
-    Taking,
-    Fetching,
-    Polling,
-    Opening,
-    Retiring,
+pub enum RequestKind {
+    Write,
+    Take,
+    Fetch,
+    Other,
 }
 
-/// What an operator's action says in the log.
+/// The content of an operator's message in the WAL.
 #[derive(serde::Deserialize)]
 struct Action {
     id: i64,
 }
 
 pub struct Schedule {
-    /// Whose letters; `None`: nothing is requested.
+    /// Nothing is requested without an owner.
     owner: Option<Owner>,
-    doing: Doing,
-    /// The rows of what is being written, in order.
-    writing: Vec<(Seq, Option<HoldKey>)>,
-    /// The last request was to write.
-    wrote: bool,
-    /// What could not be written and is tried again.
-    again: Option<Vec<Write>>,
-    poll: bool,
-    echoes: [Option<Instant>; 2],
-    /// Letters that operators acted on, and when that was read. A poll may come before it can see what
-    /// they did.
-    acted_on: Vec<(i64, Instant)>,
-    polled_at: Instant,
-    /// How long the last poll took.
-    poll_took: Duration,
-    /// The number of polls in a row that found nothing to do.
-    idle_polls: u32,
-    /// Letters up to this id could not be sent.
-    poll_after: i64,
-    /// When the next letter is due.
-    due: Option<Instant>,
-    fetch: Vec<Named>,
-    /// Topics that accept records again, and up to which id their letters are due.
-    opening: Vec<(Box<str>, i64)>,
-    retired_at: Option<Instant>,
-    /// The letter up to which closed ones were removed.
-    retire_after: i64,
-    final_release_since: Option<Instant>,
-    pauses: Backoff,
-    pause_until: Instant,
+    in_progress: Option<RequestKind>,
+    backoff: Backoff,
+    paused_until: Instant,
     is_failing: bool,
-    /// Why none can be written.
-    pub error: Option<String>,
-    pub counts: Option<DeadLetterCounts>,
+    write_error: Option<String>,
+    reading_paused_since: Option<Instant>,
+
+    is_poll_requested: bool,
+    follow_ups: [Option<Instant>; 2],
+    /// Dead letters that operators acted on, and when the stream brought each message.
+    actions: Vec<(i64, Instant)>,
+    polled_at: Instant,
+    poll_duration: Duration,
+    /// Consecutive polls that found nothing to do.
+    idle_polls: u32,
+    /// The next poll skips replays up to this id, because none of them could be sent.
+    poll_after: i64,
+    next_retry_at: Option<Instant>,
+
+    /// Topics that accept records again, and the id up to which their dead letters were made due.
+    opened: Vec<(Box<str>, i64)>,
+    retired_at: Option<Instant>,
+    /// The id after which the deletion of closed dead letters continues, or 0.
+    retire_after: i64,
 }
 
 impl Schedule {
     pub fn new(now: Instant) -> Self {
         Schedule {
             owner: None,
-            doing: Doing::Nothing,
-            writing: Vec::new(),
-            wrote: false,
-            again: None,
-            poll: false,
-            echoes: [None; 2],
-            acted_on: Vec::new(),
+            in_progress: None,
+            backoff: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
+            paused_until: now,
+            is_failing: false,
+            write_error: None,
+            reading_paused_since: None,
+            is_poll_requested: false,
+            follow_ups: [None; 2],
+            actions: Vec::new(),
             polled_at: now,
-            poll_took: Duration::ZERO,
+            poll_duration: Duration::ZERO,
             idle_polls: 0,
             poll_after: 0,
-            due: None,
-            fetch: Vec::new(),
-            opening: Vec::new(),
+            next_retry_at: None,
+            opened: Vec::new(),
             retired_at: None,
             retire_after: 0,
-            final_release_since: None,
-            pauses: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
-            pause_until: now,
-            is_failing: false,
-            error: None,
-            counts: None,
         }
     }
 
-    /// A request is being carried out.
-    pub fn is_busy(&self) -> bool {
-        self.doing != Doing::Nothing
-    }
-
-    /// What was to be written for an older stream is forgotten: its rows come again.
-    fn restart(&mut self, owner: Option<Owner>) {
-        self.writing.clear();
-        self.again = None;
-        self.fetch.clear();
-        (self.doing, self.final_release_since) = (Doing::Nothing, None);
-        (self.error, self.counts) = (None, None);
-        self.poll = true;
+    /// Forgets the request in progress, whose reply the driver drops, and schedules a poll.
+    pub fn restart(&mut self, owner: Option<Owner>) {
         self.owner = owner;
+        (self.in_progress, self.reading_paused_since) = (None, None);
+        self.write_error = None;
+        self.is_poll_requested = true;
     }
 
-    /// An operator may have acted on a letter. A commit is streamed a moment before others can see what
-    /// it did, so one poll may come too soon.
-    pub fn wake(&mut self, now: Now, action: &[u8]) {
-        self.poll = true;
-        let action = serde_json::from_slice(action).ok();
-        if let Some(Action { id }) = action.filter(|_| self.acted_on.len() < ACTED_ON) {
-            self.acted_on.push((id, now.instant));
-        }
-        self.echoes = ECHOES.map(|after| Some(now.instant + after));
+    pub fn is_busy(&self) -> bool {
+        self.in_progress.is_some()
     }
 
-    fn is_called(&mut self, now: Now) -> bool {
-        for echo in &mut self.echoes {
-            self.poll |= echo.take_if(|at| now.instant >= *at).is_some();
-        }
-        self.poll
-    }
-}
-
-impl<P: Enqueue> Core<P> {
-    /// Rows of the stream, or of one `table`, are read with what is known of dead letters.
-    pub fn use_letters(&mut self, letters: Option<OwnDeadLetters>, table: Option<&str>) {
-        let (owner, loaded) = letters.map(|own| (own.owner, own.loaded)).unzip();
-        let generation = owner.as_ref().map_or(0, |owner: &Owner| owner.generation);
-        let relations = &self.relations;
-        let loaded = loaded.unwrap_or_default();
-        let strays: BTreeSet<_> = loaded.keys.iter().map(|key| &*key.outbox).collect();
-        let strays = strays.into_iter().filter(|outbox| !outbox.is_empty());
-        for outbox in strays.filter(|outbox| relations.mapping_of(outbox).is_none()) {
-            warn!(
-                "open dead letters are of table {outbox}, which is not configured. If the table was renamed, give them its new name: UPDATE walpost.dead_letter SET \
-                 outbox = 'schema.table' WHERE outbox = '{}'",
-                outbox.replace('\'', "''")
-            );
-        }
-        self.sender
-            .load(generation, loaded, table, relations.loose());
-        self.schedule.restart(owner);
+    pub fn write_error(&self) -> Option<&str> {
+        self.write_error.as_deref()
     }
 
-    fn request(&mut self, doing: Doing, request: Request) {
-        if let Some(owner) = self.schedule.owner.clone() {
-            self.schedule.doing = doing;
-            self.commands.push(Command::Letters(owner, request));
-        }
+    pub fn may_request(&self, now: Now) -> bool {
+        self.owner.is_some() && !self.is_busy() && now.instant >= self.paused_until
     }
 
-    /// Requests what is next. Writing comes first. But rows of a held key may come as fast as they are written, and
-    /// it would never be free: where only rows are left, something else has its turn after each write.
-    /// `only_writes`: only what lets the slot pass.
-    pub(in crate::core) fn request_dead_letters(&mut self, now: Now, only_writes: bool) {
-        self.limit_final_release(now);
-        // No take follows, and a stop may have to read on.
-        if only_writes {
-            self.sender.dead_letters.give_up_final_release();
-        }
-        let schedule = &mut self.schedule;
-        let is_free = schedule.doing == Doing::Nothing && schedule.owner.is_some();
-        if !is_free || now.instant < schedule.pause_until {
-            return;
-        }
-        if let Some(writes) = schedule.again.take() {
-            return self.request(Doing::Writing, Request::Write(writes));
-        }
-        let dead_letters = &self.sender.dead_letters;
-        let writes = dead_letters.has_tasks();
-        let wrote = std::mem::take(&mut schedule.wrote);
-        if !only_writes && (!writes || (wrote && dead_letters.has_only_rows())) {
-            self.request_other(now);
-        }
-        if writes && self.schedule.doing == Doing::Nothing {
-            let schedule = &mut self.schedule;
-            schedule.wrote = true;
-            let tasks = self.sender.dead_letters.take_tasks(BATCH);
-            let writes = tasks.into_iter().map(|task| {
-                schedule.writing.push((task.seq, task.hold_key));
-                task.write
-            });
-            let writes = writes.collect();
-            self.request(Doing::Writing, Request::Write(writes));
-        }
+    /// Marks the request as in progress, and returns it with its owner.
+    pub fn begin(&mut self, request: Request) -> Option<(Owner, Request)> {
+        assert_eq!(self.in_progress, None, "a second request");
+        let owner = self.owner.clone()?;
+        self.in_progress = Some(match request {
+            Request::Write(_) => RequestKind::Write,
+            Request::Take(_) => RequestKind::Take,
+            Request::Fetch { .. } => RequestKind::Fetch,
+            _ => RequestKind::Other,
+        });
+        Some((owner, request))
     }
 
-    /// What operators wait for comes last.
-    fn request_other(&mut self, now: Now) {
-        if let Some(take) = self.sender.next_take(&self.ledger) {
-            return self.request(Doing::Taking, Request::Take(take));
-        }
-        let schedule = &mut self.schedule;
-        if let Some((ids, max_bytes)) = self.sender.next_fetch(&self.ledger, &schedule.fetch) {
-            return self.request(Doing::Fetching, Request::Fetch { ids, max_bytes });
-        }
-        let since = now.since(schedule.polled_at);
-        let again = self.sender.dead_letters.polls_again() && since >= POLL_AGAIN;
-        let is_due = schedule.due.is_some_and(|due| now.instant >= due);
-        let wanted = schedule.is_called(now) || is_due || again || since >= POLL_INTERVAL;
-        // Whatever calls for it, a poll takes at most a part of the time.
-        let pause = POLL_PAUSE * (1 << schedule.idle_polls);
-        if wanted && since >= pause.max(schedule.poll_took * POLL_PAUSE_FACTOR) {
-            (schedule.poll, schedule.due) = (false, None);
-            schedule.polled_at = now.instant;
-            schedule
-                .acted_on
-                .retain(|(_, at)| now.since(*at) < SEEN_WITHIN);
-            let acted_on = schedule.acted_on.iter().map(|(id, _)| *id).collect();
-            let poll = self.sender.next_poll(schedule.poll_after, acted_on);
-            return self.request(Doing::Polling, Request::Poll(poll));
-        }
-        let opened = self.sender.topics.take_opened();
-        schedule.opening.extend(opened.map(|topic| (topic, 0)));
-        if let Some((topic, after)) = schedule.opening.first() {
-            let request = Request::Opened(topic.to_string(), *after);
-            return self.request(Doing::Opening, request);
-        }
-        let retired = schedule.retired_at.map(|at| now.since(at));
-        if schedule.retire_after > 0 || retired.is_none_or(|since| since >= RETIRE_INTERVAL) {
-            schedule.retired_at = Some(now.instant);
-            let request = Request::Retire(self.settings.keep_resolved, schedule.retire_after);
-            self.request(Doing::Retiring, request);
-        }
+    /// Ends the request in progress and returns its kind.
+    pub fn finish(&mut self) -> Option<RequestKind> {
+        self.in_progress.take()
     }
 
-    fn limit_final_release(&mut self, now: Now) {
-        let schedule = &mut self.schedule;
-        if !self.sender.dead_letters.pauses_reading() {
-            schedule.final_release_since = None;
-            return;
-        }
-        let since = *schedule.final_release_since.get_or_insert(now.instant);
-        if now.since(since) >= FINAL_RELEASE {
-            schedule.final_release_since = None;
-            self.sender.dead_letters.give_up_final_release();
-            schedule.pause_until = now.instant + POLL_AGAIN;
-        }
-    }
-
-    /// What became of a request.
-    pub(in crate::core) fn on_letters(&mut self, now: Now, done: Result<Reply, RequestError>) {
-        let doing = std::mem::replace(&mut self.schedule.doing, Doing::Nothing);
-        let done = match done {
-            Ok(done) => done,
-            Err(RequestError::Fenced) => return self.supersede(now),
-            Err(RequestError::Passing(error, writes)) => {
-                self.letters_fail(now, doing, &error);
-                let forgets = crate::faults::is_on(crate::faults::FORGET_WRITES);
-                self.schedule.again = writes.filter(|_| !forgets);
-                match doing {
-                    Doing::Taking => self.sender.not_taken(),
-                    Doing::Fetching => {
-                        self.schedule.fetch.clear();
-                        self.schedule.poll = true;
-                    }
-                    _ => {}
-                }
-                return;
-            }
-        };
-        self.schedule.pauses.reset();
-        if std::mem::take(&mut self.schedule.is_failing) {
-            self.schedule.error = None;
+    pub fn on_success(&mut self) {
+        self.backoff.reset();
+        if std::mem::take(&mut self.is_failing) {
+            self.write_error = None;
             info!("dead letters can be written and read again");
         }
-        match done {
-            Reply::Written(written) => self.on_written(&written),
-            Reply::Taken(taken) => self.sender.taken(&mut self.ledger, &self.relations, taken),
-            Reply::Fetched(letters) => {
-                // The others found no room yet, or are no longer to be sent.
-                let left = &mut self.schedule.fetch;
-                left.retain(|named| letters.iter().all(|letter| letter.id != named.id));
-                if letters.is_empty() {
-                    left.clear();
-                }
-                self.schedule.poll |= left.is_empty();
-                self.sender
-                    .fetched(&mut self.ledger, &self.relations, letters);
-            }
-            Reply::Polled(polled) => self.on_polled(now, &polled),
-            Reply::Opened(next) => {
-                let (topic, _) = self.schedule.opening.remove(0);
-                self.schedule
-                    .opening
-                    .extend(next.map(|after| (topic, after)));
-                self.schedule.poll = true;
-            }
-            Reply::Retired { gone, next } => {
-                self.schedule.retire_after = next.unwrap_or(0);
-                if gone > 0 {
-                    debug!(
-                        gone,
-                        "removed old resolved and ignored dead letters, and old entries of the audit log"
-                    );
-                }
-            }
-            // Only asked for before a stream.
-            Reply::Loaded(_) => {}
-        }
     }
 
-    fn on_written(&mut self, written: &Written) {
-        let rows = std::mem::take(&mut self.schedule.writing);
-        let writes = written.writes.iter().zip(&written.fates);
-        for ((seq, hold_key), (write, fate)) in rows.iter().zip(writes) {
-            let noted = match fate {
-                Fate::Written(noted) => noted,
-                Fate::Refused(why) => {
-                    self.sender.unwritable(&self.ledger, *seq, why);
-                    continue;
-                }
-            };
-            match write {
-                Write::NewDeadLetter(new_letter) => {
-                    if let (Some(fault), Some(noted)) = (&new_letter.fault, noted) {
-                        log_stored(new_letter, fault, noted.id);
-                    }
-                    self.schedule.poll |= new_letter.behind.is_none();
-                    // A poll counts what else changes.
-                    if let Some(counts) = &mut self.schedule.counts {
-                        counts.held += u64::from(new_letter.behind.is_some() && noted.is_some());
-                    }
-                }
-                Write::Fail(failure) => {
-                    log_failed(failure);
-                    self.schedule.poll = true;
-                }
-                Write::Resolve { id } => {
-                    debug!(id, "dead letter resolved");
-                    self.schedule.poll = true;
-                }
-                Write::Return { .. } | Write::Move { .. } => {}
-            }
-            let (of, durable) = (hold_key.as_ref(), written.durable);
-            let row = self
-                .sender
-                .written(&mut self.ledger, *seq, of, write, durable);
-            if let (Some(row), Some(noted)) = (&row, noted) {
-                self.copy(write, row, noted);
-            }
-            if let Some(row) = row.filter(|row| row.letter.is_none()) {
-                self.settled_rows += 1;
-                self.latest_settled = self.latest_settled.max(Some(row.committed_at));
-            }
-        }
-    }
-
-    /// A letter that failed for the first time is copied to its topic, and so is one that is dead now.
-    fn copy(&mut self, write: &Write, row: &Row, noted: &Noted) {
-        if !self.settings.copies {
-            return;
-        }
-        let details = |outbox, fault| Details {
-            outbox,
-            event_id: None,
-            place: None,
-            topic: "",
-            partition: None,
-            key: None,
-            stored: None,
-            raw: None,
-            fault,
-            noted,
-        };
-        let copy = match write {
-            Write::NewDeadLetter(new_letter) if noted.is_new() => {
-                let Some(fault) = &new_letter.fault else {
-                    return;
-                };
-                Copy::of(&Details {
-                    event_id: new_letter.event_id.as_deref(),
-                    place: Some(new_letter.place),
-                    topic: &new_letter.topic,
-                    partition: new_letter.partition,
-                    key: new_letter.key.as_deref(),
-                    stored: new_letter.stored.as_ref(),
-                    raw: new_letter.raw.as_ref().map(|raw| &raw.columns),
-                    ..details(&new_letter.outbox, fault)
-                })
-            }
-            Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
-                let Some(letter) = &row.letter else { return };
-                let stored_row = self.sender.stored_row_of_letter(row);
-                Copy::of(&Details {
-                    event_id: letter.event_id.as_deref(),
-                    place: letter.place,
-                    topic: &stored_row.topic,
-                    key: stored_row.key.as_deref(),
-                    stored: stored_row.stored.as_ref(),
-                    raw: stored_row.raw.as_ref().map(|raw| &raw.columns),
-                    ..details(&letter.outbox, &failure.fault)
-                })
-            }
-            _ => return,
-        };
-        self.commands.push(Command::Copy(copy));
-    }
-
-    fn on_polled(&mut self, now: Now, polled: &Polled) {
-        let schedule = &mut self.schedule;
-        schedule.poll_took = now.since(schedule.polled_at);
-        let is_idle =
-            polled.replaying.is_empty() && polled.first.is_empty() && polled.ignored.is_empty();
-        schedule.idle_polls = match is_idle {
-            true => (schedule.idle_polls + 1).min(IDLE_POLLS),
-            false => 0,
-        };
-        schedule.due = polled
-            .next_due
-            .and_then(|after| now.instant.checked_add(after));
-        let is_seen = |id: i64| polled.ignored.iter().any(|letter| letter.id == id);
-        schedule.acted_on.retain(|(id, _)| !is_seen(*id));
-        schedule.fetch = self.sender.polled(&self.ledger, polled);
-        // Those that were named first come first, unless none of them can be sent now.
-        let next = polled.next.filter(|_| schedule.fetch.is_empty());
-        schedule.poll_after = next.unwrap_or(0);
-        schedule.counts = Some(polled.counts);
-    }
-
-    fn letters_fail(&mut self, now: Now, doing: Doing, error: &anyhow::Error) {
-        let text = if doing == Doing::Writing {
-            format!("cannot write dead letters: {error:#}")
-        } else {
-            format!("cannot read dead letters: {error:#}")
-        };
-        let schedule = &mut self.schedule;
-        if std::mem::replace(&mut schedule.is_failing, true) {
+    /// Logs the error, backs off, and returns the error's text for the status.
+    pub fn on_error(
+        &mut self,
+        now: Now,
+        kind: Option<RequestKind>,
+        error: &anyhow::Error,
+        random: &mut Random,
+    ) -> String {
+        let is_write = kind == Some(RequestKind::Write);
+        let verb = if is_write { "write" } else { "read" };
+        let text = format!("cannot {verb} dead letters: {error:#}");
+        if std::mem::replace(&mut self.is_failing, true) {
             debug!("{text}");
         } else {
             warn!("{text}; trying again");
         }
-        let pause = self.random.up_to(schedule.pauses.longest());
-        schedule.pause_until = now.instant + pause;
-        if doing == Doing::Writing {
-            schedule.error = Some(text.clone());
+        self.paused_until = now.instant + random.up_to(self.backoff.longest());
+        if is_write {
+            self.write_error = Some(text.clone());
         }
-        self.last_error = Some(text);
+        text
     }
-}
 
-/// Of a closed topic only the topic is logged, as all its events become letters.
-fn log_stored(new_letter: &NewDeadLetter, fault: &Fault, id: i64) {
-    let event_id = new_letter.event_id.as_deref().unwrap_or("without an id");
-    let Fault { class, code, text } = fault;
-    let position = new_letter.place.position;
-    let topic = &new_letter.topic;
-    match *class {
-        "setup" => {
-            debug!(id, event_id, %position, topic, code, "dead letter: its topic does not accept records");
+    /// Returns `true` if reading has paused too long for a final release. Requests then pause for a
+    /// moment, so that reading continues before the next attempt.
+    pub fn limit_pause(&mut self, now: Now, is_reading_paused: bool) -> bool {
+        if !is_reading_paused {
+            self.reading_paused_since = None;
+            return false;
         }
-        class => warn!(
-            %position, topic, class, code,
-            "event {event_id} cannot be published: {text}; see `walpost dead-letters show {id}`"
-        ),
+        let since = *self.reading_paused_since.get_or_insert(now.instant);
+        let is_overdue = now.since(since) >= MAX_READING_PAUSE;
+        if is_overdue {
+            self.reading_paused_since = None;
+            self.paused_until = now.instant + POLL_AGAIN;
+        }
+        is_overdue
     }
-}
 
-fn log_failed(failure: &model::Failure) {
-    let Fault { class, code, text } = &failure.fault;
-    let (id, dead) = (failure.id, failure.is_dead());
-    match *class {
-        "setup" | "passing" => debug!(
-            id,
-            code, dead, "dead letter: its topic does not accept records"
-        ),
-        class => warn!(
-            class,
-            code,
-            dead,
-            "dead letter {id} failed again: {text}; see `walpost dead-letters show {id}`"
-        ),
+    pub fn request_poll(&mut self) {
+        self.is_poll_requested = true;
+    }
+
+    /// Schedules polls for an operator's message. The message only says where to look.
+    pub fn on_action(&mut self, now: Now, content: &[u8]) {
+        self.is_poll_requested = true;
+        self.follow_ups = FOLLOW_UPS.map(|delay| Some(now.instant + delay));
+        if let Ok(Action { id }) = serde_json::from_slice(content)
+            && self.actions.len() < MAX_ACTIONS
+        {
+            self.actions.push((id, now.instant));
+        }
+    }
+
+    /// Starts a poll if one is due, and returns its `after` and `acted_on`. `is_waiting`: a dead
+    /// letter or a held row depends on the next poll.
+    pub fn start_poll(&mut self, now: Now, is_waiting: bool) -> Option<(i64, Vec<i64>)> {
+        for follow_up in &mut self.follow_ups {
+            self.is_poll_requested |= follow_up.take_if(|at| now.instant >= *at).is_some();
+        }
+        let elapsed = now.since(self.polled_at);
+        let is_due = self.is_poll_requested
+            || self.next_retry_at.is_some_and(|at| now.instant >= at)
+            || (is_waiting && elapsed >= POLL_AGAIN)
+            || elapsed >= POLL_INTERVAL;
+        let pause = POLL_PAUSE * (1 << self.idle_polls);
+        if !is_due || elapsed < pause.max(self.poll_duration * POLL_PAUSE_FACTOR) {
+            return None;
+        }
+        (self.is_poll_requested, self.next_retry_at) = (false, None);
+        self.polled_at = now.instant;
+        self.actions
+            .retain(|(_, at)| now.since(*at) < ACTION_VISIBLE_WITHIN);
+        let acted_on = self.actions.iter().map(|(id, _)| *id).collect();
+        Some((self.poll_after, acted_on))
+    }
+
+    /// `has_fetches`: some of the replays that the poll found can be sent now.
+    pub fn on_polled(&mut self, now: Now, polled: &Polled, has_fetches: bool) {
+        self.poll_duration = now.since(self.polled_at);
+        let is_idle =
+            polled.replaying.is_empty() && polled.first.is_empty() && polled.ignored.is_empty();
+        self.idle_polls = if is_idle {
+            (self.idle_polls + 1).min(MAX_IDLE_POLLS)
+        } else {
+            0
+        };
+        let next_due = polled.next_due;
+        self.next_retry_at = next_due.and_then(|after| now.instant.checked_add(after));
+        let is_seen = |id: i64| polled.ignored.iter().any(|letter| letter.id == id);
+        self.actions.retain(|(id, _)| !is_seen(*id));
+        // The oldest replays go first, unless none of them can be sent now.
+        self.poll_after = polled.next.filter(|_| !has_fetches).unwrap_or(0);
+    }
+
+    /// Returns a request that makes the dead letters of an opened topic due, or one that deletes
+    /// dead letters that have been closed for `keep`.
+    pub fn next_maintenance(
+        &mut self,
+        now: Now,
+        opened: Option<Box<str>>,
+        keep: Duration,
+    ) -> Option<Request> {
+        self.opened.extend(opened.map(|topic| (topic, 0)));
+        if let Some((topic, after)) = self.opened.first() {
+            return Some(Request::Opened(topic.to_string(), *after));
+        }
+        let is_recent = |at: Instant| now.since(at) < RETIRE_INTERVAL;
+        if self.retire_after == 0 && self.retired_at.is_some_and(is_recent) {
+            return None;
+        }
+        self.retired_at = Some(now.instant);
+        Some(Request::Retire(keep, self.retire_after))
+    }
+
+    /// `next`: the id to continue after. The topic then goes behind the others.
+    pub fn on_opened(&mut self, next: Option<i64>) {
+        let (topic, _) = self.opened.remove(0);
+        self.opened.extend(next.map(|after| (topic, after)));
+        self.is_poll_requested = true;
+    }
+
+    pub fn on_retired(&mut self, gone: u64, next: Option<i64>) {
+        self.retire_after = next.unwrap_or(0);
+        if gone > 0 {
+            debug!(
+                gone,
+                "removed old resolved and ignored dead letters, and old entries of the audit log"
+            );
+        }
     }
 }

@@ -148,20 +148,16 @@ mod tests {
     ];
 
     #[test]
-    fn every_pair_is_as_the_tables_in_comment_and_manual_say() {
-        for page in [
-            include_str!("state.rs"),
-            crate::docs::Page::Architecture.text(),
-        ] {
-            for change in CHANGES {
-                let (_, row) = page.split_once(&format!("| {change:?} |")).unwrap();
-                let cells: Vec<_> = row.splitn(3, '|').collect();
-                let to = cells[1].trim_matches([' ', '`']);
-                for status in Status::ALL {
-                    let expected = cells[0].contains(status.name()).then_some(to);
-                    let found = status.after(change).map(Status::name);
-                    assert_eq!(found, expected, "{status:?}, {change:?}");
-                }
+    fn every_pair_is_as_the_table_in_the_comment_says() {
+        let source = include_str!("state.rs");
+        for change in CHANGES {
+            let (_, row) = source.split_once(&format!("| {change:?} |")).unwrap();
+            let cells: Vec<_> = row.splitn(3, '|').collect();
+            let to = cells[1].trim_matches([' ', '`']);
+            for status in Status::ALL {
+                let expected = cells[0].contains(status.name()).then_some(to);
+                let found = status.after(change).map(Status::name);
+                assert_eq!(found, expected, "{status:?}, {change:?}");
             }
         }
     }

@@ -152,12 +152,12 @@ fn one_row_that_waits_costs_nothing_behind_it() {
     let stuck = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     for _ in 0..100_000 {
         let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
-        assert!(ledger.set_state(seq, RowState::Enqueued));
+        assert!(ledger.set_state(seq, RowState::InSink));
         ledger.settle(seq).unwrap();
     }
     assert!(ledger.window.capacity() < 100 && ledger.stragglers.len() == 1);
     assert_eq!(ledger.first_from(Seq(0)), Some(stuck));
-    assert_eq!((ledger.rows(), ledger.enqueued()), (1, 0));
+    assert_eq!((ledger.rows(), ledger.in_sink()), (1, 0));
     assert!(ledger.settle(stuck).is_some() && ledger.settle(stuck).is_none());
     assert!(ledger.oldest().is_none());
 }

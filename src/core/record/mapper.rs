@@ -47,6 +47,11 @@ pub struct Record<'a> {
 }
 
 impl Record<'_> {
+    /// Counts the bytes of key and payload.
+    pub fn key_and_payload_size(&self) -> usize {
+        self.key.map_or(0, <[u8]>::len) + self.payload.map_or(0, <[u8]>::len)
+    }
+
     /// Its bytes, as librdkafka compares them with "message.max.bytes".
     pub fn size(&self) -> usize {
         let length = |part: Option<&[u8]>| part.map_or(0, <[u8]>::len);

@@ -288,10 +288,10 @@ mod tests {
 
     #[test]
     fn long_values_are_kept_apart_and_come_back_under_their_names() {
-        let (shape, _) = crate::core::send::tests::shape_of("stop");
+        let (shape, _) = crate::core::dispatch::tests::shape_of("stop");
         let [a, b, c] = ["a", "bb", "cd"].map(|text| text.repeat(LONG + 1));
         for (topic, key) in [("a", None), (&*a, Some("k")), (&*a, Some(&*b))] {
-            let tuple = crate::core::send::tests::tuple(topic, key, &c);
+            let tuple = crate::core::dispatch::tests::tuple(topic, key, &c);
             let raw = Raw::of(&shape, &tuple.clone().into());
             assert!(raw.columns.to_string().len() < 1000);
             let edited = Raw {

@@ -1,41 +1,57 @@
-//! Does the slot belong to this publisher? Sending depends on nothing else: not on what the stream does, on
-//! a server that stops, or on a Kafka that can be reached again.
+//! The lease on the slot: whether this publisher may assume that no other has taken the slot over.
+//! The right to send depends on nothing else.
+//!
+//! The server ends a stream that was silent for `wal_sender_timeout`, and any publisher may take
+//! the slot over then. Each check that finds the slot ours renews the lease for a part of that time.
+//!
+//! # Invariants
+//!
+//! - The lease expires before the server can have ended the stream unnoticed.
+//! - Only a check that began after a doubt removes it: an earlier one may have looked too soon.
+//! - `Superseded` is final, because an epoch never returns.
+//!
+//! # Example
+//!
+//! With a timeout of 60 s, a check that begins at second 0 allows sending until second 30. Another
+//! check begins at second 10, and a take-over notification arrives at second 11. That check's
+//! result changes nothing: the lease stays `Doubted` until a check that began after second 11
+//! finds our epoch.
 
 use std::time::{Duration, Instant};
 
-/// What is known of it at one moment.
+/// What is known about the slot's owner at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ownership {
     /// No other publisher can have taken the slot over.
     Verified,
-    /// One may have. Only a check that begins from now on can tell.
+    /// Another publisher may have taken it over. Only a new check can tell.
     Doubted,
-    /// One has: it has the next epoch.
+    /// Another publisher has taken it over, with a later epoch.
     Superseded,
 }
 
-/// What that follows from. Each check renews it for a while.
+/// The facts from which [`Ownership`] follows.
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
-    /// The server ends the stream of a publisher that was silent for so long; then any other may take over.
+    /// `wal_sender_timeout`; `None` if the server never ends a silent stream.
     timeout: Option<Duration>,
-    /// When the last check began that found the slot ours.
+    /// The start of the last check that found the slot ours.
     verified_at: Instant,
-    /// Until then the server cannot have ended the stream unnoticed. `None`: it never does by itself.
-    valid_until: Option<Instant>,
-    /// Something happened that may have cost us the slot.
+    /// `None` without a timeout.
+    expires_at: Option<Instant>,
+    /// The last event that may have cost us the slot, if no check has covered it.
     doubted_at: Option<Instant>,
-    /// Another epoch was seen.
+    /// When another epoch was first seen.
     superseded_at: Option<Instant>,
 }
 
 impl Lease {
-    /// The slot was just taken over.
+    /// Returns the lease on a slot that was just taken over.
     pub fn new(now: Instant, timeout: Option<Duration>) -> Self {
         let mut lease = Lease {
             timeout,
             verified_at: now,
-            valid_until: None,
+            expires_at: None,
             doubted_at: None,
             superseded_at: None,
         };
@@ -46,43 +62,49 @@ impl Lease {
     pub fn ownership(&self, now: Instant) -> Ownership {
         if self.superseded_at.is_some() {
             Ownership::Superseded
-        } else if self.doubted_at.is_some() || self.valid_until.is_some_and(|until| now > until) {
+        } else if self.doubted_at.is_some() || self.expires_at.is_some_and(|at| now > at) {
             Ownership::Doubted
         } else {
             Ownership::Verified
         }
     }
 
-    /// Only a check that begins from now on verifies.
+    /// Suspends the lease until a check that begins from now on verifies it.
     pub fn doubt(&mut self, now: Instant) {
         self.doubted_at = Some(now);
     }
 
-    /// A check that began then found the slot ours, and is answered now.
+    /// Renews the lease after a check that started at `began` and found the slot ours.
     ///
-    /// Status goes out four times in a timeout, so the server ends the stream no sooner than three quarters
-    /// of it after it last answered. Half of it leaves time for what the producer holds. After a check that
-    /// took longer there is what is left of the three quarters, up to one of them.
+    /// Status updates go out four times in a timeout, so the server ends the stream no sooner than
+    /// three quarters of it after `began`. The lease lasts half of the timeout, which leaves time
+    /// for the records in the sink. After a slower check it lasts up to another quarter from `now`,
+    /// but never beyond the three quarters.
     pub fn verify(&mut self, began: Instant, now: Instant) {
         self.verified_at = began;
-        self.valid_until = self.timeout.map(|timeout| {
-            let slow = (now + timeout / 4).min(began + timeout * 3 / 4);
-            slow.max(began + timeout / 2)
+        self.expires_at = self.timeout.map(|timeout| {
+            let after_slow_check = (now + timeout / 4).min(began + timeout * 3 / 4);
+            after_slow_check.max(began + timeout / 2)
         });
-        let began = match crate::faults::is_on(crate::faults::TRUST_OLD_CHECKS) {
-            true => now,
-            false => began,
+        assert!(
+            self.expires_at <= self.deadline(),
+            "the lease outlasts the stream: {self:?}"
+        );
+        let covers = if crate::faults::is_on(crate::faults::TRUST_OLD_CHECKS) {
+            now
+        } else {
+            began
         };
-        self.doubted_at = self.doubted_at.filter(|since| *since > began);
+        self.doubted_at = self.doubted_at.filter(|at| *at > covers);
     }
 
-    /// From then on the server may end the stream: nothing may be left with the producer, unless another check
-    /// verifies.
-    pub fn withdraws_at(&self) -> Option<Instant> {
+    /// Returns the earliest time at which the server may end the stream. No unsent record may be
+    /// left in the sink by then.
+    pub fn deadline(&self) -> Option<Instant> {
         Some(self.verified_at + self.timeout? * 3 / 4)
     }
 
-    /// An epoch never comes back.
+    /// Ends the lease for good.
     pub fn supersede(&mut self, now: Instant) {
         self.superseded_at.get_or_insert(now);
     }
@@ -95,7 +117,11 @@ impl Lease {
         self.verified_at
     }
 
-    /// A check that takes so long leaves hardly any time to send.
+    pub fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    /// Returns whether a check of this duration leaves hardly any time to send.
     pub fn is_slow(&self, check: Duration) -> bool {
         self.timeout.is_some_and(|timeout| check > timeout / 2)
     }

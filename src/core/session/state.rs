@@ -1,37 +1,55 @@
-//! What the stream does, and what may be done meanwhile.
+//! The state of the replication stream, and what the publisher may do in each state.
 //!
 //! | may | Streaming | HalfClosed | ServerStopping | Stopping |
 //! |---|---|---|---|---|
-//! | **Verified** | read, send, confirm, dead-letter | send, confirm, dead-letter | send, confirm, dead-letter | read¹, send, confirm, dead-letter |
-//! | **Doubted** | read, confirm, dead-letter | read, confirm, dead-letter | confirm, dead-letter | read¹, confirm, dead-letter |
+//! | **Verified** | read, send, write | send, write | send, write | read¹, send, write |
+//! | **Doubted** | read, write | read, write | write | read¹, write |
 //! | **Superseded** | read | read | | read¹ |
 //!
-//! ¹ To the end of the open transaction, for half of the grace period at most.
-//!
-//! To confirm means: up to where a check reaches that began after the position was received.
+//! "Write" stands for confirming positions and writing dead letters.
+//! ¹ To the end of the open transaction, for at most half of the grace period.
 //!
 //! | from | to | when |
 //! |---|---|---|
-//! | Streaming, ServerStopping | HalfClosed | a check finds no process that reads the slot |
-//! | HalfClosed, ServerStopping | Streaming | a check finds our connection reading the slot |
-//! | any | ServerStopping | the server refuses connections because it stops |
-//! | Streaming, HalfClosed | Stopping | a signal, a poison event, a transaction that the server cannot decode |
+//! | Streaming, ServerStopping | HalfClosed | a check finds that no process reads the slot |
+//! | HalfClosed, ServerStopping | Streaming | a check finds that our walsender reads the slot |
+//! | any | ServerStopping | the server refuses connections because it shuts down |
+//! | Streaming, HalfClosed | Stopping | a signal, a poison event, an undecodable transaction |
+//!
+//! # A half-closed stream
+//!
+//! The walsender has ended, but data that it sent is still in our buffers. That data is worth
+//! reading: its rows are good, and its last message may name a transaction that the server cannot
+//! decode. But the slot is free, so another publisher may take it over at any time.
+//!
+//! Reading and sending therefore alternate: read until the ledger is full or the data ends, verify
+//! that the slot is still ours, send, and repeat. A publisher that takes over meanwhile sees no
+//! more late records than fit in the ledger. Until a check detects the state, the stream behaves
+//! like any other.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{
     lease::Ownership::{self, Doubted, Superseded, Verified},
-    stopping::{Stopping, Why},
+    stopping::{StopReason, Stopping},
 };
+use crate::core::clock::Now;
+
+/// Everything that an ended walsender sent arrives within this time.
+const HALF_CLOSED_READ_LIMIT: Duration = Duration::from_secs(2);
+
+/// A sink that works acknowledges a ledger full of rows within this time.
+const HALF_CLOSED_SEND_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub enum Course {
+pub enum StreamState {
     Streaming,
-    /// The walsender has ended, but data that it sent is still to be read. `since`: when reading it began.
+    /// The walsender has ended, and its data is still being read. `since`: the start of the
+    /// current round of reading and sending.
     HalfClosed {
         since: Instant,
     },
-    /// Nothing can be checked any more, and the server waits until we have confirmed what we can.
+    /// The server shuts down. No check is possible, and the server waits for our last confirmation.
     ServerStopping {
         since: Instant,
     },
@@ -39,97 +57,101 @@ pub enum Course {
     Stopping(Stopping),
 }
 
+/// What the publisher may do now: one cell of the table above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct May {
+pub struct Permissions {
+    /// Read from the stream or the table.
     pub read: bool,
+    /// Offer records to the sink.
     pub send: bool,
-    pub confirm: bool,
-    pub dead_letter: bool,
+    /// Confirm positions and write dead letters.
+    pub write: bool,
 }
 
-impl Course {
-    pub fn may(&self, ownership: Ownership) -> May {
-        let rest = matches!(self, Course::Stopping(stopping) if stopping.is_reading());
-        #[rustfmt::skip]
-        let [read, send, confirm, dead_letter] = match (ownership, self) {
-            (Verified,   Course::Streaming)             => [true,  true,  true,  true],
-            (Verified,   Course::HalfClosed { .. })     => [false, true,  true,  true],
-            (Verified,   Course::ServerStopping { .. }) => [false, true,  true,  true],
-            (Verified,   Course::Stopping(_))           => [rest,  true,  true,  true],
-            (Doubted,    Course::Streaming)             => [true,  false, true,  true],
-            (Doubted,    Course::HalfClosed { .. })     => [true,  false, true,  true],
-            (Doubted,    Course::ServerStopping { .. }) => [false, false, true,  true],
-            (Doubted,    Course::Stopping(_))           => [rest,  false, true,  true],
-            (Superseded, Course::Streaming)             => [true,  false, false, false],
-            (Superseded, Course::HalfClosed { .. })     => [true,  false, false, false],
-            (Superseded, Course::ServerStopping { .. }) => [false, false, false, false],
-            (Superseded, Course::Stopping(_))           => [rest,  false, false, false],
+impl StreamState {
+    pub fn permissions(&self, ownership: Ownership) -> Permissions {
+        let read = match self {
+            Self::Streaming => true,
+            Self::HalfClosed { .. } => ownership != Verified,
+            Self::ServerStopping { .. } => false,
+            Self::Stopping(stopping) => stopping.is_reading(),
         };
-        May {
-            read,
-            send,
-            confirm,
-            dead_letter,
+        let (send, write) = match ownership {
+            Verified => (true, true),
+            Doubted => (false, true),
+            Superseded => (false, false),
+        };
+        Permissions { read, send, write }
+    }
+
+    /// Applies the result of a check. `has_walsender`: ours reads the slot; otherwise none does.
+    pub fn on_checked(&mut self, now: Instant, has_walsender: bool) {
+        match (&self, has_walsender) {
+            (Self::Stopping(_), _) | (Self::HalfClosed { .. }, false) => {}
+            (_, true) => *self = Self::Streaming,
+            (_, false) => *self = Self::HalfClosed { since: now },
         }
     }
 
-    /// A check was answered. `is_read`: our connection reads the slot; otherwise no process does.
-    pub(in crate::core) fn checked(&mut self, now: Instant, is_read: bool) {
-        match (&self, is_read) {
-            (Course::Stopping(_), _)
-            | (Course::Streaming, true)
-            | (Course::HalfClosed { .. }, false) => {}
-            (_, true) => *self = Course::Streaming,
-            (_, false) => *self = Course::HalfClosed { since: now },
+    /// Returns whether neither the publisher nor the server is stopping.
+    pub fn is_running(&self) -> bool {
+        matches!(self, Self::Streaming | Self::HalfClosed { .. })
+    }
+
+    pub fn is_half_closed(&self) -> bool {
+        matches!(self, Self::HalfClosed { .. })
+    }
+
+    /// Returns whether a round of a half-closed stream has taken too long, so that the stream
+    /// must be given up.
+    pub fn is_half_closed_too_long(&self, now: Now, is_sending: bool) -> bool {
+        let limit = if is_sending {
+            HALF_CLOSED_SEND_LIMIT
+        } else {
+            HALF_CLOSED_READ_LIMIT
+        };
+        matches!(self, Self::HalfClosed { since } if now.since(*since) >= limit)
+    }
+
+    /// Returns why this publisher stops, if it does.
+    pub fn stop_reason(&self) -> Option<&StopReason> {
+        match self {
+            Self::Stopping(stopping) => Some(stopping.reason()),
+            _ => None,
         }
     }
 
-    /// The stream goes on, or what is left of it.
-    pub(in crate::core) fn goes_on(&self) -> bool {
-        matches!(self, Course::Streaming | Course::HalfClosed { .. })
-    }
-
-    pub(in crate::core) fn is_stopping(&self) -> bool {
-        matches!(self, Course::Stopping(_))
-    }
-
-    pub(in crate::core) fn is_poisoned(&self) -> bool {
-        matches!(self, Course::Stopping(stopping) if matches!(stopping.why, Why::Poison))
-    }
-
-    /// The server ended the stream: it cannot be told anything.
-    pub(in crate::core) fn is_undecodable(&self) -> bool {
-        matches!(self, Course::Stopping(stopping) if matches!(stopping.why, Why::Undecodable(_)))
+    pub fn is_stopping(&self) -> bool {
+        matches!(self, Self::Stopping(_))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
     fn only_a_verified_owner_sends_and_a_superseded_one_only_reads() {
         let since = Instant::now();
-        let stopping =
-            |reads| Course::Stopping(Stopping::new(Why::Signal, since, Duration::MAX, reads));
-        let courses = [
-            (Course::Streaming, true),
-            (Course::HalfClosed { since }, true),
-            (Course::ServerStopping { since }, false),
+        let stopping = |reads| {
+            let stopping = Stopping::new(StopReason::Signal, since, Duration::MAX, reads);
+            StreamState::Stopping(stopping)
+        };
+        let states = [
+            (StreamState::Streaming, true),
+            (StreamState::HalfClosed { since }, true),
+            (StreamState::ServerStopping { since }, false),
             (stopping(true), true),
             (stopping(false), false),
         ];
-        for (course, reads) in &courses {
+        for (state, reads) in &states {
             for ownership in [Verified, Doubted, Superseded] {
-                let may = course.may(ownership);
-                let pair = format!("{ownership:?}, {course:?}: {may:?}");
-                assert_eq!(may.send, ownership == Verified, "{pair}");
-                assert_eq!(may.confirm, ownership != Superseded, "{pair}");
-                assert_eq!(may.dead_letter, ownership != Superseded, "{pair}");
-                let is_half_closed = matches!(course, Course::HalfClosed { .. });
-                assert_eq!(may.read, *reads && !(is_half_closed && may.send), "{pair}");
+                let may = state.permissions(ownership);
+                let case = format!("{ownership:?}, {state:?}: {may:?}");
+                assert_eq!(may.send, ownership == Verified, "{case}");
+                assert_eq!(may.write, ownership != Superseded, "{case}");
+                let waits = state.is_half_closed() && may.send;
+                assert_eq!(may.read, *reads && !waits, "{case}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What the stream brings: messages → the ledger's rows and boundaries.
+//! Decodes the replication stream into the ledger's rows and transaction boundaries.
 
 use std::{ops::Range, sync::Arc};
 
@@ -6,229 +6,283 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use tracing::info;
 
-use crate::core::{Core, Now};
 use crate::{
     core::{
-        dead_letter::again::Left,
+        clock::Now,
+        dead_letter::{DeadLetters, StreamRow},
+        ledger::Ledger,
+        quiet::{self, Quiet},
         record::{
             GIANT,
             emitted::{self, Messages},
-            relation::{Shape, Table},
+            relation::{Mapping, Relations, Shape, Table, Types},
+            today::Today,
         },
-        send::Enqueue,
         wal::{
-            pgoutput::{Change, Tuple, message::ServerMessage},
-            position::{Lsn, Position},
+            pgoutput::{Change, Relation, Tuple, message::ServerMessage},
+            position::Lsn,
         },
     },
     error::{Exit, Failure},
     stop,
 };
 
-impl<P: Enqueue> Core<P> {
-    /// One CopyData message. A row without room stays in `held`, and reading stops until it has.
-    pub(in crate::core) fn on_frame(&mut self, now: Now, frame: Bytes) -> Result<(), Failure> {
-        let message = ServerMessage::parse(&frame).map_err(|e| misread(&e))?;
-        match message {
+/// What the caller must do after a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FollowUp {
+    Nothing,
+    /// Dispatch the row that was opened.
+    Dispatch,
+    /// Send a status update, which the server has requested.
+    SendStatus,
+}
+
+/// Reads the messages of one stream after another.
+///
+/// A message whose row does not fit in the ledger is kept as the pending frame. No other message
+/// may be read before it, or rows would change their order.
+pub struct StreamReader {
+    relations: Relations,
+    quiet: Quiet,
+    pending: Option<Bytes>,
+    /// Rows that `walpost.quiet()` left out since the last `take_quiet_rows`.
+    quiet_rows: u64,
+}
+
+impl StreamReader {
+    pub fn new(mappings: Vec<Arc<Mapping>>) -> Self {
+        StreamReader {
+            relations: Relations::new(mappings),
+            quiet: Quiet::default(),
+            pending: None,
+            quiet_rows: 0,
+        }
+    }
+
+    /// Starts over for a new stream, which describes its tables again.
+    pub fn restart(&mut self, tables: Vec<Today>, types: Types, quiet_key: Option<quiet::Key>) {
+        self.relations.restart(tables, types);
+        self.quiet = Quiet::new(quiet_key);
+        self.pending = None;
+    }
+
+    pub fn relations(&self) -> &Relations {
+        &self.relations
+    }
+
+    pub fn has_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Takes the frame that did not fit, so that the caller can try it again.
+    pub fn take_pending(&mut self) -> Option<Bytes> {
+        self.pending.take()
+    }
+
+    /// Returns the OID of a table that the stream has described since the last call, and whether
+    /// its rows are published.
+    pub fn take_described(&mut self) -> Option<(u32, bool)> {
+        self.relations.take_described()
+    }
+
+    pub fn take_quiet_rows(&mut self) -> u64 {
+        std::mem::take(&mut self.quiet_rows)
+    }
+
+    /// Reads the body of one CopyData message.
+    pub fn on_frame(
+        &mut self,
+        now: Now,
+        frame: Bytes,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> Result<FollowUp, Failure> {
+        debug_assert!(self.pending.is_none(), "a frame overtakes the pending one");
+        let (wal_start, data) = match ServerMessage::parse(&frame).map_err(protocol_error)? {
+            ServerMessage::XLogData {
+                wal_start, data, ..
+            } => (wal_start, data),
             ServerMessage::Keepalive {
                 wal_end,
                 reply_requested,
                 ..
             } => {
-                self.ledger.keepalive(wal_end);
-                self.session.reply_wanted |= reply_requested;
-                Ok(())
-            }
-            ServerMessage::XLogData {
-                wal_start, data, ..
-            } => {
-                let change = Change::parse(data).map_err(|e| misread(&e))?;
-                match change {
-                    Change::Insert { relation, tuple } => {
-                        let tuple = tuple.bytes();
-                        let start = tuple.as_ptr().addr() - frame.as_ptr().addr();
-                        let tuple = start..start + tuple.len();
-                        if self.on_insert(now, relation, frame, tuple)? {
-                            self.ledger.receive(wal_start);
-                        }
-                        return Ok(());
-                    }
-                    Change::Message {
-                        transactional: true,
-                        prefix,
-                        content,
-                        length,
-                        ..
-                    } if self.relations.messages_of(prefix).is_some() => {
-                        let messages = self.relations.messages_of(prefix).cloned();
-                        if !self.ledger.has_room(content.len()) {
-                            self.session.held = Some(frame);
-                            return Ok(());
-                        }
-                        let content = frame.slice_ref(content);
-                        // The row can take over a buffer that has no other owner.
-                        drop(frame);
-                        self.on_message(now, messages, content, length)?;
-                    }
-                    other => self.on_change(now, other)?,
-                }
-                self.ledger.receive(wal_start);
-                Ok(())
-            }
-        }
-    }
-
-    /// `at`: where the frame has the tuple. `false`: the row is ours and has no room, so the frame is held.
-    fn on_insert(
-        &mut self,
-        now: Now,
-        relation: u32,
-        frame: Bytes,
-        at: Range<usize>,
-    ) -> Result<bool, Failure> {
-        let tuple = Tuple::from_bytes(&frame[at.clone()]);
-        let table = self.relations.table(relation);
-        let shape = match table {
-            Some(Table::Other) => None,
-            Some(Table::Ours(_)) if self.session.quiet.leaves_out() => None,
-            Some(Table::Ours(shape)) => Some(shape.clone()),
-            None => {
-                return Err(misread(&anyhow!(
-                    "a row of relation {relation} arrived before its description"
-                )));
+                ledger.keepalive(wal_end);
+                return Ok(if reply_requested {
+                    FollowUp::SendStatus
+                } else {
+                    FollowUp::Nothing
+                });
             }
         };
-        if shape.is_some() && !self.ledger.has_room(at.len()) {
-            self.session.held = Some(frame);
-            return Ok(false);
-        }
-        let position = self.ledger.next_position().map_err(|e| misread(&e))?;
-        if let Some(shape) = shape
-            && !crate::faults::strikes(crate::faults::LOSE_AT_CHANGE)
-            && let Some(letter) = self.unsettled(position, &shape, tuple)
-        {
-            self.open_row(now, shape, owned(frame, at), letter)?;
-        }
-        Ok(true)
-    }
-
-    /// A message whose prefix an outbox takes is a row.
-    fn on_message(
-        &mut self,
-        now: Now,
-        messages: Option<Messages>,
-        content: Bytes,
-        length: usize,
-    ) -> Result<(), Failure> {
-        let position = self.ledger.next_position().map_err(|e| misread(&e))?;
-        if let Some(messages) = messages
-            && !self.session.quiet.leaves_out()
-        {
-            let (shape, tuple) = messages.row_in_place(content, length);
-            if let Some(letter) = self.unsettled(position, &shape, Tuple::from_bytes(&tuple)) {
-                self.open_row(now, shape, tuple, letter)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// `None`: the row counted last is read again, and is in Kafka or kept already. Otherwise the open letter to
-    /// which it is left, if it is.
-    fn unsettled(
-        &mut self,
-        position: Position,
-        shape: &Shape,
-        tuple: Tuple<'_>,
-    ) -> Option<Option<i64>> {
-        let dead_letters = &self.sender.dead_letters;
-        let is_known = dead_letters.is_known(position);
-        let left = dead_letters.leaves(shape, tuple).filter(|_| !is_known);
-        let stays = crate::faults::is_on(crate::faults::KEEP_PLACES) && left.is_some();
-        if is_known || left == Some(Left::Ignored) || stays {
-            self.ledger.pass_letter(dead_letters.known_durable);
-            return None;
-        }
-        let letter = left.and_then(Left::open);
-        (letter.is_some() || !self.ledger.was_settled()).then_some(letter)
-    }
-
-    /// `letter`: the one that takes the row's place.
-    fn open_row(
-        &mut self,
-        now: Now,
-        shape: Arc<Shape>,
-        tuple: Box<[u8]>,
-        letter: Option<i64>,
-    ) -> Result<(), Failure> {
-        let opened = self.ledger.open_row(shape, tuple);
-        let seq = opened.map_err(|e| misread(&e))?;
-        if let Some(id) = letter {
-            self.sender.takes_place(&mut self.ledger, seq, id);
-        } else if self.session.may(now).send {
-            self.sender.walk(&mut self.ledger);
-        }
-        Ok(())
-    }
-
-    fn on_change(&mut self, now: Now, change: Change<'_>) -> Result<(), Failure> {
-        let turn = match change {
-            Change::Begin {
-                commit_lsn,
-                committed_at,
-                ..
-            } => self.ledger.begin(commit_lsn, committed_at),
-            Change::Commit { end_lsn, .. } => {
-                if let Some(rows @ 1..) = self.session.quiet.commit() {
-                    self.quiet_rows += rows;
-                    info!(rows, lsn = %end_lsn, "rows were not published: their transaction called walpost.quiet()");
+        let follow_up = match Change::parse(data).map_err(protocol_error)? {
+            Change::Insert { relation, tuple } => {
+                let tuple = tuple.bytes();
+                let shape = self.published_shape(relation)?;
+                if shape.is_some() && !ledger.has_room(tuple.len()) {
+                    self.pending = Some(frame);
+                    return Ok(FollowUp::Nothing);
                 }
-                self.ledger.commit(end_lsn)
-            }
-            Change::Relation(relation) => {
-                if self.relations.table(relation.id).is_some() {
-                    crate::faults::arm(crate::faults::LOSE_AT_CHANGE);
-                }
-                let commit = self.ledger.open_commit().unwrap_or(Lsn::ZERO);
-                if !self.relations.learn(&relation, commit) {
-                    return Err(Failure::Passing(anyhow!(
-                        "table {}.{} has a column of a type created after the stream started; reading the catalogue again",
-                        relation.namespace,
-                        relation.name
-                    )));
-                }
-                Ok(())
+                let start = tuple.as_ptr().addr() - frame.as_ptr().addr();
+                let range = start..start + tuple.len();
+                on_insert(shape, frame, range, ledger, dead_letters)?
             }
             Change::Message {
                 transactional: true,
                 prefix,
                 content,
+                length,
                 ..
             } => {
-                // Any role may write one: it says where to look, and the table says what to do.
-                if prefix == emitted::COMMAND {
-                    self.schedule.wake(now, content);
+                if let Some(messages) = self.relations.messages_of(prefix).cloned() {
+                    if !ledger.has_room(content.len()) {
+                        self.pending = Some(frame);
+                        return Ok(FollowUp::Nothing);
+                    }
+                    let content = frame.slice_ref(content);
+                    // The row can take over the buffer only if it has no other owner.
+                    drop(frame);
+                    self.on_emitted(&messages, content, length, ledger, dead_letters)?
+                } else {
+                    // Any role may write this message, so it only prompts a look at the table.
+                    if prefix == emitted::COMMAND {
+                        dead_letters.on_action(now, content);
+                    }
+                    self.quiet.hear(prefix, content);
+                    ledger.next_position().map_err(protocol_error)?;
+                    FollowUp::Nothing
                 }
-                self.session.quiet.hear(prefix, content);
-                self.ledger.next_position().map(drop)
             }
-            Change::Message { .. } | Change::Ignored(_) | Change::Insert { .. } => Ok(()),
+            Change::Begin {
+                commit_lsn,
+                committed_at,
+                ..
+            } => {
+                let begun = ledger.begin(commit_lsn, committed_at);
+                begun.map_err(protocol_error)?;
+                FollowUp::Nothing
+            }
+            Change::Commit { end_lsn, .. } => {
+                self.on_commit(end_lsn, ledger)?;
+                FollowUp::Nothing
+            }
+            Change::Relation(relation) => {
+                self.on_relation(&relation, ledger)?;
+                FollowUp::Nothing
+            }
+            Change::Message { .. } | Change::Ignored(_) => FollowUp::Nothing,
         };
-        turn.map_err(|e| misread(&e))
+        ledger.receive(wal_start);
+        Ok(follow_up)
+    }
+
+    /// Returns the shape of an inserted row, or `None` if the row is not published.
+    fn published_shape(&mut self, relation: u32) -> Result<Option<Arc<Shape>>, Failure> {
+        match self.relations.table(relation) {
+            Some(Table::Other) => Ok(None),
+            Some(Table::Ours(_)) if self.quiet.leaves_out() => Ok(None),
+            Some(Table::Ours(shape)) => Ok(Some(shape.clone())),
+            None => Err(protocol_error(format_args!(
+                "a row of relation {relation} arrived before its description"
+            ))),
+        }
+    }
+
+    /// Opens a row for a logical message whose prefix belongs to an outbox.
+    fn on_emitted(
+        &mut self,
+        messages: &Messages,
+        content: Bytes,
+        length: usize,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> Result<FollowUp, Failure> {
+        let position = ledger.next_position().map_err(protocol_error)?;
+        if self.quiet.leaves_out() {
+            return Ok(FollowUp::Nothing);
+        }
+        let (shape, tuple) = messages.row_in_place(content, length);
+        let action =
+            dead_letters.on_stream_row(ledger, position, &shape, Tuple::from_bytes(&tuple));
+        open_row(action, shape, || tuple, ledger, dead_letters)
+    }
+
+    fn on_commit(&mut self, end_lsn: Lsn, ledger: &mut Ledger) -> Result<(), Failure> {
+        if let Some(rows @ 1..) = self.quiet.commit() {
+            self.quiet_rows += rows;
+            info!(rows, lsn = %end_lsn, "rows were not published: their transaction called walpost.quiet()");
+        }
+        ledger.commit(end_lsn).map_err(protocol_error)
+    }
+
+    fn on_relation(&mut self, relation: &Relation, ledger: &Ledger) -> Result<(), Failure> {
+        if self.relations.table(relation.id).is_some() {
+            crate::faults::arm(crate::faults::LOSE_AT_CHANGE);
+        }
+        let commit = ledger.open_commit().unwrap_or(Lsn::ZERO);
+        if self.relations.learn(relation, commit) {
+            return Ok(());
+        }
+        Err(Failure::Passing(anyhow!(
+            "table {}.{} has a column of a type created after the stream started; reading the catalogue again",
+            relation.namespace,
+            relation.name
+        )))
     }
 }
 
-/// A part of the frame. A giant frame has a buffer of its own, which the part takes over.
-fn owned(frame: Bytes, at: Range<usize>) -> Box<[u8]> {
-    if at.len() <= GIANT {
-        return frame[at].into();
+/// Counts an insert, and opens its row if it has a `shape`. `range`: the tuple within the frame.
+fn on_insert(
+    shape: Option<Arc<Shape>>,
+    frame: Bytes,
+    range: Range<usize>,
+    ledger: &mut Ledger,
+    dead_letters: &mut DeadLetters,
+) -> Result<FollowUp, Failure> {
+    let position = ledger.next_position().map_err(protocol_error)?;
+    let Some(shape) = shape else {
+        return Ok(FollowUp::Nothing);
+    };
+    if crate::faults::strikes(crate::faults::LOSE_AT_CHANGE) {
+        return Ok(FollowUp::Nothing);
     }
-    let part = frame.slice(at);
+    let tuple = Tuple::from_bytes(&frame[range.clone()]);
+    let action = dead_letters.on_stream_row(ledger, position, &shape, tuple);
+    open_row(action, shape, || owned(frame, range), ledger, dead_letters)
+}
+
+/// Opens the row at the position that was counted last, unless `action` skips it.
+fn open_row(
+    action: StreamRow,
+    shape: Arc<Shape>,
+    tuple: impl FnOnce() -> Box<[u8]>,
+    ledger: &mut Ledger,
+    dead_letters: &mut DeadLetters,
+) -> Result<FollowUp, Failure> {
+    if let StreamRow::Skip = action {
+        return Ok(FollowUp::Nothing);
+    }
+    let seq = ledger.open_row(shape, tuple()).map_err(protocol_error)?;
+    if let StreamRow::Move(id) = action {
+        dead_letters.move_letter(ledger, seq, id);
+        return Ok(FollowUp::Nothing);
+    }
+    Ok(FollowUp::Dispatch)
+}
+
+/// Copies a part of the frame. A giant frame has a buffer of its own, which is reused instead.
+fn owned(frame: Bytes, range: Range<usize>) -> Box<[u8]> {
+    if range.len() <= GIANT {
+        return frame[range].into();
+    }
+    let part = frame.slice(range);
     drop(frame);
     Vec::from(part).into()
 }
 
-/// The stream isn't what the protocol says: ours or the server's fault, and no reason to guess.
-fn misread(error: &impl std::fmt::Display) -> Failure {
+/// Returns the error for a stream that breaks the protocol. It ends the process: a guess could
+/// lose rows.
+fn protocol_error(error: impl std::fmt::Display) -> Failure {
     stop!(
         Exit::Error,
         "internal error: cannot read the replication stream: {error}"

@@ -1,226 +1,218 @@
-//! Rows of a table instead of the stream: what `init` or `recover` requested comes first. The slot is not read
-//! meanwhile. A session of its own holds the slot's locks, and each answer of it renews the right to send.
+//! Publishes the rows of a table instead of the stream: a backfill, a recovery or a replay.
 //!
-//! Rows come in ranges. Once each row of a range is in Kafka or has a dead letter, that is written down, and the
-//! next publisher continues after it.
+//! The slot is not read meanwhile. A separate connection holds the slot's locks, and each of its
+//! answers renews the lease.
+//!
+//! Rows arrive in ranges. When a range is settled, its last row is saved as the table's progress,
+//! and a publisher that takes over continues after it.
+//!
+//! # Invariants
+//!
+//! - Saved progress never passes an open row.
+//! - One save is in flight at a time.
+//! - The end is saved last, when no range, row or dead-letter request is left.
+//!
+//! # Example
+//!
+//! Rows 1 to 5 arrive in ranges that end at rows 2 and 4. The sink acknowledges rows 1, 3 and 4:
+//! nothing is saved, because row 2 is open. It acknowledges row 2: one save covers both ranges.
+//! The table ends and row 5 is acknowledged: when the first save has completed, the end is saved.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::core::{Command, Core, Now};
 use crate::core::{
-    dead_letter::again::{Left, Ranks},
-    ledger::{Content, Seq},
+    clock::Now,
+    dead_letter::DeadLetters,
+    ledger::{Content, Ledger, Seq},
     record::{
         relation::Shape,
-        row::{Origin, OutboxRow, Reread},
+        row::{Origin, Reread},
     },
-    send::Enqueue,
     wal::pgoutput::Tuple,
 };
 
-/// A row's place in the order of its table: its value of `order_by`, then what tells rows with the same
-/// value apart.
+/// A row's sort key in its table: the value of `order_by`, then the columns that break ties.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RowPlace(pub Vec<Option<String>>);
 
-/// The table whose rows are published.
+/// The table whose rows are to be published.
 #[derive(Clone, Debug)]
 pub struct Requested {
     pub shape: Arc<Shape>,
     pub reason: Reread,
-    /// Ids of its open letters and their values of `order_by`, in that order.
+    /// The ids of its open dead letters with their values of `order_by`, sorted by that value.
     pub letters: Vec<(i64, Box<str>)>,
 }
 
-/// A row as it was read.
+/// A row as it was read from the table.
 #[derive(Debug)]
 pub struct TableRow {
     pub tuple: Box<[u8]>,
-    /// Its place, if it is the last one of a range: another reading may begin after it.
+    /// The row's sort key, if it is the last row of a range.
     pub ends: Option<RowPlace>,
 }
 
-/// What is to be written down.
+/// The progress to save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reached {
-    /// All rows up to this one, and how many were read since the last note.
+    /// All rows up to this one are settled; with the number of rows since the last save.
     Row(RowPlace, u64),
-    /// All rows of the table.
+    /// All rows of the table are settled.
     End,
 }
 
-/// A range that was read and is not written down.
+/// A range that was read and is not saved yet.
 #[derive(Debug)]
 struct Range {
-    /// The ledger's number of the row that comes next.
-    next: Seq,
-    last: RowPlace,
+    /// The sequence number of the first row after the range.
+    end: Seq,
+    last_row: RowPlace,
     rows: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Reading,
-    /// The last row was read.
-    Read,
-    /// That all of them are done is being written down.
+    /// The last row was read, and rows may still be open.
+    Flushing,
+    /// The end is being saved.
     Ending,
     Ended,
 }
 
-/// How far the table is.
+/// Opens the rows of one table in the ledger, and tracks which progress may be saved.
 #[derive(Debug)]
-pub struct Reading {
-    requested: Requested,
+pub struct TableReader {
+    shape: Arc<Shape>,
+    reason: Reread,
     stage: Stage,
-    /// A row that has no room yet.
-    held: Option<TableRow>,
-    ranks: Ranks,
-    /// Rows since the last range.
-    rows: u64,
+    /// A row that did not fit in the ledger.
+    pending: Option<TableRow>,
+    rows_in_open_range: u64,
     ranges: VecDeque<Range>,
-    is_noting: bool,
+    is_saving: bool,
 }
 
-impl Reading {
-    pub fn new(mut requested: Requested) -> Self {
-        Reading {
-            ranks: Ranks::new(std::mem::take(&mut requested.letters)),
-            requested,
+impl TableReader {
+    pub fn new(shape: Arc<Shape>, reason: Reread) -> Self {
+        TableReader {
+            shape,
+            reason,
             stage: Stage::Reading,
-            held: None,
-            rows: 0,
+            pending: None,
+            rows_in_open_range: 0,
             ranges: VecDeque::new(),
-            is_noting: false,
+            is_saving: false,
         }
     }
 
-    /// The next row may be taken.
+    /// Returns whether the next row may be read.
     pub fn wants_row(&self) -> bool {
-        self.stage == Stage::Reading && self.held.is_none()
+        self.stage == Stage::Reading && self.pending.is_none()
     }
 
-    pub fn reason(&self) -> Reread {
-        self.requested.reason
+    /// Returns whether a save is in flight.
+    pub fn is_saving(&self) -> bool {
+        self.is_saving
     }
 
-    pub fn is_noting(&self) -> bool {
-        self.is_noting
-    }
-
-    /// All rows are done. What begins now would not be finished.
+    /// Returns whether all rows are settled. Work that starts now would be cut off.
     pub fn is_ending(&self) -> bool {
         matches!(self.stage, Stage::Ending | Stage::Ended)
     }
-}
 
-impl<P: Enqueue> Core<P> {
-    /// A row without room is kept, and reading stops until it has.
-    pub(in crate::core) fn on_row(&mut self, now: Now, row: TableRow) {
-        if !self.ledger.has_room(row.tuple.len()) {
-            if let Some(table) = &mut self.session.table {
-                table.held = Some(row);
-            }
-            return;
+    /// Returns whether the end of the table is saved.
+    pub fn has_ended(&self) -> bool {
+        self.stage == Stage::Ended
+    }
+
+    /// Takes the row that did not fit, so that the caller can try it again.
+    pub fn take_pending(&mut self) -> Option<TableRow> {
+        self.pending.take()
+    }
+
+    /// Opens the row, unless it has a dead letter or does not fit yet. Returns whether it did.
+    pub fn on_row(
+        &mut self,
+        now: Now,
+        row: TableRow,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> bool {
+        debug_assert!(self.pending.is_none(), "a row overtakes the pending one");
+        if !ledger.has_room(row.tuple.len()) {
+            self.pending = Some(row);
+            return false;
         }
-        let may_send = self.session.may(now).send;
-        let Some(table) = &mut self.session.table else {
-            return;
-        };
-        let (shape, dead_letters) = (&table.requested.shape, &mut self.sender.dead_letters);
-        let tuple = Tuple::from_bytes(&row.tuple);
-        let order_by = OutboxRow::new(shape, tuple)
-            .ok()
-            .and_then(|row| row.order_by());
-        let order_by = order_by.map(String::from_utf8_lossy);
-        let left = dead_letters.leaves(shape, tuple);
-        let letter = left.and_then(Left::open);
-        let position = table.ranks.next(order_by.as_deref(), letter);
-        dead_letters.reach(position);
-        table.rows += 1;
-        if left.is_none() {
+        let position = dead_letters.on_table_row(&self.shape, Tuple::from_bytes(&row.tuple));
+        if let Some(position) = position {
             let content = Content::Tuple {
-                shape: shape.clone(),
+                shape: self.shape.clone(),
                 tuple: row.tuple,
             };
-            let origin = Origin::Table(table.requested.reason);
-            self.ledger.open(origin, position, now.time.into(), content);
-            if may_send {
-                self.sender.walk(&mut self.ledger);
-            }
+            ledger.open(
+                Origin::Table(self.reason),
+                position,
+                now.time.into(),
+                content,
+            );
         }
-        if let Some(last) = row.ends {
-            table.ranges.push_back(Range {
-                next: self.ledger.next_seq(),
-                last,
-                rows: std::mem::take(&mut table.rows),
+        self.rows_in_open_range += 1;
+        if let Some(last_row) = row.ends {
+            self.ranges.push_back(Range {
+                end: ledger.next_seq(),
+                last_row,
+                rows: std::mem::take(&mut self.rows_in_open_range),
             });
         }
+        position.is_some()
     }
 
-    /// The row that had no room.
-    pub(in crate::core) fn take_held_row(&mut self, now: Now) {
-        let table = self.session.table.as_mut();
-        if let Some(row) = table.and_then(|table| table.held.take()) {
-            self.on_row(now, row);
-        }
+    /// Records that the table has no more rows.
+    pub fn on_end(&mut self) {
+        self.stage = Stage::Flushing;
     }
 
-    /// No row is left.
-    pub(in crate::core) fn on_table_end(&mut self) {
-        if let Some(table) = &mut self.session.table {
-            table.stage = Stage::Read;
-        }
-    }
-
-    /// The last note is written.
-    pub(in crate::core) fn on_noted(&mut self) {
-        if let Some(table) = &mut self.session.table {
-            table.is_noting = false;
-            if table.stage == Stage::Ending {
-                table.stage = Stage::Ended;
-                let Requested { shape, reason, .. } = &table.requested;
-                // A replay tells its operator more than that.
-                if *reason != Reread::Replay {
-                    info!(table = %shape.mapping.table, "the rows of the table are published");
-                }
+    /// Records that the save in flight has completed.
+    pub fn on_saved(&mut self) {
+        debug_assert!(self.is_saving, "no save is in flight");
+        self.is_saving = false;
+        if self.stage == Stage::Ending {
+            self.stage = Stage::Ended;
+            // A replay prints a summary of its own.
+            if self.reason != Reread::Replay {
+                info!(table = %self.shape.mapping.table, "the rows of the table are published");
             }
         }
     }
 
-    /// Has written down what is done, one note at a time. `true`: the whole table is.
-    pub(in crate::core) fn note_rows(&mut self) -> bool {
-        let Some(table) = self.session.table.as_mut() else {
-            return false;
-        };
-        if table.is_noting {
-            return false;
+    /// Returns the progress to save now, if any. The end waits while `dead_letters` is busy:
+    /// dead letters that are being fetched for redelivery would be left half done.
+    pub fn next_save(&mut self, ledger: &Ledger, dead_letters: &DeadLetters) -> Option<Reached> {
+        if self.is_saving {
+            return None;
         }
-        // Letters that are being taken would be left on their way.
-        let takes = self.schedule.is_busy();
-        let open = self.ledger.first_from(Seq(0));
-        let open = open.filter(|_| !crate::faults::is_on(crate::faults::NOTE_EARLY));
-        let is_done = |range: &&Range| open.is_none_or(|open| open >= range.next);
-        let done = table.ranges.iter().take_while(is_done).count();
-        let rows = table.ranges.iter().take(done).map(|range| range.rows).sum();
-        let reached = match table.ranges.drain(..done).next_back() {
-            Some(range) => Reached::Row(range.last, rows),
-            None if table.stage == Stage::Read
-                && table.held.is_none()
-                && open.is_none()
-                && !takes =>
-            {
-                table.stage = Stage::Ending;
+        let oldest = ledger.first_from(Seq(0));
+        let oldest = oldest.filter(|_| !crate::faults::is_on(crate::faults::NOTE_EARLY));
+        let is_settled = |range: &&Range| oldest.is_none_or(|oldest| oldest >= range.end);
+        let settled = self.ranges.iter().take_while(is_settled).count();
+        let rows = self.ranges.iter().take(settled).map(|r| r.rows).sum();
+        let last = self.ranges.drain(..settled).next_back();
+        let is_idle = self.pending.is_none() && oldest.is_none() && !dead_letters.is_busy();
+        let reached = match last {
+            Some(range) => Reached::Row(range.last_row, rows),
+            None if self.stage == Stage::Flushing && is_idle => {
+                assert!(self.ranges.is_empty(), "unsaved: {:?}", self.ranges);
+                self.stage = Stage::Ending;
                 Reached::End
             }
-            None => return table.stage == Stage::Ended,
+            None => return None,
         };
-        table.is_noting = true;
-        self.commands.push(Command::NoteRows(reached));
-        false
+        self.is_saving = true;
+        Some(reached)
     }
 }

@@ -1,11 +1,656 @@
-//! The decisions of the Kafka sink, without I/O.
+//! The Kafka sink without its I/O: which producer and partition a record goes to, and what a
+//! delivery report means. This module must not name `rdkafka`; producers are behind [`Enqueue`].
+//!
+//! Records go in batches through the main producer, which is idempotent and gapless: its first
+//! failure ends it, so no record passes a failed one. A broker refuses a batch as a whole, so the
+//! records of a refused batch are sent again one at a time, through the probe producer, which
+//! survives a refusal. Only a record that fails there is reported as refused.
+//!
+//! # Invariants
+//!
+//! - At most one main producer exists. The next one is made after the last one has reported every
+//!   record, and no record is accepted in between.
+//! - The two producers never have records of one topic at the same time, of whatever stream, and
+//!   the probe producer has at most one. Otherwise an old record could land behind newer ones.
+//! - A partition has one record in flight until it has acknowledged one: see [`partitions`].
+//!
+//! # Example
+//!
+//! Records 1, 2 and 3 share a batch, and 2 is too large. All three fail and are returned with
+//! `isolate`. The main producer is purged and replaced, and the sink reports a rewind. Record 1 goes
+//! through the probe producer and is durable, then 2 is refused, then 3 is durable. Other topics
+//! use the new main producer meanwhile.
 
+mod batch_size;
 pub mod error_code;
-pub mod health;
-pub mod metadata;
+mod health;
+mod in_flight;
+mod metadata;
 pub mod partition_health;
 pub mod partitioner;
 pub mod partitions;
-pub mod producers;
-pub mod suspicion;
+mod probe;
+mod producers;
+mod topic;
 pub mod topic_settings;
+
+use std::time::{Duration, Instant};
+
+use tracing::{debug, info};
+
+use self::{
+    batch_size::BatchSize,
+    error_code::Code,
+    health::{ClusterHealth, Trouble},
+    in_flight::InFlight,
+    metadata::MetadataRequests,
+    partitioner::Partitioner,
+    probe::Probe,
+    producers::Producers,
+    topic::Topic,
+    topic_settings::TopicSettings,
+};
+pub use self::{
+    metadata::TopicQuestion,
+    producers::{ClientReport, Enqueue, Fatal, Outcome, Settled, Source, UNCONFIRMED},
+    topic::{Answer, TRIAL_AFTER, TopicState},
+};
+use super::{
+    Backlog, Class, Counters, FailedAttempt, Fault, LaneId, Offer, Report, Retry, Sink, Stall,
+    Status, Ticket,
+};
+use crate::{
+    core::{clock::Now, random::Random, record::mapper::Record},
+    faults,
+};
+
+/// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
+/// partition for `producer.id.expiration.ms`, by default a day.
+const PRODUCER_REMEMBERED: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Names the cluster in messages.
+    pub brokers: String,
+    /// The producers' `batch.size`, in bytes.
+    pub batch_size: u32,
+    pub partitioner: Partitioner,
+}
+
+pub enum Event<P> {
+    /// The delivery report of one record.
+    Delivery(Settled),
+    /// The answer to [`Command::MakeProducer`].
+    Producer(Source, Box<anyhow::Result<P>>),
+    Client(ClientReport),
+    /// Files that the clients read have changed, so a new client may be able to log in.
+    Credentials,
+    /// The answers to [`Command::AskTopics`]; `None` if no broker answered.
+    Topics(Vec<(LaneId, Option<Answer>)>),
+    /// The answer to [`Command::AskTopics`] without a topic: whether a broker responded.
+    Reached(bool),
+    /// The answers to [`Command::AskLimits`].
+    Limits(Vec<(LaneId, TopicSettings)>),
+}
+
+pub enum Command<P> {
+    /// Create a producer after a pause. `batch_size` replaces the configured one, in bytes.
+    MakeProducer {
+        source: Source,
+        after: Duration,
+        batch_size: Option<u32>,
+    },
+    /// Destroy a producer that has reported all its records.
+    EndProducer(Source, P),
+    /// Fetch the metadata of these topics.
+    AskTopics(Vec<TopicQuestion>),
+    /// Fetch the settings of these topics.
+    AskLimits(Vec<(LaneId, String)>),
+}
+
+pub struct KafkaSink<P> {
+    producers: Producers<P>,
+    /// One for each lane, by its index.
+    topics: Vec<Topic>,
+    in_flight: InFlight,
+    requests: MetadataRequests,
+    batch_size: BatchSize,
+    health: ClusterHealth,
+    partitioner: Partitioner,
+    /// When the brokers were last assumed to have forgotten the main producer.
+    cooled_at: Instant,
+    random: Random,
+    counters: Counters,
+    /// Commands that follow from events, until the next poll.
+    commands: Vec<Command<P>>,
+}
+
+impl<P: Enqueue> KafkaSink<P> {
+    /// `seed` determines the pauses between attempts.
+    pub fn new(now: Now, settings: Settings, main: P, probe: P, seed: u64) -> Self {
+        KafkaSink {
+            producers: Producers::new(now.instant, main, probe),
+            topics: Vec::new(),
+            in_flight: InFlight::default(),
+            requests: MetadataRequests::new(now.instant),
+            batch_size: BatchSize::new(settings.batch_size),
+            health: ClusterHealth::new(settings.brokers),
+            partitioner: settings.partitioner,
+            cooled_at: now.instant,
+            random: Random::new(seed),
+            counters: Counters::default(),
+            commands: Vec::new(),
+        }
+    }
+
+    /// Returns the main producer, unless it has failed.
+    pub fn main(&self) -> Option<&P> {
+        self.producers.main()
+    }
+
+    pub fn probe(&self) -> &P {
+        self.producers.probe()
+    }
+
+    /// Returns the producers that may hold records.
+    pub fn producers(&self) -> impl Iterator<Item = &P> {
+        self.producers.iter()
+    }
+
+    /// Chooses the producer and the partition of a record, or returns why it cannot be sent now.
+    fn route(
+        &mut self,
+        now: Instant,
+        record: &Record<'_>,
+        ticket: Ticket<'_>,
+    ) -> Result<(Source, usize), Offer> {
+        let topic = &mut self.topics[ticket.lane.index()];
+        if topic.is_closed() {
+            return Err(Offer::LaneChanged(topic.lane_state()));
+        }
+        let source = topic.source_for(now, record, ticket.isolate);
+        let source = source.ok_or(Offer::LaneBusy)?;
+        if let Some(named) = record.partition {
+            topic.require_partition(now, named)?;
+        }
+        let fixed = topic.partition_of(self.partitioner, record.key, record.partition);
+        if source == Source::Probe && ticket.is_redelivery && topic.defers(now, fixed) {
+            return Err(Offer::Refused(Box::new(probe::deferral())));
+        }
+        let partition =
+            fixed.unwrap_or_else(|| topic.choose_partition(now, self.partitioner.linger));
+        let has_turn = match source {
+            Source::Main => topic.accepts_more(partition),
+            Source::Probe => !self.producers.is_probe_ending(),
+        };
+        if !has_turn {
+            return Err(Offer::LaneBusy);
+        }
+        // An operator may have raised the limit before replaying the dead letter.
+        let settings = topic.settings_mut();
+        if ticket.is_redelivery && settings.limit().is_below(record.size()) && settings.renew(now) {
+            return Err(Offer::LaneBusy);
+        }
+        Ok((source, partition))
+    }
+
+    /// Interprets the code with which a producer did not take a record.
+    #[cold]
+    fn on_not_enqueued(
+        &mut self,
+        now: Instant,
+        lane: LaneId,
+        source: Source,
+        record: &Record<'_>,
+        code: Code,
+    ) -> Offer {
+        let topic = &mut self.topics[lane.index()];
+        if code.is_size() && topic.settings_mut().renew(now) {
+            return Offer::LaneBusy;
+        }
+        match (code.class(), source) {
+            (Class::Setup, _) => Offer::LaneChanged(topic.close(now, TopicState::after(code))),
+            (Class::Event, _) => {
+                let text = if code == Code::MessageSizeTooLarge {
+                    let largest = self.producers.largest(source);
+                    error_code::over_client_limit(record.size(), largest, topic.settings().limit())
+                } else {
+                    code.explain(None)
+                };
+                Offer::Refused(Box::new(Fault::event(code.name(), text)))
+            }
+            // The probe producer recovers or is replaced, and the main one goes on meanwhile.
+            (Class::Transient, Source::Probe) => Offer::LaneBusy,
+            (Class::Transient, Source::Main) => {
+                if code != Code::QueueFull {
+                    self.producers.abandon_main();
+                }
+                Offer::SinkFull
+            }
+        }
+    }
+
+    fn on_delivery(&mut self, now: Instant, settled: Settled, reports: &mut Vec<Report>) {
+        let Settled { source, seq, .. } = settled;
+        self.producers.on_report(source);
+        let (lane, is_stale) = self.in_flight.remove(seq);
+        let topic = &mut self.topics[lane.index()];
+        let probe = topic.on_report(now, settled);
+        let outcome = match source {
+            Source::Main => topic.keep_order(settled, is_stale),
+            Source::Probe => settled.outcome,
+        };
+        match outcome {
+            Outcome::Delivered => {
+                topic.on_delivered(settled);
+                if source == Source::Probe {
+                    if topic.end_trial() {
+                        reports.push(inferred_state(lane, topic));
+                    }
+                    if topic.clears_oversized_batch(seq) {
+                        self.batch_size.on_batch_cleared();
+                    }
+                }
+                if !is_stale {
+                    self.producers.reset_backoff();
+                    self.health.on_success();
+                }
+                reports.push(Report::Durable(seq));
+            }
+            Outcome::Failed(_) if faults::is_on(faults::DROP_OUTCOME) => {
+                reports.push(Report::Durable(seq));
+            }
+            // The restart has purged it, which is no reason to end the producer.
+            Outcome::Failed(_) if is_stale => reports.push(Report::Returned {
+                seq,
+                retry: Retry::First,
+                isolate: false,
+            }),
+            Outcome::Failed(code) => self.on_failure(now, lane, settled, code, probe, reports),
+        }
+    }
+
+    #[cold]
+    fn on_failure(
+        &mut self,
+        now: Instant,
+        lane: LaneId,
+        settled: Settled,
+        code: Code,
+        probe: Option<Probe>,
+        reports: &mut Vec<Report>,
+    ) {
+        let (seq, class) = (settled.seq, code.class());
+        reports.push(Report::Failed(Box::new(FailedAttempt {
+            seq,
+            code: P::code_name(code),
+            is_outage: code.is_uncertain(),
+            may_have_arrived: code.is_uncertain(),
+        })));
+        let topic = &mut self.topics[lane.index()];
+        if class == Class::Setup {
+            topic.close(now, TopicState::after(code));
+            reports.push(inferred_state(lane, topic));
+        }
+        if code == Code::InvalidTimestamp {
+            topic.settings_mut().distrust_times();
+        }
+        if settled.source == Source::Probe {
+            let fault = probe.and_then(|probe| topic.judge(now, probe, settled.partition, code));
+            return reports.push(match fault {
+                Some(fault) => Report::Refused {
+                    seq,
+                    fault: Box::new(fault),
+                    partition: Some(settled.partition).filter(|partition| *partition >= 0),
+                },
+                None => Report::Returned {
+                    seq,
+                    retry: Retry::First,
+                    isolate: class != Class::Setup,
+                },
+            });
+        }
+        if class != Class::Event && faults::is_on(faults::FORGET_FAILED) {
+            return;
+        }
+        if code.is_size() {
+            topic.on_oversized_batch(now, seq);
+            self.batch_size.on_oversized_record();
+        }
+        self.producers.abandon_main();
+        reports.push(Report::Returned {
+            seq,
+            retry: Retry::AfterRewind,
+            // The fault may be that of another record of its batch.
+            isolate: class == Class::Event,
+        });
+    }
+
+    fn install_main(&mut self, main: P, rows: usize) {
+        if self.health.trouble().is_none() {
+            info!(
+                rows,
+                "new producer; rows without an acknowledgement are sent again"
+            );
+        } else {
+            debug!(rows, "new producer");
+        }
+        self.producers.install_main(main);
+        self.batch_size.on_new_producer();
+        for topic in &mut self.topics {
+            topic.cool();
+            topic.forget_records();
+        }
+    }
+
+    fn on_client(&mut self, now: Instant, report: ClientReport) {
+        match report {
+            ClientReport::Error(Source::Main) => {
+                let Some(Fatal { by_record, reason }) = self.main().and_then(P::fatal) else {
+                    return;
+                };
+                if by_record {
+                    info!(reason, "the producer failed; creating a new one");
+                } else {
+                    self.health.on_trouble(now, Trouble::ProducerEnded, &reason);
+                }
+                self.producers.abandon_main();
+            }
+            ClientReport::Error(Source::Probe) => {
+                if let Some(Fatal { reason, .. }) = self.probe().fatal() {
+                    debug!(reason, "the probe producer failed");
+                    self.replace_probe();
+                }
+            }
+            ClientReport::Down(reason) => self.health.on_trouble(now, Trouble::Down, &reason),
+            ClientReport::Refused(reason) => self.health.on_trouble(now, Trouble::Refused, &reason),
+        }
+    }
+
+    fn on_metadata(
+        &mut self,
+        now: Instant,
+        answers: Vec<(LaneId, Option<Answer>)>,
+        backlog: &impl Backlog,
+        reports: &mut Vec<Report>,
+    ) {
+        let answered = answers.iter().filter(|(_, answer)| answer.is_some());
+        let answered = answered.count();
+        self.requests
+            .on_metadata(now, answered == answers.len(), &mut self.random);
+        for (lane, answer) in answers {
+            let topic = &mut self.topics[lane.index()];
+            let before = topic.state();
+            if topic.on_metadata(now, answer) {
+                reports.push(Report::Lane {
+                    lane,
+                    state: topic.lane_state(),
+                    is_checked: true,
+                });
+            }
+            if topic.state() != before {
+                let rows = backlog.waiting(lane);
+                debug!(topic = %topic.name(), rows, state = ?topic.state(), "topic metadata received");
+            }
+        }
+        if answered > 0 {
+            self.on_broker_answered(backlog);
+        }
+    }
+
+    /// While rows wait for an acknowledgement, an answer shows only that a broker can be reached.
+    fn on_broker_answered(&mut self, backlog: &impl Backlog) {
+        let is_awaited = |(lane, topic): (LaneId, &Topic)| {
+            !topic.is_closed() && (topic.has_records() || backlog.waiting(lane) > 0)
+        };
+        if topic::by_lane(&self.topics).any(is_awaited) {
+            self.health.on_reached();
+        } else {
+            self.health.on_success();
+        }
+    }
+
+    /// Ends the main producer if smaller batches are needed, and replaces those that have ended.
+    fn renew_producers(&mut self, now: Instant, reports: &mut Vec<Report>) {
+        if self.batch_size.has_many_oversized()
+            && self.producers.is_drained()
+            && self.halve_batches()
+        {
+            self.topics.iter_mut().for_each(Topic::forget_oversized);
+            reports.push(Report::ClearIsolation);
+        }
+        if self.is_ready() && self.batch_size.take_too_large() && self.halve_batches() {
+            self.producers.abandon_main();
+        }
+        if let Some(old) = self.producers.take_replaced_probe() {
+            self.commands.push(Command::EndProducer(Source::Probe, old));
+        }
+        let Some(old) = self.producers.take_drained() else {
+            return;
+        };
+        // A record's failure may have ended it before its own error was reported.
+        if let Some(Fatal { reason, .. }) = old.fatal().filter(|fatal| !fatal.by_record) {
+            self.health.on_trouble(now, Trouble::ProducerEnded, &reason);
+        }
+        self.counters.restarts += 1;
+        self.commands.push(Command::EndProducer(Source::Main, old));
+        self.make_producer(Source::Main);
+    }
+
+    fn halve_batches(&mut self) -> bool {
+        let limits = self.topics.iter().map(|topic| topic.settings().limit());
+        let smallest = limits.filter_map(|limit| limit.bytes()).min();
+        self.batch_size.halve(smallest)
+    }
+
+    fn make_producer(&mut self, source: Source) {
+        self.commands.push(Command::MakeProducer {
+            source,
+            after: self.random.up_to(self.producers.next_backoff()),
+            batch_size: self.batch_size.reduced(),
+        });
+    }
+
+    fn replace_probe(&mut self) {
+        if self.producers.request_probe() {
+            self.make_producer(Source::Probe);
+        }
+    }
+}
+
+impl<P: Enqueue> Sink for KafkaSink<P> {
+    type Command = Command<P>;
+    type Event = Event<P>;
+
+    const NAME: &'static str = "kafka";
+
+    fn add_lane(&mut self, lane: LaneId, destination: &str) {
+        assert_eq!(lane.index(), self.topics.len(), "lanes are added in order");
+        self.topics.push(Topic::new(destination));
+    }
+
+    fn is_ready(&self) -> bool {
+        self.main().is_some()
+    }
+
+    fn is_lane_ready(&self, lane: LaneId) -> bool {
+        self.topics.get(lane.index()).is_some_and(Topic::is_ready)
+    }
+
+    fn offer(&mut self, now: Now, record: &mut Record<'_>, ticket: Ticket<'_>) -> Offer {
+        let Ticket { seq, lane, .. } = ticket;
+        if !self.is_ready() {
+            return Offer::SinkFull;
+        }
+        let is_restamped = self.topics[lane.index()].settings().stamp(record, now.time);
+        let (source, partition) = match self.route(now.instant, record, ticket) {
+            Ok(route) => route,
+            Err(offer) => return offer,
+        };
+        record.partition = Some(partition as i32);
+        let giant_payload = ticket.giant_payload;
+        if let Err(code) = self.producers.enqueue(source, record, giant_payload, seq) {
+            return self.on_not_enqueued(now.instant, lane, source, record, code);
+        }
+        let topic = &mut self.topics[lane.index()];
+        match source {
+            Source::Main => topic.on_enqueued(now.instant, partition, seq),
+            Source::Probe => topic.on_probe_sent(now.instant, partition, record, ticket),
+        }
+        self.in_flight.insert(seq, lane);
+        if is_restamped {
+            let count = self.counters.restamped.map_or(0, |(count, _)| count);
+            self.counters.restamped = Some((count + 1, lane));
+        }
+        Offer::Accepted
+    }
+
+    fn handle(
+        &mut self,
+        now: Now,
+        event: Event<P>,
+        backlog: &impl Backlog,
+        reports: &mut Vec<Report>,
+    ) {
+        let now = now.instant;
+        match event {
+            Event::Delivery(settled) => self.on_delivery(now, settled, reports),
+            Event::Producer(source, made) => match (*made, source) {
+                (Ok(main), Source::Main) => {
+                    self.install_main(main, backlog.open_rows());
+                    reports.push(Report::Rewind);
+                }
+                (Ok(probe), Source::Probe) => self.producers.install_probe(probe),
+                (Err(error), _) => {
+                    let reason = format!("{error:#}");
+                    self.health.on_trouble(now, Trouble::NoProducer, &reason);
+                    self.make_producer(source);
+                }
+            },
+            Event::Client(report) => self.on_client(now, report),
+            // A refused login alone replaces no client: a new one would be refused too, and one
+            // broker's trouble would disturb the records of the others.
+            Event::Credentials => {
+                info!("files named in the kafka settings have changed; creating new clients");
+                self.producers.abandon_main();
+                self.replace_probe();
+            }
+            Event::Topics(answers) => self.on_metadata(now, answers, backlog, reports),
+            Event::Reached(is_reached) => {
+                self.requests.on_ping(now, &mut self.random);
+                if is_reached {
+                    self.on_broker_answered(backlog);
+                }
+            }
+            Event::Limits(answers) => {
+                self.requests.on_settings();
+                for (lane, settings) in answers {
+                    let topic = &mut self.topics[lane.index()];
+                    topic.settings_mut().on_answer(now, settings);
+                }
+            }
+        }
+    }
+
+    fn poll(
+        &mut self,
+        now: Now,
+        backlog: &impl Backlog,
+        reports: &mut Vec<Report>,
+        commands: &mut Vec<Command<P>>,
+    ) {
+        let now = now.instant;
+        self.renew_producers(now, reports);
+        commands.append(&mut self.commands);
+        // The main producer fetches the metadata.
+        if self.is_ready() {
+            let (requests, topics) = (&mut self.requests, &self.topics);
+            let has_trouble = self.health.trouble().is_some();
+            let questions = requests
+                .next_lookup(now, topics, backlog, has_trouble)
+                .or_else(|| requests.next_refresh(now, topics, self.partitioner.refresh));
+            commands.extend(questions.map(Command::AskTopics));
+        }
+        let topics = self.requests.next_settings(&mut self.topics);
+        commands.extend(topics.map(Command::AskLimits));
+    }
+
+    fn tick(&mut self, now: Now, backlog: &impl Backlog, reports: &mut Vec<Report>) {
+        for (lane, topic) in (0..).map(LaneId::new).zip(&mut self.topics) {
+            if topic.is_long_closed(now.instant) && !backlog.is_needed(lane) {
+                topic.forget_state(now.instant);
+                reports.push(inferred_state(lane, topic));
+            }
+        }
+        if now.since(self.cooled_at) >= PRODUCER_REMEMBERED {
+            self.cooled_at = now.instant;
+            self.topics.iter_mut().for_each(Topic::cool);
+            // The topic that refused larger batches may take them by now.
+            self.batch_size.reset();
+        }
+        if self.producers.purge_again(now.instant) {
+            let mut is_overdue = false;
+            for topic in &mut self.topics {
+                is_overdue |= topic.expire_probe(now.instant, self.health.is_down());
+            }
+            if is_overdue {
+                self.probe().purge_queue();
+            }
+        }
+        if let Some(records) = self.producers.take_slow_drain(now.instant) {
+            let (trouble, reason) = (Trouble::OwesReports, records.to_string());
+            self.health.on_trouble(now.instant, trouble, &reason);
+        }
+    }
+
+    fn withdraw(&mut self) {
+        self.producers.withdraw();
+    }
+
+    fn restart(&mut self) {
+        self.producers().for_each(P::purge_queue);
+        self.in_flight.mark_stale();
+        self.batch_size.on_new_stream();
+        self.topics.iter_mut().for_each(Topic::on_new_stream);
+    }
+
+    fn status(&self, now: Now) -> Status<'_> {
+        let is_locked_out = self.health.is_locked_out(now.instant);
+        Status {
+            trouble: self.health.trouble(),
+            trouble_since: self.health.trouble_since(),
+            locked_out: is_locked_out.then_some("kafka refuses the login"),
+            in_flight: self.in_flight.len(),
+        }
+    }
+
+    fn stall(&self, now: Instant, lane: LaneId) -> Option<Stall> {
+        self.topics.get(lane.index())?.stall(now)
+    }
+
+    fn locate(&self, lane: LaneId, key: Option<&[u8]>, partition: Option<i32>) -> Option<String> {
+        let topic = self.topics.get(lane.index())?;
+        let partition = topic.partition_of(self.partitioner, key, partition)?;
+        Some(format!("partition {partition}"))
+    }
+
+    fn take_counters(&mut self) -> Counters {
+        std::mem::take(&mut self.counters)
+    }
+
+    fn take_error(&mut self) -> Option<String> {
+        self.health.take_error()
+    }
+}
+
+/// Reports a state that does not come from metadata.
+fn inferred_state(lane: LaneId, topic: &Topic) -> Report {
+    Report::Lane {
+        lane,
+        state: topic.lane_state(),
+        is_checked: false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

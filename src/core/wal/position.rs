@@ -64,6 +64,32 @@ impl<'de> serde::Deserialize<'de> for Lsn {
     }
 }
 
+/// Every row committed at or before it is settled. Only the ledger makes one for a publisher's slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConfirmedLsn(Lsn);
+
+impl ConfirmedLsn {
+    /// For the ledger alone.
+    pub(in crate::core) fn of_ledger(settled: Lsn) -> Self {
+        ConfirmedLsn(settled)
+    }
+
+    /// For a temporary copy of a slot, which no other process reads: what was read may go.
+    pub fn of_copy(read: Lsn) -> Self {
+        ConfirmedLsn(read)
+    }
+
+    pub fn lsn(self) -> Lsn {
+        self.0
+    }
+}
+
+impl fmt::Display for ConfirmedLsn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 /// Where a record comes from: its transaction's commit record and its number in the transaction.
 /// Printed `0/16B3748:3`. The ordinal counts from 1 over every Insert and every transactional
 /// Message of the transaction in stream order, ours or not.

@@ -8,7 +8,7 @@ use tokio_postgres::{
 
 use crate::{
     config::Config,
-    core::{dead_letter::model::DeadLetterCounts, record::mapping::OnPoison},
+    core::{dead_letter::messages::DeadLetterCounts, record::mapping::OnPoison},
     postgres::{
         client::sql::FromJson,
         slot::letter_status::{HELD, IGNORED, OPEN, statement},

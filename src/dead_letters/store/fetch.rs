@@ -6,7 +6,7 @@ use tokio_postgres::{Client, GenericClient, Row};
 use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
 use crate::{
     core::{
-        dead_letter::model::{Body, DeadLetter, Owner},
+        dead_letter::messages::{Body, DeadLetter, Owner},
         record::{
             row::{Origin, Reread},
             stored::{Raw, StoredRecord, headers_from_json},

@@ -6,7 +6,7 @@ use super::{COLUMNS, Moved, Refused, fetch::body, reason};
 use crate::{
     config::Outbox,
     core::{
-        dead_letter::model::{Body, DeadLetter},
+        dead_letter::messages::{Body, DeadLetter},
         record::{
             path::Path,
             row::{Origin, Reread},

@@ -9,8 +9,8 @@ use super::{Refused, Source, lsn, place};
 use crate::{
     core::{
         dead_letter::{
-            again::{Cause, Known, Left, Rank, WithDeadLetter},
-            model::{DeadLetterCounts, HeldKey, Loaded, Owner},
+            messages::{DeadLetterCounts, HeldKey, Loaded, Owner},
+            reread::{Cause, Known, Left, Rank, WithDeadLetter},
             state::Status,
         },
         record::stored::LogPosition,

@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Error, Row, error::SqlState};
 use super::{BY_POSITION, Commit, Refused, begin, place};
 use crate::{
     core::dead_letter::{
-        model::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
+        messages::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
         state::Change,
     },
     postgres::slot::letter_status::{CLOSED, IGNORED, OPEN, REPLAYING, allows, statement, target},

@@ -5,7 +5,7 @@ use tokio_postgres::{Client, Transaction, error::SqlState, types::ToSql};
 use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, fetch::letters, place};
 use crate::{
     core::dead_letter::{
-        model::{Owner, Take, Taken},
+        messages::{Owner, Take, Taken},
         rule::{Candidate, Choice, choose},
         state::Change,
     },

@@ -10,7 +10,7 @@ use super::{BY_POSITION, Commit, Moved, Refused, begin, giant, lsn, reason};
 use crate::{
     core::{
         dead_letter::{
-            model::{Failure, Fate, NewDeadLetter, Noted, Owner, Write},
+            messages::{Failure, Fate, NewDeadLetter, Noted, Owner, Write},
             rule,
             state::Change,
         },
@@ -249,7 +249,7 @@ async fn write_new(
         &giant::beside(payload),
         &raw,
         &status,
-        &fault.map(|fault| fault.class),
+        &fault.map(|fault| fault.class.name()),
         &fault.map(|fault| fault.code.as_str()),
         &fault.map(|fault| plain(&fault.text, ascii)),
         &new_letter.retry_after.map(|after| after.as_secs_f64()),
@@ -286,7 +286,7 @@ async fn write_failure(
     let values: &[&(dyn ToSql + Sync)] = &[
         &failure.id,
         &status,
-        &fault.class,
+        &fault.class.name(),
         &fault.code,
         &plain(&fault.text, ascii),
         &retry_after,

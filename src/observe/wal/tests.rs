@@ -21,6 +21,7 @@ fn state(retained: u64, lag: u64, transaction: Value) -> State {
     let state = State::default();
     state.set_facts(serde_json::from_value(facts).expect("facts"));
     let mut now = state.lock();
+    now.sink_name = "kafka";
     (now.role, now.trouble) = (Role::Publisher, None);
     now.stream = Some(Streaming {
         in_flight_rows: 1,
@@ -41,7 +42,7 @@ fn an_old_transaction_of_somebody_else_is_named_and_a_young_one_is_not() {
     let old = transaction("2026-01-02T02:00:00Z");
     let expected = "transaction of pid 4711 (psql, app) open since 2026-01-02T02:00:00Z";
     let held = state(900, 1, old.clone());
-    held.lock().kafka_trouble = Some("cannot be reached".into());
+    held.lock().sink_error = Some("cannot be reached".into());
     assert_eq!(cause_of(&held).as_deref(), Some(expected));
     let stranger = held.lock().without_errors();
     let cause = Wal::of(&stranger, Duration::from_secs(60)).cause;
@@ -103,7 +104,7 @@ fn what_keeps_the_position_back_is_named() {
     assert_eq!(cause, "topic a waits: the topic does not exist");
     let cause = change(&|_, stream| stream.dead_letter_error = Some("the disk is full".into()));
     assert_eq!(cause, "letters cannot be written: the disk is full");
-    let cause = change(&|now, _| now.kafka_trouble = Some("cannot be reached".into()));
+    let cause = change(&|now, _| now.sink_error = Some("cannot be reached".into()));
     assert_eq!(cause, "kafka cannot be reached");
 
     let mut now = held.lock();

@@ -1,21 +1,23 @@
-//! The loop between a scripted PostgreSQL and librdkafka's mock cluster.
+//! The loop between a scripted PostgreSQL and a mock broker.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+mod broker;
+
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
 use bytes::{BufMut, BytesMut};
-use rdkafka::{
-    mocking::MockCluster,
-    types::{RDKafkaApiKey, RDKafkaRespErr},
-};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
+use self::broker::{Broker, TestIo};
 use super::*;
 use crate::{
     config::Outbox,
     core::{
+        SlotNews,
+        dispatch::tests::tuple,
         record::{column_types::Types, mapping::Role, today::Today},
-        send::{lane::TopicState, outcomes::Outcome, tests::tuple},
-        sink::kafka::topic_settings::TopicSettings,
     },
     env::{Env, Secret},
     observe::status::PublisherPart,
@@ -43,40 +45,34 @@ pub fn config(change: impl FnOnce(&mut Config)) -> Config {
         .push(toml::from_str::<Outbox>(outbox).unwrap());
     // Nothing listens there.
     config.postgres.url = Some(Secret::new("postgres://nobody@127.0.0.1:1/none"));
-    config.kafka.brokers = "127.0.0.1:1".into();
+    Broker::configure_none(&mut config);
     change(&mut config);
     config
 }
 
-fn driver(config: Config) -> (Driver, Arc<State>) {
-    let info = ConnInfo::resolve(&config.postgres, &Env::default()).unwrap();
-    let mappings = crate::config::mappings(&config).unwrap();
-    let state = Arc::new(State::default());
-    let writer = Writer::of(&config, &info);
-    let (config, metrics) = (Arc::new(config), Arc::default());
-    let mut driver = Driver::new(config, state.clone(), metrics, mappings, &[], writer).unwrap();
-    // The mock cluster does not answer questions about settings.
-    for topic in [TOPIC, SICK] {
-        let number = driver.core.sender.topics.number(topic);
-        let topics = &mut driver.core.sender.topics;
-        topics.limited(number, TopicSettings::unknown(), Instant::now());
-    }
-    (driver, state)
+fn driver(config: Config) -> (Driver<TestIo>, Arc<State>) {
+    driver_with_metrics(config, Arc::default())
 }
 
-/// Returns a driver that reaches no broker and treats `topic` as missing.
-pub fn with_missing_topic(config: Config, topic: &str, writer: Writer) -> Driver {
+fn driver_with_metrics(config: Config, metrics: Arc<Metrics>) -> (Driver<TestIo>, Arc<State>) {
+    let info = ConnInfo::resolve(&config.postgres, &Env::default()).unwrap();
+    let mappings = crate::config::mappings(&config).unwrap();
+    let (state, writer) = (Arc::new(State::default()), Writer::of(&config, &info));
+    let driver = Driver::new(Arc::new(config), state.clone(), metrics, mappings, writer);
+    (driver.unwrap(), state)
+}
+
+/// Returns a driver that reaches no broker and finds every topic missing.
+pub fn without_topics(config: Config, writer: Writer) -> Driver<impl SinkIo> {
     let (mut driver, _) = driver(config);
-    let topics = &mut driver.core.sender.topics;
-    let number = topics.number(topic);
-    topics.answer(number, TopicState::Missing);
+    driver.io.assume_topics_exist(false);
     driver.writer = writer;
     driver
 }
 
-/// For tests of its parts: no broker can be reached, and the settings of topic `order` are known.
-pub fn idle() -> Driver {
-    driver(config(|_| {})).0
+/// Returns an engine that has had no stream.
+pub fn idle_engine() -> Engine<impl Sink> {
+    driver(config(|_| {})).0.engine
 }
 
 /// Of the connection that `facts` tell of.
@@ -210,10 +206,8 @@ async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
 
 #[tokio::test]
 async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
-    let kafka = MockCluster::new(1).unwrap();
-    kafka.create_topic(TOPIC, 1, 1).unwrap();
-    let brokers = kafka.bootstrap_servers();
-    let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
+    let broker = Broker::with_topics(&[TOPIC]);
+    let (mut driver, state) = driver(config(|config| broker.configure(config)));
     let shutdown = Shutdown::default();
     let monitor = |epoch| {
         scripted::monitor(move || {
@@ -248,14 +242,10 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
 
 #[tokio::test]
 async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
-    let kafka = MockCluster::new(1).unwrap();
-    kafka.create_topic(TOPIC, 1, 1).unwrap();
-    let brokers = kafka.bootstrap_servers();
-    let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
+    let broker = Broker::with_topics(&[TOPIC]);
+    let (mut driver, state) = driver(config(|config| broker.configure(config)));
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
-    // In a batch, and alone.
-    let refusal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD;
-    kafka.request_errors(RDKafkaApiKey::Produce, &[refusal; 20]);
+    broker.refuse_records();
     let script = Script::default().begin(100).rows(TOPIC, 1).commit(100);
     let (stream, _server) = script.write().await;
     let signal = async {
@@ -274,12 +264,10 @@ async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
 /// It may have lost the slot meanwhile, and the check that would tell never comes.
 #[tokio::test]
 async fn a_server_that_stops_lets_nobody_send_who_must_not() {
-    let kafka = MockCluster::new(1).unwrap();
-    kafka.create_topic(TOPIC, 1, 1).unwrap();
-    let brokers = kafka.bootstrap_servers();
+    let broker = Broker::with_topics(&[TOPIC]);
     let (mut driver, state) = driver(config(|config| {
         config.postgres.status_interval = TICK;
-        config.kafka.brokers = brokers;
+        broker.configure(config);
     }));
     let seen = state.clone();
     let mut monitor = scripted::answering(move || match in_flight(&seen) {
@@ -335,12 +323,9 @@ async fn until<T>(mut found: impl FnMut() -> Option<T>) -> T {
 #[tokio::test]
 async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partition_and_without_a_stream()
  {
-    let kafka = MockCluster::new(1).unwrap();
-    kafka.create_topic(TOPIC, 1, 1).unwrap();
-    kafka.create_topic(SICK, 1, 1).unwrap();
-    let brokers = kafka.bootstrap_servers();
+    let broker = Broker::with_topics(&[TOPIC, SICK]);
     let (mut driver, state) = driver(config(|config| {
-        config.kafka.brokers = brokers;
+        broker.configure(config);
         config.http.not_ready_after = 4 * TICK;
     }));
     assert_eq!(told(&state), (Some("starting".into()), None));
@@ -372,7 +357,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         until(|| (told(&state) == (None, Some(0.0))).then_some(())).await;
 
         // One partition has no leader, the other topic flows.
-        kafka.partition_leader(SICK, 0, None).unwrap();
+        broker.remove_leader(SICK);
         let script = Script::default().begin(3000).rows(SICK, 1).commit(3000);
         server.write_all(&script.0).await.unwrap();
         let mut end = 3000;
@@ -425,9 +410,7 @@ async fn a_side_connection_to_another_server_vouches_for_nothing() {
 #[tokio::test]
 async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check() {
     let (mut driver, state) = driver(config(|_| {}));
-    let topics = &mut driver.core.sender.topics;
-    let number = topics.number(TOPIC);
-    topics.answer(number, TopicState::Open);
+    driver.io.assume_topics_exist(true);
     let mut monitor = scripted::answering(move || match in_flight(&state) {
         0 => SlotNews::Unknown(anyhow!("no answer")),
         _ => SlotNews::ServerStopping,
@@ -441,7 +424,7 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(
-        driver.core.ledger.enqueued(),
+        driver.engine.ledger().in_sink(),
         0,
         "another publisher may have the slot"
     );
@@ -453,31 +436,27 @@ async fn each_turn_tells_that_the_loop_lives_and_since_when_nothing_may_be_sent(
     let (began, mut start) = (clock(), start(1));
     // The process was paused since.
     start.checked -= Duration::from_secs(10);
-    driver.observer.begin(&driver.core, began);
-    driver.core.begin(began, start);
+    driver.observer.begin(driver.engine.ledger(), began);
+    driver.engine.begin(began, start);
     let instant = began.instant + TICK;
     let now = Now { instant, ..began };
-    driver.core.turn(now, &mut Vec::new()).unwrap();
-    driver.observer.turn(&mut driver.core, now);
+    driver.engine.turn(now, &mut Vec::new()).unwrap();
+    driver.observer.turn(&mut driver.engine, now);
     let stream = state.lock().stream.clone().unwrap();
     assert_eq!((stream.turned, stream.suspended), (instant, Some(instant)));
 }
 
 #[tokio::test]
 async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
-    let kafka = MockCluster::new(1).unwrap();
-    kafka.create_topic(TOPIC, 1, 1).unwrap();
-    let brokers = kafka.bootstrap_servers();
-    let (mut driver, state) = driver(config(|config| config.kafka.brokers = brokers));
+    let broker = Broker::with_topics(&[TOPIC]);
+    let (mut driver, state) = driver(config(|config| broker.configure(config)));
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let script = Script::default().begin(100).rows(TOPIC, 1).commit(100);
     let (stream, mut server) = script.write().await;
     let ends = async {
         settled(&state, 1).await;
         // The next ones are on their way when the stream ends.
-        kafka
-            .broker_round_trip_time(1, Duration::from_secs(60))
-            .unwrap();
+        broker.delay_replies(Duration::from_secs(60));
         let script = Script::default().begin(200).rows(TOPIC, 3).commit(200);
         server.write_all(&script.0).await.unwrap();
         until(|| (in_flight(&state) == 3).then_some(())).await;
@@ -487,39 +466,26 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
     let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     assert!(tokio::join!(run, ends).0.is_err());
     // Their connection breaks, and the client would send them once more.
-    kafka.broker_down(1).unwrap();
-    let mut dropped = 0;
-    until(|| {
-        let mut reports = Vec::new();
-        driver.deliveries.take(&mut reports);
-        let purged = Outcome::Failed(crate::core::sink::kafka::error_code::Code::PurgeQueue);
-        dropped += reports
-            .iter()
-            .filter(|report| report.outcome == purged)
-            .count();
-        (dropped == 3).then_some(())
-    })
-    .await;
+    broker.stop();
+    for _ in 0..3 {
+        let dropped = driver.io.next_dropped_record();
+        let dropped = tokio::time::timeout(Duration::from_secs(60), dropped).await;
+        dropped.expect("a record stays in the client");
+    }
 }
 
 #[tokio::test]
-async fn a_topic_that_stays_missing_is_told_as_long_as_it_has_letters() {
-    let (mut driver, _) = driver(config(|_| {}));
-    let topics = &mut driver.core.sender.topics;
-    let number = topics.number("gone");
-    topics.set_letters(number, 5);
-    topics.answer(number, TopicState::Missing);
-    topics.monitor_closed(clock());
-    let [waiting] = &driver.observer.waiting_topics(&driver.core, Instant::now())[..] else {
-        panic!("not told");
-    };
-    assert_eq!((waiting.topic.as_str(), waiting.rows), ("gone", 5));
-    driver.core.sender.topics.keep_letters(&[]);
-    assert!(
-        driver
-            .observer
-            .waiting_topics(&driver.core, Instant::now())
-            .is_empty(),
-        "its letters were ignored"
-    );
+async fn an_event_that_cannot_be_sent_at_all_counts_as_a_failure() {
+    let metrics = Arc::new(Metrics::new());
+    let (mut driver, state) = driver_with_metrics(config(|_| {}), metrics.clone());
+    let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
+    let script = Script::default().begin(100).rows("not a topic's name", 1);
+    let (stream, _server) = script.commit(100).write().await;
+    let ended = driver.run(stream, start(0), &mut monitor, &shutdown).await;
+    assert!(matches!(ended, Err(Failure::Stop(_))), "{ended:?}");
+    let text = metrics.text(&state, "s", Duration::from_secs(60));
+    let name = "walpost_delivery_failures_total";
+    let failures = text.lines().filter_map(|line| line.strip_prefix(name));
+    let failures: Vec<_> = failures.collect();
+    assert_eq!(failures, ["{class=\"event\",code=\"topic_invalid\"} 1"]);
 }

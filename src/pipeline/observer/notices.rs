@@ -1,10 +1,10 @@
-//! Warnings that the server repeats, such as once a second while a standby is away: a line when they begin,
-//! and one when they are over.
+//! Tracks warnings that the server repeats, for example each second while a standby is down, so that
+//! only their beginning and their end are logged.
 
 use std::time::{Duration, Instant};
 
-/// A warning that was not repeated for so long is over.
-const OVER: Duration = Duration::from_secs(10);
+/// A warning has ended once it was not repeated for this long.
+const ENDS_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub struct Notices(Vec<Notice>);
@@ -17,8 +17,8 @@ struct Notice {
 }
 
 impl Notices {
-    /// `true`: it is a new one.
-    pub fn warns(&mut self, text: &str, now: Instant) -> bool {
+    /// Records a warning, and returns whether it is new.
+    pub fn add(&mut self, text: &str, now: Instant) -> bool {
         match self.0.iter_mut().find(|notice| notice.text == text) {
             Some(notice) => {
                 (notice.last, notice.repeated) = (now, true);
@@ -35,12 +35,13 @@ impl Notices {
         }
     }
 
-    /// The next repeated one that is over.
-    pub fn over(&mut self, now: Instant) -> Option<String> {
-        let is_over = |notice: &Notice| now.saturating_duration_since(notice.last) >= OVER;
-        // Once is no state that could be over.
-        self.0.retain(|notice| notice.repeated || !is_over(notice));
-        let number = self.0.iter().position(is_over)?;
+    /// Removes and returns a repeated warning that has ended.
+    pub fn take_ended(&mut self, now: Instant) -> Option<String> {
+        let has_ended = |notice: &Notice| now.saturating_duration_since(notice.last) >= ENDS_AFTER;
+        // A single warning is no condition, so its end is not logged.
+        self.0
+            .retain(|notice| notice.repeated || !has_ended(notice));
+        let number = self.0.iter().position(has_ended)?;
         Some(self.0.remove(number).text)
     }
 
@@ -55,22 +56,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_of_each_second_is_said_when_it_begins_and_when_it_is_over() {
+    fn a_warning_of_each_second_is_said_when_it_begins_and_when_it_has_ended() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut notices = Notices::default();
         let said = (0..3600).filter(|second| {
-            assert_eq!(notices.over(at(*second)), None);
-            notices.warns("slot a is not active", at(*second))
+            assert_eq!(notices.take_ended(at(*second)), None);
+            notices.add("slot a is not active", at(*second))
         });
         assert_eq!(said.count(), 1);
         assert_eq!(notices.repeated(), Some("slot a is not active"));
-        assert!(notices.warns("once", at(3600)));
+        assert!(notices.add("once", at(3600)));
         assert_eq!(
-            notices.over(at(3620)).as_deref(),
+            notices.take_ended(at(3620)).as_deref(),
             Some("slot a is not active")
         );
-        assert_eq!(notices.over(at(3620)), None);
-        assert!(notices.warns("slot a is not active", at(3700)));
+        assert_eq!(notices.take_ended(at(3620)), None);
+        assert!(notices.add("slot a is not active", at(3700)));
     }
 }

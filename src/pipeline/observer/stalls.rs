@@ -1,51 +1,61 @@
-//! Partitions that acknowledge no records: a line in the log for each topic and reason, and one when it is over.
+//! Logs the lanes whose records are not acknowledged: one line for each lane and reason, and one
+//! when the stall ends.
 
 use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use crate::core::send::lane::Topics;
+use crate::core::{
+    Now,
+    lane::{LaneId, Lanes},
+    sink::Sink,
+};
 
-/// The election of a leader takes less.
+/// A shorter stall is not logged. The election of a leader takes less.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// A reason that changes is logged no more often.
-const WARN_AGAIN: Duration = Duration::from_secs(60);
+/// The shortest time between two warnings about a lane whose reason changes.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-struct Warned {
-    topic: usize,
+struct Warning {
+    lane: LaneId,
     reason: String,
     at: Instant,
 }
 
 #[derive(Default)]
-pub struct Stalls(Vec<Warned>);
+pub struct Stalls(Vec<Warning>);
 
 impl Stalls {
-    /// `is_down`: Kafka as a whole is in trouble, which has its own line.
-    pub fn log(&mut self, topics: &Topics, is_down: bool, now: Instant) {
-        self.0.retain(|warned| {
-            let topic = topics.get(warned.topic);
-            let lasts = topic.stall(now).is_some();
-            if !lasts {
-                info!(topic = %topic.name, "no partition of the topic is stalled any more");
+    pub fn log<S: Sink>(&mut self, lanes: &Lanes, sink: &S, now: Now) {
+        self.0.retain(|warning| {
+            let is_stalled = sink.stall(now.instant, warning.lane).is_some();
+            if !is_stalled {
+                let topic = lanes[warning.lane].name();
+                info!(%topic, "no partition of the topic is stalled any more");
             }
-            lasts
+            is_stalled
         });
-        for (number, topic) in topics.iter().filter(|_| !is_down) {
-            let known = self.0.iter().position(|warned| warned.topic == number);
-            if known.is_some_and(|known| now - self.0[known].at < WARN_AGAIN) {
+        // The sink logs an outage of all brokers itself.
+        if sink.status(now).trouble.is_some() {
+            return;
+        }
+        for (lane, _) in lanes.iter() {
+            let last = self.0.iter().position(|warning| warning.lane == lane);
+            if last.is_some_and(|last| now.since(self.0[last].at) < WARN_INTERVAL) {
                 continue;
             }
-            let Some(reason) = topic.stall_reason(now, WARN_AFTER) else {
+            let stall = sink.stall(now.instant, lane);
+            let stall = stall.filter(|stall| now.since(stall.since) >= WARN_AFTER);
+            let Some(reason) = stall.and_then(|stall| stall.reason) else {
                 continue;
             };
-            let before = known.map(|known| self.0.swap_remove(known).reason);
-            if before.as_ref() != Some(&reason) {
-                warn!("kafka: {reason}; waiting");
+            let last_reason = last.map(|last| self.0.swap_remove(last).reason);
+            if last_reason.as_ref() != Some(&reason) {
+                warn!("{}: {reason}; waiting", S::NAME);
             }
-            let (topic, at) = (number, now);
-            self.0.push(Warned { topic, reason, at });
+            let at = now.instant;
+            self.0.push(Warning { lane, reason, at });
         }
     }
 }

@@ -3,54 +3,54 @@
 use super::*;
 use crate::{
     core::{
-        ledger::{Content, DeadLetter, RowState},
+        dispatch::tests::{shape_of, tuple},
+        ledger::{Content, DeadLetter},
         record::{relation::Shape, row::Origin},
-        send::{
-            lane::Answer,
-            outcomes::Outcome,
-            tests::{shape_of, tuple},
-        },
         wal::position::PgTime,
     },
     observe::status::PublisherPart,
-    pipeline::driver::{Driver, clock, tests::idle},
+    pipeline::driver::{clock, tests::idle_engine},
 };
 
-fn metrics(observer: &Observer) -> String {
-    let limit = Duration::from_secs(60);
-    observer.metrics.text(&observer.state, "s", limit)
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn observer() -> Observer {
+    let fixes: Fixes = Box::new(|_, _| None);
+    Observer::new(Arc::default(), Arc::default(), "sink", fixes, LIMIT)
 }
 
-/// A refused batch fails all its records, and drops what is behind it.
-#[tokio::test]
-async fn only_an_event_that_cannot_be_sent_at_all_counts_as_a_failure() {
-    let Driver { core, observer, .. } = &mut idle();
-    for code in [Code::MessageSizeTooLarge, Code::PurgeQueue] {
-        let settled = Settled {
-            source: Source::Main,
+fn ledger() -> Ledger {
+    Ledger::new(100, 1 << 20)
+}
+
+/// Returns the rest of each line of `/metrics` that begins with `name`.
+fn samples(observer: &Observer, name: &str) -> Vec<String> {
+    let text = observer.metrics.text(&observer.state, "s", LIMIT);
+    let samples = text.lines().filter_map(|line| line.strip_prefix(name));
+    samples.map(str::to_owned).collect()
+}
+
+/// A refused batch fails all its records, and drops those behind it.
+#[test]
+fn a_failed_attempt_counts_as_a_failure_only_in_an_outage() {
+    let mut observer = observer();
+    for (code, is_outage) in [("REFUSED", false), ("TIMED_OUT", true)] {
+        let attempt = Box::new(FailedAttempt {
             seq: Seq(1),
-            partition: 0,
-            outcome: Outcome::Failed(code),
-        };
-        observer.reported(core, settled, &Report::Failed(code), clock());
+            code: code.into(),
+            is_outage,
+            may_have_arrived: is_outage,
+        });
+        observer.on_outcome(&Lanes::default(), &Outcome::Failed(attempt), clock());
     }
-    core.ledger.begin(Lsn::new(1), PgTime::new(0)).unwrap();
-    let row = tuple("not a topic's name", Some("k"), "1").into();
-    core.ledger.open_row(shape_of("stop").0, row).unwrap();
-    core.sender.pump(&mut core.ledger, clock(), true);
-    observer.turn(core, clock());
-    let text = metrics(observer);
-    let name = "walpost_delivery_failures_total";
-    let failures = text.lines().filter_map(|line| line.strip_prefix(name));
-    let failures: Vec<_> = failures.collect();
-    assert_eq!(failures, ["{class=\"event\",code=\"topic_invalid\"} 1"]);
+    let failures = samples(&observer, "walpost_delivery_failures_total");
+    assert_eq!(failures, ["{class=\"passing\",code=\"TIMED_OUT\"} 1"]);
 }
 
-/// How long it was in the table says nothing of how long events wait now.
 #[tokio::test]
-async fn a_letter_that_is_sent_makes_neither_latency_nor_an_old_event() {
-    let Driver { core, observer, .. } = &mut idle();
-    observer.begin(core, clock());
+async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
+    let (mut observer, mut ledger, now) = (observer(), ledger(), clock());
+    observer.begin(&ledger, now);
     let content = Content::Tuple {
         shape: shape_of("stop").0,
         tuple: tuple("order", Some("k"), "1").into(),
@@ -61,63 +61,59 @@ async fn a_letter_that_is_sent_makes_neither_latency_nor_an_old_event() {
         outbox: "s.t".into(),
         event_id: None,
         place: None,
-        taken: None,
+        release: None,
         resend: false,
         alone: true,
     };
-    let (long_ago, state) = (PgTime::new(0), RowState::Suspect);
-    let ledger = &mut core.ledger;
-    let seq = ledger.open_letter(Origin::DeadLetter, long_ago, content, letter, state);
-    let topic = core.sender.topics.number("order");
-    let answer = Answer::new(TopicState::Open, 1);
-    core.sender.answered(ledger, topic, answer);
-    core.sender.pump(ledger, clock(), true);
-    observer.turn(core, clock());
+    let long_ago = PgTime::new(0);
+    ledger.open_letter(Origin::DeadLetter, long_ago, content, letter);
+    observer.update_snapshot(&ledger, &idle_engine().status(now), Vec::new(), now.instant);
     assert_eq!(observer.state.lock().oldest_unpublished(), None);
-    let settled = Settled {
-        source: Source::Probe,
-        seq,
-        partition: 0,
-        outcome: Outcome::Delivered,
-    };
-    let report = core.settled(settled);
-    assert!(matches!(report, Report::Delivered(_)));
-    observer.reported(core, settled, &report, clock());
-    let text = metrics(observer);
+    let delivered = Outcome::Delivered(Delivered {
+        committed_at: long_ago,
+        sent_bytes: 2,
+        lane: None,
+        is_row: false,
+    });
+    observer.on_outcome(&Lanes::default(), &delivered, now);
+    assert_eq!(samples(&observer, "walpost_published_bytes_total"), [" 2"]);
+    let text = observer.metrics.text(&observer.state, "s", LIMIT);
     assert!(text.contains("latency_seconds_count 0"), "{text}");
 }
 
 /// The slot stays before the row that waits, so they come again.
-#[tokio::test]
-async fn rows_that_were_published_before_an_older_one_are_repeats_of_the_next_stream() {
-    let Driver { core, observer, .. } = &mut idle();
-    let ledger = &mut core.ledger;
+#[test]
+fn rows_that_were_published_before_an_older_one_are_repeats_of_the_next_stream() {
+    let (mut observer, mut ledger) = (observer(), ledger());
     ledger.begin(Lsn::new(1), PgTime::new(0)).unwrap();
     let mut open = || ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     let (_waits, published) = (open(), [open(), open()]);
     for seq in published {
         ledger.settle(seq);
     }
-    observer.begin(core, clock());
-    assert_eq!(observer.metrics.duplicates_possible.get(), 2);
+    observer.begin(&ledger, clock());
+    assert_eq!(
+        samples(&observer, "walpost_duplicates_possible_total"),
+        [" 2"]
+    );
 }
 
 #[tokio::test]
 async fn rates_begin_and_end_with_their_stream() {
-    let Driver { core, observer, .. } = &mut idle();
+    let mut observer = observer();
     // This process was a standby for an hour.
     let began = Instant::now() - Duration::from_secs(3600);
-    (observer.rate, observer.confirmed_rate) = (Rate::since(began), Rate::since(began));
-    observer.begin(core, clock());
-    for rate in [&mut observer.rate, &mut observer.confirmed_rate] {
+    (observer.record_rate, observer.wal_rate) = (Rate::since(began), Rate::since(began));
+    observer.begin(&ledger(), clock());
+    for rate in [&mut observer.record_rate, &mut observer.wal_rate] {
         rate.count(1_000_000);
         let rate = rate.per_second();
         // Within the first second there is none yet.
         assert!(rate == 0.0 || rate > 1000.0, "{rate}");
     }
-    let (state, limit) = (observer.state.clone(), Duration::from_secs(60));
-    let told = || PublisherPart::of(&state.lock(), None, limit).events_per_second;
-    assert_eq!(told(), Some(0.0));
-    observer.end(core);
-    assert_eq!(told(), None);
+    let state = observer.state.clone();
+    let reported = || PublisherPart::of(&state.lock(), None, LIMIT).events_per_second;
+    assert_eq!(reported(), Some(0.0));
+    observer.end(&mut idle_engine(), clock());
+    assert_eq!(reported(), None);
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     core::{
-        Start, dead_letter::model::Owner, record::relation::Mapping, session::table::Requested,
+        Start, dead_letter::messages::Owner, record::relation::Mapping, session::table::Requested,
         wal::position::Lsn,
     },
     error::{Exit, Failure, Stop},
@@ -28,6 +28,7 @@ use crate::{
         slot::backfill::Work,
     },
     shutdown::Shutdown,
+    sink::SinkIo,
     stop,
 };
 
@@ -50,7 +51,7 @@ impl Backfills {
     pub async fn run(
         &self,
         slot: &mut Slot,
-        driver: &mut Driver,
+        driver: &mut Driver<impl SinkIo>,
         shutdown: &Shutdown,
         owned: Owned,
     ) -> Result<(), Failure> {
@@ -73,7 +74,7 @@ impl Backfills {
     async fn publish(
         &self,
         slot: &mut Slot,
-        driver: &mut Driver,
+        driver: &mut Driver<impl SinkIo>,
         shutdown: &Shutdown,
         owned: Owned,
         table: &str,

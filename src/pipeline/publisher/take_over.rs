@@ -20,7 +20,7 @@ use super::{
     standby,
 };
 use crate::{
-    core::{Start, dead_letter::model::Owner, wal::position::Lsn},
+    core::{Start, dead_letter::messages::Owner, wal::position::Lsn},
     error::Failure,
     pipeline::driver::Driver,
     postgres::{
@@ -31,6 +31,7 @@ use crate::{
             health::{behind_record, unmoved},
         },
     },
+    sink::SinkIo,
 };
 
 /// The server ends a session that holds the locks without streaming once it is idle for this long,
@@ -116,7 +117,7 @@ pub async fn acquire(
 /// Loads what the engine needs before the first row, and starts replication.
 pub async fn start_stream(
     slot: &mut Slot,
-    driver: &mut Driver,
+    driver: &mut Driver<impl SinkIo>,
     owned: Owned,
 ) -> Result<(ReplicationSession, Start), Failure> {
     let Owned {

@@ -6,10 +6,10 @@ use tracing::warn;
 
 use crate::{
     core::{
-        dead_letter::{
-            model::{Fate, Fault, NewDeadLetter, Polled, Taken, Write},
-            requests::{Reply, Request, Written},
+        dead_letter::messages::{
+            Fate, NewDeadLetter, Polled, Reply, Request, Taken, Write, Written,
         },
+        sink::Fault,
         wal::position::Lsn,
     },
     dead_letters::writer::Writer,

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use crate::core::{
-    dead_letter::again::WithDeadLetter,
+    dead_letter::reread::WithDeadLetter,
     record::{mapper::Mapper, relation::Shape, row::OutboxRow},
     wal::pgoutput::Tuple,
 };

@@ -123,14 +123,15 @@ async fn readiness_says_why_not() {
     let (head, _) = get(address, "/ready?standby=ok").await;
     assert!(head.starts_with("HTTP/1.0 200"), "{head}");
     // The old one is not stopped for a process that cannot log in to Kafka, and such a publisher is not ready.
-    shared.state.lock().kafka_unanswered = Some("wrong password".into());
+    shared.state.lock().sink_name = "kafka";
+    shared.state.lock().sink_unanswered = Some("wrong password".into());
     for role in [Role::Standby, Role::Publisher] {
         shared.state.lock().role = role;
         let (head, body) = get(address, "/ready?standby=ok").await;
         assert!(head.starts_with("HTTP/1.0 503"), "{head}");
         assert!(body.contains("kafka wrong password"), "{body}");
     }
-    shared.state.lock().kafka_unanswered = None;
+    shared.state.lock().sink_unanswered = None;
     assert!(get(address, "/live").await.0.starts_with("HTTP/1.0 200"));
     assert!(get(address, "/").await.0.starts_with("HTTP/1.0 404"));
     let (head, body) = get(address, "/metrics").await;
@@ -310,7 +311,7 @@ async fn what_errors_say_is_not_for_strangers() {
     let set = |change: &dyn Fn(&mut Snapshot)| {
         let mut state = shared.state.lock();
         (state.role, state.trouble) = (Role::Publisher, None);
-        (state.stuck, state.kafka_trouble) = (None, None);
+        (state.stuck, state.sink_error) = (None, None);
         state.stream = Some(Streaming::begin(Instant::now()));
         state.last_error = Some((secret(), jiff::Timestamp::now()));
         change(&mut state);
@@ -320,7 +321,7 @@ async fn what_errors_say_is_not_for_strangers() {
         &|state| (state.role, state.trouble) = (Role::Standby, Some(secret())),
         &|state| state.stuck = Some(("0/1".parse().unwrap(), secret())),
         &|state| {
-            state.kafka_trouble = Some(secret());
+            state.sink_error = Some(secret());
             state.stream.as_mut().unwrap().in_flight_rows = 1;
         },
         &|state| state.stream.as_mut().unwrap().dead_letter_error = Some(secret()),

@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::send::outcomes::Source,
+        core::sink::kafka::Source,
         sink::kafka::{factory::Factory, producer::Producer},
     };
 

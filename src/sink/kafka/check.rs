@@ -16,7 +16,7 @@ use crate::{
         Config,
         kafka::{PARTITIONER, producer_settings, read_property_files, uses_oidc},
     },
-    core::{send::lane::TopicState, sink::kafka::partitioner::Partitioner},
+    core::sink::kafka::{TopicState, partitioner::Partitioner},
     finding::{Findings, Then},
     sink::kafka::{
         cluster::{Broker, Cluster, Found, Settings},

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     config::{Config, kafka::read_property_files},
-    core::send::outcomes::Source,
+    core::sink::kafka::Source,
     shutdown::Vital,
 };
 

@@ -25,7 +25,7 @@ use super::{
     inquiry::{answer, reaches},
     log_line::{LogLine, failure, with_origin},
 };
-use crate::core::{send::lane::TopicState, sink::kafka::partition_health::Health};
+use crate::core::sink::kafka::{TopicState, partition_health::Health};
 
 /// Keeps what the client library complains of.
 #[derive(Default)]

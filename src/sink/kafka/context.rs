@@ -22,10 +22,9 @@ use tracing::{debug, warn};
 
 use super::log_line::{LogLine, failure, learned_broker};
 use crate::core::{
-    ClientReport,
     ledger::Seq,
     record::GIANT,
-    send::outcomes::{Outcome, Settled, Source, UNCONFIRMED},
+    sink::kafka::{ClientReport, Outcome, Settled, Source, UNCONFIRMED},
 };
 
 /// librdkafka's `RD_KAFKA_OFFSET_INVALID`.
@@ -245,7 +244,7 @@ mod tests {
         config::Delivery,
         core::{
             record::{headers::Headers, mapper::Record},
-            send::Enqueue as _,
+            sink::kafka::Enqueue as _,
         },
         sink::kafka::{
             factory::Factory,

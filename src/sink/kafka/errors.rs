@@ -101,7 +101,7 @@ pub fn check_properties(settings: &ClientConfig) -> Result<(), Stop> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::sink::kafka::error_code::Class;
+    use crate::core::sink::Class;
 
     /// All codes with names.
     fn natives() -> impl Iterator<Item = Native> {
@@ -138,9 +138,9 @@ mod tests {
             Native::PolicyViolation,
             Native::ThrottlingQuotaExceeded,
         ] {
-            assert_eq!(Code::from(code).class(), Class::Passing, "{code:?}");
+            assert_eq!(Code::from(code).class(), Class::Transient, "{code:?}");
         }
-        let faults = natives().filter(|code| Code::from(*code).class() != Class::Passing);
+        let faults = natives().filter(|code| Code::from(*code).class() != Class::Transient);
         assert_eq!(faults.count(), 12);
     }
 

@@ -21,9 +21,9 @@ use rdkafka::{
 };
 
 use super::{context::Context, factory, log_line::with_origin, topic_id::may_write};
-use crate::core::{
-    send::lane::{Answer, TopicState},
-    sink::kafka::partition_health::{Health, Leader},
+use crate::core::sink::kafka::{
+    Answer, TopicState,
+    partition_health::{Health, Leader},
 };
 
 /// The client closes its connection to a configured address once it has learned the advertised ones.

@@ -12,15 +12,19 @@ use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::inquiry::Inquiry;
-use crate::core::TopicQuestion;
-use crate::core::send::lane::{Answer, TopicState};
-use crate::shutdown::Vital;
+use crate::{
+    core::sink::{
+        LaneId,
+        kafka::{Answer, TopicQuestion, TopicState},
+    },
+    shutdown::Vital,
+};
 
 /// One question waits no longer for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What was said of the topics with these numbers; `None`: no broker answered.
-pub type Answers = Vec<(usize, Option<Answer>)>;
+/// What was said of the topics of these lanes; `None`: no broker answered.
+pub type Answers = Vec<(LaneId, Option<Answer>)>;
 
 pub enum Response {
     Topics(Answers),
@@ -79,7 +83,7 @@ impl Metadata {
                     answer.state = TopicState::Denied;
                 }
                 let is_answered = answer.is_some();
-                answers.push((topic.number, answer));
+                answers.push((topic.lane, answer));
                 if !is_answered {
                     break;
                 }

@@ -26,17 +26,16 @@ use rdkafka::{
 use super::{
     bootstrap::Bootstrap,
     context::{Context, Deliveries},
+    errors::code_name,
     factory::{Client, Factory},
     inquiry::Inquiry,
     poller::Poller,
 };
 use crate::config::kafka::DEFAULT_MESSAGE_MAX_BYTES;
 use crate::core::{
-    Fatal,
     ledger::Seq,
     record::mapper::Record,
-    send::{Enqueue, outcomes::Source},
-    sink::kafka::error_code::Code,
+    sink::kafka::{Enqueue, Fatal, Source, error_code::Code},
 };
 
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.
@@ -122,6 +121,10 @@ impl Enqueue for Producer {
         let (code, reason) = self.fatal_error()?;
         let by_record = code == Native::GaplessGuarantee;
         Some(Fatal { by_record, reason })
+    }
+
+    fn code_name(code: Code) -> String {
+        code_name(code)
     }
 }
 

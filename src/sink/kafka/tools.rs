@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     config::{Config, Kafka, Outbox},
-    core::send::lane::TopicState,
+    core::sink::ClosureKind,
 };
 
 /// For one cluster.
@@ -67,16 +67,16 @@ impl Tools {
     }
 
     /// What makes a topic accept records, where a command does.
-    pub fn open(&self, topic: &str, state: &TopicState) -> Option<String> {
-        match state {
-            TopicState::Missing => Some(self.create(topic)),
+    pub fn open(&self, topic: &str, kind: ClosureKind) -> Option<String> {
+        match kind {
+            ClosureKind::Missing => Some(self.create(topic)),
             // Kafka doesn't say whether a topic exists that may not be described.
-            TopicState::Denied => Some(format!(
+            ClosureKind::Denied => Some(format!(
                 "{}; {}",
                 self.create_if_missing(topic),
                 self.allow(topic)
             )),
-            TopicState::Unasked | TopicState::Open | TopicState::Unsupported => None,
+            ClosureKind::Unsupported => None,
         }
     }
 
@@ -179,9 +179,9 @@ mod tests {
             allow.contains("--allow-principal 'User:shop' --operation Write"),
             "{allow}"
         );
-        assert_eq!(tools.open("a", &TopicState::Missing), Some(create.clone()));
+        assert_eq!(tools.open("a", ClosureKind::Missing), Some(create.clone()));
         let both = format!("{create} --if-not-exists; {allow}");
-        assert_eq!(tools.open("a", &TopicState::Denied), Some(both));
-        assert_eq!(tools.open("a", &TopicState::Unsupported), None);
+        assert_eq!(tools.open("a", ClosureKind::Denied), Some(both));
+        assert_eq!(tools.open("a", ClosureKind::Unsupported), None);
     }
 }

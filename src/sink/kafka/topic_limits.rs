@@ -13,8 +13,13 @@ use rdkafka::{
 use tokio::sync::mpsc;
 
 use super::factory::Client;
-use crate::core::sink::kafka::topic_settings::{Limit, TopicSettings, Window};
-use crate::shutdown::Vital;
+use crate::{
+    core::sink::{
+        LaneId,
+        kafka::topic_settings::{Limit, TopicSettings, Window},
+    },
+    shutdown::Vital,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -22,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// a broker that was starting.
 const ATTEMPTS: usize = 3;
 
-/// What was said of the topics with these numbers.
-pub type Answers = Vec<(usize, TopicSettings)>;
+/// What was said of the topics of these lanes.
+pub type Answers = Vec<(LaneId, TopicSettings)>;
 
 pub struct TopicLimits {
     answers: mpsc::Receiver<Answers>,
@@ -38,13 +43,13 @@ impl Default for TopicLimits {
 }
 
 impl TopicLimits {
-    /// Of topics by number and name. Without a client they count as having Kafka's defaults. `make` may read files.
+    /// Of topics by lane and name. Without a client they count as having Kafka's defaults. `make` may read files.
     pub fn ask(
         &self,
         make: impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>>
         + Send
         + 'static,
-        topics: Vec<(usize, String)>,
+        topics: Vec<(LaneId, String)>,
     ) {
         let answer = self.answer.clone();
         tokio::spawn(async move {
@@ -56,9 +61,9 @@ impl TopicLimits {
                 // Ending a client waits for its threads.
                 tokio::task::spawn_blocking(move || drop(client));
             }
-            let answers = topics.into_iter().map(|(number, name)| {
+            let answers = topics.into_iter().map(|(lane, name)| {
                 let settings = settings.get(&name);
-                (number, settings.map_or_else(TopicSettings::unknown, read))
+                (lane, settings.map_or_else(TopicSettings::unknown, read))
             });
             // No one receives it when the publisher is gone.
             let _ = answer.send(answers.collect()).await;

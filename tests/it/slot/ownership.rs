@@ -7,7 +7,7 @@ use walpost::{
     config::Config,
     core::{
         SlotNews,
-        dead_letter::model::{Body, Failure, Fault, Owner, Tables, Take, Write},
+        dead_letter::messages::{Body, Class, Failure, Fault, Owner, Tables, Take, Write},
         ledger::{ConfirmedLsn, Ledger},
         record::stored::LogPosition,
         wal::position::{Lsn, Position},
@@ -120,7 +120,7 @@ fn failure(id: i64, holds: bool) -> Write {
         attempts: 0,
         spends: true,
         fault: Fault {
-            class: "event",
+            class: Class::Event,
             code: "X".into(),
             text: "too large".into(),
         },

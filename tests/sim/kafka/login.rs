@@ -1,6 +1,6 @@
 //! For a while no broker can be reached, or all refuse the login.
 
-use walpost::core::ClientReport;
+use walpost::core::sink::kafka::ClientReport;
 
 use super::*;
 
@@ -37,7 +37,7 @@ impl Kafka {
         self.clock >= self.outage.until
     }
 
-    /// What a publisher's clients report of it, as `error` in `src/kafka/context.rs` passes it on.
+    /// What a publisher's clients report of it, as `error` in `src/sink/kafka/context.rs` passes it on.
     pub fn complaints(&mut self, process: usize) -> Vec<ClientReport> {
         if self.is_reachable() || self.clock < self.outage.attempts[process] {
             return Vec::new();

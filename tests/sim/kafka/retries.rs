@@ -1,7 +1,7 @@
 //! A broker answers a batch with a transient error, and the client sends it again, unless a later batch succeeds first:
 //! then it reports both as delivered, the first without an offset.
 
-use walpost::core::send::outcomes::UNCONFIRMED;
+use walpost::core::sink::kafka::UNCONFIRMED;
 
 use super::*;
 

@@ -135,7 +135,7 @@ impl Kafka {
         }
     }
 
-    /// A publisher was told that a topic is open. As in `src/kafka/metadata.rs` its main producer asked, and the other
+    /// A publisher was told that a topic is open. As in `src/sink/kafka/metadata.rs` its main producer asked, and the other
     /// one too unless this is the first question.
     pub fn described(&mut self, process: usize, name: &str, again: bool) {
         let Some(topic) = TOPICS.iter().position(|known| *known == name) else {

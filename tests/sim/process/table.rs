@@ -82,7 +82,7 @@ impl Process {
         let now = self.now(outside.clock);
         let mut moved = false;
         for _ in 0..most {
-            if !self.core().is_reading(now) {
+            if !self.engine().is_reading(now) {
                 break;
             }
             let Some(table) = &mut self.table else { break };

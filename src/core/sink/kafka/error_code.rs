@@ -1,28 +1,10 @@
-//! Which error code is whose fault. What isn't known is passing: waiting loses nothing.
+//! Sorts error codes by what is at fault. An unknown code is transient, because waiting loses nothing.
 
-use crate::core::sink::kafka::topic_settings::Limit;
+use super::topic_settings::Limit;
+use crate::core::sink::Class;
 
-/// What to do about a record that was not delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
-    /// The cluster's or the connection's trouble: wait and send again.
-    Passing,
-    /// The topic doesn't exist, may not be written or takes no records like ours: its rows wait.
-    Setup,
-    /// The record itself, or a batch-mate, can never be delivered.
-    Event,
-}
-
-impl Class {
-    /// The class's name in metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            Class::Passing => "passing",
-            Class::Setup => "setup",
-            Class::Event => "event",
-        }
-    }
-}
+/// The topic's own limit takes the place of the broker's.
+const RAISE: &str = "raise the topic's max.message.bytes";
 
 /// With which code a record failed, as far as that makes a difference. Names are the client library's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,13 +57,42 @@ impl Code {
             // Events name their topics: this one can never exist.
             | Code::InvalidTopic => Class::Event,
             // Among them POLICY_VIOLATION, with which Azure Event Hubs throttles.
-            Code::QueueFull | Code::PurgeQueue | Code::Unconfirmed | Code::Other(_) => Class::Passing,
+            Code::QueueFull | Code::PurgeQueue | Code::Unconfirmed | Code::Other(_) => Class::Transient,
         }
     }
 
     /// The record may have arrived all the same: a refusal is certain, and so is what was never sent.
     pub fn is_uncertain(self) -> bool {
-        self.class() == Class::Passing && self != Code::PurgeQueue
+        self.class() == Class::Transient && self != Code::PurgeQueue
+    }
+
+    /// Returns whether the record or its batch is too large.
+    pub fn is_size(self) -> bool {
+        matches!(
+            self,
+            Code::MessageSizeTooLarge | Code::MessageBatchTooLarge | Code::InvalidMessageSize
+        )
+    }
+
+    /// Explains why a broker refuses a record. `limit` names the topic's size limit, if it is known.
+    pub fn explain(self, limit: Option<&str>) -> String {
+        match self {
+            code if code.is_size() => {
+                let limit = limit
+                    .unwrap_or("the topic's max.message.bytes or the broker's message.max.bytes");
+                format!("too large for {limit}: {RAISE}")
+            }
+            Code::InvalidTimestamp => {
+                "the broker refuses its timestamp (message.timestamp.before.max.ms, after.max.ms)"
+                    .into()
+            }
+            Code::InvalidRecord => {
+                "the broker refuses it as invalid; a compacted topic (cleanup.policy) takes no record without a key"
+                    .into()
+            }
+            Code::InvalidTopic => "no topic can have this name".into(),
+            code => format!("the broker refuses it ({})", code.name()),
+        }
     }
 
     /// As in metrics and dead letters.

@@ -1,16 +1,14 @@
-//! Why Kafka does not accept records: each change is logged once.
+//! Why the cluster as a whole accepts no records. Each change is logged once.
 
 use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use crate::core::send::Enqueue;
-use crate::core::{Core, Now};
-
-/// One broker may refuse us while others deliver: then a record or an answer arrives within this.
+/// One broker may refuse the login while others deliver. A record or an answer then arrives within
+/// this time.
 const LOCKED_OUT_AFTER: Duration = Duration::from_secs(2);
 
-/// A login that is refused again and again is warned of no more often.
+/// The shortest time between two warnings of a refused login.
 const REFUSED_AGAIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,92 +32,107 @@ impl Trouble {
     }
 }
 
-#[derive(Default)]
-pub struct Kafka {
-    trouble: Option<(Trouble, String)>,
-    /// Since when there is any.
-    since: Option<Instant>,
-    /// What was last warned of, until its end is logged.
+struct Outage {
+    kind: Trouble,
+    text: String,
+    /// When it began, perhaps as another kind.
+    since: Instant,
+}
+
+pub struct ClusterHealth {
+    brokers: String,
+    outage: Option<Outage>,
+    /// The last warning, until its end is logged.
     logged: Option<Trouble>,
-    /// When a refused login was last warned of.
-    refused_at: Option<Instant>,
+    refusal_logged_at: Option<Instant>,
+    last_error: Option<String>,
 }
 
-impl Kafka {
+impl ClusterHealth {
+    pub fn new(brokers: String) -> Self {
+        ClusterHealth {
+            brokers,
+            outage: None,
+            logged: None,
+            refusal_logged_at: None,
+            last_error: None,
+        }
+    }
+
+    fn kind(&self) -> Option<Trouble> {
+        self.outage.as_ref().map(|outage| outage.kind)
+    }
+
     pub fn trouble(&self) -> Option<&str> {
-        self.trouble.as_ref().map(|(_, text)| text.as_str())
+        self.outage.as_ref().map(|outage| outage.text.as_str())
     }
 
-    pub fn since(&self) -> Option<Instant> {
-        self.since
+    pub fn trouble_since(&self) -> Option<Instant> {
+        self.outage.as_ref().map(|outage| outage.since)
     }
 
-    /// No broker can be reached, or none lets us in.
+    /// Returns whether no broker can be reached, or none accepts the login.
     pub fn is_down(&self) -> bool {
-        let kind = self.trouble.as_ref().map(|(kind, _)| *kind);
-        matches!(kind, Some(Trouble::Down | Trouble::Refused))
+        matches!(self.kind(), Some(Trouble::Down | Trouble::Refused))
     }
 
-    /// The brokers refuse the login, and nothing arrives.
-    pub fn is_locked_out(&self, now: Now) -> bool {
-        let is_refused = matches!(self.trouble, Some((Trouble::Refused, _)));
-        let since = self.since.filter(|_| is_refused);
-        since.is_some_and(|since| now.since(since) >= LOCKED_OUT_AFTER)
+    /// Returns whether the brokers refuse the login, and nothing arrives.
+    pub fn is_locked_out(&self, now: Instant) -> bool {
+        self.outage.as_ref().is_some_and(|outage| {
+            outage.kind == Trouble::Refused && now.duration_since(outage.since) >= LOCKED_OUT_AFTER
+        })
     }
-}
 
-impl<P: Enqueue> Core<P> {
-    pub(in crate::core) fn kafka_fails(&mut self, now: Now, kind: Trouble, reason: &str) {
-        let kafka = &mut self.kafka;
-        let before = kafka.trouble.as_ref().map(|(kind, _)| *kind);
-        // Brokers that refuse the login count as down right after: the refusal says more.
+    pub fn take_error(&mut self) -> Option<String> {
+        self.last_error.take()
+    }
+
+    pub fn on_trouble(&mut self, now: Instant, kind: Trouble, reason: &str) {
+        let before = self.kind();
+        // Brokers that refuse the login are reported as down right after, which says less.
         if before == Some(Trouble::Refused) && kind == Trouble::Down {
             return;
         }
-        let text = format!("{}: {}: {reason}", self.settings.brokers, kind.text());
-        // One broker may refuse us for long while records of the others arrive.
-        let repeated = kind == Trouble::Refused
-            && kafka
-                .refused_at
-                .is_some_and(|at| now.since(at) < REFUSED_AGAIN);
-        if before != Some(kind) && kafka.logged != Some(kind) && !repeated {
+        let text = format!("{}: {}: {reason}", self.brokers, kind.text());
+        // One broker may refuse the login for long, while each record of the others ends the outage.
+        let is_recent = |at| now.duration_since(at) < REFUSED_AGAIN;
+        let is_repeated = kind == Trouble::Refused && self.refusal_logged_at.is_some_and(is_recent);
+        if before != Some(kind) && self.logged != Some(kind) && !is_repeated {
             warn!("kafka {text}; waiting");
-            kafka.logged = Some(kind);
+            self.logged = Some(kind);
             if kind == Trouble::Refused {
-                kafka.refused_at = Some(now.instant);
+                self.refusal_logged_at = Some(now);
             }
         }
         self.last_error = Some(text.clone());
-        kafka.since.get_or_insert(now.instant);
-        kafka.trouble = Some((kind, text));
+        let since = self.trouble_since().unwrap_or(now);
+        self.outage = Some(Outage { kind, text, since });
     }
 
-    /// A broker answered a question. While rows wait, that shows only that it can be reached.
-    pub(in crate::core) fn kafka_answers(&mut self) {
-        let topics = &self.sender.topics;
-        if !topics
-            .iter()
-            .any(|(_, topic)| topic.awaits_acknowledgement())
-        {
-            self.kafka_works();
-        } else if matches!(self.kafka.trouble, Some((Trouble::Down, _))) {
-            (self.kafka.trouble, self.kafka.since) = (None, None);
+    /// Notes that a broker can be reached, which does not show that it accepts records.
+    pub fn on_reached(&mut self) {
+        self.outage.take_if(|outage| outage.kind == Trouble::Down);
+    }
+
+    /// Ends the outage: a record was delivered, or a broker answered and no row waits for one.
+    #[inline]
+    pub fn on_success(&mut self) {
+        self.outage = None;
+        if let Some(kind) = self.logged.take() {
+            self.log_recovery(kind);
         }
     }
 
-    /// A record arrived, or the brokers answered and no row waits for them.
-    pub(in crate::core) fn kafka_works(&mut self) {
-        (self.kafka.trouble, self.kafka.since) = (None, None);
-        if let Some(kind) = self.kafka.logged.take() {
-            let brokers = &self.settings.brokers;
-            match kind {
-                // Another one may still refuse the login.
-                Trouble::Refused => info!(
-                    brokers,
-                    "kafka accepts records again, or at least one broker does"
-                ),
-                _ => info!(brokers, "kafka accepts records again"),
-            }
+    #[cold]
+    fn log_recovery(&self, kind: Trouble) {
+        let brokers = &self.brokers;
+        if kind == Trouble::Refused {
+            info!(
+                brokers,
+                "kafka accepts records again, or at least one broker does"
+            );
+        } else {
+            info!(brokers, "kafka accepts records again");
         }
     }
 }

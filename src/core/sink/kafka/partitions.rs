@@ -1,7 +1,7 @@
-//! The partitions of one topic: which know the present producer, which are stalled, and which gets the next record
-//! without a key. No socket, no clock.
+//! The partitions of one topic: which are warm, which are stalled, and which gets the next record
+//! without a key.
 //!
-//! A broker that knows nothing of a producer accepts any first sequence number from it. So if a producer's first batch of
+//! A broker accepts any first sequence number from an unknown producer. So if a producer's first batch of
 //! a partition is refused, the next one, already in flight, is appended and overtakes it. Until a partition has
 //! acknowledged a record of the producer (it is warm), only one record is in flight there.
 
@@ -16,8 +16,8 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default)]
 struct Partition {
     warm: bool,
-    /// The record that goes alone.
-    trying: Option<Seq>,
+    /// The only record in flight while the partition is cold.
+    first: Option<Seq>,
     /// The earliest record that the present main producer did not deliver.
     failed: Option<Seq>,
     /// Its records in either producer.
@@ -29,7 +29,7 @@ struct Partition {
 
 impl Partition {
     fn accepts_more(&self) -> bool {
-        self.warm || self.trying.is_none()
+        self.warm || self.first.is_none()
     }
 
     fn stalled_since(&self, now: Instant) -> Option<Instant> {
@@ -136,7 +136,7 @@ impl Partitions {
         if let Some(partition) = self.partitions.get_mut(partition)
             && !partition.warm
         {
-            partition.trying = Some(seq);
+            partition.first = Some(seq);
         }
     }
 
@@ -144,7 +144,7 @@ impl Partitions {
     pub fn delivered(&mut self, partition: usize, seq: Seq) {
         if let Some(partition) = self.partitions.get_mut(partition) {
             partition.warm = true;
-            partition.trying.take_if(|tried| *tried == seq);
+            partition.first.take_if(|first| *first == seq);
         }
     }
 
@@ -174,17 +174,17 @@ impl Partitions {
         stalls.min_by_key(|stall| stall.since)
     }
 
-    /// The brokers may know nothing of the producer any more; what is in flight stays so.
+    /// Makes all partitions cold, as the brokers may not have the producer's state.
     pub fn cool(&mut self) {
         for partition in &mut self.partitions {
             partition.warm = false;
         }
     }
 
-    /// No report will come for a row that is open now.
-    pub fn forget_rows(&mut self) {
+    /// Forgets first and failed records, for a new producer or a new stream.
+    pub fn forget_records(&mut self) {
         for partition in &mut self.partitions {
-            (partition.trying, partition.failed) = (None, None);
+            (partition.first, partition.failed) = (None, None);
         }
     }
 }

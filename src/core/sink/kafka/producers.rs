@@ -1,32 +1,92 @@
-//! The life of the producers. One that failed is replaced once it has reported every record that it took, the
-//! sooner the longer records arrived before. Where topics refuse batches for their size, the next one makes
-//! smaller ones.
+//! The two producers, and when each is replaced.
+//!
+//! A producer is replaced only after it has reported every record that it took. Otherwise one of
+//! its records could land behind newer ones. The main producer has three states:
+//!
+//! | | it fails, or must end | it has reported all records | the next one is made |
+//! |---|---|---|---|
+//! | `Ready` | `Draining` | `Ready` | a bug |
+//! | `Draining` | `Draining` | `Absent` | a bug |
+//! | `Absent` | `Absent` | `Absent` | `Ready` |
+//!
+//! Draining is the one wait that all topics share. Queued records are purged at once, but a request
+//! on the wire is reported only when it is answered or its connection ends.
 
 use std::time::{Duration, Instant};
 
-use tracing::{debug, info};
+use bytes::Bytes;
 
-use super::health::Trouble;
-use crate::core::{Command, Core, Now, TICK};
+use super::error_code::Code;
 use crate::{
     backoff::Backoff,
-    core::send::{Enqueue, outcomes::Source},
+    core::{ledger::Seq, record::mapper::Record},
+    faults,
 };
 
-/// What a failed producer had on its way when a connection broke comes back into its queue. It is sent again
-/// after a tenth of a second (`retry.backoff.ms`): where another publisher may have the slot, each tick is
-/// sooner.
-const PURGE_AGAIN: Duration = Duration::from_secs(1);
+/// How often a producer that is to end is purged. A request whose connection breaks goes back into
+/// the queue.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A failed producer that owes reports for longer is warned of.
-const DRAIN_WARNING: Duration = Duration::from_secs(30);
+/// How long the main producer may drain before that counts as trouble.
+const SLOW_DRAIN: Duration = Duration::from_secs(30);
 
-/// A broker forgets a producer that sent nothing to a partition for a day, or for as long as its
-/// `producer.id.expiration.ms` says.
-const PRODUCER_REMEMBERED: Duration = Duration::from_secs(3600);
+/// What the sink needs of a producer. No method waits.
+pub trait Enqueue {
+    /// Queues a copy of the record. Its delivery report carries `seq`.
+    fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code>;
 
-/// In bytes: batches aren't made smaller, unless a topic accepts only records that are.
-const SMALLEST_BATCH: u32 = 16 << 10;
+    /// Queues the record without copying `value`, which is its giant payload.
+    fn enqueue_giant(&mut self, record: &Record<'_>, _value: &Bytes, seq: Seq) -> Result<(), Code> {
+        self.enqueue(record, seq)
+    }
+
+    /// Drops what was not sent yet. Each such record is reported as purged.
+    fn purge_queue(&self);
+
+    /// Returns the size of the largest message that the producer takes, in bytes.
+    fn largest(&self) -> usize;
+
+    /// Returns why the producer cannot go on, if it cannot.
+    fn fatal(&self) -> Option<Fatal> {
+        None
+    }
+
+    /// Names a code. The client library also has names for [`Code::Other`].
+    fn code_name(code: Code) -> String {
+        code.name()
+    }
+}
+
+/// One of the two producers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// Sends batches, and ends at its first failure.
+    Main,
+    /// Sends one record of a topic at a time, and survives its refusal.
+    Probe,
+}
+
+/// What became of one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The brokers have it, as `acks=all` means it.
+    Delivered,
+    /// It was refused or purged, or its fate is unknown.
+    Failed(Code),
+}
+
+/// A success of the client library that does not settle the row.
+pub const UNCONFIRMED: Outcome = Outcome::Failed(Code::Unconfirmed);
+
+/// A delivery report.
+#[derive(Clone, Copy, Debug)]
+pub struct Settled {
+    pub source: Source,
+    pub seq: Seq,
+    /// Where the record went, or was to go; -1 if that is unknown.
+    pub partition: i32,
+    pub outcome: Outcome,
+}
 
 /// Why a producer failed.
 #[derive(Clone, Debug)]
@@ -36,237 +96,219 @@ pub struct Fatal {
     pub reason: String,
 }
 
-/// What the client library says of itself, apart from records.
+/// An error of the client library that concerns no record.
 #[derive(Clone, Debug)]
 pub enum ClientReport {
-    /// A producer of this source reported an error of its own: perhaps it can't go on.
+    /// This producer reported an error, which may be fatal.
     Error(Source),
     /// No broker can be reached.
     Down(String),
-    /// A broker doesn't let us in.
+    /// A broker refuses the login.
     Refused(String),
 }
 
-/// What Kafka has not got by then is sent later, by whoever has the slot.
-const WITHDRAW_AFTER: Duration = Duration::from_secs(2);
-
-pub struct Producers {
-    /// A producer that fails at once must not be replaced at once.
-    pauses: Backoff,
-    /// In bytes, as configured, and as the next producers have it.
-    batch_size: (u32, Option<u32>),
-    makes_probe: bool,
-    /// When the brokers were last assumed to have forgotten our producer.
-    cooled_at: Instant,
-    /// Since when nothing may be sent.
-    pub stopped_at: Option<Instant>,
-    purged_at: Instant,
-    /// Since when a failed producer owes reports.
-    owes_since: Option<Instant>,
-    /// It was warned of that.
-    owes_logged: bool,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Drain {
+    /// No tick has seen it yet.
+    Begun,
+    Since(Instant),
+    /// It was reported as slow.
+    Slow,
 }
 
-impl Producers {
-    pub fn new(now: Instant, batch_size: u32) -> Self {
+enum Main<P> {
+    Ready(P),
+    Draining(P, Drain),
+    Absent,
+}
+
+pub struct Producers<P> {
+    main: Main<P>,
+    probe: P,
+    /// Replaces `probe` once that has reported all its records.
+    next_probe: Option<P>,
+    is_probe_requested: bool,
+    /// Records without a report, those of earlier streams included.
+    in_main: usize,
+    in_probe: usize,
+    /// Keeps a producer that fails at once from being replaced at once.
+    backoff: Backoff,
+    purged_at: Instant,
+}
+
+impl<P: Enqueue> Producers<P> {
+    pub fn new(now: Instant, main: P, probe: P) -> Self {
         Producers {
-            pauses: Backoff::new(Duration::from_millis(100), Duration::from_secs(10)),
-            batch_size: (batch_size, None),
-            makes_probe: false,
-            cooled_at: now,
-            stopped_at: None,
+            main: Main::Ready(main),
+            probe,
+            next_probe: None,
+            is_probe_requested: false,
+            in_main: 0,
+            in_probe: 0,
+            backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(10)),
             purged_at: now,
-            owes_since: None,
-            owes_logged: false,
         }
     }
 
-    /// Records arrive: the next failure is a new one.
-    pub fn worked(&mut self) {
-        self.pauses.reset();
+    /// Returns the main producer if it takes records.
+    pub fn main(&self) -> Option<&P> {
+        match &self.main {
+            Main::Ready(main) => Some(main),
+            Main::Draining(..) | Main::Absent => None,
+        }
     }
 
-    /// The next producer makes batches half as large, or as large as a topic's `limit` allows, in bytes.
-    /// `false` when they can't be smaller.
-    fn halve_batches(&mut self, limit: Option<u32>) -> bool {
-        let now = self.batch_size.1.unwrap_or(self.batch_size.0);
-        let smallest = limit.map_or(SMALLEST_BATCH, |limit| SMALLEST_BATCH.min(limit / 2).max(1));
-        if now <= smallest {
+    pub fn probe(&self) -> &P {
+        &self.probe
+    }
+
+    /// Returns the producers that may hold records.
+    pub fn iter(&self) -> impl Iterator<Item = &P> {
+        let main = match &self.main {
+            Main::Ready(main) | Main::Draining(main, _) => Some(main),
+            Main::Absent => None,
+        };
+        main.into_iter().chain([&self.probe])
+    }
+
+    pub fn largest(&self, source: Source) -> usize {
+        let main = self.main().filter(|_| source == Source::Main);
+        main.unwrap_or(&self.probe).largest()
+    }
+
+    pub fn enqueue(
+        &mut self,
+        source: Source,
+        record: &Record<'_>,
+        giant_payload: Option<&Bytes>,
+        seq: Seq,
+    ) -> Result<(), Code> {
+        let (producer, records) = match (source, &mut self.main) {
+            (Source::Probe, _) => (&mut self.probe, &mut self.in_probe),
+            (Source::Main, Main::Ready(main)) => (main, &mut self.in_main),
+            (Source::Main, _) => return Err(Code::FATAL),
+        };
+        match giant_payload {
+            Some(payload) => producer.enqueue_giant(record, payload, seq)?,
+            None => producer.enqueue(record, seq)?,
+        }
+        *records += 1;
+        Ok(())
+    }
+
+    pub fn on_report(&mut self, source: Source) {
+        let records = match source {
+            Source::Main => &mut self.in_main,
+            Source::Probe => &mut self.in_probe,
+        };
+        assert!(*records > 0, "{source:?} reports a record it did not take");
+        *records -= 1;
+    }
+
+    /// Ends the main producer: purges its queue and awaits its last reports.
+    pub fn abandon_main(&mut self) {
+        self.main = match std::mem::replace(&mut self.main, Main::Absent) {
+            Main::Ready(main) => {
+                main.purge_queue();
+                Main::Draining(main, Drain::Begun)
+            }
+            other => other,
+        };
+    }
+
+    /// Returns whether an abandoned main producer has reported all its records.
+    pub fn is_drained(&self) -> bool {
+        matches!(self.main, Main::Draining(..))
+            && (self.in_main == 0 || faults::is_on(faults::REPLACE_EARLY))
+    }
+
+    /// Gives up a drained main producer, so that the next one may be made.
+    pub fn take_drained(&mut self) -> Option<P> {
+        if !self.is_drained() {
+            return None;
+        }
+        match std::mem::replace(&mut self.main, Main::Absent) {
+            Main::Draining(main, _) => Some(main),
+            Main::Ready(_) | Main::Absent => unreachable!("it is drained"),
+        }
+    }
+
+    /// Returns, once for each slow drain, how many reports the main producer still owes.
+    pub fn take_slow_drain(&mut self, now: Instant) -> Option<usize> {
+        let Main::Draining(_, drain) = &mut self.main else {
+            return None;
+        };
+        match *drain {
+            Drain::Begun => *drain = Drain::Since(now),
+            Drain::Since(since) if now.duration_since(since) >= SLOW_DRAIN => {
+                *drain = Drain::Slow;
+                return Some(self.in_main);
+            }
+            Drain::Since(_) | Drain::Slow => {}
+        }
+        None
+    }
+
+    pub fn install_main(&mut self, main: P) {
+        assert!(matches!(self.main, Main::Absent), "two producers at once");
+        assert_eq!(self.in_main, 0, "records without a delivery report");
+        self.main = Main::Ready(main);
+    }
+
+    /// Returns whether a probe producer is to be made: once, however often the present one fails.
+    pub fn request_probe(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_probe_requested, true)
+    }
+
+    /// Ends the probe producer. `next` takes records once the present one has reported its own.
+    pub fn install_probe(&mut self, next: P) {
+        self.probe.purge_queue();
+        (self.next_probe, self.is_probe_requested) = (Some(next), false);
+    }
+
+    pub fn is_probe_ending(&self) -> bool {
+        self.next_probe.is_some()
+    }
+
+    pub fn take_replaced_probe(&mut self) -> Option<P> {
+        let next = self.next_probe.take_if(|_| self.in_probe == 0)?;
+        Some(std::mem::replace(&mut self.probe, next))
+    }
+
+    /// Purges the producers that are to end, and returns false if it is not time for that yet.
+    pub fn purge_again(&mut self, now: Instant) -> bool {
+        if now.duration_since(self.purged_at) < PURGE_INTERVAL {
             return false;
         }
-        // A batch has a head of its own, so what fits exactly may still be too large.
-        let half = (now / 2).min(limit.unwrap_or(u32::MAX)).max(smallest);
-        info!(
-            batch_size = half,
-            "batches are larger than a topic accepts; making smaller ones"
-        );
-        self.batch_size.1 = Some(half);
+        self.purged_at = now;
+        if let Main::Draining(main, _) = &self.main {
+            main.purge_queue();
+        }
+        if self.is_probe_ending() {
+            self.probe.purge_queue();
+        }
         true
     }
-}
 
-impl<P: Enqueue> Core<P> {
-    /// Ends the main producer where smaller batches are needed, and replaces those that have ended.
-    pub(in crate::core) fn renew_producers(&mut self, now: Now) {
-        if self.sender.has_many_oversized() && self.halve_batches() {
-            self.sender.clear_suspects(&mut self.ledger);
+    /// Purges the producers that hold records.
+    pub fn withdraw(&mut self) {
+        match &self.main {
+            Main::Draining(main, _) => main.purge_queue(),
+            // Without a new producer, later records could overtake those that are returned.
+            Main::Ready(_) if self.in_main > 0 => self.abandon_main(),
+            Main::Ready(_) | Main::Absent => {}
         }
-        if self.sender.batches_are_too_large() && self.halve_batches() {
-            self.sender.abandon_main();
-        }
-        if let Some(old) = self.sender.take_replaced_probe() {
-            self.commands.push(Command::EndProducer(Source::Probe, old));
-        }
-        let Some(old) = self.sender.take_drained() else {
-            return;
-        };
-        // It may have been left at a record that it refused, before its own report came.
-        if let Some(fatal) = old.fatal().filter(|fatal| !fatal.by_record) {
-            self.kafka_fails(now, Trouble::ProducerEnded, &fatal.reason);
-        }
-        self.commands.push(Command::EndProducer(Source::Main, old));
-        self.make_producer(Source::Main);
-    }
-
-    fn halve_batches(&mut self) -> bool {
-        let limit = self.sender.topics.smallest_limit();
-        self.producers.halve_batches(limit)
-    }
-
-    fn make_producer(&mut self, source: Source) {
-        let longest = self.producers.pauses.longest();
-        self.commands.push(Command::MakeProducer {
-            source,
-            after: self.random.up_to(longest),
-            batch_size: self.producers.batch_size.1,
-        });
-    }
-
-    /// Once, however often it complains.
-    fn replace_probe(&mut self) {
-        if !std::mem::replace(&mut self.producers.makes_probe, true) {
-            self.make_producer(Source::Probe);
+        if self.in_probe > 0 {
+            self.probe.purge_queue();
         }
     }
 
-    pub(in crate::core) fn on_producer(
-        &mut self,
-        now: Now,
-        source: Source,
-        made: anyhow::Result<P>,
-    ) {
-        match (made, source) {
-            (Ok(producer), Source::Main) => {
-                let rows = self.ledger.rows();
-                if self.kafka.trouble().is_none() {
-                    info!(
-                        rows,
-                        "new producer; rows without an acknowledgement are sent again"
-                    );
-                } else {
-                    debug!(rows, "new producer");
-                }
-                self.sender.install_main(producer, &mut self.ledger);
-            }
-            (Ok(producer), Source::Probe) => {
-                self.producers.makes_probe = false;
-                self.sender.install_probe(producer);
-            }
-            (Err(error), source) => {
-                self.kafka_fails(now, Trouble::NoProducer, &format!("{error:#}"));
-                self.make_producer(source);
-            }
-        }
+    /// Returns the longest pause before the next producer is made, and doubles it for the one after.
+    pub fn next_backoff(&mut self) -> Duration {
+        self.backoff.longest()
     }
 
-    pub(in crate::core) fn on_client(&mut self, now: Now, report: ClientReport) {
-        match report {
-            ClientReport::Error(Source::Main) => {
-                let Some(fatal) = self.sender.main().and_then(Enqueue::fatal) else {
-                    return;
-                };
-                if fatal.by_record {
-                    let reason = fatal.reason;
-                    info!(reason, "the producer failed; creating a new one");
-                } else {
-                    self.kafka_fails(now, Trouble::ProducerEnded, &fatal.reason);
-                }
-                self.sender.abandon_main();
-            }
-            ClientReport::Error(Source::Probe) => {
-                if let Some(Fatal { reason, .. }) = self.sender.probe().fatal() {
-                    debug!(reason, "the probe producer failed");
-                    self.replace_probe();
-                }
-            }
-            ClientReport::Down(reason) => self.kafka_fails(now, Trouble::Down, &reason),
-            ClientReport::Refused(reason) => self.kafka_fails(now, Trouble::Refused, &reason),
-        }
-    }
-
-    /// New clients may log in where the present ones could not. As long as the files are the same they could
-    /// not, and one broker's trouble must not disturb the records of the others.
-    pub(in crate::core) fn renew_clients(&mut self) {
-        info!("files named in the kafka settings have changed; creating new clients");
-        self.sender.abandon_main();
-        self.replace_probe();
-    }
-
-    pub(in crate::core) fn tend_producers(&mut self, now: Now) {
-        let producers = &mut self.producers;
-        if now.since(producers.cooled_at) >= PRODUCER_REMEMBERED {
-            producers.cooled_at = now.instant;
-            // The topic that refused larger batches may take them by now.
-            producers.batch_size.1 = None;
-            self.sender.topics.cool();
-        }
-        // A slow check is no reason to give up a producer, until another publisher could have the slot.
-        let latest = self.session.lease.withdraws_at();
-        let withdraws_at = producers.stopped_at.map(|at| at + WITHDRAW_AFTER);
-        let withdraws_at = withdraws_at.map(|at| latest.map_or(at, |latest| at.min(latest)));
-        let withdraws_at = withdraws_at.filter(|at| now.instant >= *at);
-        let again = match withdraws_at {
-            Some(_) if self.ledger.enqueued() > 0 => TICK,
-            _ => PURGE_AGAIN,
-        };
-        if now.since(producers.purged_at) >= again || withdraws_at > Some(producers.purged_at) {
-            producers.purged_at = now.instant;
-            match withdraws_at {
-                Some(_) => self.sender.withdraw(),
-                None => self.sender.purge_again(&self.ledger, self.kafka.is_down()),
-            }
-        }
-        let Some(owed) = self.sender.draining() else {
-            (producers.owes_since, producers.owes_logged) = (None, false);
-            return;
-        };
-        let since = *producers.owes_since.get_or_insert(now.instant);
-        if now.since(since) >= DRAIN_WARNING && !std::mem::replace(&mut producers.owes_logged, true)
-        {
-            self.kafka_fails(now, Trouble::OwesReports, &owed.to_string());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::core::tests::idle;
-
-    /// The topic that refused larger ones is perhaps gone by then.
-    #[test]
-    fn batches_that_were_made_smaller_are_as_configured_after_an_hour() {
-        let (mut core, mut now) = idle();
-        assert!(core.producers.halve_batches(None));
-        let sizes = [Duration::ZERO, PRODUCER_REMEMBERED].map(|passed| {
-            now.instant += passed;
-            core.tend_producers(now);
-            core.make_producer(Source::Main);
-            match core.commands.pop() {
-                Some(Command::MakeProducer { batch_size, .. }) => batch_size,
-                _ => panic!("no producer is made"),
-            }
-        });
-        assert_eq!(sizes, [Some(1 << 19), None]);
+    pub fn reset_backoff(&mut self) {
+        self.backoff.reset();
     }
 }

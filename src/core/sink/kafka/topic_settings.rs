@@ -1,6 +1,19 @@
 //! What a topic's settings ask of its records: the largest batch, and the times that brokers accept
 //! and keep. They are asked for before the first record of a topic.
 
+use std::time::{Duration, Instant};
+
+use crate::core::record::mapper::{self, Record};
+
+/// The shortest time between two requests that failures cause.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// The greatest age of a limit that an error names: an operator may just have raised it.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// The window in which every record gets the time of sending.
+const TIME_OF_SENDING: Window = Window { past: 0, future: 0 };
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicSettings {
     pub limit: Limit,
@@ -47,6 +60,13 @@ impl Limit {
     /// It is known, and less than `size` bytes.
     pub fn is_below(&self, size: usize) -> bool {
         matches!(self, Limit::Known { bytes, .. } if size > *bytes as usize)
+    }
+
+    pub fn bytes(&self) -> Option<u32> {
+        match self {
+            Limit::Known { bytes, .. } => Some(*bytes),
+            _ => None,
+        }
     }
 
     pub fn known(&self) -> Option<&str> {
@@ -108,9 +128,140 @@ impl Window {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Request {
+    None,
+    Wanted,
+    InFlight,
+}
+
+/// One topic's settings as last fetched, and when to fetch them again.
+#[derive(Debug)]
+pub(super) struct SettingsCache {
+    settings: TopicSettings,
+    request: Request,
+    /// When a failure last caused a request.
+    wanted_at: Option<Instant>,
+    answered_at: Option<Instant>,
+    /// The topic's records wait for the next answer.
+    is_awaited: bool,
+}
+
+impl Default for SettingsCache {
+    fn default() -> Self {
+        SettingsCache {
+            settings: TopicSettings {
+                limit: Limit::Unasked,
+                ..TopicSettings::unknown()
+            },
+            request: Request::Wanted,
+            wanted_at: None,
+            answered_at: None,
+            is_awaited: true,
+        }
+    }
+}
+
+impl SettingsCache {
+    pub fn limit(&self) -> &Limit {
+        &self.settings.limit
+    }
+
+    pub fn min_in_sync(&self) -> Option<usize> {
+        self.settings.min_in_sync
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
+    /// Gives a record the time of sending if the topic would refuse its own, or would delete it
+    /// before its consumers have read it. Returns whether it did.
+    #[inline]
+    pub fn stamp(&self, record: &mut Record<'_>, now: jiff::Timestamp) -> bool {
+        let window = self.settings.window;
+        let fits = window.holds(record.timestamp, now.as_millisecond());
+        if !fits {
+            mapper::stamp(record, now);
+        }
+        !fits
+    }
+
+    /// Stamps all later records, because the topic refused a time that its settings allow.
+    pub fn distrust_times(&mut self) {
+        self.settings.window = TIME_OF_SENDING;
+    }
+
+    /// Has the settings fetched again. Records go on meanwhile.
+    pub fn want(&mut self) {
+        if self.request == Request::None {
+            self.request = Request::Wanted;
+        }
+    }
+
+    /// Does the same after a failure that the settings may explain, but not for each of many.
+    pub fn want_if_old(&mut self, now: Instant) {
+        let is_old = |at| now.duration_since(at) >= ASK_AGAIN_AFTER;
+        if self.request == Request::None && self.wanted_at.is_none_or(is_old) {
+            (self.request, self.wanted_at) = (Request::Wanted, Some(now));
+        }
+    }
+
+    /// Returns whether a record that is too large must wait for a new answer, so that its error
+    /// names the present limit.
+    pub fn renew(&mut self, now: Instant) -> bool {
+        let is_old = |at| now.duration_since(at) > FRESH_FOR;
+        if self.limit().known().is_some() && self.answered_at.is_some_and(is_old) {
+            self.is_awaited = true;
+            self.want();
+        }
+        self.is_awaited
+    }
+
+    /// Returns whether a request is wanted, and marks it as in flight.
+    #[inline]
+    pub fn begin_request(&mut self) -> bool {
+        let is_wanted = self.request == Request::Wanted;
+        if is_wanted {
+            self.request = Request::InFlight;
+        }
+        is_wanted
+    }
+
+    pub fn on_answer(&mut self, now: Instant, mut settings: TopicSettings) {
+        (self.request, self.answered_at, self.is_awaited) = (Request::None, Some(now), false);
+        // A request without an answer takes back nothing that is known.
+        if settings.limit == Limit::Unknown && self.settings.limit != Limit::Unasked {
+            return;
+        }
+        // A topic that refused a record for its time would do so again.
+        if self.settings.window == TIME_OF_SENDING {
+            settings.window = TIME_OF_SENDING;
+        }
+        self.settings = settings;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fetching_settings_again_takes_back_nothing_that_is_known() {
+        let (mut cache, now) = (SettingsCache::default(), Instant::now());
+        let window = Window { past: 1, future: 1 };
+        let known = |bytes| TopicSettings {
+            window,
+            ..TopicSettings::with_limit(bytes)
+        };
+        cache.on_answer(now, known(1));
+        cache.on_answer(now, TopicSettings::unknown());
+        assert_eq!(cache.settings, known(1));
+        cache.distrust_times();
+        cache.on_answer(now, known(2));
+        assert_eq!(cache.settings.window, TIME_OF_SENDING);
+        assert_eq!(cache.limit().bytes(), Some(2));
+    }
 
     #[test]
     fn a_record_has_half_of_its_topics_retention_left_when_it_is_sent() {

@@ -4,10 +4,7 @@
 use bytes::{BufMut, BytesMut};
 
 use super::bytes::{Malformed, Reader};
-use crate::core::{
-    ledger::ConfirmedLsn,
-    wal::position::{Lsn, PgTime},
-};
+use crate::core::wal::position::{ConfirmedLsn, Lsn, PgTime};
 
 /// A message of the server.
 #[derive(Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    core::{send::lane::TopicState, sink::kafka::topic_settings::Window},
+    core::sink::kafka::{TopicState, topic_settings::Window},
     finding::Findings,
     sink::kafka::{
         cluster::{Found, Settings},

@@ -1,0 +1,393 @@
+//! The messages between [`DeadLetters`](super::DeadLetters) and the task that runs SQL on
+//! `walpost.dead_letter`. All of them are plain data.
+
+use std::{collections::HashSet, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    reread::{Cause, WithDeadLetter},
+    rule,
+    state::{Change, Status},
+};
+pub use crate::core::sink::{Class, Fault};
+use crate::core::{
+    record::{
+        row::{Origin, Reread},
+        stored::{LogPosition, Raw, StoredRecord},
+    },
+    wal::position::{Lsn, PgTime, Position},
+};
+
+/// A request to the task. Only one is in progress at a time.
+#[derive(Debug)]
+pub enum Request {
+    /// Loads what the publisher needs before it streams from `confirmed`. Up to `repeats_to` the stream
+    /// repeats rows that were read from a table.
+    Load {
+        confirmed: Lsn,
+        repeats_to: Option<Lsn>,
+    },
+    Write(Vec<Write>),
+    Take(Take),
+    Poll(Poll),
+    /// Reads as many of these dead letters as fit, with their content.
+    Fetch {
+        ids: Vec<i64>,
+        max_bytes: u64,
+    },
+    /// Makes the next dead letters after this id due, because their topic accepts records again.
+    Opened(String, i64),
+    /// Deletes the next dead letters after this id that have been closed for this long.
+    Retire(Duration, i64),
+}
+
+#[derive(Debug)]
+pub enum Reply {
+    Loaded(Box<Loaded>),
+    Written(Written),
+    Taken(Taken),
+    Polled(Polled),
+    Fetched(Vec<DeadLetter>),
+    /// The id to continue after, if there are more.
+    Opened(Option<i64>),
+    Retired {
+        gone: u64,
+        next: Option<i64>,
+    },
+}
+
+#[derive(Debug)]
+pub struct Written {
+    /// The WAL position after the commit.
+    pub durable: Lsn,
+    pub writes: Vec<Write>,
+    /// The result of each write.
+    pub fates: Vec<Fate>,
+}
+
+/// Why a request was not carried out.
+#[derive(Debug)]
+pub enum RequestError {
+    /// Another publisher took the slot over.
+    Fenced,
+    /// A transient error. The writes of the request are returned for the next attempt.
+    Passing(anyhow::Error, Option<Vec<Write>>),
+}
+
+/// The publisher for which a request runs. The database refuses the requests of an earlier epoch.
+#[derive(Clone, Debug)]
+pub struct Owner {
+    pub slot: String,
+    pub epoch: i64,
+    /// A promoted standby may have the same epoch, but other letters under the same ids and positions.
+    pub timeline: u32,
+    pub generation: i32,
+}
+
+/// The dead letters that are stored when a stream begins, and their owner.
+#[derive(Debug)]
+pub struct OwnDeadLetters {
+    pub owner: Owner,
+    pub loaded: Loaded,
+}
+
+/// The content of a dead letter.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Body {
+    StoredRecord(StoredRecord),
+    /// Columns with their types' OIDs, and the row in the tuple format of the stream: mapped again
+    /// by today's configuration.
+    Row {
+        columns: Vec<(String, u32)>,
+        tuple: Vec<u8>,
+        origin: Origin,
+    },
+    /// Why it cannot be sent at all.
+    Broken(String),
+}
+
+impl Body {
+    /// Returns its size in memory, in bytes.
+    pub fn weight(&self) -> u64 {
+        match self {
+            Body::StoredRecord(stored) => stored.weight() as u64,
+            Body::Row { tuple, .. } => tuple.len() as u64,
+            Body::Broken(_) => 0,
+        }
+    }
+}
+
+/// A dead letter that is read for redelivery.
+#[derive(Clone, Debug)]
+pub struct DeadLetter {
+    pub id: i64,
+    pub outbox: String,
+    pub topic: String,
+    pub key: Option<Vec<u8>>,
+    pub place: Option<LogPosition>,
+    pub event_id: Option<String>,
+    /// The present time, for a resend.
+    pub committed_at: PgTime,
+    pub attempts: i32,
+    /// False for a row that was only held.
+    pub failed: bool,
+    /// An operator's request to publish an event once more. It has no `place`.
+    pub resend: bool,
+    pub body: Body,
+}
+
+/// A row that is to be stored.
+#[derive(Debug)]
+pub struct NewDeadLetter {
+    pub place: LogPosition,
+    pub outbox: String,
+    pub event_id: Option<String>,
+    /// The row's value of the column that orders its table.
+    pub order_by: Option<String>,
+    pub committed_at: PgTime,
+    pub topic: String,
+    pub partition: Option<i32>,
+    pub key: Option<Vec<u8>>,
+    /// `None` if the row cannot be mapped; then `raw` has its columns.
+    pub stored: Option<StoredRecord>,
+    pub raw: Option<Raw>,
+    /// Why it was read from the table; `None`: it was read from the WAL.
+    pub reread: Option<Reread>,
+    pub fault: Option<Fault>,
+    /// The dead letter that holds its key.
+    pub behind: Option<LogPosition>,
+    /// The pause before its first automatic retry.
+    pub retry_after: Option<Duration>,
+}
+
+/// A redelivery that failed.
+#[derive(Debug)]
+pub struct Failure {
+    pub id: i64,
+    /// The attempts before this one.
+    pub attempts: i32,
+    /// Whether this attempt counts. An outage does not.
+    pub spends: bool,
+    pub fault: Fault,
+    /// `None`: it is `dead`.
+    pub retry_after: Option<Duration>,
+    /// Held rows of its key wait behind it now.
+    pub holds: bool,
+}
+
+impl Failure {
+    pub fn change(&self) -> Change {
+        rule::after_failure(self.retry_after)
+    }
+
+    pub fn is_dead(&self) -> bool {
+        self.change().target() == Status::Dead
+    }
+}
+
+/// A change to the table. The writes of a request are applied in order.
+#[derive(Debug)]
+pub enum Write {
+    NewDeadLetter(Box<NewDeadLetter>),
+    Resolve {
+        id: i64,
+    },
+    Fail(Box<Failure>),
+    /// Holds a released row again, because an earlier event of its key has failed.
+    Return {
+        id: i64,
+        behind: LogPosition,
+    },
+    /// Gives an open dead letter the position at which the stream has repeated its row.
+    Move {
+        id: i64,
+        place: LogPosition,
+    },
+}
+
+impl Write {
+    /// Returns the change of status for a dead letter that is in the table.
+    pub fn change(&self) -> Option<Change> {
+        match self {
+            Write::NewDeadLetter(letter) => Some(rule::written_again(letter.behind.is_some())),
+            Write::Resolve { .. } => Some(Change::Resolve),
+            Write::Fail(failure) => Some(failure.change()),
+            Write::Return { .. } => Some(Change::Return),
+            Write::Move { .. } => None,
+        }
+    }
+
+    /// Returns roughly how many bytes go to the database.
+    pub fn weight(&self) -> usize {
+        match self {
+            Write::NewDeadLetter(new_letter) => {
+                new_letter.stored.as_ref().map_or(0, StoredRecord::weight)
+                    + new_letter.raw.as_ref().map_or(0, Raw::weight)
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// A letter as it was written.
+#[derive(Clone, Debug)]
+pub struct Noted {
+    pub id: i64,
+    pub attempts: i32,
+    /// `None` for a row that is only held.
+    pub first_failed_at: Option<jiff::Timestamp>,
+    pub last_failed_at: Option<jiff::Timestamp>,
+}
+
+impl Noted {
+    /// Returns whether it has failed for the first time.
+    pub fn is_new(&self) -> bool {
+        self.first_failed_at.is_some() && self.first_failed_at == self.last_failed_at
+    }
+}
+
+/// The result of a write.
+#[derive(Debug)]
+pub enum Fate {
+    /// With the dead letter, if the write created it or recorded a failure.
+    Written(Option<Noted>),
+    /// The database refuses its content, so a retry would fail too.
+    Refused(String),
+}
+
+/// A held key of one outbox table as walpost.dead_letter has it.
+#[derive(Debug)]
+pub struct HeldKey {
+    pub outbox: String,
+    pub topic: String,
+    pub key: Vec<u8>,
+    /// Its first open letter.
+    pub first: Cause,
+    pub letters: usize,
+    /// Rows wait behind it.
+    pub holds: bool,
+}
+
+/// What a publisher needs from the table before it reads rows.
+#[derive(Debug, Default)]
+pub struct Loaded {
+    pub keys: Vec<HeldKey>,
+    /// Positions of the open and ignored dead letters that the stream can repeat.
+    pub known: HashSet<Position>,
+    /// Topics with open letters of class `setup`, and how many.
+    pub closed_topics: Vec<(String, u64)>,
+    /// Counts only open dead letters.
+    pub counts: DeadLetterCounts,
+    /// The WAL position at which all of them were durable.
+    pub durable: Lsn,
+    /// Rows up to this position come again; `None`: none do, and `with_letter` is empty.
+    pub repeats_to: Option<Lsn>,
+    /// The events that have an open or ignored dead letter.
+    pub with_letter: WithDeadLetter,
+}
+
+/// A letter that may have to be sent, without its bytes.
+#[derive(Debug)]
+pub struct Wanted {
+    pub id: i64,
+    pub outbox: String,
+    pub topic: String,
+    pub key: Option<Vec<u8>>,
+    pub place: Option<LogPosition>,
+}
+
+/// Parameters of a poll of `walpost.dead_letter`.
+#[derive(Clone, Debug, Default)]
+pub struct Poll {
+    /// Only replays with a higher id are returned.
+    pub after: i64,
+    /// Letters in flight.
+    pub except: Vec<i64>,
+    /// Closed topics, whose letters of class `setup` are counted.
+    pub topics: Vec<String>,
+    /// Counting stops at this number.
+    pub most: i64,
+    /// Letters that operators acted on.
+    pub acted_on: Vec<i64>,
+    /// The tables whose dead letters hold keys together.
+    pub tables: Tables,
+}
+
+/// Outbox tables whose letters of a key wait for each other.
+#[derive(Clone, Debug, Default)]
+pub struct Tables {
+    /// This one alone: its rows are read instead of the stream, or it is none of the others.
+    pub only: Option<String>,
+    pub without: Vec<String>,
+}
+
+/// The result of a poll.
+#[derive(Debug, Default)]
+pub struct Polled {
+    /// Letters that are `replaying`.
+    pub replaying: Vec<Wanted>,
+    /// The last of them, if there are more.
+    pub next: Option<i64>,
+    /// The first open letter of a key, where it is `held`: it may be sent.
+    pub first: Vec<Wanted>,
+    /// The ignored ones among [`Poll::acted_on`]. Their keys may be free now.
+    pub ignored: Vec<Wanted>,
+    pub counts: DeadLetterCounts,
+    /// Topics with open letters of class `setup`, and how many.
+    pub closed_topics: Vec<(String, u64)>,
+    /// The time until the next retry. A locked dead letter does not count: a poll cannot change it.
+    pub next_due: Option<Duration>,
+}
+
+/// The letters of one key that were taken.
+#[derive(Debug, Default)]
+pub struct Taken {
+    pub letters: Vec<DeadLetter>,
+    /// Open dead letters of the key that remain in the table.
+    pub left: usize,
+    /// The first open letter, where it waits itself.
+    pub waits_for: Option<LogPosition>,
+    /// The first open letter, where it is not before [`Take::below`].
+    pub not_yet: Option<LogPosition>,
+}
+
+/// The key whose letters are taken, and which.
+#[derive(Clone, Debug)]
+pub struct Take {
+    pub tables: Tables,
+    pub topic: String,
+    pub key: Vec<u8>,
+    /// Only earlier dead letters are taken. Later ones could overtake rows of the key.
+    pub below: LogPosition,
+    pub max_rows: usize,
+    pub max_bytes: u64,
+    /// Letters in flight.
+    pub except: Vec<i64>,
+}
+
+/// The slot's dead letters by status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeadLetterCounts {
+    pub pending: u64,
+    pub replaying: u64,
+    pub held: u64,
+    pub dead: u64,
+    pub resolved: u64,
+    pub ignored: u64,
+}
+
+impl DeadLetterCounts {
+    /// This many more of this status.
+    pub fn count(&mut self, status: Status, letters: u64) {
+        *match status {
+            Status::Pending => &mut self.pending,
+            Status::Replaying => &mut self.replaying,
+            Status::Held => &mut self.held,
+            Status::Dead => &mut self.dead,
+            Status::Resolved => &mut self.resolved,
+            Status::Ignored => &mut self.ignored,
+        } += letters;
+    }
+}

@@ -1,0 +1,183 @@
+//! Views of a row in the ledger: its record, its names, and what its dead letter stores.
+
+use super::messages::NewDeadLetter;
+use crate::core::{
+    ledger::{Content, Row},
+    record::{
+        giant::Converted,
+        mapper::{self, Mapper, Record},
+        mapping::OnPoison,
+        row::{Origin, OutboxRow, Unmappable},
+        stored::{LogPosition, Raw, StoredRecord},
+    },
+    sink::Fault,
+    wal::pgoutput::Tuple,
+};
+
+/// Maps a row to its record, in the mapper's buffers. A giant payload must be converted first.
+#[inline]
+pub fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappable> {
+    match &row.content {
+        Content::StoredRecord(stored) => {
+            let resend = row.letter.as_ref().is_some_and(|letter| letter.resend);
+            Ok(mapper.stored(stored, resend))
+        }
+        Content::Tuple { shape, tuple } => {
+            let mapped = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
+            let (origin, position, committed_at) = (row.origin, row.position, row.committed_at);
+            if row.giant.is_none() {
+                return mapper.record(&mapped, origin, position, committed_at);
+            }
+            let converted = row.converted().expect("dispatch waits for the conversion");
+            mapper.converted(&mapped, converted, origin, position, committed_at)
+        }
+    }
+}
+
+/// Returns topic, key and chosen partition, as far as the row has them. Does not touch the payload,
+/// which may be giant.
+pub fn address(mapper: &mut Mapper, row: &Row) -> (String, Option<Vec<u8>>, Option<i32>) {
+    if let Content::StoredRecord(stored) = &row.content {
+        return (stored.topic.clone(), stored.key.clone(), stored.partition);
+    }
+    let Some(row) = columns(row) else {
+        return Default::default();
+    };
+    let topic = mapper.topic(&row).unwrap_or_default().to_owned();
+    let key = mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
+    (topic, key, mapper::partition(&row).ok().flatten())
+}
+
+/// Returns the event's id, also for a row that cannot be mapped.
+pub fn event_id(row: &Row) -> Option<String> {
+    if let Some(letter) = &row.letter {
+        return letter.event_id.clone();
+    }
+    Some(String::from_utf8_lossy(columns(row)?.event_id()?).into_owned())
+}
+
+/// Returns the event's id for a message.
+pub(super) fn event_name(row: &Row) -> String {
+    event_id(row).unwrap_or_else(|| "without an id".into())
+}
+
+/// Returns the row's table, with its schema.
+pub(super) fn outbox(row: &Row) -> String {
+    match (&row.letter, &row.content) {
+        (Some(letter), _) => letter.outbox.to_string(),
+        (None, Content::Tuple { shape, .. }) => shape.mapping.table.to_string(),
+        (None, Content::StoredRecord(_)) => String::new(),
+    }
+}
+
+/// Returns the row's value in the column `order_by`.
+pub(super) fn order_by(row: &Row) -> Option<String> {
+    Some(String::from_utf8_lossy(columns(row)?.order_by()?).into_owned())
+}
+
+pub(super) fn on_poison(row: &Row) -> OnPoison {
+    match &row.content {
+        Content::Tuple { shape, .. } => shape.mapping.on_poison,
+        Content::StoredRecord(_) => OnPoison::Skip,
+    }
+}
+
+/// Returns whether the row lacks a column that gives its key or topic.
+pub(super) fn hides_address(row: &Row) -> bool {
+    matches!(&row.content, Content::Tuple { shape, .. } if shape.hides_place)
+}
+
+fn columns(row: &Row) -> Option<OutboxRow<'_>> {
+    match &row.content {
+        Content::Tuple { shape, tuple } => OutboxRow::new(shape, Tuple::from_bytes(tuple)).ok(),
+        Content::StoredRecord(_) => None,
+    }
+}
+
+/// What a dead letter stores of a row: its record, or its columns if it cannot be mapped.
+pub(super) struct StoredRow {
+    pub topic: String,
+    pub key: Option<Vec<u8>>,
+    pub record: Option<StoredRecord>,
+    pub raw: Option<Raw>,
+    /// Why there is no record.
+    pub fault: Option<Fault>,
+}
+
+impl StoredRow {
+    pub fn of(mapper: &mut Mapper, row: &Row) -> Self {
+        let record = match &row.content {
+            // Mapping would add the header that marks a replay.
+            Content::StoredRecord(stored) => Ok(StoredRecord::clone(stored)),
+            Content::Tuple { .. } => owned_record(mapper, row),
+        };
+        mapper.shrink();
+        match record {
+            Ok(record) => StoredRow {
+                topic: record.topic.clone(),
+                key: record.key.clone(),
+                record: Some(record),
+                raw: None,
+                fault: None,
+            },
+            Err(unmappable) => {
+                let (topic, key, _) = address(mapper, row);
+                StoredRow {
+                    topic,
+                    key,
+                    record: None,
+                    raw: raw(row),
+                    fault: Some(Fault::event(unmappable.code, unmappable.text)),
+                }
+            }
+        }
+    }
+
+    /// Returns a dead letter that waits behind no other and has no retry yet.
+    pub fn into_new_letter(self, row: &Row, place: LogPosition) -> Box<NewDeadLetter> {
+        Box::new(NewDeadLetter {
+            place,
+            outbox: outbox(row),
+            event_id: event_id(row),
+            order_by: order_by(row),
+            committed_at: row.committed_at,
+            topic: self.topic,
+            partition: None,
+            key: self.key,
+            stored: self.record,
+            raw: self.raw,
+            reread: match row.origin {
+                Origin::Table(reason) => Some(reason),
+                Origin::Stream | Origin::DeadLetter | Origin::TableDeadLetter => None,
+            },
+            fault: self.fault,
+            behind: None,
+            retry_after: None,
+        })
+    }
+}
+
+/// Copies the row's record out of the mapper. A giant payload is shared instead.
+fn owned_record(mapper: &mut Mapper, row: &Row) -> Result<StoredRecord, Unmappable> {
+    let mut record = map(mapper, row)?;
+    let Some(value) = row.giant_value() else {
+        return Ok(StoredRecord::of(&record));
+    };
+    record.payload = None;
+    Ok(StoredRecord {
+        payload: Some(value.clone()),
+        ..StoredRecord::of(&record)
+    })
+}
+
+fn raw(row: &Row) -> Option<Raw> {
+    let Content::Tuple { shape, tuple } = &row.content else {
+        return None;
+    };
+    let whole = match row.converted() {
+        None => tuple.clone().into(),
+        Some(Converted::Unmappable(whole, _)) => whole.clone(),
+        Some(_) => unreachable!("the conversion has mapped this row"),
+    };
+    Some(Raw::of(shape, &whole))
+}

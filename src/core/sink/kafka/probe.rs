@@ -1,0 +1,151 @@
+//! A topic's use of the probe producer, which sends one record at a time.
+//!
+//! Records that resemble a refused one are probed before they fail in a batch. A run of bad events
+//! then costs a round trip each, and not a new main producer each.
+//!
+//! All rows of a topic wait while its probe is in flight. So a dead letter does not wait for a
+//! partition that has no leader or whose broker is away: it is deferred, and returns to its table.
+
+use std::time::{Duration, Instant};
+
+use super::error_code::Code;
+use crate::core::{
+    record::mapper::Record,
+    sink::{DEFERRED_FOR, Fault},
+};
+
+/// How long a refused record makes similar ones suspect.
+const SUSPECT_FOR: Duration = Duration::from_secs(60);
+
+/// How long a dead letter waits for its partition. An operator waits longer for a replay's result.
+const DEFER_AFTER: Duration = Duration::from_secs(3);
+
+/// A record in the probe producer.
+#[derive(Clone, Copy, Debug)]
+pub struct Probe {
+    /// Of key and payload, in bytes.
+    size: usize,
+    has_key: bool,
+    /// Since when a dead letter has waited for its partition; `None` for a row.
+    waits_since: Option<Instant>,
+    is_overdue: bool,
+}
+
+/// What makes a record suspect.
+#[derive(Clone, Copy, Debug)]
+enum Symptom {
+    /// Key and payload have at least this many bytes.
+    Size(usize),
+    NoKey,
+}
+
+#[derive(Debug, Default)]
+pub struct Probing {
+    in_flight: Option<Probe>,
+    /// With the time at which it expires.
+    symptom: Option<(Symptom, Instant)>,
+    /// Partitions that did not acknowledge a dead letter, and when that was deferred.
+    unavailable: Vec<(i32, Instant)>,
+}
+
+impl Probing {
+    pub fn is_busy(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    pub fn begin(&mut self, now: Instant, record: &Record<'_>, is_redelivery: bool) {
+        self.in_flight = Some(Probe {
+            size: record.key_and_payload_size(),
+            has_key: record.key.is_some(),
+            waits_since: is_redelivery.then_some(now),
+            is_overdue: false,
+        });
+    }
+
+    pub fn finish(&mut self) -> Option<Probe> {
+        self.in_flight.take()
+    }
+
+    /// Returns whether the record resembles one that was refused recently.
+    #[inline]
+    pub fn suspects(&self, now: Instant, record: &Record<'_>) -> bool {
+        match self.symptom(now) {
+            Some(Symptom::Size(least)) => record.key_and_payload_size() >= least,
+            Some(Symptom::NoKey) => record.key.is_none(),
+            None => false,
+        }
+    }
+
+    #[inline]
+    fn symptom(&self, now: Instant) -> Option<Symptom> {
+        let (symptom, expires_at) = self.symptom?;
+        (now < expires_at).then_some(symptom)
+    }
+
+    /// Makes records like the refused one suspect.
+    pub fn on_refused(&mut self, now: Instant, probe: Probe, code: Code) {
+        let symptom = match self.symptom(now) {
+            Some(Symptom::Size(least)) if code.is_size() => Symptom::Size(least.min(probe.size)),
+            _ if code.is_size() => Symptom::Size(probe.size),
+            // After an invalid timestamp, the topic's records get the time of sending.
+            _ if code == Code::InvalidTimestamp || probe.has_key => return,
+            _ => Symptom::NoKey,
+        };
+        self.symptom = Some((symptom, now + SUSPECT_FOR));
+    }
+
+    /// Returns whether a dead letter has waited too long, so that the probe producer is to be
+    /// purged. Time does not count while the whole cluster `is_down`.
+    pub fn expire(&mut self, now: Instant, is_down: bool) -> bool {
+        let Some(Probe {
+            waits_since: Some(since),
+            is_overdue,
+            ..
+        }) = &mut self.in_flight
+        else {
+            return false;
+        };
+        if is_down {
+            *since = now;
+        }
+        *is_overdue |= now.duration_since(*since) >= DEFER_AFTER;
+        *is_overdue
+    }
+
+    /// Returns whether a purged record is deferred. Its partition is then unavailable for a while.
+    pub fn on_purged(&mut self, now: Instant, probe: Probe, partition: i32) -> bool {
+        if probe.is_overdue {
+            self.on_delivered(partition);
+            self.unavailable.push((partition, now));
+        }
+        probe.is_overdue
+    }
+
+    /// Marks the partition as available.
+    #[inline]
+    pub fn on_delivered(&mut self, partition: i32) {
+        self.unavailable.retain(|(known, _)| *known != partition);
+    }
+
+    pub fn is_unavailable(&self, now: Instant, partition: usize) -> bool {
+        self.unavailable.iter().any(|(known, since)| {
+            usize::try_from(*known) == Ok(partition) && now.duration_since(*since) < DEFERRED_FOR
+        })
+    }
+
+    /// Stops timing the record in flight, whose dead letter has left the ledger.
+    pub fn on_new_stream(&mut self) {
+        if let Some(probe) = &mut self.in_flight {
+            probe.waits_since = None;
+        }
+    }
+}
+
+/// Returns the fault of a deferred dead letter.
+pub fn deferral() -> Fault {
+    let text = format!(
+        "its partition accepts no record for {} s: it has no leader, or its broker cannot be reached",
+        DEFER_AFTER.as_secs()
+    );
+    Fault::transient("partition_unavailable", text)
+}

@@ -1,0 +1,525 @@
+//! One topic: whether it takes records, and through which producer.
+//!
+//! | state | entered | records |
+//! |---|---|---|
+//! | `Unasked` | at first, and when a record finds no such topic or partition | wait for metadata |
+//! | `Open` | by metadata | wait for the topic's settings, then go in batches; suspects are probed |
+//! | `Missing` | by metadata | are not taken |
+//! | `Denied`, `Unsupported` | by metadata or by a refused record | are not taken |
+//! | `Open`, on trial | by metadata, [`TRIAL_AFTER`] a refusal that it does not explain | are probed until one is delivered |
+//!
+//! Metadata never closes an open topic, because a broker that has just started may not have it yet.
+
+use std::time::{Duration, Instant};
+
+use super::{
+    error_code::Code,
+    partition_health::Health,
+    partitioner::Partitioner,
+    partitions::{self, Partitions, STALLED_AFTER},
+    probe::{self, Probe, Probing},
+    producers::{Outcome, Settled, Source, UNCONFIRMED},
+    topic_settings::SettingsCache,
+};
+use crate::{
+    core::{
+        ledger::Seq,
+        record::mapper::Record,
+        sink::{Class, Closure, ClosureKind, Fault, LaneId, LaneState, Offer, Stall, Ticket},
+    },
+    faults,
+};
+
+/// How long a refusal that the metadata does not explain keeps its topic closed.
+pub const TRIAL_AFTER: Duration = Duration::from_secs(30);
+
+/// How long the brokers are asked about a closed topic that nothing waits for.
+pub const FORGET_AFTER: Duration = Duration::from_secs(600);
+
+/// How often metadata is fetched while records without a key flow, which avoid unhealthy partitions.
+const HEALTH_MAX_AGE: Duration = Duration::from_secs(10);
+
+/// How long metadata is proof that a partition does not exist.
+const COUNT_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// A topic's metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    pub state: TopicState,
+    /// The number of partitions; 0 if unknown.
+    pub partitions: usize,
+    /// For each partition, as far as known.
+    pub health: Vec<Health>,
+}
+
+impl Answer {
+    pub fn new(state: TopicState, partitions: usize) -> Self {
+        Answer {
+            state,
+            partitions,
+            health: Vec::new(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TopicState {
+    /// The brokers have not answered yet.
+    Unasked,
+    Open,
+    Missing,
+    /// The login may not write to the topic, or may not even describe it.
+    Denied,
+    /// The topic's brokers do not take records of this format.
+    Unsupported,
+}
+
+impl TopicState {
+    /// Returns the state after a record failed with a code of [`Class::Setup`]. Only metadata can
+    /// show that a topic is missing.
+    pub fn after(code: Code) -> Self {
+        match code {
+            Code::TopicAuthorizationFailed => TopicState::Denied,
+            Code::UnsupportedForMessageFormat | Code::UnsupportedCompressionType => {
+                TopicState::Unsupported
+            }
+            _ => TopicState::Unasked,
+        }
+    }
+
+    /// Returns whether the topic refuses records although it may exist.
+    pub fn refuses_records(self) -> bool {
+        matches!(self, TopicState::Denied | TopicState::Unsupported)
+    }
+
+    pub fn lane_state(self) -> LaneState {
+        match self {
+            TopicState::Unasked => LaneState::Unknown,
+            TopicState::Open => LaneState::Open,
+            TopicState::Missing => LaneState::Closed(&Closure {
+                kind: ClosureKind::Missing,
+                code: "UNKNOWN_TOPIC_OR_PARTITION",
+                text: "the topic does not exist",
+            }),
+            TopicState::Denied => LaneState::Closed(&Closure {
+                kind: ClosureKind::Denied,
+                code: "TOPIC_AUTHORIZATION_FAILED",
+                text: "not authorised to write to the topic",
+            }),
+            TopicState::Unsupported => LaneState::Closed(&Closure {
+                kind: ClosureKind::Unsupported,
+                code: "UNSUPPORTED_FOR_MESSAGE_FORMAT",
+                text: "the topic's brokers refuse records of this format; the usual cause is compression: set \"compression.type\" in \
+                       kafka.properties to \"none\" or to a type that they support",
+            }),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Topic {
+    name: Box<str>,
+    state: TopicState,
+    /// When a refused record closed the topic. A delivery clears it, or metadata that explains it.
+    refused_at: Option<Instant>,
+    closed_since: Option<Instant>,
+    /// When the last request for metadata ended, with or without an answer.
+    asked_at: Option<Instant>,
+    /// When metadata last gave the number of partitions.
+    counted_at: Option<Instant>,
+    partitions: Partitions,
+    settings: SettingsCache,
+    /// The topic's records in the main producer, those of earlier streams included.
+    in_main: usize,
+    probing: Probing,
+    /// The newest record of a batch that was refused for its size.
+    oversized: Option<Seq>,
+}
+
+impl Topic {
+    pub fn new(name: &str) -> Self {
+        Topic {
+            name: name.into(),
+            state: TopicState::Unasked,
+            refused_at: None,
+            closed_since: None,
+            asked_at: None,
+            counted_at: None,
+            partitions: Partitions::default(),
+            settings: SettingsCache::default(),
+            in_main: 0,
+            probing: Probing::default(),
+            oversized: None,
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn settings(&self) -> &SettingsCache {
+        &self.settings
+    }
+
+    pub fn settings_mut(&mut self) -> &mut SettingsCache {
+        &mut self.settings
+    }
+
+    // The state.
+
+    pub fn state(&self) -> TopicState {
+        self.state
+    }
+
+    pub fn lane_state(&self) -> LaneState {
+        if self.is_on_trial() {
+            LaneState::Trial
+        } else {
+            self.state.lane_state()
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.state == TopicState::Open
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.is_open() && self.refused_at.is_some()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        !matches!(self.state, TopicState::Unasked | TopicState::Open)
+    }
+
+    pub fn is_long_closed(&self, now: Instant) -> bool {
+        self.closed_since
+            .is_some_and(|since| now.duration_since(since) >= FORGET_AFTER)
+    }
+
+    /// Treats the topic as a new one, which is asked about when its next event comes.
+    pub fn forget_state(&mut self, now: Instant) {
+        self.set_state(now, TopicState::Unasked);
+    }
+
+    fn set_state(&mut self, now: Instant, state: TopicState) {
+        self.state = state;
+        self.closed_since = self.is_closed().then(|| self.closed_since.unwrap_or(now));
+    }
+
+    /// Stops the topic's records until new metadata arrives, and returns the lane's state.
+    pub fn close(&mut self, now: Instant, state: TopicState) -> LaneState {
+        // Only metadata changes the state of a topic that refuses records.
+        if !self.state.refuses_records() {
+            if state.refuses_records() {
+                self.refused_at = Some(now);
+            }
+            self.set_state(now, state);
+        }
+        self.lane_state()
+    }
+
+    /// Applies the result of a request for metadata. Returns whether it decides the topic's state.
+    pub fn on_metadata(&mut self, now: Instant, answer: Option<Answer>) -> bool {
+        self.asked_at = Some(now);
+        let Some(answer) = answer else {
+            return false;
+        };
+        if answer.partitions > 0 {
+            self.partitions.describe(answer.partitions, answer.health);
+            self.counted_at = Some(now);
+            let health = self.stalled_partition(now).and_then(|stall| stall.health);
+            // `min.insync.replicas` may explain the stall.
+            if health.is_some_and(Health::is_under_replicated) {
+                self.settings.want_if_old(now);
+            }
+        }
+        if self.is_open() {
+            return false;
+        }
+        if answer.state != TopicState::Open {
+            self.refused_at = None;
+        }
+        let is_trial_due = |refused_at| now.duration_since(refused_at) >= TRIAL_AFTER;
+        if self.refused_at.is_none_or(is_trial_due) {
+            self.set_state(now, answer.state);
+        }
+        true
+    }
+
+    /// Returns whether the delivery of a probe has ended a trial.
+    pub fn end_trial(&mut self) -> bool {
+        self.refused_at.take().is_some() && self.is_open()
+    }
+
+    /// Returns whether an open topic's metadata is too old.
+    pub fn needs_refresh(&self, now: Instant, max_age: Duration) -> bool {
+        let Some(asked_at) = self.asked_at.filter(|_| self.is_open()) else {
+            return false;
+        };
+        let age = now.duration_since(asked_at);
+        age >= max_age
+            || (age >= HEALTH_MAX_AGE && self.partitions.chosen_at() >= Some(asked_at))
+            || (age >= STALLED_AFTER && self.stalled_partition(now).is_some())
+    }
+
+    // Routing.
+
+    pub fn is_ready(&self) -> bool {
+        self.is_open() && !self.settings.is_awaited() && !self.probing.is_busy()
+    }
+
+    pub fn has_records(&self) -> bool {
+        self.in_main > 0 || self.probing.is_busy()
+    }
+
+    /// Chooses the producer of the next record; `None` if a report or an answer must come first.
+    #[inline]
+    pub fn source_for(&self, now: Instant, record: &Record<'_>, isolate: bool) -> Option<Source> {
+        if !self.is_open() || self.settings.is_awaited() {
+            return None;
+        }
+        // A refusal in the main producer would end it, and delay all topics.
+        if isolate || self.is_on_trial() || self.probing.suspects(now, record) {
+            let is_alone = !self.has_records() || faults::is_on(faults::ALONE_IN_COMPANY);
+            is_alone.then_some(Source::Probe)
+        } else {
+            (!self.probing.is_busy()).then_some(Source::Main)
+        }
+    }
+
+    /// Checks that the partition which a row names exists. Only fresh metadata refuses the row,
+    /// because the topic may have more partitions by now.
+    pub fn require_partition(&mut self, now: Instant, named: i32) -> Result<(), Offer> {
+        let count = self.partitions.count();
+        if usize::try_from(named).is_ok_and(|named| named < count) {
+            return Ok(());
+        }
+        let is_fresh = |at| now.duration_since(at) <= COUNT_MAX_AGE;
+        if !self.counted_at.is_some_and(is_fresh) {
+            return Err(Offer::LaneChanged(self.close(now, TopicState::Unasked)));
+        }
+        let text = format!(
+            "its column gives partition {named}, but its topic has {count} partitions, numbered from 0"
+        );
+        let fault = Fault::event(Code::UnknownPartition.name(), text);
+        Err(Offer::Refused(Box::new(fault)))
+    }
+
+    /// Returns the partition that the row names or that its key gives; `None` if any will do.
+    #[inline]
+    pub fn partition_of(
+        &self,
+        partitioner: Partitioner,
+        key: Option<&[u8]>,
+        named: Option<i32>,
+    ) -> Option<usize> {
+        match named {
+            Some(partition) => usize::try_from(partition).ok(),
+            None => partitioner.partition(key, self.partitions.count()),
+        }
+    }
+
+    /// Chooses the partition of a record that may go to any.
+    pub fn choose_partition(&mut self, now: Instant, linger: Duration) -> usize {
+        self.partitions
+            .choose(now, linger, self.settings.min_in_sync())
+    }
+
+    /// Returns whether one more record for this partition may go into the main producer.
+    #[inline]
+    pub fn accepts_more(&self, partition: usize) -> bool {
+        self.partitions.accepts_more(partition) || faults::is_on(faults::TRUST_BROKERS)
+    }
+
+    /// Returns whether a dead letter for this partition is deferred without a probe.
+    pub fn defers(&self, now: Instant, partition: Option<usize>) -> bool {
+        partition.is_some_and(|partition| self.probing.is_unavailable(now, partition))
+    }
+
+    // Records in flight.
+
+    #[inline]
+    pub fn on_enqueued(&mut self, now: Instant, partition: usize, seq: Seq) {
+        debug_assert!(!self.probing.is_busy(), "{seq:?} would pass a probe");
+        self.in_main += 1;
+        self.partitions.sent(partition, now);
+        self.partitions.enqueued(partition, seq);
+    }
+
+    pub fn on_probe_sent(
+        &mut self,
+        now: Instant,
+        partition: usize,
+        record: &Record<'_>,
+        ticket: Ticket<'_>,
+    ) {
+        self.probing.begin(now, record, ticket.is_redelivery);
+        self.partitions.sent(partition, now);
+    }
+
+    /// Counts a delivery report, and returns the probe that it ends.
+    #[inline]
+    pub fn on_report(&mut self, now: Instant, settled: Settled) -> Option<Probe> {
+        self.partitions.reported(index(settled.partition), now);
+        match settled.source {
+            Source::Main => {
+                self.in_main -= 1;
+                None
+            }
+            Source::Probe => self.probing.finish(),
+        }
+    }
+
+    /// Returns the outcome of a record of the main producer. One that arrived behind a failed record
+    /// of its partition fails too: otherwise the repeated older event would be the last of its key.
+    #[inline]
+    pub fn keep_order(&mut self, settled: Settled, is_stale: bool) -> Outcome {
+        let (partition, seq) = (index(settled.partition), settled.seq);
+        match settled.outcome {
+            UNCONFIRMED if faults::is_on(faults::TRUST_IMPLIED) => return Outcome::Delivered,
+            Outcome::Failed(_) if !is_stale => self.partitions.failed(partition, seq),
+            Outcome::Delivered
+                if self.partitions.is_behind_failure(partition, seq)
+                    && !faults::is_on(faults::SETTLE_BEHIND_FAILURE) =>
+            {
+                return UNCONFIRMED;
+            }
+            _ => {}
+        }
+        settled.outcome
+    }
+
+    #[inline]
+    pub fn on_delivered(&mut self, settled: Settled) {
+        self.probing.on_delivered(settled.partition);
+        if settled.source == Source::Main {
+            self.partitions
+                .delivered(index(settled.partition), settled.seq);
+        }
+    }
+
+    /// Returns the fault with which a failed probe is refused; `None` if it is to be sent again.
+    pub fn judge(
+        &mut self,
+        now: Instant,
+        probe: Probe,
+        partition: i32,
+        code: Code,
+    ) -> Option<Fault> {
+        if code == Code::PurgeQueue && self.probing.on_purged(now, probe, partition) {
+            return Some(probe::deferral());
+        }
+        if code.class() != Class::Event {
+            return None;
+        }
+        self.probing.on_refused(now, probe, code);
+        if code.is_size() {
+            // This record explains why its batch was too large.
+            self.forget_oversized();
+        }
+        let text = code.explain(self.settings.limit().known());
+        Some(Fault::event(code.name(), text))
+    }
+
+    /// Returns whether the probe in flight is a dead letter that has waited too long.
+    pub fn expire_probe(&mut self, now: Instant, is_down: bool) -> bool {
+        self.probing.expire(now, is_down)
+    }
+
+    pub fn on_oversized_batch(&mut self, now: Instant, seq: Seq) {
+        self.settings.want_if_old(now);
+        self.oversized = self.oversized.max(Some(seq));
+    }
+
+    /// Returns whether this delivered probe is the last record of an oversized batch, and none of
+    /// the others was too large.
+    pub fn clears_oversized_batch(&mut self, seq: Seq) -> bool {
+        self.oversized.take_if(|last| *last <= seq).is_some()
+    }
+
+    pub fn forget_oversized(&mut self) {
+        self.oversized = None;
+    }
+
+    /// Limits each partition to one record in flight until one is acknowledged, as the brokers may
+    /// not have the producer's state. Also fetches the settings again, which may have changed.
+    pub fn cool(&mut self) {
+        self.partitions.cool();
+        self.settings.want();
+    }
+
+    /// Forgets which records are the first of their partitions, and which failed.
+    pub fn forget_records(&mut self) {
+        self.partitions.forget_records();
+    }
+
+    pub fn on_new_stream(&mut self) {
+        self.forget_records();
+        self.forget_oversized();
+        self.probing.on_new_stream();
+    }
+
+    fn stalled_partition(&self, now: Instant) -> Option<partitions::Stall<'_>> {
+        self.has_records().then(|| self.partitions.stall(now))?
+    }
+
+    /// Returns the stall of the partition that has acknowledged nothing for longest.
+    pub fn stall(&self, now: Instant) -> Option<Stall> {
+        let stall = self.stalled_partition(now)?;
+        let health = stall.health.filter(|_| self.counted_at > Some(stall.since));
+        let reason = health.map(|health| {
+            let reason = health.reason(self.settings.min_in_sync());
+            format!(
+                "partition {} of topic {}: {reason}",
+                stall.partition, self.name
+            )
+        });
+        let since = stall.since;
+        Some(Stall { since, reason })
+    }
+}
+
+/// Pairs each topic with its lane.
+pub fn by_lane(topics: &[Topic]) -> impl Iterator<Item = (LaneId, &Topic)> {
+    (0..).map(LaneId::new).zip(topics)
+}
+
+/// Converts a report's partition. An unknown one, -1, is none of the topic's.
+#[inline]
+fn index(partition: i32) -> usize {
+    usize::try_from(partition).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_lacks_a_partition_only_by_fresh_metadata() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut topic = Topic::new("t");
+        topic.on_metadata(at(100), Some(Answer::new(TopicState::Open, 2)));
+        assert_eq!(topic.require_partition(at(9000), 1), Ok(()));
+        let refused = topic.require_partition(at(101), 2);
+        assert!(matches!(refused, Err(Offer::Refused(_))), "{refused:?}");
+        let unknown = Offer::LaneChanged(LaneState::Unknown);
+        assert_eq!(topic.require_partition(at(9000), 2), Err(unknown));
+        topic.on_metadata(at(9001), Some(Answer::new(TopicState::Open, 3)));
+        assert_eq!(topic.require_partition(at(9001), 2), Ok(()));
+    }
+
+    #[test]
+    fn a_closed_topic_has_the_code_of_the_record_that_fails_for_it() {
+        for (state, code) in [
+            (TopicState::Missing, Code::UnknownTopicOrPartition),
+            (TopicState::Denied, Code::TopicAuthorizationFailed),
+            (TopicState::Unsupported, Code::UnsupportedForMessageFormat),
+        ] {
+            let LaneState::Closed(closure) = state.lane_state() else {
+                panic!("{state:?} is not closed");
+            };
+            assert_eq!(closure.code, code.name());
+        }
+    }
+}

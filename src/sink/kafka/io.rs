@@ -1,0 +1,272 @@
+//! Connects [`KafkaSink`] to librdkafka.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::{sync::Notify, task::JoinSet};
+
+use super::{
+    check,
+    clients::{Clients, discard},
+    contact::wait_for_answer,
+    context::Deliveries,
+    copies::{Copies, ROOM_KIBIBYTES},
+    log_line::{with_login_hint, with_origin},
+    metadata::{Metadata, Response},
+    producer::{Producer, Queue},
+    settings::DEFAULT_BATCH_SIZE,
+    tools::Tools,
+    topic_limits::TopicLimits,
+};
+use crate::{
+    config::{
+        Config,
+        kafka::{PARTITIONER, producer_settings},
+    },
+    core::{
+        Now,
+        dead_letter::copy::Copy,
+        sink::kafka::{
+            ClientReport, Command, Event, KafkaSink, Settings, Settled, Source,
+            partitioner::Partitioner,
+        },
+    },
+    error::{Exit, Stop},
+    finding::Findings,
+    sink::{Fixes, OnFailure, SinkIo, sample::Sample},
+    stop,
+};
+
+/// Time between two purges while suspended. A request whose connection breaks goes back into
+/// librdkafka's queue, and is sent again after 80 ms at the earliest.
+const PURGE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a publisher that stops waits for copies of dead letters.
+const COPIES_WITHIN: Duration = Duration::from_secs(2);
+
+/// Creates producers, fetches metadata, and collects what librdkafka's threads report.
+pub struct KafkaIo {
+    config: Arc<Config>,
+    deliveries: Arc<Deliveries>,
+    clients: Clients,
+    metadata: Metadata,
+    limits: TopicLimits,
+    /// Exists if a topic for copies of dead letters is configured.
+    copies: Option<Copies>,
+    /// Holds the task that purges the producers while suspended.
+    purging: JoinSet<()>,
+    /// Is notified whenever a broker answers a producer's question.
+    answered: Arc<Notify>,
+    /// The current batch of delivery reports, and how many of them were returned as events.
+    batch: Vec<Settled>,
+    returned: usize,
+    /// These follow the batch.
+    client_reports: VecDeque<ClientReport>,
+}
+
+impl KafkaIo {
+    /// Replaces the batch, which must be exhausted, with what was reported since.
+    fn take_batch(&mut self) {
+        debug_assert_eq!(self.returned, self.batch.len());
+        self.batch.clear();
+        self.returned = 0;
+        for mut report in self.deliveries.take(&mut self.batch) {
+            if let ClientReport::Down(reason) | ClientReport::Refused(reason) = &mut report {
+                let kafka = &self.config.kafka;
+                let located = with_origin(std::mem::take(reason), &kafka.brokers);
+                *reason = with_login_hint(located, kafka);
+                self.clients.locked_out();
+            }
+            self.client_reports.push_back(report);
+        }
+    }
+
+    fn on_metadata(&self, response: Response) -> Event<Producer> {
+        let (is_answered, event) = match response {
+            Response::Topics(topics) => {
+                let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
+                (is_answered, Event::Topics(topics))
+            }
+            Response::Reached(reached) => (reached, Event::Reached(reached)),
+        };
+        if is_answered {
+            self.deliveries.answered();
+            self.answered.notify_one();
+        }
+        event
+    }
+}
+
+impl SinkIo for KafkaIo {
+    type Sink = KafkaSink<Producer>;
+
+    fn address(config: &Config) -> &str {
+        &config.kafka.brokers
+    }
+
+    fn validate(config: &Config) -> Result<(), Stop> {
+        producer_settings(&config.kafka).map(drop)
+    }
+
+    fn open(
+        config: Arc<Config>,
+        now: Now,
+        on_copy_failure: OnFailure,
+    ) -> anyhow::Result<(Self::Sink, Self)> {
+        let properties = producer_settings(&config.kafka)?;
+        let property = |name: &str| {
+            let mut properties = properties.iter();
+            properties.find_map(|(known, value)| (known == name).then_some(value.as_str()))
+        };
+        let batch_size = property("batch.size").and_then(|size| size.parse().ok());
+        let partitioner = property("partitioner").unwrap_or(PARTITIONER);
+        let settings = Settings {
+            brokers: config.kafka.brokers.clone(),
+            batch_size: batch_size.unwrap_or(DEFAULT_BATCH_SIZE),
+            partitioner: Partitioner::configured(partitioner, property),
+        };
+        let deliveries = Arc::new(Deliveries::default());
+        let clients = Clients::new(config.clone(), &properties, deliveries.clone());
+        let make = |source| {
+            let made = clients.make(source, None);
+            made.map_err(|error| stop!(Exit::Usage, "kafka.properties: {error:#}"))
+        };
+        let (main, probe) = (make(Source::Main)?, make(Source::Probe)?);
+        let topic = &config.dead_letters.topic;
+        let copies = (!topic.is_empty()).then(|| {
+            let settings = Box::new(clients.copy_settings(ROOM_KIBIBYTES));
+            Copies::to(topic, settings, on_copy_failure)
+        });
+        let io = KafkaIo {
+            config,
+            deliveries,
+            clients,
+            metadata: Metadata::default(),
+            limits: TopicLimits::default(),
+            copies,
+            purging: JoinSet::new(),
+            answered: Arc::default(),
+            batch: Vec::new(),
+            returned: 0,
+            client_reports: VecDeque::new(),
+        };
+        let sink = KafkaSink::new(now, settings, main, probe, rand::random());
+        Ok((sink, io))
+    }
+
+    fn execute(&mut self, sink: &Self::Sink, command: Command<Producer>) {
+        match command {
+            Command::MakeProducer {
+                source,
+                after,
+                batch_size,
+            } => self.clients.start(source, after, batch_size),
+            Command::EndProducer(_, producer) => discard(producer),
+            Command::AskTopics(topics) => {
+                // The sink awaits an answer even if it has given up the main producer since.
+                let main = sink.main().unwrap_or(sink.probe());
+                self.metadata
+                    .ask(main.inquiry(), sink.probe().inquiry(), topics);
+            }
+            Command::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
+        }
+    }
+
+    async fn next_event(&mut self) -> Event<Producer> {
+        loop {
+            if let Some(event) = self.buffered_event() {
+                return event;
+            }
+            tokio::select! {
+                biased; // Delivery reports come first, as they free memory.
+                () = self.deliveries.ready() => self.take_batch(),
+                (source, made) = self.clients.made() => return Event::Producer(source, Box::new(made)),
+                response = self.metadata.answered() => return self.on_metadata(response),
+                answers = self.limits.answered() => return Event::Limits(answers),
+            }
+        }
+    }
+
+    #[inline]
+    fn buffered_event(&mut self) -> Option<Event<Producer>> {
+        let Some(&settled) = self.batch.get(self.returned) else {
+            return self.client_reports.pop_front().map(Event::Client);
+        };
+        self.returned += 1;
+        Some(Event::Delivery(settled))
+    }
+
+    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Producer>>, Stop> {
+        if sink.probe().is_deaf() || sink.main().is_some_and(Producer::is_deaf) {
+            return Err(stop!(
+                Exit::Error,
+                "internal error: the thread that polls Kafka's delivery reports ended"
+            ));
+        }
+        Ok(self.clients.could_log_in().then_some(Event::Credentials))
+    }
+
+    fn suspend(&mut self, sink: &Self::Sink) {
+        let queues: Vec<_> = sink.producers().map(Producer::queue).collect();
+        queues.iter().for_each(Queue::purge);
+        self.purging.spawn(async move {
+            loop {
+                tokio::time::sleep(PURGE_INTERVAL).await;
+                queues.iter().for_each(Queue::purge);
+            }
+        });
+    }
+
+    async fn resume(&mut self) {
+        self.purging.shutdown().await;
+    }
+
+    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let settings = self.clients.contact_settings();
+        let (config, answered) = (self.config.clone(), self.answered.clone());
+        let failed = move |reason| on_failure(&with_login_hint(reason, &config.kafka));
+        Box::pin(async move {
+            tokio::select! {
+                () = wait_for_answer(settings, failed) => {}
+                () = answered.notified() => {}
+            }
+        })
+    }
+
+    fn fixes(&self) -> Fixes {
+        let (config, brokers) = (self.config.clone(), self.metadata.brokers());
+        Box::new(move |topic, kind| {
+            Tools::new(&config.kafka, brokers.load(Relaxed)).open(topic, kind)
+        })
+    }
+
+    fn copy(&self, copy: Copy) {
+        if let Some(copies) = &self.copies {
+            copies.publish(copy);
+        }
+    }
+
+    fn finish(&self) -> impl Future<Output = ()> + Send {
+        let copies = self.copies.as_ref();
+        async move {
+            if let Some(copies) = copies {
+                copies.finish(COPIES_WITHIN).await;
+            }
+        }
+    }
+
+    async fn missing_destinations(
+        config: &Config,
+        names: Vec<String>,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        check::missing_topics(config, names).await
+    }
+
+    async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
+        check::check(config, sample, findings).await;
+    }
+}
