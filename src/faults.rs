@@ -1,93 +1,133 @@
-//! Deliberate faults, to prove that tests find them: `scripts/simulate --prove` and `scripts/torture --prove`.
-//! Only the feature `faults` compiles them in, and the variable `FAULT` names the one that is on.
+//! Deliberate faults, which prove that the tests find real ones: `scripts/simulate --prove` and
+//! `scripts/torture --prove`. A branch under [`fault!`](crate::fault) is no product logic: only the
+//! feature `faults` compiles it in, and the variable `FAULT` names the one fault that is on.
 
 use std::sync::{
     LazyLock,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// A row lets the slot pass as soon as it is enqueued.
-pub const CONFIRM_BEFORE_DELIVERY: &str = "confirm-before-delivery";
-/// A keepalive's position is confirmed although rows are open.
-pub const CONFIRM_KEEPALIVES: &str = "confirm-keepalives";
-/// The slot passes rows whose dead letters are not written yet.
-pub const CONFIRM_UNWRITTEN: &str = "confirm-unwritten";
-/// A record that was not delivered counts as delivered.
-pub const DROP_OUTCOME: &str = "drop-outcome";
+/// Returns whether this variant of [`Planted`] is on. Without the feature `faults` it is `false`.
+#[macro_export]
+macro_rules! fault {
+    ($variant:ident) => {
+        $crate::faults::Planted::$variant.is_on()
+    };
+}
 
-/// A publisher sends although another one may have the slot.
-pub const SEND_UNVERIFIED: &str = "send-unverified";
-/// A check that began before a doubt ends it.
-pub const TRUST_OLD_CHECKS: &str = "trust-old-checks";
-/// A new stream uses the numbers of the last one's rows again.
-pub const COUNT_FROM_ONE: &str = "count-from-one";
-/// Rows that were settled are left out, although another publisher had the slot since.
-pub const KEEP_ALL_SETTLED: &str = "keep-all-settled";
-/// A new stream passes the row of a dead letter at once, although a standby may lack the letter.
-pub const PASS_KNOWN: &str = "pass-known";
-/// Any number of rows is in flight.
-pub const NO_BOUND: &str = "no-bound";
-/// Rows in flight have any number of bytes.
-pub const NO_BYTE_BOUND: &str = "no-byte-bound";
+macro_rules! planted {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
+        /// A deliberate fault.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Planted {
+            $($(#[$doc])* $variant,)*
+        }
 
-/// Several records go to a partition whose broker knows nothing of the producer.
-pub const TRUST_BROKERS: &str = "trust-brokers";
-/// A success without an offset settles its row.
-pub const TRUST_IMPLIED: &str = "trust-implied";
-/// A record is settled although an earlier one of its partition is sent again.
-pub const SETTLE_BEHIND_FAILURE: &str = "settle-behind-failure";
-/// Rows pass others that wait for their topic.
-pub const PASS_WAITING: &str = "pass-waiting";
-/// A record that could not be sent now is never sent.
-pub const FORGET_FAILED: &str = "forget-failed";
-/// A new producer begins while the last one still has records.
-pub const REPLACE_EARLY: &str = "replace-early";
-/// Suspects go while others are on their way.
-pub const ALONE_IN_COMPANY: &str = "alone-in-company";
-/// A closed topic is asked for again without a pause.
-pub const ASK_AT_ONCE: &str = "ask-at-once";
+        const NAMES: &[(Planted, &str)] = &[$((Planted::$variant, $name),)*];
+    };
+}
 
-/// Rows that are dead letters are sent when they are read again.
-pub const FORGET_LETTERS: &str = "forget-letters";
-/// Held keys are free after a start.
-pub const FORGET_KEYS: &str = "forget-keys";
-/// Rows pass a dead letter of their key.
-pub const PASS_HELD: &str = "pass-held";
-/// A key is free although it has letters left.
-pub const RELEASE_EARLY: &str = "release-early";
-/// Letters are sent before rows of their key that wait.
-pub const TAKE_TOO_FAR: &str = "take-too-far";
-/// Letters that are sent again have any number of bytes.
-pub const TAKE_TOO_MUCH: &str = "take-too-much";
-/// What the database did not write is not written again.
-pub const FORGET_WRITES: &str = "forget-writes";
+// `scripts/simulate` reads the names from these lines, and skips a line that ends in a comment.
+planted! {
+    /// A row lets the slot pass as soon as it is enqueued.
+    ConfirmBeforeDelivery = "confirm-before-delivery",
+    /// A keepalive's position is confirmed although rows are open.
+    ConfirmKeepalives = "confirm-keepalives",
+    /// The slot passes rows whose dead letters are not written yet.
+    ConfirmUnwritten = "confirm-unwritten",
+    /// A record that was not delivered counts as delivered.
+    DropOutcome = "drop-outcome",
 
-/// Of rows that are read again: they are sent although they have open letters.
-pub const SEND_LEFT: &str = "send-left";
-/// Their letters keep the places of an earlier generation.
-pub const KEEP_PLACES: &str = "keep-places";
-/// Letters of a table are sent before their rows are read.
-pub const SEND_UNREAD: &str = "send-unread";
-/// A range of a table counts as done while its rows are on their way.
-pub const NOTE_EARLY: &str = "note-early";
+    /// A publisher sends although another one may have the slot.
+    SendUnverified = "send-unverified",
+    /// A check that began before a doubt ends it.
+    TrustOldChecks = "trust-old-checks",
+    /// A new stream uses the numbers of the last one's rows again.
+    CountFromOne = "count-from-one",
+    /// Rows that were settled are left out, although another publisher had the slot since.
+    KeepAllSettled = "keep-all-settled",
+    /// A new stream passes the row of a dead letter at once, although a standby may lack the letter.
+    PassKnown = "pass-known",
+    /// Any number of rows is in flight.
+    NoBound = "no-bound",
+    /// Rows in flight have any number of bytes.
+    NoByteBound = "no-byte-bound",
 
-/// The first row after a change of the publication is lost.
-pub const LOSE_AT_CHANGE: &str = "lose-at-change"; // Only on real servers.
+    /// Several records go to a partition whose broker knows nothing of the producer.
+    TrustBrokers = "trust-brokers",
+    /// A success without an offset settles its row.
+    TrustImplied = "trust-implied",
+    /// A record is settled although an earlier one of its partition is sent again.
+    SettleBehindFailure = "settle-behind-failure",
+    /// Rows pass others that wait for their topic.
+    PassWaiting = "pass-waiting",
+    /// A record that could not be sent now is never sent.
+    ForgetFailed = "forget-failed",
+    /// A new producer begins while the last one still has records.
+    ReplaceEarly = "replace-early",
+    /// Suspects go while others are on their way.
+    AloneInCompany = "alone-in-company",
+    /// A closed topic is asked for again without a pause.
+    AskAtOnce = "ask-at-once",
+
+    /// Rows that are dead letters are sent when they are read again.
+    ForgetLetters = "forget-letters",
+    /// Held keys are free after a start.
+    ForgetKeys = "forget-keys",
+    /// Rows pass a dead letter of their key.
+    PassHeld = "pass-held",
+    /// A key is free although it has letters left.
+    ReleaseEarly = "release-early",
+    /// Letters are sent before rows of their key that wait.
+    TakeTooFar = "take-too-far",
+    /// Letters that are sent again have any number of bytes.
+    TakeTooMuch = "take-too-much",
+    /// What the database did not write is not written again.
+    ForgetWrites = "forget-writes",
+
+    /// Of rows that are read again: they are sent although they have open letters.
+    SendLeft = "send-left",
+    /// Their letters keep the places of an earlier generation.
+    KeepPlaces = "keep-places",
+    /// Letters of a table are sent before their rows are read.
+    SendUnread = "send-unread",
+    /// A range of a table counts as done while its rows are on their way.
+    NoteEarly = "note-early",
+
+    /// The first row after a change of the publication is lost.
+    LoseAtChange = "lose-at-change", // Only on real servers.
+}
 
 static IS_ARMED: AtomicBool = AtomicBool::new(false);
 
-/// The fault [`strikes`] once.
-pub fn arm(fault: &str) {
-    if is_on(fault) {
-        IS_ARMED.store(true, Relaxed);
+impl Planted {
+    /// Returns the fault that `FAULT=name` turns on.
+    pub fn named(name: &str) -> Option<Self> {
+        let found = NAMES.iter().find(|(_, known)| *known == name);
+        found.map(|(fault, _)| *fault)
     }
-}
 
-pub fn strikes(fault: &str) -> bool {
-    is_on(fault) && IS_ARMED.swap(false, Relaxed)
-}
+    pub fn name(self) -> &'static str {
+        NAMES[self as usize].1
+    }
 
-pub fn is_on(fault: &str) -> bool {
-    static FAULT: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("FAULT").ok());
-    cfg!(feature = "faults") && FAULT.as_deref() == Some(fault)
+    #[inline]
+    pub fn is_on(self) -> bool {
+        static ON: LazyLock<Option<Planted>> =
+            LazyLock::new(|| Planted::named(&std::env::var("FAULT").ok()?));
+        cfg!(feature = "faults") && *ON == Some(self)
+    }
+
+    /// Makes the next [`Self::strikes`] return `true`, if this fault is on.
+    pub fn arm(self) {
+        if self.is_on() {
+            IS_ARMED.store(true, Relaxed);
+        }
+    }
+
+    /// Returns `true` once after each [`Self::arm`].
+    #[inline]
+    pub fn strikes(self) -> bool {
+        self.is_on() && IS_ARMED.swap(false, Relaxed)
+    }
 }

@@ -104,7 +104,7 @@ use crate::{
             position::{PgTime, Position},
         },
     },
-    faults,
+    fault,
 };
 
 /// Spreads the retries of dead letters that an outage deferred, so that they are not all due at once.
@@ -240,10 +240,7 @@ impl DeadLetters {
         for held in loaded.keys {
             let group = self.held.group_of_table(&held.outbox);
             let holds_nothing = group > 0 && !held.holds;
-            if holds_nothing
-                || self.reread.postpones(&held.outbox)
-                || faults::is_on(faults::FORGET_KEYS)
-            {
+            if holds_nothing || self.reread.postpones(&held.outbox) || fault!(ForgetKeys) {
                 continue;
             }
             let (lane, key) = (lanes.id(&held.topic), held.key.into());
@@ -318,7 +315,7 @@ impl DeadLetters {
         }
         match (&row.letter, &row.content) {
             (Some(_), _) if self.held.is_behind_failure(row) => Hold::Behind,
-            (None, Content::Tuple { shape, .. }) if !faults::is_on(faults::PASS_HELD) => {
+            (None, Content::Tuple { shape, .. }) if !fault!(PassHeld) => {
                 let cause = self.cause_before(row, self.held.group_of(shape), lane, key);
                 cause.map_or(Hold::Free, |_| Hold::Held)
             }

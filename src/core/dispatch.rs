@@ -30,7 +30,7 @@ use crate::{
         sink::{Backlog, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket},
         wal::position::PgTime,
     },
-    faults,
+    fault,
 };
 
 /// How long a lane must be closed before its rows become dead letters to make room for others.
@@ -214,8 +214,7 @@ impl Dispatcher {
         self.announce_lanes(cx.lanes, sink);
         let hold = dead_letters.check(row, lane, record.key);
         let is_redelivery = row.letter.is_some();
-        let has_turn =
-            is_first || cx.lanes[lane].waiting().is_empty() || faults::is_on(faults::PASS_WAITING);
+        let has_turn = is_first || cx.lanes[lane].waiting().is_empty() || fault!(PassWaiting);
         let offer = if matches!(hold, Hold::Free) && has_turn && cx.lanes[lane].takes_records() {
             let ticket = Ticket {
                 seq,

@@ -14,17 +14,21 @@ use std::{
 use bytes::Bytes;
 
 pub use crate::core::wal::position::ConfirmedLsn;
-use crate::core::{
-    record::{
-        GIANT,
-        giant::{Conversion, Converted},
-        hold_key::Release,
-        lane_id::LaneId,
-        relation::Shape,
-        row::Origin,
-        stored::{LogPosition, StoredRecord},
+use crate::{
+    core::{
+        record::{
+            GIANT,
+            giant::{Conversion, Converted},
+            hold_key::Release,
+            lane_id::LaneId,
+            relation::Shape,
+            row::Origin,
+            stored::{LogPosition, StoredRecord},
+        },
+        wal::position::{Lsn, PgTime, Position},
     },
-    wal::position::{Lsn, PgTime, Position},
+    fault,
+    faults::Planted,
 };
 
 /// A row's number, counted from 1 over the life of the process; a sink's reports name records by it.
@@ -46,9 +50,9 @@ pub fn row_count(rows: usize) -> String {
 }
 
 /// Deliberate faults, and the rows that the slot passes with each.
-const PASSING: [(&str, RowState); 2] = [
-    (crate::faults::CONFIRM_BEFORE_DELIVERY, RowState::InSink),
-    (crate::faults::CONFIRM_UNWRITTEN, RowState::Storing),
+const PASSING: [(Planted, RowState); 2] = [
+    (Planted::ConfirmBeforeDelivery, RowState::InSink),
+    (Planted::ConfirmUnwritten, RowState::Storing),
 ];
 
 /// Where an unsettled row is.
@@ -265,7 +269,7 @@ impl Ledger {
     /// ours: open rows are forgotten, the server will send them again. Sequence numbers go on, so
     /// reports for rows of the earlier stream are ignored.
     pub fn restart(&mut self, start: Lsn, reserved: Lsn) {
-        let base = match crate::faults::is_on(crate::faults::COUNT_FROM_ONE) {
+        let base = match fault!(CountFromOne) {
             true => 1,
             false => self.next_seq().0,
         };
@@ -282,7 +286,7 @@ impl Ledger {
     /// transaction that ends the stream each time would fill its topics with them. `false`: another
     /// publisher may have sent rows since, or the server is another one, and all rows are sent again.
     pub fn keep_settled(&mut self, continues: bool) {
-        if !continues && !crate::faults::is_on(crate::faults::KEEP_ALL_SETTLED) {
+        if !continues && !fault!(KeepAllSettled) {
             self.settled = None;
             return;
         }
@@ -429,7 +433,7 @@ impl Ledger {
         self.receive(wal_end);
         if self.transaction.is_none() {
             self.reach(wal_end);
-            if crate::faults::is_on(crate::faults::CONFIRM_KEEPALIVES) {
+            if fault!(ConfirmKeepalives) {
                 let rows = self.window.iter_mut().flatten();
                 rows.for_each(|row| row.boundary_before = self.boundary);
             }
@@ -493,7 +497,7 @@ impl Ledger {
     /// The row counted last is a dead letter since an earlier stream; that was durable when the log stood at
     /// `durable`, which no letter written since is below.
     pub fn pass_letter(&mut self, durable: Lsn) {
-        if crate::faults::is_on(crate::faults::PASS_KNOWN) {
+        if fault!(PassKnown) {
             return;
         }
         let first = self
@@ -650,11 +654,8 @@ impl Ledger {
 
     /// Whether a row of this many bytes may be opened now.
     pub fn has_room(&self, tuple: usize) -> bool {
-        let fits = self.bytes + Row::cost(tuple) <= self.max_bytes
-            || crate::faults::is_on(crate::faults::NO_BYTE_BOUND);
-        self.rows == 0
-            || (self.rows < self.max_rows && fits)
-            || crate::faults::is_on(crate::faults::NO_BOUND)
+        let fits = self.bytes + Row::cost(tuple) <= self.max_bytes || fault!(NoByteBound);
+        self.rows == 0 || (self.rows < self.max_rows && fits) || fault!(NoBound)
     }
 
     pub fn rows(&self) -> usize {
@@ -710,7 +711,7 @@ impl Ledger {
     /// The newest boundary with every row before it settled.
     pub fn settled_lsn(&self) -> Option<Lsn> {
         for (fault, passed) in PASSING {
-            if crate::faults::is_on(fault) {
+            if fault.is_on() {
                 let mut rows = self.stragglers.values().chain(self.window.iter().flatten());
                 let oldest = rows.find(|row| row.state != passed);
                 return self
@@ -801,7 +802,7 @@ impl Ledger {
             return self.confirmed;
         }
         // The verdict has to find these faults, not the assertion.
-        if PASSING.iter().any(|(fault, _)| crate::faults::is_on(fault)) && now < self.confirmed {
+        if PASSING.iter().any(|(fault, _)| fault.is_on()) && now < self.confirmed {
             return self.confirmed;
         }
         assert!(

@@ -58,7 +58,7 @@ use crate::{
         },
     },
     error::{Exit, Failure},
-    stop,
+    fault, stop,
 };
 
 /// When sending has been forbidden for this long, unsent records are withdrawn from the sink. A
@@ -201,7 +201,7 @@ impl Session {
 
     #[inline]
     pub fn permissions(&self, now: Now) -> Permissions {
-        if crate::faults::is_on(crate::faults::SEND_UNVERIFIED) {
+        if fault!(SendUnverified) {
             return self.state.permissions(Ownership::Verified);
         }
         self.state.permissions(self.lease.ownership(now.instant))

@@ -81,20 +81,21 @@ fn torture() {
 #[ignore = "minutes of random faults; scripts/torture --prove runs it"]
 fn prove() {
     use occasion::Occasion;
-    use walpost::faults;
+    use walpost::faults::Planted;
     const AHEAD: &[&str] = &["slot ahead", "lost"];
     // The promise that each one breaks, by what must be found.
-    let all: [(&str, &[&str]); 9] = [
-        (faults::LOSE_AT_CHANGE, &["lost"]),
-        (faults::CONFIRM_BEFORE_DELIVERY, AHEAD),
-        (faults::CONFIRM_KEEPALIVES, AHEAD),
-        (faults::CONFIRM_UNWRITTEN, AHEAD),
-        (faults::DROP_OUTCOME, &["lost"]),
-        (faults::NOTE_EARLY, &["lost"]),
-        (faults::PASS_HELD, &["out of order"]),
-        (faults::TRUST_BROKERS, &["out of order"]),
-        (faults::SEND_UNVERIFIED, &["not fenced"]),
+    let all: [(Planted, &[&str]); 9] = [
+        (Planted::LoseAtChange, &["lost"]),
+        (Planted::ConfirmBeforeDelivery, AHEAD),
+        (Planted::ConfirmKeepalives, AHEAD),
+        (Planted::ConfirmUnwritten, AHEAD),
+        (Planted::DropOutcome, &["lost"]),
+        (Planted::NoteEarly, &["lost"]),
+        (Planted::PassHeld, &["out of order"]),
+        (Planted::TrustBrokers, &["out of order"]),
+        (Planted::SendUnverified, &["not fenced"]),
     ];
+    let all = all.map(|(fault, signs)| (fault.name(), signs));
     let wanted = std::env::var("TORTURE_FAULT").unwrap_or_default();
     let is_wanted = |fault: &&(&str, &[&str])| {
         wanted.is_empty() || wanted.split(',').any(|name| name == fault.0)

@@ -27,7 +27,7 @@ use crate::{
         },
         sink::{Fault, LaneState},
     },
-    faults,
+    fault,
 };
 
 /// The most dead letters of a key that one request takes.
@@ -119,7 +119,7 @@ impl Redelivery {
 
     /// Returns how many more bytes may be in flight, or `None` if there is no room.
     fn free_bytes(&self, ledger: &Ledger) -> Option<u64> {
-        if faults::is_on(faults::TAKE_TOO_MUCH) {
+        if fault!(TakeTooMuch) {
             return Some(1 << 30);
         }
         let free = self.max_bytes.checked_sub(ledger.letter_bytes());
@@ -185,7 +185,7 @@ impl Redelivery {
             held.skip_turn();
             return None;
         }
-        if !faults::is_on(faults::TAKE_TOO_FAR) {
+        if !fault!(TakeTooFar) {
             let undispatched = first_undispatched(cx.ledger, dispatched);
             let undispatched = undispatched.map(|row| reread.position_of(row));
             let bounds = [turn.first_unwritten, waiting, undispatched];
@@ -265,7 +265,7 @@ impl Redelivery {
         let pending = self.pending_take.take()?;
         let key = pending.key;
         let is_exhausted = taken.left == 0 && !held.has_unwritten(&key);
-        let frees_early = faults::is_on(faults::RELEASE_EARLY);
+        let frees_early = fault!(ReleaseEarly);
         if taken.letters.is_empty() {
             match taken.waits_for {
                 Some(first) => held.block(&key, first),

@@ -38,7 +38,7 @@ use crate::{
             position::{Lsn, Position},
         },
     },
-    faults,
+    fault,
 };
 
 /// A table whose rows are read instead of the stream.
@@ -145,14 +145,13 @@ impl Reread {
         tuple: Tuple<'_>,
     ) -> StreamRow {
         let positions = &self.stored.positions;
-        let is_stored = !positions.is_empty()
-            && positions.contains(&position)
-            && !faults::is_on(faults::FORGET_LETTERS);
+        let is_stored =
+            !positions.is_empty() && positions.contains(&position) && !fault!(ForgetLetters);
         if !is_stored {
             match self.dead_letter_of(shape, tuple) {
                 None if ledger.was_settled() => return StreamRow::Skip,
                 None => return StreamRow::Open,
-                Some(Left::Open(id)) if !faults::is_on(faults::KEEP_PLACES) => {
+                Some(Left::Open(id)) if !fault!(KeepPlaces) => {
                     return StreamRow::Move(id);
                 }
                 Some(_) => {}
@@ -182,7 +181,7 @@ impl Reread {
 
     #[inline]
     fn dead_letter_of(&self, shape: &Shape, tuple: Tuple<'_>) -> Option<Left> {
-        if self.stored.events.is_empty() || faults::is_on(faults::SEND_LEFT) {
+        if self.stored.events.is_empty() || fault!(SendLeft) {
             return None;
         }
         self.stored.events.of(&OutboxRow::new(shape, tuple).ok()?)
@@ -204,7 +203,7 @@ impl Reread {
     /// Returns the position below which dead letters may be redelivered, or `None` if none may.
     pub fn read_up_to(&self, ledger: &Ledger) -> Option<LogPosition> {
         let position = match &self.phase {
-            _ if faults::is_on(faults::SEND_UNREAD) => Position {
+            _ if fault!(SendUnread) => Position {
                 commit: Lsn::new(u64::MAX),
                 ordinal: 0,
             },

@@ -14,7 +14,7 @@ use crate::{
         record::hold_key::HoldKey,
         sink::{Class, Fault},
     },
-    faults,
+    fault,
 };
 
 /// Writes in one transaction: few enough that a slow server commits them in time.
@@ -167,7 +167,7 @@ impl WriteQueue {
 
     /// Keeps the writes of a failed request. They are requested again before anything else.
     pub fn retry(&mut self, writes: Option<Vec<Write>>) {
-        self.retry = writes.filter(|_| !faults::is_on(faults::FORGET_WRITES));
+        self.retry = writes.filter(|_| !fault!(ForgetWrites));
     }
 
     pub fn take_retry(&mut self) -> Option<Vec<Write>> {

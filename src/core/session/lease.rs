@@ -19,6 +19,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::fault;
+
 /// What is known about the slot's owner at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ownership {
@@ -90,11 +92,7 @@ impl Lease {
             self.expires_at <= self.deadline(),
             "the lease outlasts the stream: {self:?}"
         );
-        let covers = if crate::faults::is_on(crate::faults::TRUST_OLD_CHECKS) {
-            now
-        } else {
-            began
-        };
+        let covers = if fault!(TrustOldChecks) { now } else { began };
         self.doubted_at = self.doubted_at.filter(|at| *at > covers);
     }
 

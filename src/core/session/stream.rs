@@ -24,6 +24,7 @@ use crate::{
         },
     },
     error::{Exit, Failure},
+    faults::Planted,
     stop,
 };
 
@@ -217,7 +218,7 @@ impl StreamReader {
 
     fn on_relation(&mut self, relation: &Relation, ledger: &Ledger) -> Result<(), Failure> {
         if self.relations.table(relation.id).is_some() {
-            crate::faults::arm(crate::faults::LOSE_AT_CHANGE);
+            Planted::LoseAtChange.arm();
         }
         let commit = ledger.open_commit().unwrap_or(Lsn::ZERO);
         if self.relations.learn(relation, commit) {
@@ -243,7 +244,7 @@ fn on_insert(
     let Some(shape) = shape else {
         return Ok(FollowUp::Nothing);
     };
-    if crate::faults::strikes(crate::faults::LOSE_AT_CHANGE) {
+    if Planted::LoseAtChange.strikes() {
         return Ok(FollowUp::Nothing);
     }
     let tuple = Tuple::from_bytes(&frame[range.clone()]);

@@ -23,15 +23,18 @@ use std::{collections::VecDeque, sync::Arc};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::core::{
-    clock::Now,
-    dead_letter::DeadLetters,
-    ledger::{Content, Ledger, Seq},
-    record::{
-        relation::Shape,
-        row::{Origin, Reread},
+use crate::{
+    core::{
+        clock::Now,
+        dead_letter::DeadLetters,
+        ledger::{Content, Ledger, Seq},
+        record::{
+            relation::Shape,
+            row::{Origin, Reread},
+        },
+        wal::pgoutput::Tuple,
     },
-    wal::pgoutput::Tuple,
+    fault,
 };
 
 /// A row's sort key in its table: the value of `order_by`, then the columns that break ties.
@@ -197,7 +200,7 @@ impl TableReader {
             return None;
         }
         let oldest = ledger.first_from(Seq(0));
-        let oldest = oldest.filter(|_| !crate::faults::is_on(crate::faults::NOTE_EARLY));
+        let oldest = oldest.filter(|_| !fault!(NoteEarly));
         let is_settled = |range: &&Range| oldest.is_none_or(|oldest| oldest >= range.end);
         let settled = self.ranges.iter().take_while(is_settled).count();
         let rows = self.ranges.iter().take(settled).map(|r| r.rows).sum();

@@ -61,7 +61,7 @@ use super::{
 };
 use crate::{
     core::{clock::Now, random::Random, record::mapper::Record},
-    faults,
+    fault,
 };
 
 /// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
@@ -257,7 +257,7 @@ impl<P: Enqueue> KafkaSink<P> {
                 }
                 reports.push(Report::Durable(seq));
             }
-            Outcome::Failed(_) if faults::is_on(faults::DROP_OUTCOME) => {
+            Outcome::Failed(_) if fault!(DropOutcome) => {
                 reports.push(Report::Durable(seq));
             }
             // The restart has purged it, which is no reason to end the producer.
@@ -310,7 +310,7 @@ impl<P: Enqueue> KafkaSink<P> {
                 },
             });
         }
-        if class != Class::Event && faults::is_on(faults::FORGET_FAILED) {
+        if class != Class::Event && fault!(ForgetFailed) {
             return;
         }
         if code.is_size() {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use walpost::faults;
+use walpost::faults::Planted;
 
 use super::{
     keeper::{Keeper, SEES_WITHIN},
@@ -37,13 +37,13 @@ pub enum Occasion {
 impl Occasion {
     /// `None`: most random histories bring it out.
     pub fn of(fault: &str) -> Option<Occasion> {
-        match fault {
-            faults::LOSE_AT_CHANGE => Some(Occasion::Gaps),
-            faults::DROP_OUTCOME | faults::PASS_HELD | faults::TRUST_BROKERS => {
+        match Planted::named(fault)? {
+            Planted::LoseAtChange => Some(Occasion::Gaps),
+            Planted::DropOutcome | Planted::PassHeld | Planted::TrustBrokers => {
                 Some(Occasion::RefusedFirst)
             }
-            faults::NOTE_EARLY => Some(Occasion::KilledInTable),
-            faults::SEND_UNVERIFIED => Some(Occasion::Superseded),
+            Planted::NoteEarly => Some(Occasion::KilledInTable),
+            Planted::SendUnverified => Some(Occasion::Superseded),
             _ => None,
         }
     }

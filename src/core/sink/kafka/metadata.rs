@@ -9,7 +9,7 @@ use crate::{
         random::Random,
         sink::{Backlog, LaneId},
     },
-    faults,
+    fault,
 };
 
 /// The shortest and the longest pause between two lookups of topics that are not open.
@@ -149,7 +149,7 @@ impl MetadataRequests {
     pub fn on_metadata(&mut self, now: Instant, is_complete: bool, random: &mut Random) {
         let pause = if !is_complete {
             UNANSWERED_PAUSE
-        } else if faults::is_on(faults::ASK_AT_ONCE) {
+        } else if fault!(AskAtOnce) {
             Duration::ZERO
         } else {
             pause(random)

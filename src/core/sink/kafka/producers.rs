@@ -20,7 +20,7 @@ use super::error_code::Code;
 use crate::{
     backoff::Backoff,
     core::{ledger::Seq, record::mapper::Record},
-    faults,
+    fault,
 };
 
 /// How often a producer that is to end is purged. A request whose connection breaks goes back into
@@ -218,8 +218,7 @@ impl<P: Enqueue> Producers<P> {
 
     /// Returns whether an abandoned main producer has reported all its records.
     pub fn is_drained(&self) -> bool {
-        matches!(self.main, Main::Draining(..))
-            && (self.in_main == 0 || faults::is_on(faults::REPLACE_EARLY))
+        matches!(self.main, Main::Draining(..)) && (self.in_main == 0 || fault!(ReplaceEarly))
     }
 
     /// Gives up a drained main producer, so that the next one may be made.

@@ -27,7 +27,7 @@ use crate::{
         record::mapper::Record,
         sink::{Class, Closure, ClosureKind, Fault, LaneId, LaneState, Offer, Stall, Ticket},
     },
-    faults,
+    fault,
 };
 
 /// How long a refusal that the metadata does not explain keeps its topic closed.
@@ -280,7 +280,7 @@ impl Topic {
         }
         // A refusal in the main producer would end it, and delay all topics.
         if isolate || self.is_on_trial() || self.probing.suspects(now, record) {
-            let is_alone = !self.has_records() || faults::is_on(faults::ALONE_IN_COMPANY);
+            let is_alone = !self.has_records() || fault!(AloneInCompany);
             is_alone.then_some(Source::Probe)
         } else {
             (!self.probing.is_busy()).then_some(Source::Main)
@@ -328,7 +328,7 @@ impl Topic {
     /// Returns whether one more record for this partition may go into the main producer.
     #[inline]
     pub fn accepts_more(&self, partition: usize) -> bool {
-        self.partitions.accepts_more(partition) || faults::is_on(faults::TRUST_BROKERS)
+        self.partitions.accepts_more(partition) || fault!(TrustBrokers)
     }
 
     /// Returns whether a dead letter for this partition is deferred without a probe.
@@ -376,11 +376,11 @@ impl Topic {
     pub fn keep_order(&mut self, settled: Settled, is_stale: bool) -> Outcome {
         let (partition, seq) = (index(settled.partition), settled.seq);
         match settled.outcome {
-            UNCONFIRMED if faults::is_on(faults::TRUST_IMPLIED) => return Outcome::Delivered,
+            UNCONFIRMED if fault!(TrustImplied) => return Outcome::Delivered,
             Outcome::Failed(_) if !is_stale => self.partitions.failed(partition, seq),
             Outcome::Delivered
                 if self.partitions.is_behind_failure(partition, seq)
-                    && !faults::is_on(faults::SETTLE_BEHIND_FAILURE) =>
+                    && !fault!(SettleBehindFailure) =>
             {
                 return UNCONFIRMED;
             }
