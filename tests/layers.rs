@@ -1,5 +1,5 @@
-//! Which folder of `src` may import which: the arrows of the architecture, held against the paths
-//! that the code names.
+//! The rules of the source's layout, held against its text: which folder may import which, one
+//! type in one file, private state, and no SQL in a command. `docs/architecture.md` gives the reasons.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,61 +7,85 @@ use std::{
     path::Path,
 };
 
-/// What a folder may name besides itself and the `ground`. What isn't listed, such as `commands`,
-/// may name everything, and nothing that is listed may name it.
-const ALLOWED: [(&str, &[&str]); 10] = [
-    ("ground", &[]),
-    ("config", &["core"]),
-    ("core", &[]),
-    (CONSUMERS_CORE, &["core"]),
-    ("postgres", &["core"]),
-    ("kafka", &["config", "core"]),
+use regex::Regex;
+
+/// What each folder may import besides itself and the ground, from the top down. The ground is
+/// every file of `src` that is not listed here.
+const FOLDERS: [(&str, &[&str]); 14] = [
+    ("main", &["*"]),
+    ("commands", &["*"]),
+    ("logging", &["cli"]),
+    ("checker", &["core"]),
+    ("cli", &["config", "core", "dead_letters", "postgres"]),
     (
-        "consume",
+        "service",
         &[
             "config",
-            CONSUMERS_CORE,
+            "consume",
             "core",
-            "kafka",
+            "dead_letters",
             "observe",
+            "pipeline",
             "postgres",
+            "sink",
         ],
     ),
-    ("dead_letters", &["config", "core", "kafka", "postgres"]),
-    ("observe", &["config", "core", "dead_letters", "postgres"]),
     (
-        "driver",
+        "pipeline",
         &[
             "config",
             "core",
             "dead_letters",
-            "kafka",
             "observe",
             "postgres",
+            "sink",
+        ],
+    ),
+    (
+        "consume",
+        &[
+            "config",
+            "core",
+            "dead_letters",
+            "observe",
+            "postgres",
+            "sink",
+        ],
+    ),
+    ("observe", &["config", "core", "dead_letters", "postgres"]),
+    ("sink", &["config", "core"]),
+    ("dead_letters", &["config", "core", "postgres"]),
+    ("postgres", &["config", "core"]),
+    ("config", &["core"]),
+    ("core", &[]),
+];
+
+/// The layers inside a folder, from the top down. A layer imports only those after it; the
+/// folder's other files are its lowest layer.
+const LAYERS: [(&str, &[&str]); 2] = [
+    (
+        "postgres",
+        &["admin", "outbox", "slot", "replication", "client"],
+    ),
+    (
+        "core",
+        &[
+            "engine",
+            "session",
+            "dispatch",
+            "dead_letter",
+            "lane",
+            "sink",
+            "ledger",
+            "record",
+            "wal",
         ],
     ),
 ];
 
-/// Files beside the folders that all may name.
-const GROUND: [&str; 12] = [
-    "backoff",
-    "docs",
-    "env",
-    "error",
-    "faults",
-    "memory",
-    "retry",
-    "shutdown",
-    "table_name",
-    "text_file",
-    "time",
-    "token",
-];
+/// These folders decide and do nothing else: they are given the time, and have no socket and no task.
+const CORES: [&str; 2] = ["core", "consume/core"];
 
-/// A folder of its own within `consume`.
-const CONSUMERS_CORE: &str = "consume/core";
-
-/// The cores decide and do nothing else: they are given the time, and have no socket and no task.
 const NOT_IN_CORE: [&str; 9] = [
     ".elapsed()",
     ".pause()",
@@ -74,50 +98,237 @@ const NOT_IN_CORE: [&str; 9] = [
     "tokio_postgres::",
 ];
 
+/// Where the Kafka client may be named.
+const KAFKA_CLIENT: [&str; 4] = ["sink/kafka", "consume", "config", "version"];
+
+/// Records of facts, which stay valid whatever is written into a field.
+const PLAIN_DATA: [&str; 6] = [
+    "commands/check/rows::Tried",
+    "core/dead_letter/messages::DeadLetterCounts",
+    "checker::Verdict",
+    "consume/core/decision::Known",
+    "consume/core/session::Owned",
+    "consume/progress::Partition",
+];
+
+/// The modules by their path below `src`, each as its code without comments and tests.
+type Modules = BTreeMap<String, String>;
+
 #[test]
 fn folders_import_only_what_lies_below_them() {
-    let mut modules = BTreeMap::new();
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    read(&src, "", &mut modules);
     let mut found = BTreeSet::new();
-    for (module, code) in &modules {
-        let from = folder(module);
-        let Some((_, allowed)) = ALLOWED.iter().find(|(folder, _)| *folder == from) else {
-            continue;
+    for (from, to) in imports(&modules()) {
+        let allowed = |top: &str| FOLDERS.iter().find(|(name, _)| *name == top).map(|f| f.1);
+        let (from_top, to_top) = (step(&from, 0), step(&to, 0));
+        let is_allowed = if from_top == to_top {
+            let leaves_core = is_in(&from, "consume/core") && !is_in(&to, "consume/core");
+            layer(&from) <= layer(&to) && !leaves_core
+        } else if is_in(&from, "consume/core") {
+            to_top == "core" || allowed(to_top).is_none()
+        } else {
+            let below = allowed(from_top).unwrap_or_default();
+            allowed(to_top).is_none() || below.contains(&to_top) || below == ["*"]
         };
-        let named = named(module, code);
-        let named = named.iter().filter_map(|path| defined_in(&modules, path));
-        let named = named
-            .map(folder)
-            .filter(|to| *to != from && *to != "ground");
-        let outside = NOT_IN_CORE.into_iter();
-        let is_core = ["core", CONSUMERS_CORE].contains(&from);
-        let outside = outside.filter(|word| is_core && code.contains(word));
-        let arrows = named.filter(|to| !allowed.contains(to)).chain(outside);
-        found.extend(arrows.map(|to| (module.as_str(), to)));
+        if !is_allowed {
+            found.insert(format!("{from} imports {to}"));
+        }
     }
-    assert!(found.is_empty(), "not allowed: {found:?}");
+    assert_none(found);
 }
 
-/// The folder that a module belongs to.
-fn folder(module: &str) -> &str {
-    if module.starts_with(CONSUMERS_CORE) {
-        return CONSUMERS_CORE;
+/// Holds at every depth, also where [`FOLDERS`] and [`LAYERS`] name no order.
+#[test]
+fn folders_import_each_other_in_no_cycle() {
+    let modules = modules();
+    let is_folder = |name: &str| modules.keys().any(|m| m != name && is_in(m, name));
+    let mut arrows = BTreeSet::new();
+    for (from, to) in imports(&modules) {
+        let depth = (0..).find(|n| step(&from, *n) != step(&to, *n)).unwrap();
+        let [from, to] = [from, to].map(|module| {
+            let steps: Vec<_> = module.split('/').collect();
+            steps.get(..=depth).map(|steps| steps.join("/"))
+        });
+        arrows.extend(from.zip(to).filter(|(a, b)| is_folder(a) && is_folder(b)));
     }
-    let folder = module.split('/').next().unwrap();
-    if GROUND.contains(&folder) {
-        "ground"
-    } else {
-        folder
+    // An arrow is part of no cycle if no arrow leads to its start, or none from its end.
+    loop {
+        let before = arrows.clone();
+        arrows.retain(|(from, to)| {
+            before.iter().any(|arrow| arrow.1 == *from) && before.iter().any(|arrow| arrow.0 == *to)
+        });
+        if arrows.len() == before.len() {
+            break;
+        }
     }
+    assert_none(
+        arrows
+            .iter()
+            .map(|(from, to)| format!("{from} imports {to}")),
+    );
 }
 
-/// The module that has the item at `path`, or re-exports it.
-fn defined_in<'a>(modules: &'a BTreeMap<String, String>, path: &str) -> Option<&'a str> {
+#[test]
+fn cores_do_no_io_and_the_kafka_client_stays_behind_the_sink() {
+    let mut found = Vec::new();
+    for (module, code) in modules() {
+        let is_in_any = |folders: &[&str]| folders.iter().any(|folder| is_in(&module, folder));
+        let words: &[&str] = if is_in_any(&CORES) {
+            &NOT_IN_CORE
+        } else if is_in_any(&KAFKA_CLIENT) {
+            &[]
+        } else {
+            &["rdkafka::"]
+        };
+        let words = words.iter().filter(|word| code.contains(*word));
+        found.extend(words.map(|word| format!("{module} names {word}")));
+    }
+    assert_none(found);
+}
+
+/// What runs a slot works with any sink, so a new sink changes none of these folders.
+#[test]
+fn engine_and_pipeline_import_no_particular_sink() {
+    let is_neutral = |module: &str| {
+        let folders = ["core", "pipeline", "observe", "dead_letters"];
+        folders.iter().any(|folder| is_in(module, folder)) && !is_in(module, "core/sink")
+    };
+    let found = imports(&modules()).into_iter().filter(|(from, to)| {
+        is_neutral(from) && (is_in(to, "core/sink/kafka") || is_in(to, "sink/kafka"))
+    });
+    assert_none(found.map(|(from, to)| format!("{from} imports {to}")));
+}
+
+#[test]
+fn a_type_has_its_methods_in_the_file_that_defines_it() {
+    let mut found = Vec::new();
+    for (module, code) in modules() {
+        for (name, _) in inherent_impls(&code) {
+            let defines = |kind| {
+                let definition = format!("{kind} {name}");
+                let mut ends = code
+                    .match_indices(&definition)
+                    .map(|(at, _)| at + definition.len());
+                ends.any(|end| code[end..].starts_with([' ', '<', '(', ';']))
+            };
+            if !defines("struct") && !defines("enum") {
+                found.push(format!("{module} has methods of {name}"));
+            }
+        }
+    }
+    assert_none(found);
+}
+
+/// A struct that has no method that changes it is plain data, too, and may have public fields.
+#[test]
+fn a_type_that_changes_itself_has_private_fields() {
+    let structs =
+        Regex::new(r"(?ms)^(?:pub\S* (?:\S+\) )?)?struct (\w+)[^;{\n]*\{\n(.*?)^\}").unwrap();
+    let mut found = BTreeSet::new();
+    for (module, code) in modules() {
+        let impls = inherent_impls(&code);
+        for item in structs.captures_iter(&code) {
+            if PLAIN_DATA.contains(&format!("{module}::{}", &item[1]).as_str()) {
+                continue;
+            }
+            let changes =
+                |(name, body): &(&str, &str)| *name == &item[1] && body.contains("&mut self");
+            if impls.iter().any(changes)
+                && item[2]
+                    .lines()
+                    .any(|line| line.starts_with("    pub ") || line.starts_with("    pub("))
+            {
+                found.insert(format!("{module}: {} has public fields", &item[1]));
+            }
+        }
+    }
+    assert_none(found);
+}
+
+#[test]
+fn commands_run_no_sql_of_their_own() {
+    let calls = r"\.(batch_execute|execute|execute_typed|simple_query|query(_typed)?(_one|_opt|_raw)?|prepare(_typed)?|copy_out)\(";
+    let calls = Regex::new(calls).unwrap();
+    let mut found = BTreeSet::new();
+    for (module, code) in modules()
+        .iter()
+        .filter(|(module, _)| is_in(module, "commands"))
+    {
+        found.extend(
+            calls
+                .captures_iter(code)
+                .map(|call| format!("{module} calls {}", &call[1])),
+        );
+    }
+    assert_none(found);
+}
+
+fn assert_none(found: impl IntoIterator<Item = String>) {
+    let found: Vec<_> = found.into_iter().collect();
+    assert!(found.is_empty(), "\n{}\n", found.join("\n"));
+}
+
+/// Each `impl Type { … }`: the type's name, and the body.
+fn inherent_impls(code: &str) -> Vec<(&str, &str)> {
+    let blocks = code.split("\nimpl").skip(1).filter_map(|block| {
+        let (head, body) = block.split_once('{')?;
+        let mut depth = 0;
+        let outside_generics = |c: char| {
+            depth += i32::from(c == '<') - i32::from(c == '>');
+            depth == 0 && c == ' '
+        };
+        let (_, name) = head.split_once(outside_generics)?;
+        let name = name.split(['<', ' ', '\n']).next()?;
+        (!head.contains(" for ")).then(|| (name, body.split("\n}").next().unwrap()))
+    });
+    blocks.collect()
+}
+
+fn is_in(module: &str, folder: &str) -> bool {
+    let rest = module.strip_prefix(folder);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// The `n`th part of a module's path; empty behind its end.
+fn step(module: &str, n: usize) -> &str {
+    module.split('/').nth(n).unwrap_or_default()
+}
+
+/// How far down in its folder's [`LAYERS`] a module is. The folder's own file stands above all.
+fn layer(module: &str) -> Option<usize> {
+    let (_, layers) = LAYERS.iter().find(|(top, _)| *top == step(module, 0))?;
+    let position = layers.iter().position(|layer| *layer == step(module, 1));
+    module
+        .contains('/')
+        .then(|| position.unwrap_or(layers.len()))
+}
+
+/// Each pair of a module and another one that defines something that it names.
+fn imports(modules: &Modules) -> BTreeSet<(String, String)> {
+    let mut pairs = BTreeSet::new();
+    for (module, code) in modules {
+        let paths = named(module, code);
+        let targets = paths.iter().filter_map(|path| defined_in(modules, path));
+        pairs.extend(
+            targets
+                .filter(|to| to != module)
+                .map(|to| (module.clone(), to)),
+        );
+    }
+    pairs
+}
+
+/// The module that defines the item at `path`, which a parent of that module may re-export.
+fn defined_in(modules: &Modules, path: &str) -> Option<String> {
     let ends = path.match_indices('/').map(|(end, _)| end);
     let mut ends = ends.chain([path.len()]).rev();
-    let module = ends.find_map(|end| modules.get_key_value(&path[..end]))?;
-    Some(module.0)
+    let (module, code) = ends.find_map(|end| modules.get_key_value(&path[..end]))?;
+    let item = format!("/{}", step(&path[module.len()..], 1));
+    let exports = code.split("pub use ").skip(1);
+    let mut exports = exports.flat_map(|rest| named(module, &rest[..=rest.find(';').unwrap()]));
+    match exports.find(|export| export.ends_with(&item) && export != path) {
+        Some(export) => defined_in(modules, &export),
+        None => Some(module.clone()),
+    }
 }
 
 /// What `code` names from `crate`, `self` or `super` on, as paths below `src`.
@@ -126,11 +337,22 @@ fn named(module: &str, code: &str) -> Vec<String> {
     let here = format!("{module}/");
     let mut paths = Vec::new();
     for (word, start) in [("crate::", ""), ("self::", &here), ("super::", parent)] {
-        for (at, _) in code.match_indices(word) {
+        let places = code.match_indices(word).map(|(at, _)| at);
+        for at in places.filter(|at| !code[..*at].ends_with("pub(in ")) {
             expand(start, &code[at + word.len()..], &mut paths);
         }
     }
     paths
+}
+
+fn modules() -> Modules {
+    let mut modules = Modules::new();
+    read(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
+        "",
+        &mut modules,
+    );
+    modules
 }
 
 /// `a::{b, c::D}` is `a/b` and `a/c/D`.
@@ -158,8 +380,7 @@ fn expand(start: &str, tree: &str, paths: &mut Vec<String>) {
     }
 }
 
-/// The modules in `folder` by their path below `src`, each as its code without comments and tests.
-fn read(folder: &Path, place: &str, modules: &mut BTreeMap<String, String>) {
+fn read(folder: &Path, place: &str, modules: &mut Modules) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
