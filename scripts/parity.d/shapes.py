@@ -1,4 +1,4 @@
-"""The shapes of tests/golden/parity: a connector's configuration, its tables and their rows. tests/it/parity/shapes.rs reads the same files."""
+"""The shapes of tests/golden/parity: a connector's configuration, its tables and their rows. tests/it/records/parity/shapes.rs reads the same files."""
 
 import hashlib
 import tomllib
