@@ -24,7 +24,7 @@ use crate::{
     cli,
     commands::output::TO_STDOUT,
     config::Config,
-    core::{dead_letter::model::DeadLetterCounts, ledger::row_count},
+    core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
     env::Env,
     error::{Exit, Stop},

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
-    core::dead_letter::model::DeadLetterCounts,
+    core::dead_letter::messages::DeadLetterCounts,
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
@@ -150,7 +150,7 @@ impl Cleanup {
         let mut letters = DeadLetterCounts::default();
         for row in rows {
             let count: i64 = row.try_get(1)?;
-            letters.count(row.try_get(0)?, count.unsigned_abs());
+            letters = letters.plus(row.try_get(0)?, count.unsigned_abs());
         }
         let rows = ask(client, count_stuck(), &values).await?;
         let stuck: i64 = rows.first().context("no answer")?.try_get(0)?;

@@ -164,7 +164,7 @@ impl Connection {
             Cause::Waits(wait) => wait.fault(),
         };
         let is_held = fault.is_none();
-        let class = fault.as_ref().map(|fault| fault.class);
+        let class = fault.as_ref().map(|fault| fault.class.name());
         let code = fault.as_ref().map(|fault| &fault.code);
         let text = fault.as_ref().map(|fault| &fault.text);
         let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
@@ -531,7 +531,7 @@ impl Session for Connection {
         let status = end.change().target().name();
         let values: [Typed<'_>; 6] = [
             (&id, Type::INT8),
-            (&fault.class, Type::TEXT),
+            (&fault.class.name(), Type::TEXT),
             (&fault.code, Type::TEXT),
             (&fault.text, Type::TEXT),
             (&retry_after, Type::FLOAT8),

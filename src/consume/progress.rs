@@ -9,7 +9,7 @@ use std::{
 use rdkafka::Statistics;
 
 use super::core::Done;
-use crate::core::dead_letter::model::DeadLetterCounts;
+use crate::core::dead_letter::messages::DeadLetterCounts;
 
 /// A handler may fail for so long before the process isn't ready.
 const HANDLER_PATIENCE: Duration = Duration::from_secs(2);

@@ -30,7 +30,11 @@ use self::{
     throttle::Throttle,
 };
 use super::core::{Answer, Record};
-use crate::{config, core::dead_letter::model::Fault, shutdown::until};
+use crate::{
+    config,
+    core::dead_letter::messages::{Class, Fault},
+    shutdown::until,
+};
 
 /// Of an answer's body, in bytes: an error's text. A longer one ends the connection.
 const LONGEST_ANSWER: usize = 64 << 10;
@@ -110,7 +114,7 @@ impl Receiver {
     /// Never fails: no answer is an answer, too. After `finishing` no request begins.
     pub async fn call(&self, record: &Record, finishing: &CancellationToken) -> Outcome {
         let fault = |code: &str, text| Fault {
-            class: "event",
+            class: Class::Event,
             code: code.into(),
             text,
         };
@@ -256,7 +260,7 @@ impl Response {
         };
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
         Fault {
-            class: "event",
+            class: Class::Event,
             code: self.status.as_u16().to_string(),
             text: text.collect(),
         }

@@ -23,7 +23,7 @@ use super::{
     group::{Context, Member},
 };
 use crate::core::{
-    dead_letter::model::Fault,
+    dead_letter::messages::{Class, Fault},
     record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
 };
 use crate::{
@@ -166,7 +166,7 @@ fn is_place(record: &Record) -> bool {
 
 fn no_event_id(header: &str) -> Fault {
     Fault {
-        class: "event",
+        class: Class::Event,
         code: "no_event_id".into(),
         text: format!(
             "header {header} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the header"

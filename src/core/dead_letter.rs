@@ -51,18 +51,6 @@ mod schedule;
 pub mod state;
 mod write_queue;
 
-pub use self::reread as again;
-pub mod model {
-    pub use super::messages::*;
-
-    #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Fault {
-        pub class: &'static str,
-        pub code: String,
-        pub text: String,
-    }
-}
-
 use std::{collections::BTreeSet, time::Duration};
 
 use tracing::warn;

@@ -97,7 +97,7 @@ impl Letters {
     fn counts(&self) -> DeadLetterCounts {
         let mut counts = DeadLetterCounts::default();
         for letter in self.rows.values() {
-            counts.count(letter.status, 1);
+            counts = counts.plus(letter.status, 1);
         }
         counts
     }
@@ -180,7 +180,7 @@ impl Letters {
             if !letter.status.is_open() {
                 continue;
             }
-            loaded.counts.count(letter.status, 1);
+            loaded.counts = loaded.counts.plus(letter.status, 1);
             if letter.class == Some(Class::Setup) {
                 let known = loaded.closed_topics.iter_mut();
                 match known.into_iter().find(|(topic, _)| *topic == letter.topic) {

@@ -17,7 +17,7 @@ use crate::{
         consumer::{Consumer, reader},
         start::{self, connect},
     },
-    core::dead_letter::model::DeadLetterCounts,
+    core::dead_letter::messages::DeadLetterCounts,
     env::Env,
     error::Exit,
     postgres::{

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::core::{
     Random,
-    dead_letter::{model::Fault, rule},
+    dead_letter::{messages::Fault, rule},
 };
 
 /// Between calls that fail for passing reasons.

@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::core::dead_letter::model::Fault;
+use crate::core::dead_letter::messages::Fault;
 
 /// A lost lock or a full disk is seldom over before the second try.
 const TRIES: u32 = 3;
@@ -208,6 +208,7 @@ mod tests {
 
     use super::*;
     use crate::core::Random;
+    use crate::core::dead_letter::messages::Class;
 
     const LIMIT: Duration = Duration::from_secs(3600);
 
@@ -257,7 +258,7 @@ mod tests {
         let start = Instant::now();
         let is_blamed = |health: &mut Health, code: &str, after| {
             let fault = Fault {
-                class: "event",
+                class: Class::Event,
                 code: code.into(),
                 text: String::new(),
             };

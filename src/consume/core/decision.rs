@@ -3,7 +3,11 @@
 use std::collections::HashSet;
 
 use super::record::Record;
-use crate::core::dead_letter::{model::Fault, rule, state::Status};
+use crate::core::dead_letter::{
+    messages::{Class, Fault},
+    rule,
+    state::Status,
+};
 
 /// What the database knows of some records, in one partition.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +53,7 @@ impl Wait {
         let text = "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
             replay it if it was not, else ignore it";
         (self == Wait::OlderThanInbox).then(|| Fault {
-            class: "event",
+            class: Class::Event,
             code: "older_than_inbox".into(),
             text: text.into(),
         })

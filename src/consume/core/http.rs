@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    core::{Random, dead_letter::model::Fault},
+    core::{Random, dead_letter::messages::Fault},
 };
 
 /// Records that a lookup asks about, for each call that may be under way.
@@ -544,10 +544,11 @@ impl Busy {
 mod tests {
     use super::*;
     use crate::consume::core::Token;
+    use crate::core::dead_letter::messages::Class;
 
     fn fault(code: &str) -> Fault {
         Fault {
-            class: "event",
+            class: Class::Event,
             code: code.into(),
             text: String::new(),
         }

@@ -1,6 +1,6 @@
 //! A record of the topic as its effect needs it.
 
-use crate::core::{dead_letter::model::Fault, record::stored::Header};
+use crate::core::{dead_letter::messages::Fault, record::stored::Header};
 
 #[derive(Clone, Debug, Default)]
 pub struct Record {

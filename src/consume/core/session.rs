@@ -9,7 +9,7 @@ use super::{
     decision::{Known, NewDeadLetter},
     record::Record,
 };
-use crate::core::dead_letter::{model::Fault, rule, state::Change};
+use crate::core::dead_letter::{messages::Fault, rule, state::Change};
 
 /// What the owner's last transaction left in the partition's row. Random: a database that was put back to a backup must
 /// not come to the same one again.

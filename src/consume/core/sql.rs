@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    core::{Random, dead_letter::model::Fault},
+    core::{Random, dead_letter::messages::Fault},
 };
 
 /// Events in a transaction that are called one by one: each has a savepoint, and more than 64 of them in a transaction

@@ -7,7 +7,10 @@ use tokio_postgres::error::{Severity, SqlState};
 
 use crate::{
     consume::core::{Answer, Record},
-    core::{dead_letter::model::Fault, record::stored::headers_to_json},
+    core::{
+        dead_letter::messages::{Class, Fault},
+        record::stored::headers_to_json,
+    },
 };
 
 /// Returns a key as text. One that PostgreSQL's `text` cannot hold is written as `bytea` is.
@@ -51,7 +54,7 @@ pub(super) fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
         text = format!("{text}: {detail}");
     }
     let fault = Fault {
-        class: "event",
+        class: Class::Event,
         code: code.code().to_owned(),
         text,
     };

@@ -379,8 +379,9 @@ pub struct DeadLetterCounts {
 }
 
 impl DeadLetterCounts {
-    /// This many more of this status.
-    pub fn count(&mut self, status: Status, letters: u64) {
+    /// Returns the counts with `letters` more of this status.
+    #[must_use]
+    pub fn plus(mut self, status: Status, letters: u64) -> Self {
         *match status {
             Status::Pending => &mut self.pending,
             Status::Replaying => &mut self.replaying,
@@ -389,5 +390,6 @@ impl DeadLetterCounts {
             Status::Resolved => &mut self.resolved,
             Status::Ignored => &mut self.ignored,
         } += letters;
+        self
     }
 }

@@ -71,7 +71,7 @@ impl Loading {
         let ordinals: Vec<Option<i32>> = row.try_get(9)?;
         let orders: Vec<Option<&str>> = row.try_get(10)?;
         let count = keys.len();
-        self.counts.count(status, count as u64);
+        self.counts = self.counts.plus(status, count as u64);
         if row.try_get(5)? {
             *self.closed_topics.entry(topic.to_owned()).or_default() += count as u64;
         }

@@ -56,7 +56,7 @@ impl Closed {
 fn counts(rows: &[Row]) -> Result<DeadLetterCounts, Error> {
     let mut counts = DeadLetterCounts::default();
     for row in rows {
-        counts.count(row.try_get(0)?, row.try_get::<_, i64>(1)?.cast_unsigned());
+        counts = counts.plus(row.try_get(0)?, row.try_get::<_, i64>(1)?.cast_unsigned());
     }
     Ok(counts)
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    core::{dead_letter::model::DeadLetterCounts, wal::position::Lsn},
+    core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
     observe::snapshot::Streaming,
     postgres::slot::facts::tests::{facts, good},
 };

@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use crate::{core::dead_letter::model::DeadLetterCounts, postgres::client::error::explain};
+use crate::{core::dead_letter::messages::DeadLetterCounts, postgres::client::error::explain};
 
 /// Returns each partition with the offset of its next record, in the order of the partitions.
 pub async fn positions(client: &Client, consumer: &str) -> anyhow::Result<Vec<(i32, i64)>> {
@@ -22,7 +22,7 @@ pub async fn count_dead_letters(
     let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
     let mut counts = DeadLetterCounts::default();
     for row in rows.map_err(explain)? {
-        counts.count(row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs());
+        counts = counts.plus(row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs());
     }
     Ok(counts)
 }

@@ -11,7 +11,7 @@ use tokio_postgres::{
 
 use crate::{
     core::{
-        dead_letter::again::RANK,
+        dead_letter::reread::RANK,
         record::row::Reread,
         session::table::{Reached, RowPlace},
     },
@@ -150,9 +150,7 @@ pub struct Work {
     pub last: Option<String>,
 }
 
-/// The order of a table's letters by their rows, as [`Ranks`] has it: numbers compare as numbers.
-///
-/// [`Ranks`]: crate::core::dead_letter::again::Ranks
+/// The order of a table's letters by their rows, as `dead_letter::reread` has it: numbers compare as numbers.
 const BY_ROW: &str = "CASE WHEN order_by ~ '^(-?[0-9]{1,38}|[0-9]{1,38}[.][0-9]{1,255})$' THEN order_by::numeric END, order_by COLLATE \"C\", life, position_lsn, position_ordinal";
 
 /// The slot in `$1` ends. If it was repeating a table, only the first letters of a key may have moved to their rows, and the others

@@ -13,7 +13,11 @@ use walpost::{
         Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
         Session, Token, decision::Wait,
     },
-    core::dead_letter::{model::Fault, rule, state::Change},
+    core::dead_letter::{
+        messages::{Class, Fault},
+        rule,
+        state::Change,
+    },
 };
 
 use super::{
@@ -182,7 +186,7 @@ impl World {
 
     pub fn outcome(&mut self, event: usize) -> Answer {
         let fault = || Fault {
-            class: "event",
+            class: Class::Event,
             code: "P0001".into(),
             text: String::new(),
         };

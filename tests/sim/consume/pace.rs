@@ -15,7 +15,7 @@ use walpost::{
         },
         progress::{Progress, Source},
     },
-    core::dead_letter::model::Fault,
+    core::dead_letter::messages::{Class, Fault},
 };
 
 const OWNED: Owned = Owned {
@@ -75,7 +75,7 @@ impl Bench {
     fn answer(&self, record: &Record) -> Answer {
         match record.offset < self.fails_below {
             true => Answer::Passing(Fault {
-                class: "event",
+                class: Class::Event,
                 code: "timeout".into(),
                 text: String::new(),
             }),
@@ -145,7 +145,7 @@ impl Session for Bench {
             && records.iter().any(|record| record.offset % 2 == 0)
         {
             return Ok(Answer::Passing(Fault {
-                class: "event",
+                class: Class::Event,
                 code: code.into(),
                 text: String::new(),
             }));
