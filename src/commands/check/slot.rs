@@ -16,7 +16,7 @@ use crate::{
             quote::{ident, table},
         },
         slot::{
-            facts::{Names, Record, SlotFacts},
+            facts::{Names, SlotBookkeeping, SlotFacts},
             health,
             publication::{create_publication, wider},
             query::query_facts,
@@ -95,7 +95,7 @@ pub async fn check(
 
 /// `walpost init` never ended well, and repeating it is the next step.
 pub fn is_to_be_made(facts: &SlotFacts) -> bool {
-    let is_begun = |record: &Record| record.state == "creating";
+    let is_begun = |record: &SlotBookkeeping| record.state == "creating";
     facts.record.as_ref().is_none_or(is_begun)
 }
 

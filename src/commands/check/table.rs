@@ -39,7 +39,7 @@ use crate::{
         },
         slot::{
             condition::{self, Compared},
-            facts::{self, Found, Names, SlotFacts},
+            facts::{self, Names, SlotFacts, TableFacts},
             health::missing_table,
             publication::{columns_are_there, covers_table},
             tables::is_table,
@@ -115,7 +115,7 @@ impl One<'_> {
     async fn is_there(
         &self,
         names: &facts::Outbox,
-        found: &Found,
+        found: &TableFacts,
         findings: &mut Findings,
     ) -> bool {
         let (id, name) = ("table.there", &self.name);
@@ -148,7 +148,7 @@ impl One<'_> {
         &self,
         facts: &SlotFacts,
         names: &facts::Outbox,
-        found: &Found,
+        found: &TableFacts,
         findings: &mut Findings,
     ) -> bool {
         let Some(text) = names.condition() else {
@@ -180,7 +180,7 @@ impl One<'_> {
     async fn columns(
         &self,
         names: &facts::Outbox,
-        found: &Found,
+        found: &TableFacts,
         sample: &mut Sample,
         findings: &mut Findings,
     ) -> Option<Uniqueness> {

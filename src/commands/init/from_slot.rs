@@ -23,7 +23,7 @@ use crate::{
         replication::connect,
         slot::{
             bookkeeping,
-            facts::{Names, Record, SlotFacts},
+            facts::{Names, SlotBookkeeping, SlotFacts},
             health::ours,
             horizon,
             publication::{covers, wider},
@@ -114,7 +114,7 @@ impl<'a> TakeOver<'a> {
     }
 
     /// Checks that our slot, which has a row already, came from an earlier run of this command.
-    pub async fn check_done(&self, record: &Record) -> anyhow::Result<()> {
+    pub async fn check_done(&self, record: &SlotBookkeeping) -> anyhow::Result<()> {
         let (from, name) = (self.from, self.setup.names().slot.as_str());
         let kept = kept_name(from, name);
         let stands = self.facts_of(&kept).await?.confirmed();

@@ -27,7 +27,7 @@ use crate::{
         outbox::stream_schema,
         replication::session::ReplicationSession,
         slot::{
-            facts::{Found, SlotFacts},
+            facts::{SlotFacts, TableFacts},
             health::{behind_record, unmoved},
         },
     },
@@ -188,7 +188,7 @@ async fn keep_alive_during<T>(
 }
 
 fn table_oids(facts: &SlotFacts) -> Result<Vec<u32>, Failure> {
-    let oid = |found: &Found| Some(found.table.as_ref()?.oid);
+    let oid = |found: &TableFacts| Some(found.table.as_ref()?.oid);
     let oids: Option<_> = facts.tables.iter().map(oid).collect();
     oids.context("a table was dropped")
         .map_err(Failure::Passing)

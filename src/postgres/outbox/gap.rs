@@ -21,7 +21,7 @@ use crate::{
             sequence_gaps,
         },
         slot::{
-            facts::{Names, Record, SlotFacts},
+            facts::{Names, SlotBookkeeping, SlotFacts},
             horizon::{self, Horizon},
             tables::no_table,
         },
@@ -32,7 +32,7 @@ use crate::{
 const COUNT_WITHIN: Duration = Duration::from_secs(3);
 
 /// All that committed before it was published.
-pub fn lost_position(facts: &SlotFacts, record: &Record) -> Lsn {
+pub fn lost_position(facts: &SlotFacts, record: &SlotBookkeeping) -> Lsn {
     let noted = record.confirmed_lsn.max(record.consistent_point);
     // The slot knows better than our notes, unless it was moved or made again.
     let stands = facts.confirmed().filter(|_| !is_elsewhere(facts, record));
@@ -41,13 +41,13 @@ pub fn lost_position(facts: &SlotFacts, record: &Record) -> Lsn {
 }
 
 /// The database is in another cluster now: upgraded, restored or copied.
-pub fn is_elsewhere(facts: &SlotFacts, record: &Record) -> bool {
+pub fn is_elsewhere(facts: &SlotFacts, record: &SlotBookkeeping) -> bool {
     let was = record.system_identifier.as_ref();
     was.is_some_and(|was| *was != facts.server.system_identifier)
 }
 
 /// The publication covered the table when it was recorded. A fingerprint that is none covers every table.
-pub fn is_recorded(record: &Record, oid: u32) -> bool {
+pub fn is_recorded(record: &SlotBookkeeping, oid: u32) -> bool {
     let Some(publication) = &record.publication else {
         return true;
     };
@@ -166,7 +166,7 @@ pub async fn events_after(client: &Client, names: &Names, facts: &SlotFacts) -> 
 async fn count(
     info: &ConnInfo,
     facts: &SlotFacts,
-    record: &Record,
+    record: &SlotBookkeeping,
     names: &Names,
     mappings: &[Arc<Mapping>],
     position: Lsn,

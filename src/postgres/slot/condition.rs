@@ -14,7 +14,7 @@ use crate::{
             error::explain,
             quote::{ident, table},
         },
-        slot::facts::{Found, Names, Outbox, SlotFacts},
+        slot::facts::{Names, Outbox, SlotFacts, TableFacts},
     },
     stop,
     table_name::TableName,
@@ -148,7 +148,7 @@ fn is_refusal(error: &Error) -> bool {
 }
 
 /// The server has row filters, and has not refused the table's condition.
-pub fn possible(facts: &SlotFacts, outbox: &Outbox, found: &Found) -> Result<(), Stop> {
+pub fn possible(facts: &SlotFacts, outbox: &Outbox, found: &TableFacts) -> Result<(), Stop> {
     let Some(condition) = outbox.condition() else {
         return Ok(());
     };

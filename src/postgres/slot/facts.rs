@@ -124,13 +124,13 @@ pub struct SlotFacts {
     /// Who reads the slot.
     pub holder: Option<Holder>,
     /// The configured tables, in the order of `Names`.
-    pub tables: Vec<Found>,
+    pub tables: Vec<TableFacts>,
     /// `None`: no publication of that name in the database.
     pub publication: Option<Publication>,
     /// Of the `walpost` schema; `None` where `init` never ran.
     pub schema_version: Option<i32>,
     /// Our row in `walpost.slot`.
-    pub record: Option<Record>,
+    pub record: Option<SlotBookkeeping>,
     /// A transaction that changes the publication is not visible yet. Its commit may lie below
     /// positions that were received already: it waits for a synchronous standby.
     #[serde(default)]
@@ -252,9 +252,9 @@ pub struct Holder {
     pub at_work: bool,
 }
 
-/// What there is of a configured table.
+/// A configured table in the catalogue and in the publication.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Found {
+pub struct TableFacts {
     /// `None`: no table of that name in the database.
     pub table: Option<Table>,
     /// `None` without a publication.
@@ -330,7 +330,7 @@ pub struct Published {
 
 /// Our row in `walpost.slot`; a column that another version of the schema lacks is `None`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Record {
+pub struct SlotBookkeeping {
     /// `creating` or `ready`.
     #[serde(default)]
     pub state: String,
@@ -395,7 +395,7 @@ impl Backfill {
     }
 }
 
-impl Record {
+impl SlotBookkeeping {
     /// Behind this position the stream showed that the publication was missing.
     pub fn missed_after(&self) -> Option<&str> {
         self.publication.as_ref()?.get(MISSED_AFTER)?.as_str()
@@ -406,7 +406,7 @@ impl SlotFacts {
     /// Of the publication's hold on all the tables: changes when anybody touches it. `None` without
     /// a publication.
     pub fn fingerprint(&self) -> Option<Value> {
-        let published = |found: &Found| Some(found.published.as_ref()?.fingerprint.clone());
+        let published = |found: &TableFacts| Some(found.published.as_ref()?.fingerprint.clone());
         let mut prints = self
             .tables
             .iter()

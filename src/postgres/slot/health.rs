@@ -8,7 +8,7 @@ use crate::{
     postgres::{
         client::quote::{literal, table},
         slot::{
-            facts::{Names, Publication, Record, Slot, SlotFacts},
+            facts::{Names, Publication, Slot, SlotBookkeeping, SlotFacts},
             publication::{columns_are_there, covers, create_publication, wider},
             schema_version,
         },
@@ -47,7 +47,7 @@ pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
 }
 
 /// The bookkeeping of `init`, whole and of this cluster.
-pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Record, Stop> {
+pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBookkeeping, Stop> {
     let Names { slot, .. } = names;
     let database = &facts.database;
     if let Some(version) = facts.schema_version {
@@ -73,7 +73,7 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Record
 }
 
 /// A slot that is still being made, or an attempt that ended half-way.
-pub fn unfinished(record: &Record, slot: &str) -> Result<(), Stop> {
+pub fn unfinished(record: &SlotBookkeeping, slot: &str) -> Result<(), Stop> {
     let state = record.state.as_str();
     if state == "ready" {
         return Ok(());
@@ -86,7 +86,11 @@ pub fn unfinished(record: &Record, slot: &str) -> Result<(), Stop> {
 }
 
 /// The slot is there, ours, and its WAL is.
-pub fn slot<'a>(facts: &'a SlotFacts, names: &Names, record: &Record) -> Result<&'a Slot, Stop> {
+pub fn slot<'a>(
+    facts: &'a SlotFacts,
+    names: &Names,
+    record: &SlotBookkeeping,
+) -> Result<&'a Slot, Stop> {
     let name = &names.slot;
     let Some(slot) = &facts.slot else {
         let from = record.confirmed_lsn.max(record.consistent_point);
@@ -201,7 +205,7 @@ pub const MISSED_AFTER: &str = "missed_after";
 /// put back looks the same, and rows written meanwhile are not in the stream.
 pub fn unchanged(
     facts: &SlotFacts,
-    record: &Record,
+    record: &SlotBookkeeping,
     slot: &Slot,
     names: &Names,
 ) -> Result<(), Stop> {
@@ -343,7 +347,7 @@ pub fn changing(facts: &SlotFacts, names: &Names) -> Option<String> {
 
 /// What a part lists of an outbox table that it did not when the fingerprint was recorded.
 fn new_since<'a>(
-    record: &Record,
+    record: &SlotBookkeeping,
     facts: &SlotFacts,
     names: &'a Names,
     part: &str,

@@ -11,7 +11,7 @@ use crate::{
         slot::{
             condition::{self, Compared, with_filter},
             facts::{
-                Child, Column, Found, Names, Outbox, Publication, Published, SlotFacts, Table,
+                Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table, TableFacts,
             },
             health::{has_kept_coverage, recover},
         },
@@ -49,7 +49,7 @@ pub fn covers_table(
     facts: &SlotFacts,
     names: &Names,
     outbox: &Outbox,
-    found: &Found,
+    found: &TableFacts,
 ) -> Result<(), Stop> {
     condition::possible(facts, outbox, found)?;
     let (Some(publication), Some(table), Some(published)) =

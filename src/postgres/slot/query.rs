@@ -63,15 +63,15 @@ pub async fn query_facts_at_rest(
 
 /// Reads the facts: two round trips, the second one a single statement; more to compare a condition with its row filter.
 pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
-    let shape = shape(client, names, None).await?;
-    facts_in(client, names, &shape, None).await
+    let variant = variant(client, names, None).await?;
+    facts_in(client, names, &variant, None).await
 }
 
-/// The second round trip of [`facts`]. `prepared`: by [`prepare`], for this shape and connection.
+/// The second round trip of [`facts`]. `prepared`: by [`prepare`], for this variant and connection.
 pub async fn facts_in(
     client: &Client,
     names: &Names,
-    shape: &Shape,
+    variant: &QueryVariant,
     prepared: Option<&Prepared>,
 ) -> Result<SlotFacts, tokio_postgres::Error> {
     let (schemas, tables) = names.schemas_and_tables();
@@ -80,11 +80,11 @@ pub async fn facts_in(
         Some(prepared) => client.query_one(&prepared.facts, &values).await?,
         None => {
             let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
-            client.query_typed_one(&query(shape), &typed).await?
+            client.query_typed_one(&query(variant), &typed).await?
         }
     };
     let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
-    facts.is_changing = shape.is_changing;
+    facts.is_changing = variant.is_changing;
     condition::compare_all(client, names, &mut facts).await?;
     Ok(facts)
 }
@@ -108,22 +108,25 @@ const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::T
 /// For regular checks: the server takes longer to plan each of these statements than to run it.
 #[derive(Clone)]
 pub struct Prepared {
-    shape: Statement,
+    variant: Statement,
     facts: Statement,
 }
 
-pub async fn prepare(client: &Client, shape: &Shape) -> Result<Prepared, tokio_postgres::Error> {
-    let (of_shape, of_facts) = (shape_query(), query(shape));
-    let (shape, facts) = tokio::try_join!(
-        client.prepare_typed(&of_shape, &[Type::TEXT]),
+pub async fn prepare(
+    client: &Client,
+    variant: &QueryVariant,
+) -> Result<Prepared, tokio_postgres::Error> {
+    let (of_variant, of_facts) = (variant_query(), query(variant));
+    let (variant, facts) = tokio::try_join!(
+        client.prepare_typed(&of_variant, &[Type::TEXT]),
         client.prepare_typed(&of_facts, &PARAMETERS)
     )?;
-    Ok(Prepared { shape, facts })
+    Ok(Prepared { variant, facts })
 }
 
-/// What the query may name on this server and in this database.
+/// The tables and functions that the query may name on this server and in this database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct QueryVariant {
     version_num: i32,
     can_decode: bool,
     has_meta: bool,
@@ -152,23 +155,23 @@ const IS_CHANGING: &str = "EXISTS (
       THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' END)";
 
 /// The first round trip of [`facts`].
-pub async fn shape(
+pub async fn variant(
     client: &Client,
     names: &Names,
     prepared: Option<&Prepared>,
-) -> Result<Shape, tokio_postgres::Error> {
+) -> Result<QueryVariant, tokio_postgres::Error> {
     let name = &names.publication;
     let row = match prepared {
-        Some(prepared) => client.query_one(&prepared.shape, &[name]).await?,
+        Some(prepared) => client.query_one(&prepared.variant, &[name]).await?,
         None => {
-            let text = shape_query();
+            let text = variant_query();
             client.query_typed_one(&text, &[(name, Type::TEXT)]).await?
         }
     };
     let tables: Vec<String> = row.try_get::<_, Option<_>>(1)?.unwrap_or_default();
     let has = |name: &str| tables.iter().any(|t| t == name);
     let version_num = row.try_get(0)?;
-    Ok(Shape {
+    Ok(QueryVariant {
         version_num,
         can_decode: can_decode(row.try_get(3)?, version_num),
         has_meta: has("meta"),
@@ -179,7 +182,7 @@ pub async fn shape(
 }
 
 /// By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
-fn shape_query() -> String {
+fn variant_query() -> String {
     format!(
         "SELECT pg_catalog.current_setting('server_version_num')::int,
            (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
@@ -189,8 +192,8 @@ fn shape_query() -> String {
     )
 }
 
-fn query(shape: &Shape) -> String {
-    let (filter, columns, schemas) = if shape.version_num >= 150_000 {
+fn query(variant: &QueryVariant) -> String {
+    let (filter, columns, schemas) = if variant.version_num >= 150_000 {
         (
             "pg_catalog.pg_get_expr(r.prqual, r.prrelid)",
             "(SELECT pg_catalog.jsonb_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
@@ -210,7 +213,7 @@ fn query(shape: &Shape) -> String {
     // are listed. Attaching rewrites every column, so none is of the command that made the
     // table, as its system columns are. `cmin` is overwritten as soon as a DETACH begins to replace
     // the row, so it counts only where `xmax` is not set.
-    let attached = match shape.version_num {
+    let attached = match variant.version_num {
         150_000.. => "",
         _ => {
             ", 'attached', (SELECT pg_catalog.json_object_agg(a.attrelid, a.attrelid::pg_catalog.regclass::text)
@@ -221,26 +224,26 @@ fn query(shape: &Shape) -> String {
         }
     };
     // Without logical decoding Aurora refuses these functions, and the error would hide the cause.
-    let wal_lsn = if shape.can_decode {
+    let wal_lsn = if variant.can_decode {
         "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END"
     } else {
         "NULL"
     };
-    let generated = match shape.version_num {
+    let generated = match variant.version_num {
         180_000.. => "pubgencols = 's'",
         _ => "false",
     };
-    let version = match shape.has_meta {
+    let version = match variant.has_meta {
         true => format!("({})", schema_version::version()),
         false => "NULL".into(),
     };
-    let record = if shape.has_record {
+    let record = if variant.has_record {
         "(SELECT pg_catalog.to_jsonb(s) || pg_catalog.jsonb_build_object('timeline', t.timeline)
           FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot) WHERE s.slot = $1)"
     } else {
         "NULL"
     };
-    let backfill = if shape.has_backfill {
+    let backfill = if variant.has_backfill {
         "(SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b) ORDER BY b.outbox) FROM walpost.backfill b WHERE b.slot = $1)"
     } else {
         "NULL"

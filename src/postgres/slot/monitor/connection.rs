@@ -27,7 +27,7 @@ use crate::{
             facts::{Names, SlotFacts},
             health::{health, rewritten},
             horizon::{PendingHorizon, PendingHorizons},
-            query::{Prepared, Shape, facts_in, prepare, shape},
+            query::{Prepared, QueryVariant, facts_in, prepare, variant},
             timeline::History,
         },
     },
@@ -85,7 +85,7 @@ pub(super) struct SideConnection {
     is_listening: bool,
     history: History,
     /// The variant of the query for facts that the last check used.
-    shape: Option<Shape>,
+    variant: Option<QueryVariant>,
     /// The statements of that variant, prepared on `client`.
     prepared: Option<Prepared>,
     /// The warning for the last note, if a lock kept it from being written.
@@ -107,7 +107,7 @@ impl SideConnection {
             is_verified: false,
             is_listening: true,
             history: History::default(),
-            shape: None,
+            variant: None,
             prepared: None,
             lock_warning: None,
             warned: Vec::new(),
@@ -279,26 +279,31 @@ impl SideConnection {
             let horizon = horizon.map_err(|error| self.failure(error))?;
             Ok::<_, Failure>((Some(horizon), outcome?))
         };
-        let shape = shape(client, names, self.prepared.as_ref());
+        let variant = variant(client, names, self.prepared.as_ref());
         let expected = async {
-            let facts = facts_in(client, names, self.shape.as_ref()?, self.prepared.as_ref());
+            let facts = facts_in(
+                client,
+                names,
+                self.variant.as_ref()?,
+                self.prepared.as_ref(),
+            );
             facts.await.ok()
         };
         let prepared = async {
-            match (&self.shape, &self.prepared) {
-                (Some(shape), None) => prepare(client, shape).await.ok(),
+            match (&self.variant, &self.prepared) {
+                (Some(variant), None) => prepare(client, variant).await.ok(),
                 (_, prepared) => prepared.clone(),
             }
         };
-        let (written, shape, expected, prepared) =
-            tokio::join!(biased; written, shape, expected, prepared);
+        let (written, variant, expected, prepared) =
+            tokio::join!(biased; written, variant, expected, prepared);
         let (horizon, outcome) = written?;
-        let shape = shape.map_err(|error| self.failure(error))?;
-        let (facts, prepared) = match expected.filter(|_| self.shape.as_ref() == Some(&shape)) {
+        let variant = variant.map_err(|error| self.failure(error))?;
+        let (facts, prepared) = match expected.filter(|_| self.variant.as_ref() == Some(&variant)) {
             Some(facts) => (Ok(facts), prepared),
-            None => (facts_in(client, names, &shape, None).await, None),
+            None => (facts_in(client, names, &variant, None).await, None),
         };
-        (self.shape, self.prepared) = (Some(shape), prepared);
+        (self.variant, self.prepared) = (Some(variant), prepared);
         if let Some(horizon) = horizon {
             self.pending_horizons.push(horizon);
         }
