@@ -1,4 +1,4 @@
-//! What the rows at hand become, and so which topics there must be.
+//! Maps sampled rows as `run` would, which shows their faults and the topics that they need.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +17,21 @@ use crate::core::{
 };
 use crate::sink::sample::Sample;
 
-/// What the rows of one table become.
+/// Maps sampled rows of one table, and collects what is wrong with them.
 #[derive(Default)]
-pub struct Tried {
+pub struct Trial {
+    mapper: Mapper,
+    outcome: Outcome,
+}
+
+#[derive(Default)]
+pub struct Outcome {
     pub rows: u64,
-    /// Those that become no record: how many for each reason, and the first event.
+    /// The rows that become no record, by the code of their fault.
     pub faults: BTreeMap<&'static str, Fault>,
-    /// The column with their times seems to count in this unit, and not in milliseconds.
+    /// A unit other than milliseconds that the times seem to have, and their column.
     pub unit: Option<(&'static str, String)>,
     pub paths: Paths,
-    mapper: Mapper,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -36,7 +41,11 @@ pub struct Fault {
     pub event: String,
 }
 
-impl Tried {
+impl Trial {
+    pub fn finish(self) -> Outcome {
+        self.outcome
+    }
+
     /// Maps a row; without a time of its own it has that of `now`.
     pub fn row(&mut self, shape: &Shape, tuple: Tuple<'_>, now: PgTime, sample: &mut Sample) {
         let row = OutboxRow::new(shape, tuple);
@@ -48,9 +57,9 @@ impl Tried {
         if sample.is_ignored(&table, &event) {
             return;
         }
-        self.rows += 1;
+        self.outcome.rows += 1;
         if let Ok(row) = &row {
-            self.paths.add(row);
+            self.outcome.paths.add(row);
         }
         let nowhere = Position {
             commit: Lsn::ZERO,
@@ -58,7 +67,9 @@ impl Tried {
         };
         let unit = row.as_ref().ok().and_then(|row| other_unit(row, now));
         if let Some((unit, column)) = unit {
-            self.unit.get_or_insert_with(|| (unit, column.to_owned()));
+            self.outcome
+                .unit
+                .get_or_insert_with(|| (unit, column.to_owned()));
         }
         let mapped = row.as_ref().map_err(Clone::clone);
         let mapped = mapped.and_then(|row| self.mapper.record(row, Origin::Stream, nowhere, now));
@@ -68,7 +79,7 @@ impl Tried {
                 sample.add(&shape.mapping, &record, id.unwrap_or_default(), event);
             }
             Err(fault) => {
-                let known = self.faults.entry(fault.code).or_insert(Fault {
+                let known = self.outcome.faults.entry(fault.code).or_insert(Fault {
                     rows: 0,
                     text: fault.text,
                     event,
@@ -122,7 +133,7 @@ mod tests {
             columns: columns.map(column).into(),
         };
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        let (mut sample, mut tried) = (Sample::default(), Tried::default());
+        let (mut sample, mut trial) = (Sample::default(), Trial::default());
         sample.expect(&mapping);
         assert!(sample.topics().is_empty(), "it depends on the row");
         for values in [
@@ -144,7 +155,7 @@ mod tests {
                 tuple.extend((value.len() as u32).to_be_bytes());
                 tuple.extend(value.as_bytes());
             }
-            tried.row(
+            trial.row(
                 &shape,
                 Tuple::from_bytes(&tuple),
                 PgTime::new(0),
@@ -159,8 +170,9 @@ mod tests {
         };
         assert_eq!(sample.topics()["t.a"], seen);
         assert_eq!(sample.topics()["t.b"].partition, None);
-        assert_eq!((sample.topics().len(), tried.rows), (2, 7));
-        let faults: Vec<_> = tried
+        assert_eq!((sample.topics().len(), trial.outcome.rows), (2, 7));
+        let faults: Vec<_> = trial
+            .outcome
             .faults
             .iter()
             .map(|(code, fault)| (*code, fault.rows, fault.event.as_str()))
@@ -169,7 +181,7 @@ mod tests {
             faults,
             [("partition_invalid", 1, "6"), ("topic_invalid", 2, "5")]
         );
-        assert!(tried.faults.keys().all(|code| is_of_route(code)));
+        assert!(trial.outcome.faults.keys().all(|code| is_of_route(code)));
     }
 
     #[test]
@@ -199,10 +211,10 @@ mod tests {
             let mut tuple = vec![0, 1, b't'];
             tuple.extend((number.len() as u32).to_be_bytes());
             tuple.extend(number.as_bytes());
-            let mut tried = Tried::default();
+            let mut trial = Trial::default();
             let tuple = Tuple::from_bytes(&tuple);
-            tried.row(&shape, tuple, now, &mut Sample::default());
-            assert_eq!(tried.unit.map(|(unit, _)| unit), unit, "{number}");
+            trial.row(&shape, tuple, now, &mut Sample::default());
+            assert_eq!(trial.outcome.unit.map(|(unit, _)| unit), unit, "{number}");
         }
     }
 

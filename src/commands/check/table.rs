@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use super::{
     APPLICATION, cleanup,
     propose::{meant, propose},
-    rows::{Tried, is_of_route},
+    rows::{Outcome, Trial, is_of_route},
     slot::is_to_be_made,
     within,
 };
@@ -493,13 +493,13 @@ impl One<'_> {
         rows
     }
 
-    async fn read(&self, reader: &Reader, sample: &mut Sample) -> anyhow::Result<Tried> {
+    async fn read(&self, reader: &Reader, sample: &mut Sample) -> anyhow::Result<Outcome> {
         let now = PgTime::from(jiff::Timestamp::now());
-        let mut tried = Tried::default();
+        let mut trial = Trial::default();
         let mut rows = reader.some_rows(ROWS, READ_WITHIN).await?;
         while let Some(tuple) = rows.next().await? {
-            tried.row(reader.shape(), Tuple::from_bytes(&tuple), now, sample);
+            trial.row(reader.shape(), Tuple::from_bytes(&tuple), now, sample);
         }
-        Ok(tried)
+        Ok(trial.finish())
     }
 }
