@@ -322,6 +322,29 @@ pub fn is_valid_property(name: &str, value: &str) -> bool {
     config.set(name, value).create_native_config().is_ok()
 }
 
+/// Properties of Kafka's clients that name files with private keys.
+const KEY_FILES: [&str; 3] = [
+    "ssl.key.location",
+    "ssl.keystore.location",
+    "sasl.kerberos.keytab",
+];
+
+/// Returns the files with secrets that `[kafka]` names.
+pub(super) fn secret_files(kafka: &Kafka) -> impl Iterator<Item = &Path> {
+    let keys = KEY_FILES
+        .iter()
+        .filter_map(|name| kafka.properties.get(*name));
+    let values = kafka.property_files.values().map(PathBuf::as_path);
+    values.chain(keys.map(Path::new))
+}
+
+/// Whether this key of the configuration is a property whose value is a secret.
+pub(super) fn holds_secret(key: &str) -> bool {
+    let words = ["password", "passphrase", "secret", "key.pem"];
+    let name = key.strip_prefix("kafka.properties.");
+    name.is_some_and(|name| words.iter().any(|word| name.contains(word)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

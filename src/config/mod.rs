@@ -17,7 +17,12 @@ mod token;
 mod units;
 mod variables;
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::Deserialize;
 
@@ -52,6 +57,17 @@ pub struct Config {
     pub http: Http,
 }
 
+/// Whether the value of this key is always a secret. That of `postgres.url` is one only with a password.
+pub fn holds_secret(key: &str) -> bool {
+    kafka::holds_secret(key)
+}
+
+/// Whether a host is this machine. Traffic to it cannot be intercepted.
+pub fn is_local(host: &str) -> bool {
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+}
+
 /// In bytes: what stands before the payload in a message of `walpost.emit` takes more room than in its record.
 const MESSAGE_HEAD: u64 = 1 << 20;
 
@@ -59,6 +75,20 @@ impl Config {
     /// Checks the limits that types don't express. `load` has called it.
     pub fn check(&self) -> Result<(), Problem> {
         limits::check(self)
+    }
+
+    /// Returns the files with secrets that the configuration names.
+    pub fn secret_files(&self) -> impl Iterator<Item = &Path> {
+        let headers = self
+            .consumer
+            .iter()
+            .flat_map(|one| one.header_files.values());
+        let files = headers
+            .chain(&self.postgres.password_file)
+            .chain(&self.http.admin_token_file);
+        files
+            .map(PathBuf::as_path)
+            .chain(kafka::secret_files(&self.kafka))
     }
 
     /// How long the table's rows stay after they were confirmed.

@@ -1,18 +1,12 @@
 //! What others can read or write who have no business with it: connections without proof of the server, files with
 //! secrets, messages that any role may write into the log.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    net::IpAddr,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use crate::finding::Findings;
 use crate::{
-    config::Config,
+    config::{Config, holds_secret, is_local},
     env::Setting,
+    finding::Findings,
     postgres::{
         admin::server_settings::ServerSettings,
         client::{
@@ -22,30 +16,12 @@ use crate::{
     },
 };
 
-/// Properties of Kafka's clients that name files with private keys.
-const KEY_FILES: [&str; 3] = [
-    "ssl.key.location",
-    "ssl.keystore.location",
-    "sasl.kerberos.keytab",
-];
-
 /// Needs no server. `settings` are the values that are set, with where.
 pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &mut Findings) {
     postgres(info, findings);
     kafka(config, findings);
-    let consumers = config.consumer.iter();
-    let files = config.kafka.property_files.values();
-    let files = files
-        .chain(&config.postgres.password_file)
-        .chain(&config.http.admin_token_file)
-        .chain(consumers.flat_map(|one| one.header_files.values()));
-    let keys = KEY_FILES.iter();
-    let keys = keys.filter_map(|name| config.kafka.properties.get(*name));
-    let files: BTreeSet<_> = files
-        .map(PathBuf::as_path)
-        .chain(keys.map(Path::new))
-        .chain(with_secret(settings, info))
-        .collect();
+    let files = config.secret_files().chain(with_secret(settings, info));
+    let files: BTreeSet<_> = files.collect();
     for file in files.into_iter().filter(|file| others_can_read(file)) {
         let name = file.display().to_string();
         let message =
@@ -61,11 +37,8 @@ pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &
 
 /// The file of the configuration, if a password is in it.
 fn with_secret<'a>(settings: &'a [Setting], info: &ConnInfo) -> Option<&'a Path> {
-    let words = ["password", "passphrase", "secret", "key.pem"];
-    let is_secret = |key: &str| match key.strip_prefix("kafka.properties.") {
-        Some(name) => words.iter().any(|word| name.contains(word)),
-        None => key == "postgres.url" && info.has_password_in_string(),
-    };
+    let is_secret =
+        |key: &str| holds_secret(key) || (key == "postgres.url" && info.has_password_in_string());
     let secrets = settings.iter().filter(|setting| is_secret(&setting.key));
     // file:line:column; a variable has no such place.
     let mut files = secrets.filter_map(|setting| setting.from.rsplitn(3, ':').nth(2));
@@ -77,12 +50,6 @@ fn others_can_read(file: &Path) -> bool {
     // Of files that somebody else put there, such as a container's secrets, this process changes nothing.
     let ours = fs::metadata("/proc/self").map_or(0, |facts| facts.uid());
     fs::metadata(file).is_ok_and(|facts| facts.uid() == ours && facts.mode() & 0o044 != 0)
-}
-
-/// Traffic to a server on the same machine cannot be intercepted.
-fn is_local(host: &str) -> bool {
-    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
 fn postgres(info: &ConnInfo, findings: &mut Findings) {
