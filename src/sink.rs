@@ -4,11 +4,12 @@
 //! Must not import `postgres`, `observe` or `pipeline`. A record is known by its sequence number.
 
 pub mod kafka;
+pub mod profile;
 pub mod sample;
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
-use self::sample::Sample;
+use self::{profile::Profile, sample::Sample};
 use crate::{
     config::Config,
     core::{
@@ -45,6 +46,8 @@ pub type Fixes = Box<dyn Fn(&str, ClosureKind) -> Option<String> + Send>;
 /// The I/O half of a sink. The pipeline calls it from one task, and no method may block that task.
 pub trait SinkIo: Sized + Send + 'static {
     type Sink: Sink<Event: Send, Command: Send> + Send + 'static;
+
+    const PROFILE: &'static Profile;
 
     /// Returns the brokers' addresses for the log, without credentials.
     fn address(config: &Config) -> &str;

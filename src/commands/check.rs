@@ -39,7 +39,7 @@ use crate::{
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
-    sink::{SinkIo as _, sample::Sample, with_sink},
+    sink::{SinkIo as _, profile::Profile, sample::Sample, with_sink},
     terminal::shown,
 };
 
@@ -67,7 +67,7 @@ pub async fn check(
     };
     let running = async |name: &str| status::consumers::ask_process(config, name).await;
     consume::check::check(config, &info, client.as_ref(), running, &mut findings).await?;
-    print(&findings, options)?;
+    print(&findings, Profile::of(config), options)?;
     Ok(if findings.has_failure() {
         Exit::Findings
     } else {
@@ -75,12 +75,12 @@ pub async fn check(
     })
 }
 
-fn print(findings: &Findings, options: &cli::Check) -> anyhow::Result<()> {
+fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
     let mut out = anstream::stdout();
     let printed = if options.json {
         writeln!(out, "{}", shown(&serde_json::to_string(findings.found())?))
     } else {
-        let text = report::report(findings.found(), findings.then(), options.all);
+        let text = report::report(findings.found(), findings.then(), sink, options.all);
         write!(out, "{text}")
     };
     printed.context(TO_STDOUT)
@@ -126,7 +126,7 @@ async fn publisher(
             table::check(client, config, what, &mut sample, findings).await?;
         }
     }
-    announce("Kafka", options);
+    announce(Profile::of(config).title, options);
     with_sink!(config, Io => Io::check(config, &sample, findings).await);
     Ok(client)
 }

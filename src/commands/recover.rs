@@ -35,6 +35,7 @@ use crate::{
             horizon::Horizon,
         },
     },
+    sink::profile::Profile,
 };
 
 pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyhow::Result<Exit> {
@@ -225,9 +226,12 @@ impl Recovery<'_> {
         self.print_line(&format!(
             "`walpost run` publishes at most {rows} again: {which}."
         ))?;
-        self.print_line(match count {
-            0 => "It goes on with new events.",
-            _ => "Then it goes on with new events. Events that are already in Kafka arrive twice.",
+        let sink = Profile::of(self.config).title;
+        self.print_line(&match count {
+            0 => "It goes on with new events.".into(),
+            _ => format!(
+                "Then it goes on with new events. Events that are already in {sink} arrive twice."
+            ),
         })?;
         done.rows = Some(count);
         Ok(done)

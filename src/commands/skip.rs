@@ -41,6 +41,7 @@ use crate::{
             query::{query_facts, query_facts_at_rest},
         },
     },
+    sink::profile::Profile,
     stop,
 };
 
@@ -96,12 +97,13 @@ pub async fn skip(config: &Config, env: &Env, options: &cli::Skip) -> anyhow::Re
     skip.record(confirmed, &options.reason, &proof).await?;
     skip.advance().await?;
     let (out, error) = (Out::new(options.json), &proof.message);
+    let sink = Profile::of(config).title;
     let until = match config.cleanup.mode {
         Mode::Delete => ", before clean-up removes them (`cleanup.keep`)",
         Mode::None => "",
     };
     out.print_line(&format!(
-        "slot {} skipped the transaction that commits at {}: {error} ({}); recorded in walpost.audit_log. Insert its rows again if they are not in Kafka{until}",
+        "slot {} skipped the transaction that commits at {}: {error} ({}); recorded in walpost.audit_log. Insert its rows again if they are not in {sink}{until}",
         skip.names.slot, skip.at, proof.code.code()
     ))?;
     out.object(&json!({

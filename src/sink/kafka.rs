@@ -19,6 +19,7 @@ mod metadata;
 mod newest;
 mod poller;
 pub mod producer;
+mod profile;
 pub mod settings;
 mod tokens;
 pub mod tools;

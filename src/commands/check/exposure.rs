@@ -14,12 +14,13 @@ use crate::{
             quote::ident,
         },
     },
+    sink::profile::Profile,
 };
 
 /// Needs no server. `settings` are the values that are set, with where.
 pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &mut Findings) {
     postgres(info, findings);
-    kafka(config, findings);
+    (Profile::of(config).check_settings)(config, findings);
     let files = config.secret_files().chain(with_secret(settings, info));
     let files: BTreeSet<_> = files.collect();
     for file in files.into_iter().filter(|file| others_can_read(file)) {
@@ -73,41 +74,6 @@ fn postgres(info: &ConnInfo, findings: &mut Findings) {
     );
     let fix = "add `sslmode=verify-full&sslrootcert=system` to `postgres.url`, or the file of your own authority's certificate";
     findings.warn("postgres.tls", &server, message, fix);
-}
-
-fn kafka(config: &Config, findings: &mut Findings) {
-    let brokers = &config.kafka.brokers;
-    let host = |broker: &str| {
-        broker
-            .rsplit_once(':')
-            .map_or(broker.to_owned(), |(host, _)| host.to_owned())
-    };
-    if brokers
-        .split(',')
-        .all(|broker| is_local(&host(broker.trim())))
-    {
-        return;
-    }
-    let is = |name: &str, values: &[&str]| {
-        let value = config.kafka.properties.get(name);
-        value.is_some_and(|value| values.iter().any(|one| value.eq_ignore_ascii_case(one)))
-    };
-    let why = if !is("security.protocol", &["ssl", "sasl_ssl"]) {
-        "the connection isn't encrypted, so who controls the network can read and change events"
-    } else if is("enable.ssl.certificate.verification", &["false", "f", "0"])
-        || is("ssl.endpoint.identification.algorithm", &["none"])
-    {
-        "its certificate isn't checked, so who controls the network can take its place"
-    } else {
-        return;
-    };
-    let fix = "set `security.protocol` to ssl or sasl_ssl in `[kafka.properties]`, and leave verification on";
-    findings.warn(
-        "kafka.tls",
-        brokers,
-        format!("brokers {brokers}: {why}"),
-        fix,
-    );
 }
 
 /// What every role may do in the database.

@@ -2,7 +2,7 @@
 
 use crate::finding::Findings;
 use crate::{
-    config::{Config, kafka},
+    config::Config,
     env::{Env, Setting},
     error::Stop,
     postgres::client::conninfo::ConnInfo,
@@ -27,11 +27,6 @@ pub fn report(
     for setting in info.settings(config.postgres.url.as_ref(), env)? {
         let message = format!("connection parameter {} = {setting}", setting.key);
         findings.pass("config.connection", &setting.key, message);
-    }
-    for (name, warning) in kafka::unwise(&config.kafka) {
-        let key = format!("kafka.properties.{name}");
-        let fix = format!("remove `{name}`");
-        findings.warn("config.kafka", &key, warning, &fix);
     }
     Ok(())
 }

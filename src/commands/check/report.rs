@@ -7,6 +7,7 @@ use anstyle::{AnsiColor, Style};
 
 use crate::{
     finding::{Finding, Level, Then},
+    sink::profile::Profile,
     terminal::shown,
 };
 
@@ -16,7 +17,7 @@ enum Who {
     You,
     Superuser,
     Owner,
-    Kafka,
+    Broker,
     Application,
 }
 
@@ -25,21 +26,21 @@ impl Who {
         Who::You,
         Who::Superuser,
         Who::Owner,
-        Who::Kafka,
+        Who::Broker,
         Who::Application,
     ];
 
-    fn heading(self) -> &'static str {
+    fn heading(self, sink: &Profile) -> String {
         match self {
-            Who::You => "You",
-            Who::Superuser => "A superuser of PostgreSQL",
-            Who::Owner => "The table's owner",
-            Who::Kafka => "Kafka's administrator",
-            Who::Application => "The application that writes the rows",
+            Who::You => "You".into(),
+            Who::Superuser => "A superuser of PostgreSQL".into(),
+            Who::Owner => "The table's owner".into(),
+            Who::Broker => format!("{}'s administrator", sink.title),
+            Who::Application => "The application that writes the rows".into(),
         }
     }
 
-    fn of(finding: &Finding) -> Who {
+    fn of(finding: &Finding, sink: &Profile) -> Who {
         let fix = finding.fix.as_deref().unwrap_or_default();
         let ours = ["set `", "`walpost ", "run `walpost ", "Run `walpost "];
         if ours.iter().any(|start| fix.starts_with(start)) {
@@ -59,8 +60,7 @@ impl Who {
             "table.published" | "table.types" | "table.rights" | "cleanup.rights"
             | "cleanup.index" | "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.rows" => Who::Application,
-            "kafka.idempotence" | "kafka.topic" | "kafka.partition" | "kafka.copies"
-            | "kafka.compaction" | "kafka.timestamps" | "kafka.topics" => Who::Kafka,
+            id if sink.administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
             id if id.starts_with("publication.") => Who::Owner,
             _ => Who::You,
@@ -69,7 +69,7 @@ impl Who {
 }
 
 /// All of it; `all`: with what passes.
-pub fn report(found: &[Finding], then: Then, all: bool) -> String {
+pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> String {
     let mut text = String::new();
     let of = |level: Level| found.iter().filter(move |one| one.level == level);
     if all {
@@ -78,7 +78,7 @@ pub fn report(found: &[Finding], then: Then, all: bool) -> String {
     }
     let wrong = |who: Who| {
         let mut wrong: Vec<_> = of(Level::Fail).chain(of(Level::Warn)).collect();
-        wrong.retain(|one| Who::of(one) == who);
+        wrong.retain(|one| Who::of(one, sink) == who);
         wrong
     };
     let mut groups = Who::ALL.map(|who| (who, wrong(who)));
@@ -86,7 +86,7 @@ pub fn report(found: &[Finding], then: Then, all: bool) -> String {
     groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| one.level));
     for (who, wrong) in groups.iter().filter(|(_, wrong)| !wrong.is_empty()) {
         let bold = Style::new().bold();
-        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading());
+        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(sink));
         for (at, one) in wrong.iter().enumerate() {
             put(&mut text, "  ", one);
             // Several with one repair have it once.
@@ -201,7 +201,8 @@ mod tests {
     }
 
     fn plain(found: &[Finding], then: Then, all: bool) -> String {
-        anstream::adapter::strip_str(&report(found, then, all)).to_string()
+        let sink = Profile::of(&crate::config::Config::default());
+        anstream::adapter::strip_str(&report(found, then, sink, all)).to_string()
     }
 
     #[test]

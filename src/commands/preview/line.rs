@@ -1,7 +1,7 @@
 //! A row as a line of JSON: the record that it becomes, or why it becomes none.
 
 use crate::{
-    config::{Config, kafka::largest_record},
+    config::Config,
     core::{
         record::{
             event_time::own_time,
@@ -11,19 +11,18 @@ use crate::{
             relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
         },
-        sink::kafka::{
-            error_code::{Code, over_client_limit},
-            topic_settings::Limit,
-        },
+        sink::Fault,
         wal::{
             pgoutput::Tuple,
             position::{PgTime, Position},
         },
     },
+    sink::profile::Profile,
 };
 
 pub struct Lines {
     mapper: Mapper,
+    sink: &'static Profile,
     /// Larger records are refused by the client itself.
     max_bytes: usize,
 }
@@ -36,9 +35,11 @@ struct Poison {
 
 impl Lines {
     pub fn new(config: &Config) -> Lines {
+        let sink = Profile::of(config);
         Lines {
             mapper: Mapper::default(),
-            max_bytes: largest_record(&config.kafka) as usize,
+            sink,
+            max_bytes: (sink.size_limit)(config),
         }
     }
 
@@ -66,7 +67,7 @@ impl Lines {
         };
         let fault = match self.mapper.record(&row, origin, position, committed_at) {
             Ok(record) => {
-                let poison = too_large(&record, self.max_bytes);
+                let poison = too_large(&record, self.sink, self.max_bytes);
                 return whole(line, &record, poison);
             }
             Err(fault) => fault,
@@ -162,12 +163,10 @@ fn headers(to: &mut Vec<u8>, headers: &Headers) {
     to.push(b']');
 }
 
-fn too_large(record: &Record<'_>, max_bytes: usize) -> Option<Poison> {
+fn too_large(record: &Record<'_>, sink: &Profile, max_bytes: usize) -> Option<Poison> {
     let size = record.size();
-    (size > max_bytes).then(|| Poison {
-        code: Code::MessageSizeTooLarge.name(),
-        text: over_client_limit(size, max_bytes, &Limit::Unasked),
-    })
+    let Fault { code, text, .. } = (size > max_bytes).then(|| (sink.too_large)(size, max_bytes))?;
+    Some(Poison { code, text })
 }
 
 #[cfg(test)]
@@ -222,6 +221,7 @@ mod tests {
         };
         let mut lines = Lines {
             mapper: Mapper::default(),
+            sink: Profile::of(&Config::default()),
             max_bytes,
         };
         let mut to = Vec::new();

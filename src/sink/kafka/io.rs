@@ -18,6 +18,7 @@ use super::{
     log_line::{with_login_hint, with_origin},
     metadata::{Metadata, Response},
     producer::{Producer, Queue},
+    profile::PROFILE,
     settings::DEFAULT_BATCH_SIZE,
     tools::Tools,
     topic_limits::TopicLimits,
@@ -37,7 +38,7 @@ use crate::{
     },
     error::{Exit, Stop},
     finding::Findings,
-    sink::{Fixes, OnFailure, SinkIo, sample::Sample},
+    sink::{Fixes, OnFailure, SinkIo, profile::Profile, sample::Sample},
     stop,
 };
 
@@ -103,6 +104,8 @@ impl KafkaIo {
 
 impl SinkIo for KafkaIo {
     type Sink = KafkaSink<Producer>;
+
+    const PROFILE: &'static Profile = &PROFILE;
 
     fn address(config: &Config) -> &str {
         &config.kafka.brokers

@@ -25,7 +25,7 @@ use crate::{
     },
     error::Stop,
     finding::Findings,
-    sink::{self, Fixes, OnFailure, SinkIo, kafka::KafkaIo, sample::Sample},
+    sink::{self, Fixes, OnFailure, SinkIo, kafka::KafkaIo, profile::Profile, sample::Sample},
 };
 
 pub struct Broker(MockCluster<'static, DefaultProducerContext>);
@@ -101,6 +101,8 @@ impl TestIo {
 
 impl SinkIo for TestIo {
     type Sink = <KafkaIo as SinkIo>::Sink;
+
+    const PROFILE: &'static Profile = KafkaIo::PROFILE;
 
     fn address(config: &Config) -> &str {
         KafkaIo::address(config)
