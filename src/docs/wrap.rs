@@ -1,6 +1,14 @@
 //! Fits a page of Markdown into a terminal. Code blocks stay as they are, so that they can be copied.
 
+use std::sync::LazyLock;
+
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+use regex::{Captures, Regex};
+
+/// A link: its text, and its target without the anchor.
+static LINK: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"\[((?:`[^`]*`|[^\[\]`])+)\]\(([^)#]*)[^)]*\)").expect("a pattern")
+});
 
 /// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
 pub fn wrap(page: &str, width: u16) -> String {
@@ -30,10 +38,19 @@ pub fn wrap(page: &str, width: u16) -> String {
                 joined.push(' ');
                 joined.push_str(more.trim());
             }
-            paragraph(&joined, width.into(), &mut out);
+            paragraph(&plain_links(&joined), width.into(), &mut out);
         }
     }
     out.join("\n")
+}
+
+/// A terminal cannot follow a link, so its target is named as `walpost docs` takes it.
+fn plain_links(text: &str) -> String {
+    let plain = |link: &Captures| match link[2].trim_end_matches(".md") {
+        page if page.is_empty() || page == &link[1] => link[1].to_owned(),
+        page => format!("{} (see {page})", &link[1]),
+    };
+    LINK.replace_all(text, plain).into_owned()
 }
 
 /// Whether a line belongs to the paragraph or list item above it.
@@ -87,7 +104,7 @@ fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
 /// `rows` are the header, the line below it, and the body.
 fn table(rows: &[&str], width: u16) -> String {
     let cells = |row: &&str| -> Vec<String> {
-        let row = row.trim_end().replace("\\|", "\0");
+        let row = plain_links(row.trim_end()).replace("\\|", "\0");
         let cells = row[1..].split_terminator('|');
         cells.map(|cell| cell.trim().replace('\0', "|")).collect()
     };
@@ -133,10 +150,18 @@ mod tests {
     }
 
     #[test]
+    fn a_link_names_its_page() {
+        let page = "Set [`[kafka]`](configuration.md#kafka), then [go\non](#next).";
+        let plain = "Set `[kafka]` (see configuration), then go on.";
+        assert_eq!(wrap(page, 80), plain);
+    }
+
+    #[test]
     fn every_page_keeps_its_words_and_fits_but_for_code_and_long_words() {
         for page in Page::value_variants() {
             let wrapped = wrap(page.text(), 100);
-            let words = page.text().split_whitespace();
+            let plain = plain_links(page.text());
+            let words = plain.split_whitespace();
             let kept: std::collections::HashSet<_> = wrapped.split_whitespace().collect();
             for word in words.filter(|word| !word.contains('|')) {
                 assert!(
