@@ -102,8 +102,7 @@ const NOT_IN_CORE: [&str; 9] = [
 const KAFKA_CLIENT: [&str; 4] = ["sink/kafka", "consume", "config", "version"];
 
 /// Records of facts, which stay valid whatever is written into a field.
-const PLAIN_DATA: [&str; 6] = [
-    "commands/check/rows::Tried",
+const PLAIN_DATA: [&str; 5] = [
     "core/dead_letter/messages::DeadLetterCounts",
     "checker::Verdict",
     "consume/core/decision::Known",
