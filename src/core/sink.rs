@@ -291,8 +291,6 @@ pub struct Status<'a> {
     pub trouble_since: Option<Instant>,
     /// Why records in flight will not arrive, however long a stop waits for them.
     pub locked_out: Option<&'static str>,
-    /// Accepted records without a report, those of earlier streams included.
-    pub in_flight: usize,
 }
 
 #[derive(Clone, Debug)]

@@ -620,7 +620,6 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             trouble: self.health.trouble(),
             trouble_since: self.health.trouble_since(),
             locked_out: is_locked_out.then_some("kafka refuses the login"),
-            in_flight: self.in_flight.len(),
         }
     }
 

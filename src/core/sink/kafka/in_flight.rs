@@ -18,10 +18,6 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    pub fn len(&self) -> usize {
-        self.lanes.len()
-    }
-
     #[inline]
     pub fn insert(&mut self, seq: Seq, lane: LaneId) {
         self.newest = self.newest.max(seq.0);
