@@ -32,6 +32,7 @@ pages! {
     AnyTable "any-table",
     Libraries "libraries",
     Records "records",
+    Requests "requests",
     Configuration "configuration",
     Platforms "platforms",
     Move "move",

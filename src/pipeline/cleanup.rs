@@ -1,4 +1,5 @@
-//! The background task that removes published rows. It pauses while the publisher lags.
+//! The background task that removes published rows and expired idempotency keys. It removes no rows
+//! while the publisher lags.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,11 +14,12 @@ use crate::{
         snapshot::{Role, Snapshot, State},
     },
     postgres::{
-        client::conninfo::ConnInfo,
+        client::{conninfo::ConnInfo, sql},
         outbox::{
             cleanup::{Cleaner, Go, Limits, Which, hold::Hold},
             reader::Reader,
         },
+        slot::idempotency,
     },
 };
 
@@ -78,7 +80,15 @@ impl Cleanup {
                 }
                 *logged = trouble;
             }
+            if let Err(error) = self.delete_expired_keys().await {
+                debug!("expired idempotency keys are not deleted yet: {error:#}");
+            }
         }
+    }
+
+    async fn delete_expired_keys(&self) -> anyhow::Result<()> {
+        let client = sql::connect(&self.info, "walpost:cleanup").await?;
+        idempotency::delete_expired_keys(&client).await
     }
 
     /// Updates a table's metrics and coverage, and makes a pass if it `removes`.

@@ -9,6 +9,7 @@ pub mod facts;
 pub mod halt;
 pub mod health;
 pub mod horizon;
+pub mod idempotency;
 pub mod letter_status;
 pub mod lock;
 pub mod monitor;

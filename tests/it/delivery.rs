@@ -1,6 +1,7 @@
 //! Every committed event arrives, in the order of its key, whatever fails.
 
 pub mod faults;
+mod idempotent_requests;
 pub mod limits;
 pub mod main_path;
 pub mod poison;

@@ -14,6 +14,7 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/walpost-2/consumer.sql"),
         include_str!("../../../sql/walpost-2/quiet.sql"),
     ),
+    include_str!("../../../sql/walpost-3/idempotency.sql"),
 ];
 
 /// What this binary works with.
