@@ -61,10 +61,12 @@ pub struct Turn {
     pub is_empty: bool,
 }
 
+type KeysOfLane = HashMap<Box<[u8]>, KeyState>;
+
 #[derive(Debug, Default)]
 pub struct HeldKeys {
     /// By group and lane, then by key, so that a lookup needs no owned key.
-    keys: BTreeMap<(usize, LaneId), HashMap<Box<[u8]>, KeyState>>,
+    keys: BTreeMap<(usize, LaneId), KeysOfLane>,
     len: usize,
     ready: VecDeque<HoldKey>,
     /// Rises with each new hold and each failure.

@@ -333,7 +333,7 @@ impl Run {
     fn execute(&mut self, command: kafka::Command<Fake>) {
         let event = match command {
             kafka::Command::AskTopics(topics) => {
-                let answer = Answer::new(self.topic.clone(), 1);
+                let answer = Answer::new(self.topic, 1);
                 let answer = |topic: TopicQuestion| (topic.lane, Some(answer.clone()));
                 kafka::Event::Topics(topics.into_iter().map(answer).collect())
             }
