@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+use comfy_table::{Table, presets};
 use regex::{Captures, Regex};
 
 /// A link: its text, and its target without the anchor.
@@ -29,7 +29,7 @@ pub fn wrap(page: &str, width: u16) -> String {
             while let Some(row) = lines.next_if(|line| line.trim_start().starts_with('|')) {
                 rows.push(row.trim_start());
             }
-            out.push(table(&rows, width));
+            table(&rows, width.into(), &mut out);
         } else if text.is_empty() || text.starts_with('#') {
             out.push(line.to_owned());
         } else {
@@ -75,7 +75,8 @@ fn marker(text: &str) -> usize {
 
 fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
     let body = text.trim_start();
-    let indent = text.len() - body.len() + marker(body);
+    let bar = if body.starts_with("| ") { 2 } else { 0 };
+    let indent = text.len() - body.len() + marker(body) + bar;
     let (mut line, body) = (text[..indent].to_owned(), &text[indent..]);
     let length = |text: &str| text.chars().count();
     // A command in backticks stays on one line if it fits on one.
@@ -102,37 +103,35 @@ fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
 }
 
 /// `rows` are the header, the line below it, and the body.
-fn table(rows: &[&str], width: u16) -> String {
+fn table(rows: &[&str], width: usize, out: &mut Vec<String>) {
     let cells = |row: &&str| -> Vec<String> {
         let row = plain_links(row.trim_end()).replace("\\|", "\0");
         let cells = row[1..].split_terminator('|');
         cells.map(|cell| cell.trim().replace('\0', "|")).collect()
     };
     let rows: Vec<_> = rows.iter().map(cells).collect();
+    let (header, body) = (&rows[0], rows.iter().skip(2));
     let mut table = Table::new();
-    table
-        .set_content_arrangement(ContentArrangement::Dynamic)
-        .set_width(width);
-    table.set_header(&rows[0]).add_rows(rows.iter().skip(2));
-    for (n, column) in table.column_iter_mut().enumerate() {
-        let words = rows
-            .iter()
-            .filter_map(|row| row.get(n))
-            .flat_map(|cell| cell.split(' '));
-        let longest = words
-            .map(|word| word.chars().count())
-            .max()
-            .unwrap_or_default();
-        let least = u16::try_from(longest)
-            .unwrap_or(width)
-            .saturating_add(column.padding_width());
-        column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(least)));
+    table.load_style(presets::ASCII_MARKDOWN);
+    table.set_header(header).add_rows(body.clone());
+    if table.lines().all(|line| line.chars().count() <= width) {
+        return out.extend(table.lines());
     }
-    // Rows of several lines need a line between them.
-    if table.load_style(presets::ASCII_MARKDOWN).lines().count() > rows.len() {
-        table.load_style(presets::ASCII_FULL);
+    // Cells that are wrapped side by side cannot be copied or searched, so each row becomes a list.
+    if let Some(name) = header.first().filter(|name| !name.is_empty()) {
+        paragraph(&format!("{name}:"), width, out);
     }
-    table.to_string()
+    for (n, row) in body.enumerate() {
+        out.extend((n > 0).then(String::new));
+        let mut cells = header.iter().zip(row);
+        if let Some((_, first)) = cells.next() {
+            paragraph(&format!("| {first}"), width, out);
+        }
+        for (name, cell) in cells.filter(|(_, cell)| !cell.is_empty()) {
+            let colon = if name.is_empty() { "" } else { ": " };
+            paragraph(&format!("  - {name}{colon}{cell}"), width, out);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -150,6 +149,16 @@ mod tests {
     }
 
     #[test]
+    fn a_table_that_does_not_fit_becomes_lists() {
+        let page = "| key | use |\n|---|---|\n| `a` | one two three four |";
+        assert!(wrap(page, 30).ends_with("| `a` | one two three four |"));
+        assert_eq!(
+            wrap(page, 21),
+            "key:\n| `a`\n  - use: one two\n    three four"
+        );
+    }
+
+    #[test]
     fn a_link_names_its_page() {
         let page = "Set [`[kafka]`](configuration.md#kafka), then [go\non](#next).";
         let plain = "Set `[kafka]` (see configuration), then go on.";
@@ -159,21 +168,17 @@ mod tests {
     #[test]
     fn every_page_keeps_its_words_and_fits_but_for_code_and_long_words() {
         for page in Page::value_variants() {
-            let wrapped = wrap(page.text(), 100);
+            let wrapped = wrap(page.text(), 80);
             let plain = plain_links(page.text());
             let words = plain.split_whitespace();
-            let kept: std::collections::HashSet<_> = wrapped.split_whitespace().collect();
             for word in words.filter(|word| !word.contains('|')) {
-                assert!(
-                    kept.contains(word) || word.contains("--"),
-                    "{page:?}: {word}"
-                );
+                assert!(wrapped.contains(word), "{page:?}: {word}");
             }
             for line in wrapped.split("```").step_by(2).flat_map(str::lines) {
-                let is_table = line.starts_with(['|', '+']);
-                let limit = if is_table { 160 } else { 100 };
                 assert!(
-                    line.chars().count() <= limit || !line.trim().contains(' '),
+                    line.chars().count() <= 80
+                        || line.split_whitespace().count() <= 2
+                        || line.starts_with('#'),
                     "{page:?}: {line}"
                 );
             }
