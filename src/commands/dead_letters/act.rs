@@ -16,7 +16,7 @@ use crate::{
     commands::output::TO_STDOUT,
     core::dead_letter::state::Change,
     dead_letters::operator::{
-        Book, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
+        Book, Fared, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
     },
     error::Exit,
     stop,
@@ -132,7 +132,7 @@ async fn report_fates(
         for letter in fared.map_err(|error| operator.trouble(error))? {
             let id = letter.id;
             ids.retain(|waiting| *waiting != id);
-            match (letter.status.as_str(), letter.error_text) {
+            match (letter.status.as_str(), &letter.error_text) {
                 ("resolved", _) => {
                     let follow = match behind.get(&id) {
                         None => String::new(),
@@ -149,13 +149,7 @@ async fn report_fates(
                     let text = format!("pending; {text}. It is published as soon as that is over");
                     report.add(id, letter.status, &text)?;
                 }
-                ("pending" | "dead", text) => {
-                    let text = text.unwrap_or_else(|| "for an unknown reason".into());
-                    let error = format!(
-                        "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`"
-                    );
-                    report.refused(Some(id), error);
-                }
+                ("pending" | "dead", _) => report.refused(Some(id), failure(&letter)),
                 _ => report.done(id, letter.status)?,
             }
         }
@@ -172,6 +166,23 @@ async fn report_fates(
         report.add(id, "replaying".into(), text)?;
     }
     Ok(())
+}
+
+/// Says why a dead letter was not published, and what to do next.
+fn failure(letter: &Fared) -> String {
+    let id = letter.id;
+    let text = letter.error_text.as_deref();
+    let text = text.unwrap_or("for an unknown reason");
+    if letter.is_unmapped {
+        format!(
+            "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
+             `walpost dead-letters resend {id}`, then `walpost dead-letters ignore {id} --reason resent`. Otherwise see `walpost docs dead-letters`"
+        )
+    } else {
+        format!(
+            "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`"
+        )
+    }
 }
 
 pub(super) async fn ignore(operator: &Operator, options: &Ignore) -> anyhow::Result<Exit> {

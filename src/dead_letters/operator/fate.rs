@@ -18,6 +18,8 @@ pub struct Fared {
     pub error_text: Option<String>,
     /// No fault of the letter's: it is tried again soon.
     pub is_outage: bool,
+    /// It stores a row's columns, because no record could be made of them.
+    pub is_unmapped: bool,
 }
 
 /// Those of the letters that are no longer being replayed.
@@ -25,7 +27,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
     let letters = book.letters();
     // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
-        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend')
+        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL
         FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
     );
     let rows = client
@@ -37,6 +39,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
             status: row.try_get(1)?,
             error_text: row.try_get(2)?,
             is_outage: row.try_get::<_, Option<bool>>(3)?.unwrap_or(false),
+            is_unmapped: row.try_get(4)?,
         })
     });
     fared.collect()

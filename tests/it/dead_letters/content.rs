@@ -240,6 +240,28 @@ fn in_an_sql_ascii_database_letters_hold_any_bytes() {
     run.stop(0);
 }
 
+#[test]
+fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let verb = |arguments: &[&str]| walpost.command(&[&["dead-letters"], arguments].concat());
+    let bad = scene.insert_row(&[("aggregate_id", "'K'"), ("headers", "'[1]'")]);
+    let later = scene.insert("K", 1);
+    let id = wait_statuses(&scene, &["pending", "held"])[0]
+        .id
+        .to_string();
+    scene.sql.run("UPDATE public.outbox SET headers = '{}'");
+    let advice = [format!("resend {id}`"), format!("ignore {id} --reason")];
+    verb(&["replay", &id]).expect(1, &["stored copy", &advice[0], &advice[1]]);
+    verb(&["resend", &id]).expect(0, &[]);
+    verb(&["ignore", &id, "--reason", "resent"]).expect(0, &[]);
+    let records = scene.wait_records(2);
+    assert_eq!(records[0].event_id(), bad);
+    assert_eq!(records[1].event_id(), later[0]);
+    run.stop(0);
+}
+
 #[track_caller]
 fn resent(scene: &Scene, event: &str) -> Record {
     let found = |records: Vec<Record>| {
