@@ -42,7 +42,10 @@ pub enum Verb {
     Ignore(Ignore),
     /// Publish events again, from their dead letter or from the outbox table
     ///
-    /// Each creates a new dead letter. An event that is held or being published is refused.
+    /// Each creates a new dead letter; to retry an open one, use `replay`. An event that is held or being
+    /// published is refused. A stored record is sent as it is, and otherwise the row as it is now.
+    ///
+    /// Exits with 1 if an event was refused, was not found, or failed.
     Resend(Resend),
 }
 

@@ -23,7 +23,7 @@ use crate::{
     terminal::shown,
 };
 
-/// How long `replay` waits for the publisher.
+/// How long `replay` and `resend` wait for the publisher.
 const FARED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Between two looks at what became of the letters.
@@ -106,11 +106,7 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
     let behind = behind.map_err(|error| operator.trouble(error))?;
     let mut replayed = Vec::new();
     for id in letters {
-        let outcome = act(&operator.client, &operator.book, Verb::Replay(id), None).await;
-        match outcome.map_err(|error| operator.trouble(error))? {
-            Outcome::Done { id, .. } => replayed.push(id),
-            refused @ Outcome::Refused(_) => report.outcome(Some(id), refused)?,
-        }
+        replayed.extend(request(operator, Verb::Replay(id), Some(id), &mut report).await?);
     }
     report_fates(operator, replayed, &behind, &mut report).await?;
     report.end()
@@ -173,7 +169,12 @@ fn failure(letter: &Fared) -> String {
     let id = letter.id;
     let text = letter.error_text.as_deref();
     let text = text.unwrap_or("for an unknown reason");
-    if letter.is_unmapped {
+    if letter.is_resend {
+        format!(
+            "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `walpost dead-letters replay {id}`, or \
+             withdraw it with `walpost dead-letters ignore {id} --reason mistake`"
+        )
+    } else if letter.is_unmapped {
         format!(
             "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
              `walpost dead-letters resend {id}`, then `walpost dead-letters ignore {id} --reason resent`. Otherwise see `walpost docs dead-letters`"
@@ -191,7 +192,8 @@ pub(super) async fn ignore(operator: &Operator, options: &Ignore) -> anyhow::Res
     // The newest first: once the first letter of a key is ignored, those behind it are published.
     for id in letters.into_iter().rev() {
         let verb = Verb::Ignore(id, &options.reason);
-        act_and_report(operator, verb, Some(id), &mut report).await?;
+        let outcome = act(&operator.client, &operator.book, verb, None).await;
+        report.outcome(Some(id), outcome.map_err(|error| operator.trouble(error))?)?;
     }
     report.done.reverse();
     report.end()
@@ -199,39 +201,50 @@ pub(super) async fn ignore(operator: &Operator, options: &Ignore) -> anyhow::Res
 
 pub(super) async fn resend(operator: &Operator, options: &Resend) -> anyhow::Result<Exit> {
     let mut report = Report::new(options.json);
+    let mut created = Vec::new();
     for &id in &options.ids {
         let found = one(&operator.client, &operator.book, id, false).await;
-        match found.map_err(|error| operator.trouble(error))? {
-            None => report.refused(Some(id), no_letter(operator, id)),
-            Some(found) => match &found.letter.event_id {
-                None => report.refused(
-                    Some(id),
-                    format!("dead letter {id} cannot be resent: its event has no id"),
-                ),
-                Some(event_id) => {
-                    let outbox = &found.letter.outbox;
-                    let verb = Verb::Resend { event_id, outbox };
-                    act_and_report(operator, verb, Some(id), &mut report).await?;
-                }
-            },
+        let Some(found) = found.map_err(|error| operator.trouble(error))? else {
+            report.refused(Some(id), no_letter(operator, id));
+            continue;
+        };
+        let Some(event_id) = &found.letter.event_id else {
+            let error = format!("dead letter {id} cannot be resent: its event has no id");
+            report.refused(Some(id), error);
+            continue;
+        };
+        let (outbox, status) = (&found.letter.outbox, found.letter.status.as_str());
+        let verb = Verb::Resend { event_id, outbox };
+        let copy = request(operator, verb, Some(id), &mut report).await?;
+        if copy.is_some() && matches!(status, "pending" | "dead") {
+            tracing::warn!(
+                "dead letter {id} stays {status}, because resend publishes a copy. Once that is published, close it with `walpost dead-letters \
+                 ignore {id} --reason resent`. To retry the dead letter itself, use `walpost dead-letters replay {id}`"
+            );
         }
+        created.extend(copy);
     }
     if let Some(event_id) = &options.event_id {
         let outbox = options.table.as_deref().unwrap_or_default();
         let verb = Verb::Resend { event_id, outbox };
-        act_and_report(operator, verb, None, &mut report).await?;
+        created.extend(request(operator, verb, None, &mut report).await?);
     }
+    report_fates(operator, created, &HashMap::new(), &mut report).await?;
     report.end()
 }
 
-async fn act_and_report(
+/// Returns the dead letter that the publisher is to send, or reports the refusal under `id`.
+async fn request(
     operator: &Operator,
     verb: Verb<'_>,
     id: Option<i64>,
     report: &mut Report,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<i64>> {
     let outcome = act(&operator.client, &operator.book, verb, None).await;
-    report.outcome(id, outcome.map_err(|error| operator.trouble(error))?)
+    match outcome.map_err(|error| operator.trouble(error))? {
+        Outcome::Done { id, .. } => Ok(Some(id)),
+        refused @ Outcome::Refused(_) => report.outcome(id, refused).map(|()| None),
+    }
 }
 
 fn no_letter(operator: &Operator, id: i64) -> String {

@@ -20,6 +20,8 @@ pub struct Fared {
     pub is_outage: bool,
     /// It stores a row's columns, because no record could be made of them.
     pub is_unmapped: bool,
+    /// An operator's `resend` created it.
+    pub is_resend: bool,
 }
 
 /// Those of the letters that are no longer being replayed.
@@ -27,7 +29,8 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
     let letters = book.letters();
     // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
-        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL
+        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL,
+          error_class IS NOT DISTINCT FROM 'resend'
         FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
     );
     let rows = client
@@ -40,6 +43,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
             error_text: row.try_get(2)?,
             is_outage: row.try_get::<_, Option<bool>>(3)?.unwrap_or(false),
             is_unmapped: row.try_get(4)?,
+            is_resend: row.try_get(5)?,
         })
     });
     fared.collect()

@@ -126,8 +126,8 @@ fn is_of_class(error: &Error, class: &str) -> bool {
 fn nowhere(letter: &DeadLetter) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
     match letter.outbox.as_str() {
-        "" => format!("event {event} is neither a dead letter nor in an outbox table"),
-        outbox => format!("event {event} of {outbox} is neither a dead letter nor in the table"),
+        "" => format!("event {event:?} is neither a dead letter nor in an outbox table"),
+        outbox => format!("event {event:?} of {outbox} is neither a dead letter nor in the table"),
     }
 }
 

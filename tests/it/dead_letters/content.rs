@@ -254,11 +254,13 @@ fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
     scene.sql.run("UPDATE public.outbox SET headers = '{}'");
     let advice = [format!("resend {id}`"), format!("ignore {id} --reason")];
     verb(&["replay", &id]).expect(1, &["stored copy", &advice[0], &advice[1]]);
-    verb(&["resend", &id]).expect(0, &[]);
+    verb(&["resend", &id]).expect(0, &[": published", &format!("replay {id}`")]);
     verb(&["ignore", &id, "--reason", "resent"]).expect(0, &[]);
     let records = scene.wait_records(2);
     assert_eq!(records[0].event_id(), bad);
     assert_eq!(records[1].event_id(), later[0]);
+    let mistyped = verb(&["resend", "--event-id", &format!("{bad} ")]);
+    mistyped.expect(1, &["was not resent", "neither a dead letter", "ignore"]);
     run.stop(0);
 }
 
@@ -449,7 +451,7 @@ fn an_event_that_is_sent_once_more_is_of_one_table_and_its_id_is_only_text() {
     let table = ["--table", "public.invoices"];
     walpost
         .command(&[&command[..], &table].concat())
-        .expect(0, &["replaying"]);
+        .expect(0, &["published"]);
     let records = scene.kafka.wait(&invoices, 2, 60);
     assert_eq!(records[1].value.as_deref(), Some(&b"an invoice"[..]));
     assert_eq!(scene.kafka.wait(&scene.topic("orders"), 1, 60).len(), 1);
