@@ -43,7 +43,7 @@ use crate::{
             backfill::{self, Request, Since},
             bookkeeping,
             facts::{Names, SlotFacts},
-            health::{fit_to_run, health, is_complete, possible_failover, tables},
+            health::{fit_to_run, is_complete, possible_failover, tables, unmoved},
             tables::check_table,
         },
     },
@@ -141,6 +141,10 @@ impl Init<'_> {
         let accepted = self.options.accept_publication
             && self.accept_publication(&setup.facts().await?).await?;
         let facts = setup.facts().await?;
+        // Accepting a publication does not bring back what a moved slot has passed.
+        if accepted && facts.holder.is_none() {
+            unmoved(&facts, names)?;
+        }
         if readers.is_some() {
             warn_all(fit_to_run(&facts, names)?);
             setup.warn_of_old_rows().await?;
@@ -328,7 +332,7 @@ impl Init<'_> {
 
     /// Reports on a slot that an earlier `init` created.
     async fn report_ready(&self, facts: &SlotFacts, migrated: bool) -> anyhow::Result<()> {
-        warn_all(health(facts, self.setup.names())?);
+        warn_all(fit_to_run(facts, self.setup.names())?);
         if !is_complete(facts) {
             bookkeeping::accept(self.setup.client(), facts, self.setup.names()).await?;
         }

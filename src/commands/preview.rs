@@ -21,7 +21,7 @@ use crate::{
         replication::stream::Event,
         slot::{
             facts::{Names, SlotFacts},
-            health::health,
+            health::fit_to_run,
             query::query_facts,
         },
     },
@@ -70,7 +70,7 @@ fn possible(facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
         let text = "the server is a standby: run `walpost preview` against the primary";
         return Err(stop!(Exit::Error, "{text}").into());
     }
-    for warning in health(facts, names)? {
+    for warning in fit_to_run(facts, names)? {
         warn!("{warning}");
     }
     Ok(())

@@ -363,6 +363,14 @@ fn status_ends_as_run_would_where_the_slot_or_publication_needs_somebody() {
         "SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput')"
     ));
     ends(4, "was moved, or dropped");
+    for command in [
+        &["init"][..],
+        &["init", "--accept-publication"],
+        &["preview"],
+    ] {
+        let words = ["was moved, or dropped", "walpost recover"];
+        walpost.command(command).expect(4, &words);
+    }
     scene.sql.run("ALTER TABLE public.outbox RENAME TO other");
     ends(2, "public.outbox");
 }
