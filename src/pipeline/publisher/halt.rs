@@ -115,6 +115,7 @@ impl Halts {
             _ => debug!("{stop}"),
         }
         let mut pause = POLL_INTERVAL * (1 << repeats);
+        let mut logged = subject(&stop);
         loop {
             let poll = async {
                 if std::mem::take(&mut needs_record) {
@@ -132,7 +133,7 @@ impl Halts {
                     // A check that shows the cause also shows its repair, so no backoff is needed.
                     (self.last, pause) = (None, POLL_INTERVAL);
                     slot.record_missed_rows(&found).await;
-                    slot.state().set_role(Role::None, Some(found.to_string()));
+                    report(slot, &found, &mut logged);
                 }
                 Some(Err(Failure::Passing(error))) => debug!("{error:#}"),
             }
@@ -172,6 +173,28 @@ impl Halts {
         self.ensure_none_recorded(&facts)?;
         Ok(unmoved(&facts, slot.names())?)
     }
+}
+
+/// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
+fn report(slot: &Slot, found: &Stop, logged: &mut String) {
+    let subject = subject(found);
+    let is_new = subject != *logged;
+    *logged = subject;
+    slot.state().set_role(Role::None, Some(found.to_string()));
+    if is_new {
+        error!("publishing stays paused: {found}");
+    }
+}
+
+/// Returns what a stop is about, without details such as positions, which can change at each check.
+/// Stops by policy are all one: a check only finds the record of such a stop.
+fn subject(stop: &Stop) -> String {
+    if stop.exit == Exit::Policy {
+        return String::new();
+    }
+    let mut text = stop.to_string();
+    text.truncate(text.find(':').unwrap_or(text.len()));
+    text
 }
 
 fn recorded(facts: &SlotFacts) -> Option<&halt::Halt> {

@@ -189,10 +189,11 @@ pub fn publication<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Public
         stop!(
             Exit::Slot,
             "publication {} is missing in database {}: set `postgres.publication`, or create it with `{}`; rows that were written without \
-             it are not in the stream",
+             it are not in the stream{}",
             names.publication,
             facts.database,
-            create_publication(names)
+            create_publication(names),
+            after_repair(facts)
         )
     })
 }
@@ -509,6 +510,15 @@ pub fn pressure(slot: &Slot, names: &Names) -> Option<String> {
             names.slot
         )),
         _ => None,
+    }
+}
+
+/// The step that follows the repair of a publication, as the end of a message. Before `init` there is none.
+pub fn after_repair(facts: &SlotFacts) -> &'static str {
+    if facts.record.as_ref().is_some_and(|r| r.state == "ready") {
+        ". Then run `walpost recover`, or `walpost init --accept-publication` if no event is missing"
+    } else {
+        ""
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
             facts::{
                 Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table, TableFacts,
             },
-            health::{has_kept_coverage, recover},
+            health::{after_repair, has_kept_coverage, recover},
         },
     },
     stop,
@@ -66,7 +66,7 @@ pub fn covers_table(
         outbox,
         version_num: facts.server.version_num,
     };
-    coverage.is_whole()?;
+    coverage.is_whole(after_repair(facts))?;
     coverage.has_our_filter(&found.condition, facts, names)
 }
 
@@ -123,7 +123,8 @@ struct Coverage<'a> {
 }
 
 impl Coverage<'_> {
-    fn is_whole(&self) -> Result<(), Stop> {
+    /// `then` ends each message that names a repair of the publication.
+    fn is_whole(&self, then: &str) -> Result<(), Stop> {
         let Coverage {
             publication,
             published,
@@ -138,13 +139,13 @@ impl Coverage<'_> {
         if !publication.insert {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} leaves out inserts: `{alter} SET (publish = 'insert')`; {missed}"
+                "publication {name} leaves out inserts: `{alter} SET (publish = 'insert')`; {missed}{then}"
             ));
         }
         if !published.names_table && !published.names_root {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} does not cover table {outbox}: `{}`; {missed}",
+                "publication {name} does not cover table {outbox}: `{}`; {missed}{then}",
                 self.add_table()
             ));
         }
@@ -152,7 +153,7 @@ impl Coverage<'_> {
             return Err(stop!(
                 Exit::Slot,
                 "table {outbox} is partitioned and publication {name} publishes its partitions under their \
-             own names: `{alter} SET (publish_via_partition_root = true)`"
+             own names: `{alter} SET (publish_via_partition_root = true)`{then}"
             ));
         }
         if found.partition && publication.via_root && published.names_root {
@@ -173,7 +174,7 @@ impl Coverage<'_> {
         if !left_out.is_empty() {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} has a column list on table {outbox} without {}: `{}`",
+                "publication {name} has a column list on table {outbox} without {}: `{}`{then}",
                 left_out.join(", "),
                 self.add_table_again()
             ));

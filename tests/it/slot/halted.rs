@@ -64,7 +64,13 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     until("the event of the gap", 60, || {
         (scene.records().len() >= 2).then_some(())
     });
-    run.stop(0);
+    let alter = format!("ALTER PUBLICATION {}", scene.tag);
+    scene.sql.run(&format!("{alter} SET (publish = 'update')"));
+    run.wait_says("leaves out inserts", 60);
+    run.wait_says("Then run `walpost recover`", 60);
+    scene.sql.run(&format!("{alter} SET (publish = 'insert')"));
+    run.wait_says("publishing stays paused: publication", 60);
+    run.stop(4);
 }
 
 #[test]
