@@ -19,7 +19,7 @@ use crate::{
         slot::{
             facts::SlotFacts,
             halt,
-            health::{WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
+            health::{Unfinished, WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
         },
     },
     shutdown::Shutdown,
@@ -180,6 +180,14 @@ fn report(slot: &Slot, found: &Stop, logged: &mut String) {
     let subject = subject(found);
     let is_new = subject != *logged;
     *logged = subject;
+    // Usually the repair itself, so the last error remains the cause of the halt.
+    if found.cause.is::<Unfinished>() {
+        slot.state().lock().trouble = Some(found.to_string());
+        if is_new {
+            info!("{found}");
+        }
+        return;
+    }
     slot.state().set_role(Role::None, Some(found.to_string()));
     if is_new {
         error!("publishing stays paused: {found}");

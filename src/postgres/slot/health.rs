@@ -72,17 +72,22 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
     }
 }
 
+/// `init` or `recover` has begun to create the slot, and has not finished.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unfinished(String);
+
 /// A slot that is still being made, or an attempt that ended half-way.
 pub fn unfinished(record: &SlotBookkeeping, slot: &str) -> Result<(), Stop> {
     let state = record.state.as_str();
     if state == "ready" {
         return Ok(());
     }
-    Err(stop!(
-        Exit::Slot,
-        "slot {slot} is not ready (its creation was interrupted, state {state} in walpost.slot): run `walpost init` if that or \
-         `walpost recover --accept-gap` was interrupted, otherwise `walpost recover` again"
-    ))
+    let text = format!(
+        "slot {slot} is not ready (it is being created, or its creation was interrupted, state {state} in walpost.slot): run `walpost init` \
+         if that or `walpost recover --accept-gap` was interrupted, and `walpost recover` again if that was"
+    );
+    Err(Stop::new(Exit::Slot, Unfinished(text)))
 }
 
 /// The slot is there, ours, and its WAL is.

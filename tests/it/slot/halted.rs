@@ -59,6 +59,12 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     scene.drop_slot();
     let mut run = walpost.start();
     run.wait_says("resumes automatically", 60);
+    scene.sql.run("UPDATE walpost.slot SET state = 'creating'");
+    run.wait_says("it is being created", 60);
+    let status = walpost.command(&["status", "--json"]).expect(4, &[]).json();
+    let last_error = status["last_error"].to_string();
+    assert!(last_error.contains("is missing"), "{last_error}");
+    scene.sql.run("UPDATE walpost.slot SET state = 'ready'");
     scene.insert("a", 1);
     walpost.command(&["recover", "--detach"]).expect(0, &[]);
     until("the event of the gap", 60, || {
