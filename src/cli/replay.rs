@@ -41,6 +41,16 @@ pub struct Replay {
     /// Print one JSON object at the end
     #[arg(long)]
     pub json: bool,
+
+    /// Always refused, with the command that was meant.
+    #[arg(value_name = "ID", hide = true, value_parser = dead_letter)]
+    dead_letter: Option<String>,
+}
+
+fn dead_letter(_: &str) -> Result<String, &'static str> {
+    Err(
+        "`walpost replay` selects rows by --from or --from-seq. To retry a dead letter, run `walpost dead-letters replay ID`",
+    )
 }
 
 fn rate(text: &str) -> Result<NonZeroU32, String> {

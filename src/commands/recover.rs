@@ -68,6 +68,11 @@ pub async fn recover(config: &Config, env: &Env, options: &cli::Recover) -> anyh
         }
         gap => recovery.request_rows(&facts, gap.as_ref()).await?,
     };
+    if facts.record.as_ref().is_some_and(|r| r.halted.is_some()) {
+        tracing::warn!(
+            "the publisher is stopped at an event: `walpost status` shows why, and `walpost resume` lets it go on after the repair"
+        );
+    }
     recovery.setup.note_before(config).await?;
     out.object(&done)?;
     if matches!(done.outcome, Outcome::Requested) && !options.detach {

@@ -10,7 +10,12 @@ use crate::{
     error::Exit,
     postgres::{
         client::{conninfo::ConnInfo, sql},
-        slot::{facts::Names, halt, health::initialised, query::query_facts},
+        slot::{
+            facts::Names,
+            halt,
+            health::{fit_to_run, initialised},
+            query::query_facts,
+        },
     },
 };
 
@@ -28,6 +33,9 @@ pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow
             "slot {slot}: stopped since {}: {}\nIt goes on now: a running `walpost run` within seconds, otherwise its next start",
             halt.at, halt.reason
         ))?,
+    }
+    if let Err(stop) = fit_to_run(&facts, &names) {
+        tracing::warn!("the publisher cannot go on yet: {stop}");
     }
     out.object(&json!({
         "slot": slot,

@@ -20,6 +20,7 @@ fn a_stop_at_an_event_outlives_a_restart_until_it_is_resumed() {
         let recorded = "SELECT 1 FROM walpost.slot WHERE halted IS NOT NULL";
         scene.sql.value(recorded)
     });
+    walpost.command(&["recover"]).expect(0, &["walpost resume"]);
     run.assert_alive();
     run.kill();
     // The cause is repaired, but nobody said so.
@@ -57,6 +58,7 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     scene.wait_records(1);
     run.kill();
     scene.drop_slot();
+    walpost.command(&["resume"]).expect(0, &["walpost recover"]);
     let mut run = walpost.start();
     run.wait_says("resumes automatically", 60);
     scene.sql.run("UPDATE walpost.slot SET state = 'creating'");
