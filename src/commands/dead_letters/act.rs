@@ -18,7 +18,7 @@ use crate::{
     dead_letters::operator::{
         Book, Fared, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
     },
-    error::Exit,
+    error::{Exit, Stop},
     stop,
     terminal::shown,
 };
@@ -252,8 +252,8 @@ fn no_letter(operator: &Operator, id: i64) -> String {
 }
 
 /// The letters to try: those named by id or status whatever they are, otherwise those that the
-/// verb can act on. When the selectors name only others, these are tried, so that it is told
-/// what they are.
+/// verb can act on. When the selectors name only others, that is one error. For a single event, and
+/// in JSON, these are tried, so that each refusal names a status.
 async fn choose_letters(
     operator: &Operator,
     selectors: &Selectors,
@@ -272,6 +272,9 @@ async fn choose_letters(
     if found.is_empty() && !named {
         selection.statuses = None;
         found = select(operator, &selection).await?;
+        if !found.is_empty() && selectors.event_id.is_none() && !report.json {
+            return Err(none_fits(&operator.book, change, found.len()).into());
+        }
     }
     // With a limit the rest was not looked for.
     let unseen = |id: &&i64| selection.limit.is_none() && !found.contains(*id);
@@ -283,6 +286,21 @@ async fn choose_letters(
         return Err(stop!(Exit::Error, "{book} has no matching dead letter").into());
     }
     Ok(found)
+}
+
+fn none_fits(book: &Book, change: Change, matches: usize) -> Stop {
+    let statuses: Vec<_> = change.sources().map(|status| status.name()).collect();
+    let instead = match (book, change) {
+        (Book::Slot(_), Change::Replay) => {
+            ". To publish rows of the table again, use `walpost replay`"
+        }
+        _ => "",
+    };
+    stop!(
+        Exit::Error,
+        "no matching dead letter of {book} is {} ({matches} with another status){instead}",
+        statuses.join(" or ")
+    )
 }
 
 async fn select(operator: &Operator, selection: &Selection) -> anyhow::Result<Vec<i64>> {
