@@ -34,6 +34,9 @@ use crate::{
     sink::Fixes,
 };
 
+/// The shortest time between two log lines about published dead letters.
+const REDELIVERY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 pub struct Observer {
     state: Arc<State>,
     metrics: Arc<Metrics>,
@@ -50,6 +53,9 @@ pub struct Observer {
     closed_lanes: ClosedLanes,
     notices: Notices,
     stalls: Stalls,
+    /// Dead letters that were published since the last log line about them.
+    redelivered: u64,
+    redelivery_logged_at: Option<Instant>,
     has_logged_standstill: bool,
     has_logged_future_times: bool,
     has_logged_old_times: bool,
@@ -76,6 +82,8 @@ impl Observer {
             closed_lanes: ClosedLanes::new(fixes),
             notices: Notices::default(),
             stalls: Stalls::default(),
+            redelivered: 0,
+            redelivery_logged_at: None,
             has_logged_standstill: false,
             has_logged_future_times: false,
             has_logged_old_times: false,
@@ -119,6 +127,8 @@ impl Observer {
         if record.is_row {
             let latency = record.committed_at.seconds_until(now.time.into()) + self.clock_skew;
             self.metrics.observe_latency(latency.max(0.0));
+        } else {
+            self.redelivered += 1;
         }
         self.metrics.add_published_bytes(record.sent_bytes);
         if let Some(lane) = record.lane {
@@ -262,6 +272,17 @@ impl Observer {
             stream.server_warning = self.notices.repeated().map(str::to_owned);
         }
         self.report_standstill(engine, now);
+        self.report_redelivered(now.instant);
+    }
+
+    /// Logs a count, because a topic that opens can release thousands of dead letters.
+    fn report_redelivered(&mut self, now: Instant) {
+        let is_due = |at| now.saturating_duration_since(at) >= REDELIVERY_LOG_INTERVAL;
+        if self.redelivered > 0 && self.redelivery_logged_at.is_none_or(is_due) {
+            let count = std::mem::take(&mut self.redelivered);
+            info!(count, "dead letters were published");
+            self.redelivery_logged_at = Some(now);
+        }
     }
 
     /// Logs once that nothing is published, with what the oldest row waits for, and once that

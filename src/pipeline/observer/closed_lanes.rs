@@ -30,6 +30,7 @@ struct Warning {
     lane: LaneId,
     reason: String,
     events: usize,
+    has_dead_letters: bool,
     at: Instant,
 }
 
@@ -63,6 +64,7 @@ impl ClosedLanes {
                 lane: id,
                 reason: reason.clone(),
                 events,
+                has_dead_letters: dead_letters(lane) > 0,
                 at: now,
             };
             self.warn(lane, closure.kind, warning);
@@ -95,7 +97,13 @@ impl ClosedLanes {
     /// Logs `new` unless it repeats the lane's last warning.
     fn warn(&mut self, lane: &Lane, kind: ClosureKind, new: Warning) {
         let (topic, reason) = (lane.name(), &new.reason);
-        let last = self.warnings.iter_mut().find(|last| last.lane == new.lane);
+        let mut last = self.warnings.iter_mut().find(|last| last.lane == new.lane);
+        if new.has_dead_letters && !last.as_ref().is_some_and(|last| last.has_dead_letters) {
+            warn!(%topic, "events of this topic are stored as dead letters, and are published once it accepts records");
+            if let Some(last) = &mut last {
+                last.has_dead_letters = true;
+            }
+        }
         match &last {
             Some(last) if last.reason == new.reason => {
                 if last.events == new.events || new.at.duration_since(last.at) < WARN_INTERVAL {

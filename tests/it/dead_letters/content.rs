@@ -259,6 +259,7 @@ fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
     let records = scene.wait_records(2);
     assert_eq!(records[0].event_id(), bad);
     assert_eq!(records[1].event_id(), later[0]);
+    run.wait_says("dead letters were published", 60);
     let mistyped = verb(&["resend", "--event-id", &format!("{bad} ")]);
     mistyped.expect(1, &["was not resent", "neither a dead letter", "ignore"]);
     run.stop(0);
