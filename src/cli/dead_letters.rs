@@ -125,7 +125,7 @@ pub struct Ignore {
 #[command(group = ArgGroup::new("selection").args(["ids", "event_id"]).required(true).multiple(true))]
 pub struct Resend {
     /// Dead letters whose events are published again
-    #[arg(value_name = "ID")]
+    #[arg(value_name = "ID", value_delimiter = ',')]
     pub ids: Vec<i64>,
 
     /// Id of the event, which needs no dead letter
@@ -156,7 +156,7 @@ fn needed() -> ArgGroup {
 #[derive(Clone, Debug, Default, Args)]
 pub struct Selectors {
     /// Dead letters with these ids
-    #[arg(value_name = "ID", conflicts_with = "all")]
+    #[arg(value_name = "ID", value_delimiter = ',', conflicts_with = "all")]
     pub ids: Vec<i64>,
 
     /// Dead letters of this event
@@ -245,6 +245,8 @@ mod tests {
             "list --json --payload 5",
             "show 5",
             "replay 1 2",
+            "replay 4,5",
+            "resend 4,5",
             "replay --all --topic t",
             "replay --event-id x --json",
             "ignore --key k --reason because",

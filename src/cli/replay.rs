@@ -10,16 +10,16 @@ use crate::{table_name::TableName, time::parse_time};
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("range").args(["from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
 pub struct Replay {
-    /// The outbox table, as in the configuration
+    /// The outbox table, as in the configuration [default: the only one]
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
-    pub table: TableName,
+    pub table: Option<TableName>,
 
     /// Rows of this time or later, by the column with role occurred_at: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
+    #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,
 
     /// Rows before this time
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
+    #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub to: Option<Timestamp>,
 
     /// Rows from this number on, by column order_by
@@ -82,7 +82,7 @@ mod tests {
             parse("--table outbox --from-seq 5 --to-seq 9 --rate 200/s --dry-run").unwrap();
         assert_eq!(
             (
-                replay.table.to_string().as_str(),
+                replay.table.as_ref().unwrap().to_string().as_str(),
                 replay.from_seq,
                 replay.to_seq
             ),
@@ -91,6 +91,7 @@ mod tests {
         assert_eq!(replay.rate.map(NonZeroU32::get), Some(200));
         for good in [
             "--table s.t --from 2h",
+            "--since 2h --until 1h",
             "--table s.t --to 2026-01-02 --json",
             "--table s.t --from-seq -5",
             "--table s.t --to-seq 5 --rate 1",
@@ -100,7 +101,7 @@ mod tests {
         for bad in [
             "",
             "--table s.t",
-            "--from-seq 5",
+            "4 --from-seq 5",
             "--table s.t --from 2h --to-seq 5",
             "--table s.t --from-seq 5 --to 2h",
             "--table s.t --from-seq x",

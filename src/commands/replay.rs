@@ -24,7 +24,7 @@ use crate::{
     },
     dead_letters::store::{self, Refused},
     env::Env,
-    error::Exit,
+    error::{Exit, Stop},
     pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
@@ -57,19 +57,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
     out.print_time_range(options.from, options.to)?;
-    let Some(index) = config
-        .outbox
-        .iter()
-        .position(|outbox| outbox.table == options.table)
-    else {
-        return Err(stop!(
-            Exit::Usage,
-            "table {} is not an outbox table of this configuration, which has {}",
-            table(&options.table),
-            names.listed()
-        )
-        .into());
-    };
+    let index = chosen_table(config, &names, options)?;
     // Also for a dry run: it is to fail where the real one would.
     with_sink!(config, Io => Io::validate(config))?;
     let client = sql::connect(&info, APPLICATION).await?;
@@ -123,6 +111,29 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
     printer.done(done?)
+}
+
+/// Returns the index of the `[[outbox]]` to replay.
+fn chosen_table(config: &Config, names: &Names, options: &cli::Replay) -> Result<usize, Stop> {
+    let Some(wanted) = &options.table else {
+        return match config.outbox.len() {
+            1 => Ok(0),
+            _ => Err(stop!(
+                Exit::Usage,
+                "name the table with --table: {}",
+                names.listed()
+            )),
+        };
+    };
+    let index = config.outbox.iter().position(|o| o.table == *wanted);
+    index.ok_or_else(|| {
+        stop!(
+            Exit::Usage,
+            "table {} is not an outbox table of this configuration, which has {}",
+            table(wanted),
+            names.listed()
+        )
+    })
 }
 
 /// To the rows that were asked for. Returns how many rows are in no range, whatever it is.

@@ -364,6 +364,12 @@ fn what_cannot_be_replayed_is_refused_before_anything_is_published() {
         &["public.other", "public.outbox"],
     );
     refuse(&walpost, 2, &["--table", "outbox"], &["--from"]);
+    refuse(
+        &walpost,
+        0,
+        &["--since", "1h", "--dry-run"],
+        &["public.outbox"],
+    );
     refuse(&walpost, 2, &["4"], &["walpost dead-letters replay ID"]);
     walpost.set("outbox.order_by", "event_id");
     refuse(

@@ -448,6 +448,8 @@ fn an_event_that_is_sent_once_more_is_of_one_table_and_its_id_is_only_text() {
         "{told}"
     );
     assert_eq!(scene.sql.value("SELECT to_regclass('public.made')"), None);
+    let unnamed = walpost.command(&["replay", "--from-seq", "1"]);
+    unnamed.expect(2, &["--table", "public.invoices"]);
     let command = ["dead-letters", "resend", "--event-id", "2"];
     let table = ["--table", "public.invoices"];
     walpost

@@ -264,7 +264,7 @@ fn a_verb_takes_what_it_can_act_on_and_tells_what_it_refuses() {
     ] {
         verb(usage).expect(2, &[]);
     }
-    verb(&["replay", "999999"]).expect(1, &["999999"]);
+    verb(&["replay", "999998,999999"]).expect(1, &["letter 999998", "letter 999999"]);
     let refused =
         verb(&["replay", &text(held)]).expect(1, &[&format!("is held and waits behind {head}")]);
     assert_eq!(refused.out, "");
