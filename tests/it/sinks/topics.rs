@@ -113,6 +113,7 @@ fn dead_letters_of_a_visible_topic_are_published_once_write_is_granted() {
         scene.insert_row(&[("aggregate_type", "'secret'"), ("aggregate_id", "'s'")]);
     }
     scene.wait_confirmed(60);
+    run.wait_says("are stored as dead letters", 15);
     assert!(!run.says("the topic accepts records again"));
     scene.kafka.allow("alice", &secret);
     // Sooner than a trial would come.
