@@ -31,6 +31,8 @@ fn stored((release, dump): (&str, &str)) -> (Scene, Walpost) {
              'tables', jsonb_build_array(jsonb_build_object('oid', r.oid::bigint, 'xmin', r.xmin::text, 'relation', r.prrelid::bigint)))
          FROM pg_replication_slots s, pg_publication p, pg_publication_rel r WHERE s.slot_name = '{tag}'"
     ));
+    // The retries that a dump has planned would become due as it ages.
+    role.run("UPDATE walpost.dead_letter SET next_retry_at = now() + interval '1 day' WHERE next_retry_at IS NOT NULL");
     let walpost = scene.walpost();
     (scene, walpost)
 }
