@@ -20,7 +20,12 @@ use rdkafka::{
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use super::{context::Context, factory, log_line::with_origin, topic_id::may_write};
+use super::{
+    context::Context,
+    factory,
+    log_line::with_origin,
+    topic_id::{NoAnswer, may_write},
+};
 use crate::core::sink::kafka::{
     Answer, TopicState,
     partition_health::{Health, Leader},
@@ -59,7 +64,7 @@ impl Inquiry {
     }
 
     /// Returns whether the login has the right Write on the topic, if the brokers say.
-    pub fn may_write(&self, topic: &str, timeout: Duration) -> Option<bool> {
+    pub fn may_write(&self, topic: &str, timeout: Duration) -> Result<Option<bool>, NoAnswer> {
         may_write(self.producer.client(), topic, timeout)
     }
 

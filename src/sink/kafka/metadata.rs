@@ -68,6 +68,7 @@ impl Metadata {
                 return;
             }
             let mut answers = Answers::new();
+            let mut right = Ok(None);
             for topic in topics {
                 let mut answer = ask(&main, &topic.name);
                 // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
@@ -78,9 +79,12 @@ impl Metadata {
                 if let Some(answer) = &mut answer
                     && answer.state == TopicState::Open
                     && topic.is_denied
-                    && main.may_write(&topic.name, ANSWER_TIMEOUT) == Some(false)
                 {
-                    answer.state = TopicState::Denied;
+                    // After one time-out the other denied topics stay so, and delay no question.
+                    right = right.and_then(|_| main.may_write(&topic.name, ANSWER_TIMEOUT));
+                    if !matches!(right, Ok(None | Some(true))) {
+                        answer.state = TopicState::Denied;
+                    }
                 }
                 let is_answered = answer.is_some();
                 answers.push((topic.lane, answer));

@@ -17,11 +17,12 @@ use rdkafka::{
         rd_kafka_TopicCollection_of_topic_names, rd_kafka_TopicDescription_authorized_operations,
         rd_kafka_TopicDescription_error, rd_kafka_TopicDescription_topic_id,
         rd_kafka_Uuid_base64str, rd_kafka_admin_op_t, rd_kafka_error_destroy,
-        rd_kafka_event_DescribeTopics_result, rd_kafka_event_destroy, rd_kafka_event_t,
-        rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
+        rd_kafka_event_DescribeTopics_result, rd_kafka_event_destroy, rd_kafka_event_error,
+        rd_kafka_event_t, rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
     },
     client::Client,
     consumer::{BaseConsumer, Consumer as _, ConsumerContext},
+    types::RDKafkaErrorCode as Code,
 };
 
 /// The id of every topic before Kafka 2.8.
@@ -34,6 +35,10 @@ struct Description {
     may_write: Option<bool>,
 }
 
+/// No broker answered in time, so a later request may get an answer.
+#[derive(Debug, PartialEq, Eq)]
+pub struct NoAnswer;
+
 /// Returns the topic's id, if the brokers say. A topic that is deleted and created again has another one.
 pub fn topic_id<C: ConsumerContext>(
     client: &BaseConsumer<C>,
@@ -41,7 +46,9 @@ pub fn topic_id<C: ConsumerContext>(
     timeout: Duration,
 ) -> anyhow::Result<Option<String>> {
     let name = CString::new(topic).context("a topic's name")?;
-    let id = describe(client.client(), &name, false, timeout).id;
+    let id = describe(client.client(), &name, false, timeout)
+        .unwrap_or_default()
+        .id;
     Ok(id.filter(|id| id != NONE))
 }
 
@@ -50,8 +57,11 @@ pub fn may_write(
     client: &Client<impl ClientContext>,
     topic: &str,
     timeout: Duration,
-) -> Option<bool> {
-    describe(client, &CString::new(topic).ok()?, true, timeout).may_write
+) -> Result<Option<bool>, NoAnswer> {
+    let Ok(name) = CString::new(topic) else {
+        return Ok(None);
+    };
+    Ok(describe(client, &name, true, timeout)?.may_write)
 }
 
 fn describe(
@@ -59,7 +69,7 @@ fn describe(
     name: &CStr,
     with_rights: bool,
     timeout: Duration,
-) -> Description {
+) -> Result<Description, NoAnswer> {
     let milliseconds = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
     let mut names = [name.as_ptr()];
     let client = client.native_ptr();
@@ -77,15 +87,21 @@ fn describe(
         ));
         rd_kafka_DescribeTopics(client, topics, options, queue);
         let event = rd_kafka_queue_poll(queue, milliseconds);
-        let mut description = None;
+        let mut description = Err(NoAnswer);
         if !event.is_null() {
-            description = read(event);
+            let code = Code::from(rd_kafka_event_error(event));
+            if !matches!(
+                code,
+                Code::OperationTimedOut | Code::TimedOutQueue | Code::BrokerTransportFailure
+            ) {
+                description = Ok(read(event).unwrap_or_default());
+            }
             rd_kafka_event_destroy(event);
         }
         rd_kafka_AdminOptions_destroy(options);
         rd_kafka_queue_destroy(queue);
         rd_kafka_TopicCollection_destroy(topics);
-        description.unwrap_or_default()
+        description
     }
 }
 
@@ -119,5 +135,26 @@ unsafe fn read(event: *mut rd_kafka_event_t) -> Option<Description> {
             id: id.map(|id| id.to_string_lossy().into_owned()),
             may_write: rights.map(|rights| rights.contains(&write)),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::{
+        ClientConfig,
+        producer::{BaseProducer, Producer as _},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_request_without_an_answer_grants_no_right() {
+        let without_brokers: BaseProducer = ClientConfig::new().create().unwrap();
+        let right = may_write(
+            without_brokers.client(),
+            "orders",
+            Duration::from_millis(50),
+        );
+        assert_eq!(right, Err(NoAnswer));
     }
 }
