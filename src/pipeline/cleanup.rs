@@ -51,6 +51,7 @@ impl Cleanup {
             .filter(|_| self.config.cleanup.mode == Mode::Delete);
         let mut schedule = Schedule::new(every, Instant::now());
         let mut logged = vec![None; self.mappings.len()];
+        let mut logged_of_keys = None;
         loop {
             sleep_until(schedule.next()).await;
             // A standby leaves it to the publisher.
@@ -73,16 +74,12 @@ impl Cleanup {
                     Ok(None) => None,
                     Err(error) => Some(format!("{error:#}")),
                 };
-                match &trouble {
-                    Some(text) if trouble == *logged => debug!("cleanup: {text}"),
-                    Some(text) => warn!("cleanup: {text}"),
-                    None => {}
-                }
-                *logged = trouble;
+                log_if_new(trouble, logged);
             }
-            if let Err(error) = self.delete_expired_keys().await {
-                debug!("expired idempotency keys are not deleted yet: {error:#}");
-            }
+            let failure = self.delete_expired_keys().await.err();
+            let trouble =
+                failure.map(|error| format!("cannot delete expired idempotency keys: {error:#}"));
+            log_if_new(trouble, &mut logged_of_keys);
         }
     }
 
@@ -170,6 +167,16 @@ pub fn limits(config: &Config, outbox: &Outbox) -> Limits {
         batch_rows: config.cleanup.batch_rows,
         lock_timeout: config.cleanup.lock_timeout,
     }
+}
+
+/// Warns of a trouble once, however many rounds it lasts.
+fn log_if_new(trouble: Option<String>, logged: &mut Option<String>) {
+    match &trouble {
+        Some(text) if trouble == *logged => debug!("cleanup: {text}"),
+        Some(text) => warn!("cleanup: {text}"),
+        None => {}
+    }
+    *logged = trouble;
 }
 
 /// When the tables are visited: for each pass, and at least every [`POLL_EVERY`].
