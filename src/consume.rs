@@ -4,6 +4,7 @@
 //! database, reads from the position there, and applies its records over one of the connections of the [`pool`]. What is
 //! applied when is decided in [`mod@core`], and nowhere else.
 
+pub mod attribute;
 pub mod check;
 pub mod cleanup;
 pub mod consumer;

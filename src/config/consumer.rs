@@ -15,7 +15,7 @@ pub struct Consumer {
     pub topic: String,
     /// Where it begins when it is started for the first time.
     pub from: From,
-    /// The header whose value is unique in the topic.
+    /// The header, or a path such as `payload->id`, whose value is unique in the topic.
     #[serde(default = "event_id")]
     pub event_id: String,
     #[serde(default = "event_type")]
@@ -119,7 +119,11 @@ impl Consumer {
             "an earlier `[[consumer]]` has this name",
         )?;
         sound("topic", is_valid_topic(&self.topic), "not a topic's name")?;
-        sound("event_id", !self.event_id.is_empty(), "name a header")?;
+        sound(
+            "event_id",
+            !self.event_id.is_empty(),
+            "name a header, or a field such as \"payload->id\"",
+        )?;
         let is_sql = self.handler == Handler::Sql;
         sound(
             "function",

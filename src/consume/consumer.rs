@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{core::Settings, database::statements, receiver::Receiver};
+use super::{attribute::Attribute, core::Settings, database::statements, receiver::Receiver};
 use crate::{
     config::{
         self, Config,
@@ -41,9 +41,8 @@ pub struct Consumer {
     pub name: String,
     pub topic: String,
     pub from: From,
-    /// Headers.
-    pub event_id: String,
-    pub event_type: String,
+    pub event_id: Attribute,
+    pub event_type: Attribute,
     pub handler: Handler,
     /// Of one statement.
     pub timeout: Duration,
@@ -102,8 +101,8 @@ impl Consumer {
             name: one.name.clone(),
             topic: one.topic.clone(),
             from: one.from,
-            event_id: one.event_id.clone(),
-            event_type: one.event_type.clone(),
+            event_id: Attribute::new(&one.event_id),
+            event_type: Attribute::new(&one.event_type),
             handler,
             timeout: one.timeout,
             workers: one.workers,

@@ -4,6 +4,7 @@ pub mod function;
 pub mod statements;
 
 use std::{
+    borrow::Cow,
     collections::HashSet,
     sync::{
         Arc,
@@ -48,6 +49,9 @@ const SILENCE: Duration = Duration::from_secs(5);
 
 /// Dead letters whose ids are looked at in one statement.
 const PAGE: i64 = 1000;
+
+/// If the ids are in their values, a page ends with the dead letter that reaches this many bytes.
+const PAGE_BYTES: i64 = 1 << 20;
 
 /// Bytes of dead letters that follow another in its call, at most. More than a batch of records has, so that a key catches up.
 const FOLLOWER_BYTES: i64 = 1 << 20;
@@ -215,23 +219,35 @@ impl Connection {
         })
     }
 
-    /// Gives open dead letters the ids in the header that `consumer.event_id` names today. It
-    /// happens before any record is read, so that a repeat of such an event finds its claim.
+    /// Gives open dead letters the ids that `consumer.event_id` names today. It happens before any
+    /// record is read, so that a repeat of such an event finds its claim.
     async fn update_ids(&mut self, owned: &Owned) -> Result<(), Lost> {
+        let consumer = self.consumer.clone();
+        let attribute = &consumer.event_id;
+        let (name, with_values) = (attribute.name(), attribute.is_in_payload());
         let mut after = 0_i64;
         loop {
-            let values: [Typed<'_>; 5] = [
-                (&self.consumer.name, Type::TEXT),
+            let values: [Typed<'_>; 7] = [
+                (&consumer.name, Type::TEXT),
                 (&owned.partition, Type::INT4),
-                (&self.consumer.event_id, Type::TEXT),
+                (&name, Type::TEXT),
                 (&after, Type::INT8),
                 (&PAGE, Type::INT8),
+                (&with_values, Type::BOOL),
+                (&PAGE_BYTES, Type::INT8),
             ];
             let page = self.query(statements::letter_ids(), &values).await?;
+            if page.is_empty() {
+                return Ok(());
+            }
             let mut changed = Vec::new();
             for row in &page {
                 after = row.try_get(0)?;
-                let (stored, today): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+                let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+                let value: Option<&[u8]> = row.try_get(3)?;
+                let today = header
+                    .map(Cow::Borrowed)
+                    .or_else(|| attribute.in_payload(value?));
                 let today =
                     today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
                 changed.extend(today.map(|event_id| (after, event_id)));
@@ -239,14 +255,11 @@ impl Connection {
             if !changed.is_empty() {
                 self.rename(owned, &changed).await?;
             }
-            if (page.len() as i64) < PAGE {
-                return Ok(());
-            }
         }
     }
 
     /// Gives dead letters these event ids, in order. One whose event is known already is a repeat, and is resolved.
-    async fn rename(&mut self, owned: &Owned, letters: &[(i64, &str)]) -> Result<(), Lost> {
+    async fn rename(&mut self, owned: &Owned, letters: &[(i64, Cow<'_, str>)]) -> Result<(), Lost> {
         if !self.begin(owned).await? {
             return Ok(());
         }
@@ -261,10 +274,10 @@ impl Connection {
         }
         self.run("COMMIT").await?;
         self.open = None;
-        let (count, header) = (letters.len(), &self.consumer.event_id);
+        let (count, attribute) = (letters.len(), &self.consumer.event_id);
         info!(
             partition = owned.partition,
-            "{count} dead letters have their ids in header {header}; {repeats} of them are repeats, and are resolved"
+            "{count} dead letters have their ids in {attribute}; {repeats} of them are repeats, and are resolved"
         );
         Ok(())
     }

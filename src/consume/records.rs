@@ -2,6 +2,7 @@
 //! whose handler is slow holds up no other.
 
 use std::{
+    borrow::Cow,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::SystemTime,
@@ -18,6 +19,7 @@ use rdkafka::{
 };
 
 use super::{
+    attribute::Attribute,
     consumer::Consumer,
     core::Record,
     group::{Context, Member},
@@ -95,7 +97,7 @@ impl Records {
     }
 }
 
-/// The record, owned, with what the consumer's headers say of its event.
+/// The record, owned, with the attributes of its event.
 fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
     let (partition, offset) = (message.partition(), message.offset());
     let mut headers = Vec::new();
@@ -122,35 +124,37 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         value: message.payload().map(<[u8]>::to_vec),
         ..Record::default()
     };
-    read_headers(record, &consumer.event_id, &consumer.event_type)
+    read_attributes(record, &consumer.event_id, &consumer.event_type)
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
-fn read_headers(record: Record, id_header: &str, type_header: &str) -> Record {
-    let event_id = record.header(id_header).filter(|id| id.len() <= LONGEST_ID);
+fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
+    let event_id = id.read(&record).filter(|id| id.len() <= LONGEST_ID);
+    let fault = event_id.is_none().then(|| no_event_id(id));
     let place = || format!("{}/{}", record.partition, record.offset);
     let occurred_at = record.header(OCCURRED_AT);
     let occurred_at = occurred_at.and_then(|text| text.parse::<Timestamp>().ok());
     let at = occurred_at.map_or(record.at, |at| at.as_millisecond());
     Record {
-        event_id: event_id.map_or_else(place, str::to_owned),
-        event_type: record.header(type_header).map(str::to_owned),
+        event_id: event_id.map_or_else(place, Cow::into_owned),
+        event_type: event_type.read(&record).map(Cow::into_owned),
         at: at.clamp(0, LAST_TIME),
         is_undated: record.header("walpost_time") == Some("unknown"),
         is_replay: record.header(WALPOST_REPLAY).is_some(),
-        fault: event_id.is_none().then(|| no_event_id(id_header)),
+        fault,
         ..record
     }
 }
 
 /// Reads the record of a dead letter by today's configuration. Its id was brought up to date when
-/// the partition was taken over. Where today's headers are missing, id and type stay as they were.
-pub fn reread(record: Record, id_header: &str, type_header: &str) -> Record {
-    let lacks_id = is_place(&record) && record.header(id_header) != Some(&record.event_id);
-    let event_type = record.header(type_header).map(str::to_owned);
+/// the partition was taken over. Where today's attributes are missing, id and type stay as they were.
+pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
+    let lacks_id =
+        is_place(&record) && id.read(&record).as_deref() != Some(record.event_id.as_str());
+    let event_type = event_type.read(&record).map(Cow::into_owned);
     Record {
         event_type: event_type.or(record.event_type),
-        fault: lacks_id.then(|| no_event_id(id_header)),
+        fault: lacks_id.then(|| no_event_id(id)),
         ..record
     }
 }
@@ -164,12 +168,17 @@ fn is_place(record: &Record) -> bool {
     })
 }
 
-fn no_event_id(header: &str) -> Fault {
+fn no_event_id(id: &Attribute) -> Fault {
+    let kind = if id.is_in_payload() {
+        "field"
+    } else {
+        "header"
+    };
     Fault {
         class: Class::Event,
         code: "no_event_id".into(),
         text: format!(
-            "header {header} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the header"
+            "{id} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the {kind}"
         ),
     }
 }
@@ -203,7 +212,7 @@ mod tests {
             ("type", "Paid"),
             ("occurred_at", "1970-01-01T00:00:02Z"),
         ]);
-        let record = read_headers(record, "id", "type");
+        let record = read_attributes(record, &Attribute::new("id"), &Attribute::new("type"));
         let event = (&*record.event_id, record.event_type.as_deref(), record.at);
         assert_eq!(event, ("own", Some("Paid"), 2000));
     }
@@ -220,7 +229,7 @@ mod tests {
                 event_id: event_id.into(),
                 ..with(&[("kind", "Paid")])
             };
-            let letter = reread(letter, "id", "kind");
+            let letter = reread(letter, &Attribute::new("id"), &Attribute::new("kind"));
             assert_eq!(letter.fault.is_some(), is_refused, "{event_id}");
             assert_eq!(letter.event_type.as_deref(), Some("Paid"));
         }

@@ -109,6 +109,14 @@ impl Shop {
         }
     }
 
+    /// Replaces the keys that [`Shop::with`] was given.
+    fn configure(&mut self, handler: &str) {
+        let (name, topic) = (&self.scene.tag, self.scene.topic("order"));
+        self.walpost.outbox(format!(
+            "[[consumer]]\nname = \"{name}\"\ntopic = \"{topic}\"\nfrom = \"earliest\"\n{handler}\n"
+        ));
+    }
+
     fn recreate_topic(&self) {
         let topic = self.scene.topic("order");
         let kafka = &self.scene.kafka;

@@ -20,6 +20,7 @@ use super::{Findings, ask};
 use crate::{
     config::{Config, consumer::From},
     consume::{
+        attribute::Attribute,
         consumer::Consumer,
         group::LastFailure,
         start::{Ends, Topic},
@@ -35,7 +36,8 @@ const READ_WITHIN: Duration = Duration::from_secs(5);
 /// Names of headers in a message, at most.
 const MOST_NAMED: usize = 10;
 
-/// The names of a record's headers whose values are text, which an id must be.
+/// The names of a record's headers whose values are text, which an id must be, and the configured
+/// path if it finds an id.
 type Headers = BTreeSet<String>;
 
 pub async fn check(
@@ -48,8 +50,9 @@ pub async fn check(
     partitions.sort_by_key(|ends| Reverse(ends.end - ends.beginning));
     partitions.truncate(PARTITIONS);
     let (name, topic) = (&consumer.name, consumer.topic.clone());
+    let event_id = consumer.event_id.clone();
     let sample = ask(config, consumer, move |kafka| {
-        read(kafka, &topic, &partitions)
+        read(kafka, &topic, &partitions, &event_id)
     })
     .await?;
     let topic = &consumer.topic;
@@ -75,6 +78,7 @@ fn read(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
     partitions: &[Ends],
+    event_id: &Attribute,
 ) -> KafkaResult<Vec<Headers>> {
     let mut list = TopicPartitionList::new();
     for ends in partitions {
@@ -86,7 +90,14 @@ fn read(
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     while ended.len() < partitions.len() && sample.len() < most && Instant::now() < deadline {
         match client.poll(Duration::from_millis(100)) {
-            Some(Ok(message)) => sample.push(headers(&message)),
+            Some(Ok(message)) => {
+                let mut names = headers(&message);
+                let found = message
+                    .payload()
+                    .and_then(|value| event_id.in_payload(value));
+                names.extend(found.map(|_| event_id.name().to_owned()));
+                sample.push(names);
+            }
             Some(Err(KafkaError::PartitionEOF(partition))) => drop(ended.insert(partition)),
             Some(Err(error)) if is_denied(&error) => return Err(error),
             // The client tries again by itself.
@@ -111,14 +122,13 @@ fn headers(message: &BorrowedMessage<'_>) -> Headers {
 }
 
 fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
-    let (id, name, header) = ("consumer.event_id", &consumer.name, &consumer.event_id);
-    let lacking = sample.iter().filter(|one| !one.contains(header));
+    let (id, name, attribute) = ("consumer.event_id", &consumer.name, &consumer.event_id);
+    let lacking = sample.iter().filter(|one| !one.contains(attribute.name()));
     let lacking: Vec<_> = lacking.collect();
     let (count, all) = (lacking.len(), sample.len());
     if count == 0 {
         if all > 0 {
-            let message =
-                format!("consumer {name}: all {all} sampled records have header {header}");
+            let message = format!("consumer {name}: all {all} sampled records have {attribute}");
             findings.pass(id, name, message);
         }
         return;
@@ -130,11 +140,11 @@ fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
         false => format!("the headers {}", names.join(", ")),
     };
     let message = format!(
-        "consumer {name}: {count} of {all} sampled records have no id in header {header}, and such records become dead letters; they have {has}"
+        "consumer {name}: {count} of {all} sampled records have no id in {attribute}, and such records become dead letters; they have {has}"
     );
     let fix = match likely_id(&lacking).filter(|_| count == all) {
         Some(other) => format!("set `event_id = {other:?}` in this [[consumer]]"),
-        None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]".to_owned(),
+        None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]; for an id in the JSON value, write a path such as `event_id = \"payload->id\"`".to_owned(),
     };
     // With `latest` these very records may never be read.
     if count == all && consumer.from == From::Earliest {

@@ -163,15 +163,17 @@ pub fn fail() -> &'static str {
     )
 }
 
-/// A page of the partition's open letters after id `$4`: their event ids, and the text of their last header `$3`.
+/// A page of the partition's open letters after id `$4`: their event ids, and the text of their last header `$3`. With
+/// `$6` also their values, until those have `$7` bytes.
 pub fn letter_ids() -> &'static str {
     statement!(
-        "SELECT id, event_id, CASE WHEN pg_catalog.jsonb_typeof(header) = 'string' THEN header #>> '{{}}' END
-        FROM (SELECT id, event_id, headers FROM walpost.consumer_dead_letter
-            WHERE consumer = $1 AND partition = $2 AND {OPEN} AND id > $4 ORDER BY id LIMIT $5) AS page
+        "SELECT id, event_id, CASE WHEN pg_catalog.jsonb_typeof(header) = 'string' THEN header #>> '{{}}' END, value
+        FROM (SELECT *, pg_catalog.sum(pg_catalog.octet_length(value)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING EXCLUDE CURRENT ROW) AS bytes_before
+            FROM (SELECT id, event_id, headers, CASE WHEN $6 THEN value END AS value FROM walpost.consumer_dead_letter
+              WHERE consumer = $1 AND partition = $2 AND {OPEN} AND id > $4 ORDER BY id LIMIT $5) AS letters) AS page
           LEFT JOIN LATERAL (SELECT pair -> 1 AS header FROM pg_catalog.jsonb_array_elements(headers) WITH ORDINALITY AS h (pair, n)
             WHERE pair ->> 0 = $3 ORDER BY n DESC LIMIT 1) AS last ON true
-        ORDER BY id"
+        WHERE coalesce(bytes_before, 0) < $7 ORDER BY id"
     )
 }
 

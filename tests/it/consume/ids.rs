@@ -62,3 +62,37 @@ fn replayed_events_that_the_inbox_may_have_forgotten_are_kept_and_do_not_count_f
     );
     run.stop(0);
 }
+
+#[test]
+fn an_id_in_the_value_tells_repeats_also_of_earlier_dead_letters() {
+    let mut shop = Shop::with(1, &format!("{FUNCTION}\nevent_id = \"payload->uid\""));
+    // Each fills a page of dead letters.
+    let filler = "x".repeat(600_000);
+    let send = |shop: &Shop, id: &str, data: &str| {
+        shop.send(
+            "same",
+            "a",
+            &format!(r#"{{"id": "{id}", "data": "{data}"}}"#),
+        );
+    };
+    for id in ["1", "2", "1"] {
+        send(&shop, id, &filler);
+    }
+    let mut run = shop.consume();
+    shop.wait_letters(&["0/0 dead", "0/1 dead", "0/2 dead"]);
+    assert!(run.says("field payload->uid is missing"), "{}", run.log());
+    run.stop(0);
+
+    shop.configure(&format!("{FUNCTION}\nevent_id = \"payload->id\""));
+    send(&shop, "2", "");
+    send(&shop, "3", "");
+    let mut run = shop.consume();
+    shop.wait_letters(&["1 dead", "2 dead", "0/2 resolved", "3 held"]);
+    shop.scene
+        .sql
+        .run("SELECT walpost.consumer_replay(1), walpost.consumer_replay(2)");
+    shop.wait_effects(&["1", "2", "3"]);
+    let checked = shop.walpost.command(&["check", "--all"]);
+    checked.expect(0, &["all 5 sampled records have field payload->id"]);
+    run.stop(0);
+}
