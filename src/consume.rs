@@ -17,6 +17,7 @@ pub mod guard;
 mod owner;
 pub mod pool;
 pub mod progress;
+pub mod rate_limit;
 pub mod receiver;
 mod records;
 pub mod start;

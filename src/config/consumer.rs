@@ -43,6 +43,9 @@ pub struct Consumer {
     /// Events in a transaction, at most.
     #[serde(default = "batch_rows")]
     pub batch_rows: usize,
+    /// Events a second that a process gives the handler, at most. 0: no limit.
+    #[serde(default)]
+    pub rate_limit: u32,
     /// Connections to PostgreSQL.
     #[serde(default = "workers")]
     pub workers: usize,
@@ -158,6 +161,11 @@ impl Consumer {
             "batch_rows",
             (1..=10_000).contains(&self.batch_rows),
             "1 to 10000 events",
+        )?;
+        sound(
+            "rate_limit",
+            self.rate_limit <= 1_000_000,
+            "1 to 1000000 events a second, or 0 for no limit",
         )?;
         sound(
             "workers",

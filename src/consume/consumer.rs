@@ -2,7 +2,10 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{attribute::Attribute, core::Settings, database::statements, receiver::Receiver};
+use super::{
+    attribute::Attribute, core::Settings, database::statements, rate_limit::RateLimit,
+    receiver::Receiver,
+};
 use crate::{
     config::{
         self, Config,
@@ -19,7 +22,11 @@ use crate::{
 /// What applies the events.
 pub enum Handler {
     /// A function, and the statement that calls it.
-    Sql { function: TableName, call: String },
+    Sql {
+        function: TableName,
+        call: String,
+        rate_limit: Option<Arc<RateLimit>>,
+    },
     Http {
         receiver: Arc<Receiver>,
         /// Calls under way in a partition.
@@ -83,11 +90,20 @@ impl Consumer {
                 "dead_letters.topic: only dead letters of a publisher are copied; leave it out"
             ));
         }
+        let mut batch_rows = one.batch_rows;
         let handler = match one.handler {
             config::consumer::Handler::Sql => {
                 let function = one.function.clone().expect("it was checked");
                 let call = statements::call(&table(&function));
-                Handler::Sql { function, call }
+                let rate_limit = RateLimit::new(one.rate_limit).map(Arc::new);
+                if let Some(limit) = &rate_limit {
+                    batch_rows = batch_rows.min(limit.batch_rows());
+                }
+                Handler::Sql {
+                    function,
+                    call,
+                    rate_limit,
+                }
             }
             config::consumer::Handler::Http => {
                 let receiver = Receiver::new(one).map_err(|e| stop!(Exit::Usage, "{e:#}"))?;
@@ -108,7 +124,7 @@ impl Consumer {
             workers: one.workers,
             keep: one.keep,
             settings: Settings {
-                batch_rows: one.batch_rows,
+                batch_rows,
                 retry_limit: one.retry_limit,
                 transaction: one.timeout,
                 retry_after: config.dead_letters.retry_after.clone(),

@@ -2,7 +2,11 @@
 
 mod work;
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    ops::ControlFlow,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use rdkafka::error::{KafkaError, KafkaResult};
 use tokio::{
@@ -14,7 +18,7 @@ use tracing::{info, warn};
 
 use self::work::{Next, Work};
 use super::{
-    consumer::Consumer,
+    consumer::{Consumer, Handler},
     core::{Done, Owned, Record, Session as _, Window},
     database::Lost,
     pool::Pool,
@@ -83,6 +87,18 @@ impl Owner {
 
     async fn rest(&self, pause: Duration) {
         until(&self.stop, sleep(pause)).await;
+    }
+
+    /// Pauses after a batch of a function. Requests of handler `http` wait one by one instead.
+    async fn keep_rate(&self, applied: u64, began: Instant) {
+        if let Handler::Sql {
+            rate_limit: Some(limit),
+            ..
+        } = &self.consumer.handler
+            && applied > 0
+        {
+            until(&self.stop, limit.pause_after(applied, began)).await;
+        }
     }
 
     fn is_news(&self, error: &str) -> bool {
@@ -186,6 +202,7 @@ impl Owner {
             }
             self.progress
                 .moves(partition, work.position(), waits.window.oldest());
+            let began = Instant::now();
             let stepped = match self.pool.borrow().await {
                 Ok(mut session) => work.step(&mut session).await,
                 Err(Failure::Passing(error)) => Err(Lost(error)),
@@ -213,11 +230,13 @@ impl Owner {
                     return Ok(());
                 }
                 Next::Again(done) => {
+                    let applied = done.applied;
                     if done != Done::default() {
                         self.progress.works(Source::Handler(partition));
                         self.progress.has_done(&done);
                         let _ = self.news.send(News::Settled(done));
                     }
+                    self.keep_rate(applied, began).await;
                 }
                 Next::Wait(pause, why) => {
                     let why = format!("{} fails: {why}", self.consumer.handler);

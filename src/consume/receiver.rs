@@ -27,9 +27,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     request::{MOST_HEADERS, Requests},
-    throttle::Throttle,
+    throttle::{Throttle, Turn},
 };
-use super::core::{Answer, Record};
+use super::{
+    core::{Answer, Record},
+    rate_limit::RateLimit,
+};
 use crate::{
     config,
     core::dead_letter::messages::{Class, Fault},
@@ -53,6 +56,7 @@ pub struct Receiver {
     timeout: Duration,
     requests: Requests,
     throttle: Throttle,
+    rate_limit: Option<RateLimit>,
     idle: Mutex<Vec<Connection>>,
 }
 
@@ -83,6 +87,7 @@ impl Receiver {
             url,
             timeout: one.timeout,
             throttle: Throttle::default(),
+            rate_limit: RateLimit::new(one.rate_limit),
             idle: Mutex::default(),
         })
     }
@@ -123,8 +128,7 @@ impl Receiver {
             let text = format!("{count} headers, more than a request can have");
             return Outcome::Answered(Answer::Refused(fault("too_many_headers", text)), None);
         }
-        let turn = until(finishing, timeout(LONGEST_WAIT, self.throttle.turn())).await;
-        let Some(Ok(turn)) = turn else {
+        let Some(turn) = until(finishing, self.turn()).await.flatten() else {
             return Outcome::NotSent;
         };
         let fault = match timeout(self.timeout, self.ask(record)).await {
@@ -143,6 +147,16 @@ impl Receiver {
             }
         };
         Outcome::Answered(Answer::Passing(fault), None)
+    }
+
+    /// Waits for the configured rate and for the receiver's. The first wait has no timeout, which
+    /// would let some calls lose their place again and again; `concurrency` bounds it.
+    async fn turn(&self) -> Option<Turn> {
+        let turn = async { timeout(LONGEST_WAIT, self.throttle.turn()).await.ok() };
+        match &self.rate_limit {
+            Some(limit) => limit.admit(turn).await,
+            None => turn.await,
+        }
     }
 
     async fn ask(&self, record: &Record) -> anyhow::Result<Response> {

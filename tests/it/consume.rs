@@ -5,6 +5,7 @@ mod function;
 mod http;
 mod ids;
 mod pooler;
+mod rate;
 mod reports;
 mod stops;
 

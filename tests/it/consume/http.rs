@@ -28,7 +28,7 @@ const HANGS_UP: u16 = 0;
 
 /// Keeps what it is sent, and answers with the status that is set for an event, or for all.
 #[derive(Clone, Default)]
-struct Receiver {
+pub struct Receiver {
     seen: Arc<Mutex<Vec<Request>>>,
     statuses: Arc<Mutex<HashMap<String, u16>>>,
     /// When it answered 429, which asks for a pause of a second.
@@ -40,7 +40,7 @@ struct Receiver {
 
 impl Receiver {
     /// And the URL at which it listens.
-    fn start() -> (Receiver, String) {
+    pub fn start() -> (Receiver, String) {
         Receiver::behind(None)
     }
 
@@ -95,11 +95,11 @@ impl Receiver {
         }
     }
 
-    fn set(&self, event: &str, status: u16) {
+    pub fn set(&self, event: &str, status: u16) {
         self.statuses.lock().unwrap().insert(event.into(), status);
     }
 
-    fn events(&self) -> Vec<String> {
+    pub fn events(&self) -> Vec<String> {
         let seen = self.seen.lock().unwrap();
         seen.iter()
             .map(|(headers, _)| headers["idempotency-key"].clone())
