@@ -20,6 +20,9 @@ pub struct Consumer {
     pub event_id: String,
     #[serde(default = "event_type")]
     pub event_type: String,
+    /// The header or path with the version of the key's aggregate. Empty: no version guard.
+    #[serde(default)]
+    pub version: String,
     #[serde(default)]
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.
@@ -52,6 +55,9 @@ pub struct Consumer {
     /// How long the ids of events are remembered.
     #[serde(default = "keep", deserialize_with = "units::duration")]
     pub keep: Duration,
+    /// How long the version of a key is remembered after its last applied event.
+    #[serde(default = "keep_versions", deserialize_with = "units::duration")]
+    pub keep_versions: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -101,6 +107,11 @@ fn workers() -> usize {
 /// Longer than a publisher's dead letters wait by themselves, and than an operator is away.
 fn keep() -> Duration {
     Duration::from_secs(14 * 24 * 3600)
+}
+
+/// Far longer than `keep`: the guard matters most for events that the inbox has forgotten.
+fn keep_versions() -> Duration {
+    Duration::from_secs(365 * 24 * 3600)
 }
 
 impl Consumer {
@@ -171,6 +182,11 @@ impl Consumer {
             "workers",
             (1..=1000).contains(&self.workers),
             "1 to 1000 connections",
+        )?;
+        sound(
+            "keep_versions",
+            (second..=100 * keep_versions()).contains(&self.keep_versions),
+            "must be 1s to 36500d",
         )?;
         sound("keep", self.keep >= second, "must be at least 1s")
     }

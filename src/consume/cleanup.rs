@@ -62,6 +62,21 @@ const FORGET: &str = r#"WITH mine AS MATERIALIZED (
     UPDATE walpost.consumer_position p SET forgotten = greatest(p.forgotten, newest.at) FROM newest
     WHERE p.consumer = $1 AND p.partition = $2 AND newest.rows > 0 RETURNING newest.rows"#;
 
+/// The version of a key with an open letter stays, because a replay is compared with it.
+fn forget_versions() -> &'static str {
+    statement!(
+        "WITH old AS (
+          DELETE FROM walpost.consumer_version WHERE consumer = $1 AND key_sha256 = ANY (ARRAY(
+            SELECT v.key_sha256 FROM walpost.consumer_version v
+            WHERE v.consumer = $1 AND v.applied_at < pg_catalog.now() - $2 * interval '1 second'
+              AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d
+                WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = v.key_sha256 AND d.{OPEN})
+            ORDER BY v.applied_at LIMIT $3 FOR UPDATE SKIP LOCKED))
+          RETURNING 1)
+        SELECT pg_catalog.count(*) FROM old"
+    )
+}
+
 /// Letters that are closed for so long.
 fn retire() -> &'static str {
     statement!(
@@ -113,7 +128,7 @@ pub struct Cleanup {
 impl Cleanup {
     /// For as long as the process runs, for the partitions that it has.
     pub async fn work(self) {
-        let every = EVERY.min(self.consumer.keep / 4);
+        let every = EVERY.min(self.consumer.keep.min(self.consumer.keep_versions) / 4);
         let mut passed = Instant::now();
         let (mut counting, mut cleaning) = (LastError::default(), LastError::default());
         loop {
@@ -177,7 +192,21 @@ impl Cleanup {
             (&keep as _, Type::FLOAT8),
         ];
         ask(client, retire(), &values).await?;
+        if self.consumer.version.is_some() {
+            while self.forget_versions(client).await? == BATCH {}
+        }
         Ok(rows)
+    }
+
+    async fn forget_versions(&self, client: &Client) -> anyhow::Result<i64> {
+        let keep = self.consumer.keep_versions.as_secs_f64();
+        let values = [
+            (&self.consumer.name as _, Type::TEXT),
+            (&keep as _, Type::FLOAT8),
+            (&BATCH as _, Type::INT8),
+        ];
+        let rows = ask(client, forget_versions(), &values).await?;
+        Ok(rows.first().context("no answer")?.try_get(0)?)
     }
 
     async fn forget(&self, client: &Client, partition: i32) -> anyhow::Result<i64> {

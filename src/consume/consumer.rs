@@ -50,11 +50,14 @@ pub struct Consumer {
     pub from: From,
     pub event_id: Attribute,
     pub event_type: Attribute,
+    /// `None`: no version guard.
+    pub version: Option<Attribute>,
     pub handler: Handler,
     /// Of one statement.
     pub timeout: Duration,
     pub workers: usize,
     pub keep: Duration,
+    pub keep_versions: Duration,
     pub settings: Settings,
 }
 
@@ -119,10 +122,12 @@ impl Consumer {
             from: one.from,
             event_id: Attribute::new(&one.event_id),
             event_type: Attribute::new(&one.event_type),
+            version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),
             handler,
             timeout: one.timeout,
             workers: one.workers,
             keep: one.keep,
+            keep_versions: one.keep_versions,
             settings: Settings {
                 batch_rows,
                 retry_limit: one.retry_limit,

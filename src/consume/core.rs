@@ -19,6 +19,7 @@
 //! | what the inbox has forgotten is read after the claim; an older event, or a repeat of unknown age, is not applied | [`Known::decide`] |
 //! | an event is remembered until the time at which it claims to occur, should that be later | `FORGET` in `cleanup.rs` |
 //! | later events of a key with an open letter become letters | [`Known::decide`] |
+//! | an event or a letter with a lower version than its key's last applied one is passed over | [`Versions`] |
 //! | a letter claims its event's id | [`Session::commit`] |
 //! | only the first open letter of a key is run, locked and with its status read again | [`Session::letter`] |
 //! | the next ones join it only up to the first that waits for its time or an operator | [`Session::followers`] |
@@ -32,6 +33,7 @@ pub mod record;
 pub mod session;
 pub mod sql;
 mod turns;
+mod versions;
 mod window;
 
 pub use self::{
@@ -39,5 +41,6 @@ pub use self::{
     decision::{Cause, Known, NewDeadLetter},
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session, Token},
+    versions::Versions,
     window::Window,
 };

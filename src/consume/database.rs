@@ -5,7 +5,7 @@ pub mod statements;
 
 use std::{
     borrow::Cow,
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -31,7 +31,7 @@ use super::{
         Session, Token,
     },
     deadlocks::Deadlocks,
-    records::{LONGEST_ID, reread},
+    records::{LONGEST_ID, read_version, reread},
     start,
 };
 use crate::{
@@ -212,10 +212,11 @@ impl Connection {
             value: row.try_get("value")?,
             ..Record::default()
         };
+        let record = reread(record, &self.consumer.event_id, &self.consumer.event_type);
         Ok(DeadLetter {
             id: row.try_get("id")?,
             attempts: attempts.unsigned_abs(),
-            record: reread(record, &self.consumer.event_id, &self.consumer.event_type),
+            record: read_version(record, self.consumer.version.as_ref()),
         })
     }
 
@@ -441,6 +442,32 @@ impl Session for Connection {
         let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
         let values: [Typed<'_>; 2] = [(&self.consumer.name, Type::TEXT), (&ids, Type::TEXT_ARRAY)];
         self.query(statements::UNCLAIM, &values).await.map(drop)
+    }
+
+    async fn versions(&mut self, keys: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Lost> {
+        let values: [Typed<'_>; 2] = [
+            (&self.consumer.name, Type::TEXT),
+            (&keys, Type::BYTEA_ARRAY),
+        ];
+        if self.open.is_some() {
+            self.query(statements::LOCK_VERSIONS, &values).await?;
+        }
+        let rows = self.query(statements::VERSIONS, &values).await?;
+        rows.iter()
+            .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+            .collect()
+    }
+
+    async fn raise_versions(&mut self, versions: &HashMap<Vec<u8>, i64>) -> Result<(), Lost> {
+        let (keys, versions): (Vec<&Vec<u8>>, Vec<&i64>) = versions.iter().unzip();
+        let values: [Typed<'_>; 3] = [
+            (&self.consumer.name, Type::TEXT),
+            (&keys, Type::BYTEA_ARRAY),
+            (&versions, Type::INT8_ARRAY),
+        ];
+        self.query(statements::RAISE_VERSIONS, &values)
+            .await
+            .map(drop)
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {

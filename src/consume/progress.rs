@@ -63,6 +63,7 @@ pub struct Seen {
     missed: BTreeMap<i32, Partition>,
     pub applied: u64,
     pub duplicates: u64,
+    pub stale: u64,
     pub held: u64,
     pub failed: u64,
     /// Of all processes.
@@ -92,6 +93,7 @@ impl Progress {
         seen.kafka_error = None;
         seen.applied += done.applied;
         seen.duplicates += done.duplicates;
+        seen.stale += done.stale;
         seen.held += done.held;
         seen.failed += done.failed.len() as u64;
     }

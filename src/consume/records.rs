@@ -124,7 +124,8 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         value: message.payload().map(<[u8]>::to_vec),
         ..Record::default()
     };
-    read_attributes(record, &consumer.event_id, &consumer.event_type)
+    let record = read_attributes(record, &consumer.event_id, &consumer.event_type);
+    read_version(record, consumer.version.as_ref())
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
@@ -157,6 +158,26 @@ pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record 
         fault: lacks_id.then(|| no_event_id(id)),
         ..record
     }
+}
+
+/// Fills in the version of a record that has a key. Without one no handler may take the record: a
+/// misspelled name would otherwise switch the guard off unnoticed.
+pub fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
+    let Some(version) = version.filter(|_| record.key.is_some() && record.fault.is_none()) else {
+        return record;
+    };
+    let number = version.read(&record).and_then(|text| text.parse().ok());
+    record.version = number;
+    if number.is_none() {
+        record.fault = Some(Fault {
+            class: Class::Event,
+            code: "no_version".into(),
+            text: format!(
+                "{version} is missing, or no integer of 64 bits; consumer.version names it"
+            ),
+        });
+    }
+    record
 }
 
 /// Whether the id is `PARTITION/OFFSET`. `--accept-gap` may have appended `@…`, and moved the dead
@@ -232,6 +253,23 @@ mod tests {
             let letter = reread(letter, &Attribute::new("id"), &Attribute::new("kind"));
             assert_eq!(letter.fault.is_some(), is_refused, "{event_id}");
             assert_eq!(letter.event_type.as_deref(), Some("Paid"));
+        }
+    }
+
+    #[test]
+    fn a_record_with_a_key_needs_an_integer_as_its_version() {
+        for (key, text, expected) in [
+            (Some("a"), "12", (Some(12), false)),
+            (Some("a"), "1.5", (None, true)),
+            (Some("a"), "", (None, true)),
+            (None, "", (None, false)),
+        ] {
+            let record = Record {
+                key: key.map(Into::into),
+                ..with(&[("v", text)])
+            };
+            let record = read_version(record, Some(&Attribute::new("v")));
+            assert_eq!((record.version, record.fault.is_some()), expected, "{text}");
         }
     }
 }

@@ -8,6 +8,7 @@ mod pooler;
 mod rate;
 mod reports;
 mod stops;
+mod versions;
 
 use std::{collections::HashMap, time::Duration};
 

@@ -5,6 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use super::{
     decision::{Cause, Decision, Known, NewDeadLetter, Wait},
     record::Record,
+    versions::Versions,
 };
 use crate::core::{
     Random,
@@ -39,6 +40,8 @@ impl Settings {
 pub struct Done {
     pub applied: u64,
     pub duplicates: u64,
+    /// Events and letters that the version guard passed over.
+    pub stale: u64,
     pub held: u64,
     /// Events that became letters other than held ones, and why.
     pub failed: Vec<(String, Fault)>,
@@ -52,12 +55,29 @@ pub struct Done {
 pub(super) struct Batch<'a> {
     letters: Vec<NewDeadLetter<'a>>,
     repeated: Vec<&'a Record>,
+    /// The versions of the applied events.
+    versions: Versions,
     done: Done,
 }
 
 impl<'a> Batch<'a> {
-    pub fn count_applied(&mut self, events: u64) {
-        self.done.applied += events;
+    pub fn apply(&mut self, record: &Record) {
+        self.done.applied += 1;
+        self.versions.raise(record);
+    }
+
+    /// Counts a letter that was applied, with its version.
+    pub fn apply_letter(&mut self, version: &Versions) {
+        self.done.applied += 1;
+        self.versions.merge(version);
+    }
+
+    pub fn count_stale(&mut self) {
+        self.done.stale += 1;
+    }
+
+    pub fn versions(&self) -> &Versions {
+        &self.versions
     }
 
     pub fn dead_letters(&self) -> &[NewDeadLetter<'a>] {
@@ -77,6 +97,7 @@ impl<'a> Batch<'a> {
     pub fn settle(&mut self, decision: Decision, record: &'a Record, known: &mut Known) {
         match decision {
             Decision::Duplicate => self.done.duplicates += 1,
+            Decision::Stale => self.count_stale(),
             Decision::Repeated => {
                 self.done.duplicates += 1;
                 self.repeated.push(record);

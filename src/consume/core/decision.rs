@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::record::Record;
+use super::{record::Record, versions::Versions};
 use crate::core::dead_letter::{
     messages::{Class, Fault},
     rule,
@@ -22,6 +22,7 @@ pub struct Known {
     /// since 1970.
     pub forgotten: Option<i64>,
     pub forgotten_anywhere: Option<i64>,
+    pub versions: Versions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub enum Decision {
     /// The inbox has forgotten whether it had its event, but that has a letter. It must leave no claim:
     /// without a key, the record that it repeats may still be to come in another partition.
     Repeated,
+    /// A higher version of its key was applied, so it is passed over.
+    Stale,
     /// It becomes a letter without a call.
     Keep(Wait),
     /// No handler can take it.
@@ -89,6 +92,10 @@ impl Known {
     pub fn decide(&self, record: &Record) -> Decision {
         if self.duplicates.contains(&record.offset) {
             return Decision::Duplicate;
+        }
+        // Whether it was applied before makes no difference, so no operator has to decide that.
+        if self.versions.is_stale(record) {
+            return Decision::Stale;
         }
         // Without a key it may have been in any partition.
         let forgotten = match record.key {

@@ -15,6 +15,7 @@ use super::{
     record::Record,
     session::{Answer, DeadLetterEnd, Lookup, Owned, Session},
     turns::Turns,
+    versions::Versions,
 };
 use crate::{
     backoff::Backoff,
@@ -93,6 +94,10 @@ struct Running {
     call: Call,
     attempts: u32,
     end: Option<DeadLetterEnd>,
+    /// Its version, to be stored if it is applied.
+    version: Versions,
+    /// It is resolved without a call.
+    is_stale: bool,
 }
 
 /// What follows from an answer.
@@ -197,10 +202,11 @@ impl Lane {
         }
         self.after_letter = false;
         let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
-        match session.look_up(&self.owned, &asked).await? {
-            Some(known) => Ok(Step::Calls(self.decide(&records, known, free))),
-            None => Ok(Step::Fenced),
-        }
+        let Some(mut known) = session.look_up(&self.owned, &asked).await? else {
+            return Ok(Step::Fenced);
+        };
+        known.versions = Versions::read(session, &asked).await?;
+        Ok(Step::Calls(self.decide(&records, known, free)))
     }
 
     /// The answer to a call. The handler may say how long it wants to be left alone.
@@ -302,9 +308,11 @@ impl Lane {
                     }
                 }
                 Decision::Duplicate | Decision::Repeated => entry.state = State::Waits(decision),
-                Decision::Keep(_) | Decision::Refuse => {
+                Decision::Stale | Decision::Keep(_) | Decision::Refuse => {
                     entry.state = State::Waits(decision);
-                    known.hold(&entry.record);
+                    if decision != Decision::Stale {
+                        known.hold(&entry.record);
+                    }
                     // The inbox will have it when its repetition is looked at.
                     busy.events.insert(entry.record.event_id.clone());
                 }
@@ -324,7 +332,7 @@ impl Lane {
         for entry in self.queue.iter().filter(|entry| entry.is_unwritten()) {
             let record = &entry.record;
             match &entry.state {
-                State::Applied => batch.count_applied(1),
+                State::Applied => batch.apply(record),
                 State::Waits(decision) => batch.settle(*decision, record, &mut known),
                 State::Failed(fault) => {
                     let pause = self.settings.pause(0, &mut self.random);
@@ -345,9 +353,14 @@ impl Lane {
         for (id, letter) in &self.letters {
             if let Some(end) = &letter.end {
                 session.end_letter(*id, end).await?;
-                batch.count_applied(u64::from(*end == DeadLetterEnd::Resolved));
+                if letter.is_stale {
+                    batch.count_stale();
+                } else if *end == DeadLetterEnd::Resolved {
+                    batch.apply_letter(&letter.version);
+                }
             }
         }
+        batch.versions().store(session).await?;
         let settled = self.queue.iter().take_while(|entry| entry.is_settled());
         let position = settled.last().map(|last| last.record.offset + 1);
         let owned = Owned {
@@ -395,16 +408,28 @@ impl Lane {
             session.rollback().await?;
             return Ok(Step::Idle);
         };
+        let versions = Versions::read(session, &[&letter.record]).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
         let fault = letter.record.fault.clone();
+        let is_stale = versions.is_stale(&letter.record);
+        let end = if is_stale {
+            Some(DeadLetterEnd::Resolved)
+        } else {
+            fault.map(|fault| DeadLetterEnd::Failed(fault, None))
+        };
+        let has_ended = end.is_some();
+        let mut version = Versions::default();
+        version.raise(&letter.record);
         let running = Running {
             call: self.health.begin(),
             attempts: letter.attempts,
-            end: fault.map(|fault| DeadLetterEnd::Failed(fault, None)),
+            end,
+            version,
+            is_stale,
         };
         self.letters.insert(letter.id, running);
-        if letter.record.fault.is_some() {
-            // No handler can take it. The next step writes that.
+        if has_ended {
+            // It needs no call. The next step writes its end.
             self.turns.ends(letter.id);
             return Ok(Step::Worked(Done::default()));
         }

@@ -11,6 +11,8 @@ pub struct Record {
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
     pub key: Option<Vec<u8>>,
+    /// The version of the key's aggregate, if the consumer guards versions.
+    pub version: Option<i64>,
     /// When the event occurred, in milliseconds since 1970.
     pub at: i64,
     /// `at` is only when it was sent again: the event may be of any age.
@@ -24,6 +26,11 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns both if the version guard applies to this record.
+    pub fn key_and_version(&self) -> Option<(&[u8], i64)> {
+        self.key.as_deref().zip(self.version)
+    }
+
     /// Returns the text of a header. Of several with one name the last counts, as in Kafka's Java
     /// client: a service may copy the headers of an event's cause and append its own.
     pub fn header(&self, name: &str) -> Option<&str> {

@@ -1,7 +1,7 @@
 //! What a lane asks of the consumer's database. Each function is one statement, or several that nothing depends on in
 //! between; any of them may find the connection lost.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use tracing::warn;
 
@@ -113,6 +113,13 @@ pub trait Session {
 
     /// Takes back claims of this transaction.
     async fn unclaim(&mut self, records: &[&Record]) -> Result<(), Self::Lost>;
+
+    /// Reads the highest applied version of each of these distinct keys that has one. In a transaction it locks them
+    /// all: after partitions were added, two owners may have events of one key.
+    async fn versions(&mut self, keys: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Self::Lost>;
+
+    /// Stores that these versions of keys are applied. A stored version never goes down.
+    async fn raise_versions(&mut self, versions: &HashMap<Vec<u8>, i64>) -> Result<(), Self::Lost>;
 
     /// Calls the handler for these records, in order. Unless all is done, no effect is left.
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Self::Lost>;

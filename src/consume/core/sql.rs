@@ -8,10 +8,11 @@ use std::{
 use super::{
     batch::{Batch, Done, PAUSE, Settings},
     blame::{Health, Suspect},
-    decision::Decision,
+    decision::{Decision, Known},
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
     turns::Turns,
+    versions::Versions,
 };
 use crate::{
     backoff::Backoff,
@@ -136,7 +137,7 @@ impl Lane {
         {
             let left = std::mem::take(&mut self.letter_steps);
             let step = self.run(session, letter, now()).await?;
-            if matches!(&step, Step::Worked(done) if done.applied > 0) {
+            if matches!(&step, Step::Worked(done) if done.applied + done.stale > 0) {
                 self.letter_steps = left.saturating_sub(1);
             }
             return Ok(step);
@@ -170,11 +171,16 @@ impl Lane {
         session: &mut S,
         records: &[Record],
     ) -> Result<(Step, bool), S::Lost> {
-        let mut known = session.claim(&records.iter().collect::<Vec<_>>()).await?;
+        let mut known = claim(session, records).await?;
         let (mut batch, mut calls) = (Batch::default(), Vec::new());
         for record in records {
             match known.decide(record) {
-                Decision::Call => calls.push(record),
+                Decision::Call => {
+                    // If the call fails, the whole batch is decided again.
+                    known.versions.raise(record);
+                    batch.apply(record);
+                    calls.push(record);
+                }
                 decision => batch.settle(decision, record, &mut known),
             }
         }
@@ -187,7 +193,6 @@ impl Lane {
             }
             self.health.answers(call);
         }
-        batch.count_applied(calls.len() as u64);
         self.commit(session, records, batch).await
     }
 
@@ -198,7 +203,7 @@ impl Lane {
         records: &[Record],
         now: impl Fn() -> Instant,
     ) -> Result<(Step, bool), S::Lost> {
-        let mut known = session.claim(&records.iter().collect::<Vec<_>>()).await?;
+        let mut known = claim(session, records).await?;
         let mut batch = Batch::default();
         let (mut began, limit) = (now(), self.settings.retry_limit);
         // The first record, if it had its tries and it isn't known whether others do better: they are asked.
@@ -255,7 +260,10 @@ impl Lane {
                 return self.again(session, Some(1)).await;
             }
             match fault {
-                None => batch.count_applied(1),
+                None => {
+                    known.versions.raise(record);
+                    batch.apply(record);
+                }
                 Some(fault) => {
                     let retry_after = self.settings.pause(0, &mut self.random);
                     batch.fail(record, fault, retry_after, &mut known);
@@ -298,6 +306,7 @@ impl Lane {
         if !batch.repeated().is_empty() {
             session.unclaim(batch.repeated()).await?;
         }
+        batch.versions().store(session).await?;
         let token = session.commit(&owned, batch.dead_letters()).await?;
         self.owned = Owned { token, ..owned };
         for (_, suspect) in self.suspects.extract_if(|offset, _| *offset < position) {
@@ -322,7 +331,7 @@ impl Lane {
     ) -> Result<Step, S::Lost> {
         if let Some(fault) = letter.record.fault.clone() {
             let end = DeadLetterEnd::Failed(fault, None);
-            return self.end(session, &letter, end, 0).await;
+            return self.end(session, &letter, end, Batch::default()).await;
         }
         let mut followers = Vec::new();
         if self.followers > 0 && letter.record.key.is_some() {
@@ -331,7 +340,22 @@ impl Lane {
         let callable = followers.iter().take_while(|it| it.record.fault.is_none());
         let followers = &followers[..callable.count()];
         let records = [&letter].into_iter().chain(followers);
-        let records: Vec<_> = records.map(|it| &it.record).collect();
+        let mut records: Vec<_> = records.map(|it| &it.record).collect();
+        let mut versions = Versions::read(session, &records).await?;
+        let mut batch = Batch::default();
+        records.retain(|record| {
+            let is_stale = versions.is_stale(record);
+            if is_stale {
+                batch.count_stale();
+            } else {
+                versions.raise(record);
+                batch.apply(record);
+            }
+            !is_stale
+        });
+        if records.is_empty() {
+            return self.resolve(session, &letter, followers, batch).await;
+        }
         let call = self.health.begin();
         let fault = match session.call(&records).await? {
             Answer::Done => {
@@ -339,13 +363,7 @@ impl Lane {
                 if let Some(suspect) = self.letters.suspect(letter.id) {
                     self.health.recovers(suspect);
                 }
-                if !followers.is_empty() {
-                    session.resolve(followers).await?;
-                }
-                let most = self.settings.batch_rows - 1;
-                self.followers = self.followers.max(2 * records.len()).min(most);
-                let (end, applied) = (DeadLetterEnd::Resolved, records.len() as u64);
-                return self.end(session, &letter, end, applied).await;
+                return self.resolve(session, &letter, followers, batch).await;
             }
             // Any of them may be the cause: the first goes alone next.
             _ if !followers.is_empty() => {
@@ -371,7 +389,24 @@ impl Lane {
         };
         let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
         let end = DeadLetterEnd::Failed(fault, pause);
-        self.end(session, &letter, end, 0).await
+        self.end(session, &letter, end, Batch::default()).await
+    }
+
+    /// Commits that a letter and its followers are applied or stale.
+    async fn resolve<S: Session>(
+        &mut self,
+        session: &mut S,
+        letter: &DeadLetter,
+        followers: &[DeadLetter],
+        batch: Batch<'_>,
+    ) -> Result<Step, S::Lost> {
+        if !followers.is_empty() {
+            session.resolve(followers).await?;
+        }
+        let most = self.settings.batch_rows - 1;
+        self.followers = self.followers.max(2 * (1 + followers.len())).min(most);
+        self.end(session, letter, DeadLetterEnd::Resolved, batch)
+            .await
     }
 
     /// Commits what became of a letter.
@@ -380,16 +415,22 @@ impl Lane {
         session: &mut S,
         letter: &DeadLetter,
         end: DeadLetterEnd,
-        applied: u64,
+        batch: Batch<'_>,
     ) -> Result<Step, S::Lost> {
+        batch.versions().store(session).await?;
         session.end_letter(letter.id, &end).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
         end.log(letter.id);
         self.letters.ends(letter.id);
         self.letter_backoff.reset();
-        Ok(Step::Worked(Done {
-            applied,
-            ..Done::default()
-        }))
+        Ok(Step::Worked(batch.into_done()))
     }
+}
+
+/// Claims the records' events, and reads what is known of them and of their keys' versions.
+async fn claim<S: Session>(session: &mut S, records: &[Record]) -> Result<Known, S::Lost> {
+    let records: Vec<_> = records.iter().collect();
+    let mut known = session.claim(&records).await?;
+    known.versions = Versions::read(session, &records).await?;
+    Ok(known)
 }

@@ -210,3 +210,16 @@ pub const PAYLOAD: &str = "SELECT pg_catalog.convert_from($1, 'UTF8')::pg_catalo
 /// that gives each constraint its own mode again for the next event.
 pub const CHECK_CONSTRAINTS: &str = "SAVEPOINT walpost_check; SET CONSTRAINTS ALL IMMEDIATE;
     ROLLBACK TO SAVEPOINT walpost_check; RELEASE SAVEPOINT walpost";
+
+/// Locks the versions of keys `$2` without writing them. All transactions take these locks in one order.
+pub const LOCK_VERSIONS: &str = "INSERT INTO walpost.consumer_version (consumer, key_sha256)
+    SELECT $1, pg_catalog.sha256(key) FROM pg_catalog.unnest($2) AS key ORDER BY 2
+    ON CONFLICT (consumer, key_sha256) DO UPDATE SET version = NULL WHERE false";
+
+pub const VERSIONS: &str = "SELECT key, v.version FROM pg_catalog.unnest($2) AS key
+    JOIN walpost.consumer_version v ON v.consumer = $1 AND v.key_sha256 = pg_catalog.sha256(key) WHERE v.version IS NOT NULL";
+
+pub const RAISE_VERSIONS: &str = "INSERT INTO walpost.consumer_version AS v (consumer, key_sha256, version)
+    SELECT $1, pg_catalog.sha256(e.key), e.version
+    FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) AS e (key, version) ORDER BY 2
+    ON CONFLICT (consumer, key_sha256) DO UPDATE SET version = greatest(v.version, excluded.version), applied_at = excluded.applied_at";

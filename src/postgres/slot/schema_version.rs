@@ -14,7 +14,10 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/walpost-2/consumer.sql"),
         include_str!("../../../sql/walpost-2/quiet.sql"),
     ),
-    include_str!("../../../sql/walpost-3/idempotency.sql"),
+    concat!(
+        include_str!("../../../sql/walpost-3/idempotency.sql"),
+        include_str!("../../../sql/walpost-3/versions.sql"),
+    ),
 ];
 
 /// What this binary works with.

@@ -163,6 +163,7 @@ fn registry(name: &str, seen: &Seen, is_ready: bool) -> Registry {
     for (result, count) in [
         ("applied", seen.applied),
         ("duplicate", seen.duplicates),
+        ("stale", seen.stale),
         ("held", seen.held),
         ("dead_letter", seen.failed),
     ] {

@@ -2,7 +2,7 @@
 //! of its own: anything may happen between two of them.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     future::Future,
     pin::Pin,
     task::{Context, Poll},
@@ -231,6 +231,7 @@ impl World {
             held: keys.map(|key| key.as_bytes().to_vec()).collect(),
             forgotten: forgotten[part].max(moved).filter(|_| forgets),
             forgotten_anywhere: anywhere.filter(|_| forgets),
+            ..Known::default()
         }
     }
 
@@ -449,6 +450,14 @@ impl Session for Connection {
             Some(())
         })
         .await
+    }
+
+    async fn versions(&mut self, _: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Lost> {
+        unreachable!("events without versions cause no statement")
+    }
+
+    async fn raise_versions(&mut self, _: &HashMap<Vec<u8>, i64>) -> Result<(), Lost> {
+        unreachable!("events without versions cause no statement")
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {

@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    collections::HashMap,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -137,6 +138,14 @@ impl Session for Bench {
 
     async fn unclaim(&mut self, _: &[&Record]) -> Result<(), ()> {
         Ok(())
+    }
+
+    async fn versions(&mut self, _: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, ()> {
+        unreachable!("events without versions cause no statement")
+    }
+
+    async fn raise_versions(&mut self, _: &HashMap<Vec<u8>, i64>) -> Result<(), ()> {
+        unreachable!("events without versions cause no statement")
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, ()> {
