@@ -27,9 +27,16 @@ pub struct Consumer {
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.
     pub function: Option<TableName>,
-    /// The next four are of handler `http`.
+    /// This key and those up to `header_files` are for handler `http`. Path and query may have placeholders.
     #[serde(default)]
     pub url: String,
+    /// `None`: POST.
+    pub method: Option<Method>,
+    /// For a record without a value. `None`: `method`.
+    pub tombstone_method: Option<Method>,
+    /// Statuses that count as applied, besides 2xx.
+    #[serde(default)]
+    pub done_statuses: Vec<u16>,
     /// Keys under way in a partition.
     pub concurrency: Option<usize>,
     #[serde(default)]
@@ -73,8 +80,17 @@ pub enum Handler {
     /// A function of the consumer's own database.
     #[default]
     Sql,
-    /// A POST for each event.
+    /// A request for each event.
     Http,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Method {
+    Post,
+    Put,
+    Patch,
+    Delete,
 }
 
 /// Keys under way in a partition, where nothing else is said.
@@ -150,12 +166,22 @@ impl Consumer {
             "handler \"http\" needs a url, such as \"http://localhost:8080/events\", and handler \"sql\" has none",
         )?;
         for (key, is_set) in [
+            ("method", self.method.is_some()),
+            ("tombstone_method", self.tombstone_method.is_some()),
+            ("done_statuses", !self.done_statuses.is_empty()),
             ("concurrency", self.concurrency.is_some()),
             ("headers", !self.headers.is_empty()),
             ("header_files", !self.header_files.is_empty()),
         ] {
             sound(key, !(is_sql && is_set), "is for handler \"http\" alone")?;
         }
+        let may_be_done =
+            |status: &u16| (300..500).contains(status) && ![401, 403, 408, 429].contains(status);
+        sound(
+            "done_statuses",
+            self.done_statuses.iter().all(may_be_done),
+            "list statuses from 300 to 499, but not 401, 403, 408 or 429, which would drop all events during an outage; 2xx always counts",
+        )?;
         let concurrency = self.concurrency.unwrap_or(CONCURRENCY);
         sound(
             "concurrency",

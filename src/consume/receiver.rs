@@ -1,6 +1,7 @@
-//! What the handler `http` calls: one POST for each event, over connections that are kept.
+//! What the handler `http` calls: one request for each event, over connections that are kept.
 
 mod request;
+mod target;
 mod throttle;
 
 use std::{
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     request::{MOST_HEADERS, Requests},
+    target::Target,
     throttle::{Throttle, Turn},
 };
 use super::{
@@ -54,7 +56,9 @@ type Connection = SendRequest<Full<Bytes>>;
 pub struct Receiver {
     url: Uri,
     timeout: Duration,
+    target: Target,
     requests: Requests,
+    done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
     idle: Mutex<Vec<Connection>>,
@@ -81,10 +85,12 @@ struct Response {
 impl Receiver {
     pub fn new(one: &config::Consumer) -> anyhow::Result<Receiver> {
         // The error leaves the URL out: it may contain a secret.
-        let url = url(&one.url).context("consumer.url")?;
+        let (url, target) = url(&one.url).context("consumer.url")?;
         Ok(Receiver {
             requests: Requests::new(url.clone(), one)?,
             url,
+            target,
+            done_statuses: one.done_statuses.clone(),
             timeout: one.timeout,
             throttle: Throttle::default(),
             rate_limit: RateLimit::new(one.rate_limit),
@@ -128,12 +134,18 @@ impl Receiver {
             let text = format!("{count} headers, more than a request can have");
             return Outcome::Answered(Answer::Refused(fault("too_many_headers", text)), None);
         }
+        let target = match self.target.of(record) {
+            Ok(target) => target,
+            Err(text) => {
+                return Outcome::Answered(Answer::Refused(fault("bad_url_value", text)), None);
+            }
+        };
         let Some(turn) = until(finishing, self.turn()).await.flatten() else {
             return Outcome::NotSent;
         };
-        let fault = match timeout(self.timeout, self.ask(record)).await {
+        let fault = match timeout(self.timeout, self.ask(record, &target)).await {
             Ok(Ok(response)) => {
-                let outcome = response.outcome();
+                let outcome = response.outcome(&self.done_statuses);
                 match outcome {
                     Outcome::Throttled(_) => self.throttle.slow_down(turn, response.pause()),
                     _ => self.throttle.speed_up(turn),
@@ -159,8 +171,8 @@ impl Receiver {
         }
     }
 
-    async fn ask(&self, record: &Record) -> anyhow::Result<Response> {
-        let request = self.requests.of(record)?;
+    async fn ask(&self, record: &Record, target: &str) -> anyhow::Result<Response> {
+        let request = self.requests.of(record, target)?;
         // The receiver may be closing a kept connection at this moment. The one more try is on a
         // new connection: an event that ends each connection must not use up all kept ones.
         if let Some(connection) = self.kept().await
@@ -247,9 +259,10 @@ impl Response {
     }
 
     /// What the status says of the event.
-    fn outcome(&self) -> Outcome {
+    fn outcome(&self, done_statuses: &[u16]) -> Outcome {
         let answer = match self.status.as_u16() {
             200..=299 => Answer::Done,
+            status if done_statuses.contains(&status) => Answer::Done,
             429 => return Outcome::Throttled(self.fault()),
             503 if self.headers.contains_key(RETRY_AFTER) => {
                 return Outcome::Throttled(self.fault());
@@ -306,9 +319,21 @@ fn pause(value: &HeaderValue) -> Option<Duration> {
 /// A receiver that asks for more is asked again after this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
-/// A URL that can be called.
-pub fn url(text: &str) -> anyhow::Result<Uri> {
-    let url: Uri = text.parse()?;
+/// A URL that can be called, with `*` for each placeholder, and the template of its path and query.
+fn url(text: &str) -> anyhow::Result<(Uri, Target)> {
+    let after_scheme = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let authority = after_scheme
+        .split(['/', '?', '#'])
+        .next()
+        .unwrap_or_default();
+    if authority.contains('{') {
+        bail!("the host and the port cannot have a placeholder: move it to the path or the query");
+    }
+    let (origin, rest) = text.split_at(text.len() - after_scheme.len() + authority.len());
+    let template = rest.split('#').next().unwrap_or_default();
+    let slash = if template.starts_with('/') { "" } else { "/" };
+    let target = Target::parse(&format!("{slash}{template}"))?;
+    let url: Uri = format!("{origin}{}", target.outline()).parse()?;
     if !matches!(url.scheme_str(), Some("http" | "https")) || url.host().is_none() {
         bail!("write it as \"http://localhost:8080/events\"");
     }
@@ -320,7 +345,7 @@ pub fn url(text: &str) -> anyhow::Result<Uri> {
             "a user or password in the URL is not sent: leave them out, and set the header authorization with consumer.header_files"
         );
     }
-    Ok(url)
+    Ok((url, target))
 }
 
 #[cfg(test)]
@@ -338,7 +363,7 @@ mod tests {
 
     #[test]
     fn a_status_means_applied_slow_down_try_again_or_dead_letter() {
-        let class = |status, headers| match response(status, headers).outcome() {
+        let class = |status, headers| match response(status, headers).outcome(&[418]) {
             Outcome::Answered(Answer::Done, _) => "done",
             Outcome::Answered(Answer::Passing(_), _) => "passing",
             Outcome::Answered(Answer::Refused(_), _) => "refused",
@@ -346,7 +371,7 @@ mod tests {
             Outcome::NotSent => "not sent",
         };
         for (expected, statuses) in [
-            ("done", &[200, 202, 204, 299][..]),
+            ("done", &[200, 202, 204, 299, 418][..]),
             ("passing", &[301, 307, 308, 401, 403, 404, 405, 408, 425]),
             ("passing", &[500, 503, 599]),
             ("throttled", &[429]),
@@ -372,6 +397,34 @@ mod tests {
             let text = response(307, &[("location", location)]).fault().text;
             let expected = format!("Temporary Redirect to {shown}, which");
             assert!(text.starts_with(&expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_path_and_query_have_placeholders() {
+        let outline = |text| {
+            url(text)
+                .map(|(url, _)| url.to_string())
+                .map_err(|e| e.to_string())
+        };
+        for (text, expected) in [
+            ("http://localhost", "http://localhost/"),
+            ("http://localhost?a={key}#b", "http://localhost/?a=*"),
+            ("https://[::1]:8/{payload->a}/b", "https://[::1]:8/*/b"),
+        ] {
+            assert_eq!(outline(text).as_deref(), Ok(expected));
+        }
+        for text in [
+            "http://{key}.localhost/",
+            "http://localhost{key}",
+            "http://localhost:{key}/",
+        ] {
+            assert!(
+                outline(text)
+                    .unwrap_err()
+                    .contains("cannot have a placeholder"),
+                "{text}"
+            );
         }
     }
 }

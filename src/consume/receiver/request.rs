@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use anyhow::Context as _;
 use axum::http::{
-    HeaderMap, HeaderName, HeaderValue, Request, Uri,
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Uri,
     header::{CONTENT_LENGTH, CONTENT_TYPE, HOST},
 };
 use http_body_util::Full;
@@ -47,6 +47,8 @@ const NOT_IN_ATTRIBUTE: &AsciiSet = &UNSAFE.add(b' ').add(b'"');
 /// What all requests to a receiver have in common.
 pub struct Requests {
     url: Uri,
+    method: Method,
+    tombstone_method: Method,
     headers: HeaderMap,
     /// Headers whose values are in files, read for each call.
     header_files: BTreeMap<String, PathBuf>,
@@ -69,16 +71,25 @@ impl Requests {
         }
         Ok(Requests {
             url,
+            method: method(one.method),
+            tombstone_method: method(one.tombstone_method.or(one.method)),
             headers,
             header_files: one.header_files.clone(),
         })
     }
 
-    pub fn of<'a>(&self, record: &'a Record) -> anyhow::Result<Request<Full<Bytes>>> {
-        let path = self.url.path_and_query().map_or("/", |path| path.as_str());
+    /// `target`: the path and the query.
+    pub fn of<'a>(&self, record: &'a Record, target: &str) -> anyhow::Result<Request<Full<Bytes>>> {
+        let method = match record.value {
+            Some(_) => &self.method,
+            None => &self.tombstone_method,
+        };
         let body = Bytes::from(record.value.clone().unwrap_or_default());
         let length = body.len();
-        let mut request = Request::post(path).body(Full::new(body))?;
+        let mut request = Request::builder()
+            .method(method)
+            .uri(target)
+            .body(Full::new(body))?;
         let headers = request.headers_mut();
         let lower = |(name, value): &'a Header| (name.to_ascii_lowercase(), value.as_deref());
         let of_record: Vec<_> = record.headers.iter().map(lower).collect();
@@ -122,6 +133,16 @@ impl Requests {
         // The library leaves it out for an empty body.
         headers.insert(CONTENT_LENGTH, length.into());
         Ok(request)
+    }
+}
+
+fn method(configured: Option<config::consumer::Method>) -> Method {
+    use config::consumer::Method::{Delete, Patch, Post, Put};
+    match configured {
+        None | Some(Post) => Method::POST,
+        Some(Put) => Method::PUT,
+        Some(Patch) => Method::PATCH,
+        Some(Delete) => Method::DELETE,
     }
 }
 
@@ -174,12 +195,14 @@ mod tests {
     fn request(headers: &[(&str, Option<&str>)], record: Record) -> HeaderMap {
         let requests = Requests {
             url: "http://localhost:8080/events".parse().unwrap(),
+            method: Method::POST,
+            tombstone_method: Method::POST,
             headers: HeaderMap::new(),
             header_files: BTreeMap::new(),
         };
         let header = |(name, value): &(&str, Option<&str>)| ((*name).into(), value.map(Into::into));
         let headers = headers.iter().map(header).collect();
-        let request = requests.of(&Record { headers, ..record });
+        let request = requests.of(&Record { headers, ..record }, "/events");
         request.unwrap().into_parts().0.headers
     }
 

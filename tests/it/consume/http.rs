@@ -20,7 +20,7 @@ use crate::harness::{
 };
 use futures_util::future::join_all;
 
-/// A request: its headers in lower case, and its body.
+/// A request: its headers in lower case, with its first line as `:line`, and its body.
 type Request = (HashMap<String, String>, String);
 
 /// In place of a status: the receiver ends the connection, as a handler that throws.
@@ -113,6 +113,8 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     while reader.read_line(&mut line).ok()? > 0 && line != "\r\n" {
         if let Some((name, value)) = line.split_once(": ") {
             headers.insert(name.to_lowercase(), value.trim_end().to_owned());
+        } else if headers.is_empty() {
+            headers.insert(":line".into(), line.trim_end().to_owned());
         }
         line.clear();
     }
@@ -497,4 +499,38 @@ fn the_manuals_receiver_in_go_applies_an_event_once_though_it_comes_again() {
         }
         Command::new(folder.join("receiver"))
     });
+}
+
+#[test]
+fn requests_have_the_configured_method_and_url_and_more_statuses_count_as_applied() {
+    let (receiver, url) = Receiver::start();
+    receiver.set("conflict", 409);
+    let keys = "method = \"PUT\"\ntombstone_method = \"DELETE\"\ndone_statuses = [409]";
+    let shop = Shop::with(
+        1,
+        &format!("handler = \"http\"\nurl = \"{url}/{{key}}?id={{id}}\"\n{keys}"),
+    );
+    shop.send("conflict", "a/b", "{}");
+    shop.send("1&2", "a/b", "{}");
+    shop.send("dots", "..", "{}");
+    shop.send_to(0, "gone", None);
+    let mut run = shop.consume();
+    until("all are settled", 60, || {
+        shop.scene
+            .sql
+            .value("SELECT 1 FROM walpost.consumer_position WHERE next_offset = 4")
+    });
+    run.stop(0);
+    let letters = "SELECT event_id || ' ' || error_code FROM walpost.consumer_dead_letter";
+    assert_eq!(shop.scene.sql.column(letters), ["dots bad_url_value"]);
+    let seen = receiver.seen.lock().unwrap();
+    let mut lines: Vec<_> = seen.iter().map(|(headers, _)| &headers[":line"]).collect();
+    lines.sort_unstable();
+    assert_eq!(
+        lines,
+        [
+            "DELETE /events/gone?id=gone HTTP/1.1",
+            "PUT /events/a%2Fb?id=1%262 HTTP/1.1"
+        ]
+    );
 }
