@@ -98,3 +98,31 @@ fn a_function_waits_for_the_transaction_of_another_version() {
     shop.wait_effects(&["newer"]);
     run.stop(0);
 }
+
+#[test]
+fn the_functions_of_the_manual_keep_the_newest_state() {
+    let shop = Shop::with(1, "function = \"public.both\"\nversion = \"payload->v\"");
+    let blocks = include_str!("../../../docs/projections.md")
+        .split("```sql\n")
+        .skip(1);
+    let blocks: String = blocks
+        .filter_map(|block| block.split("```").next())
+        .collect();
+    let (sql, role) = (&shop.scene.sql, shop.scene.server.publisher_name());
+    sql.run(&format!(
+        "SET ROLE {role}; CREATE TABLE public.orders AS SELECT 'a' AS id, 'paid' AS status; {blocks}
+        CREATE FUNCTION public.both(e walpost.event) RETURNS void LANGUAGE sql AS 'SELECT public.show_order(e); SELECT public.refresh_order(e)';
+        RESET ROLE"
+    ));
+    for version in ["1", "3", "2"] {
+        shop.send(version, "a", &format!(r#"{{"v": {version}}}"#));
+    }
+    let mut run = shop.consume();
+    until("all are settled", 60, || {
+        sql.value("SELECT 1 FROM walpost.consumer_position WHERE next_offset = 3")
+    });
+    let both =
+        "SELECT (state->>'v') || ' ' || status FROM order_view JOIN order_summary USING (id)";
+    assert_eq!(sql.column(both), ["3 paid"]);
+    run.stop(0);
+}
