@@ -344,9 +344,13 @@ pub struct Run {
 
 #[derive(Clone, Debug, Args)]
 pub struct Consume {
-    /// The consumer's name, if the configuration has several
+    /// The consumers to run, if the configuration has several; NAME:TOPIC runs one topic of a consumer
     #[arg(value_name = "NAME")]
-    pub name: Option<String>,
+    pub names: Vec<String>,
+
+    /// Run all consumers of the configuration in this process
+    #[arg(long, conflicts_with = "names")]
+    pub all: bool,
 
     /// Go on at the beginning of the topic although events before it were not applied
     #[arg(long)]

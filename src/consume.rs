@@ -1,5 +1,7 @@
 //! `walpost consume`: the effect of each event of a topic happens once.
 //!
+//! The [`launcher`] starts a [`supervisor`] for each topic of each [`subscription`]; all below it has one topic.
+//!
 //! [`driver`] is a member of the group in Kafka. Each partition that it is given has an [`owner`], who takes it over in the
 //! database, reads from the position there, and applies its records over one of the connections of the [`pool`]. What is
 //! applied when is decided in [`mod@core`], and nowhere else.
@@ -14,12 +16,15 @@ mod deadlocks;
 pub mod driver;
 pub mod group;
 pub mod guard;
+pub mod launcher;
 mod owner;
 pub mod pool;
 pub mod progress;
 pub mod rate_limit;
 pub mod receiver;
 mod records;
+pub mod roster;
 pub mod start;
+pub mod subscription;
 pub mod supervisor;
 pub mod topic_reader;

@@ -45,6 +45,7 @@ pages! {
     DeadLetters "dead-letters",
     Consume "consume",
     ConsumeFailures "consume-failures",
+    ConsumeSeveral "consume-several",
     Projections "projections",
     Cleanup "cleanup",
     Metrics "metrics",

@@ -1,4 +1,4 @@
-//! The long-running process: signals and the HTTP server, around the pipeline or a consumer.
+//! The long-running process: signals and the HTTP server, around the pipeline or consumers.
 //! Imports nothing from `commands`.
 
 mod http;
@@ -12,7 +12,7 @@ use self::{
 };
 use crate::{
     config::Config,
-    consume::supervisor::Supervisor,
+    consume::launcher::Launcher,
     env::Env,
     pipeline::{OnStop, Pipeline},
 };
@@ -29,18 +29,18 @@ pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Resu
     result
 }
 
-/// Runs one consumer until a signal or a fatal error.
+/// Runs consumers until a signal or a fatal error.
 pub async fn consume(
     config: &Config,
     env: &Env,
-    name: Option<&str>,
+    names: &[String],
     accept_gap: bool,
 ) -> anyhow::Result<()> {
-    let supervisor = Supervisor::new(config, env, name, accept_gap)?;
-    let (handle, not_ready_after) = (supervisor.handle(), config.http.not_ready_after);
-    let routes = |guard| ConsumerApi::new(handle, guard, not_ready_after).routes();
+    let launcher = Launcher::new(config, env, names, accept_gap)?;
+    let (roster, not_ready_after) = (launcher.roster(), config.http.not_ready_after);
+    let routes = |guard| ConsumerApi::new(roster, guard, not_ready_after).routes();
     let process = Process::start(&config.http, routes).await?;
-    let result = supervisor.run(process.shutdown()).await;
+    let result = launcher.run(process.shutdown()).await;
     process.end().await?;
     result
 }

@@ -3,6 +3,10 @@
 use crate::{cli, config::Config, env::Env, error::Exit, service};
 
 pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyhow::Result<Exit> {
-    service::consume(config, env, options.name.as_deref(), options.accept_gap).await?;
+    let mut names = options.names.clone();
+    if options.all {
+        names.extend(config.consumer.iter().map(|one| one.name.clone()));
+    }
+    service::consume(config, env, &names, options.accept_gap).await?;
     Ok(Exit::Done)
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use regex::Regex;
 use serde::Deserialize;
 
 use super::{Problem, units};
@@ -10,9 +11,15 @@ use crate::{core::record::topic_template::is_valid_topic, table_name::TableName}
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub struct Consumer {
-    /// Also the group's name in Kafka. It belongs to one topic.
+    /// Also the group's name in Kafka. It belongs to `topic`; any other topic is read as `NAME:TOPIC`.
     pub name: String,
+    #[serde(default)]
     pub topic: String,
+    #[serde(default)]
+    pub topics: Vec<String>,
+    /// A regular expression for whole names of topics, also of those that are created later.
+    #[serde(default)]
+    pub topic_pattern: String,
     /// Where it begins when it is started for the first time.
     pub from: From,
     /// The header, or a path such as `payload->id`, whose value is unique in the topic.
@@ -96,6 +103,12 @@ pub enum Method {
 /// Keys under way in a partition, where nothing else is said.
 pub const CONCURRENCY: usize = 16;
 
+/// Topics of one consumer, at most. Each has a Kafka client and connections to PostgreSQL.
+pub const MOST_TOPICS: usize = 50;
+
+/// Stands between a consumer's name and one of its topics. No topic's name has it.
+pub const BEFORE_TOPIC: char = ':';
+
 fn event_id() -> String {
     "event_id".into()
 }
@@ -131,6 +144,27 @@ fn keep_versions() -> Duration {
 }
 
 impl Consumer {
+    /// Whether it has more than `topic`.
+    pub fn has_several_topics(&self) -> bool {
+        !self.topics.is_empty() || !self.topic_pattern.is_empty()
+    }
+
+    /// Compiles `topic_pattern`.
+    pub fn pattern(&self) -> Result<Option<Regex>, regex::Error> {
+        if self.topic_pattern.is_empty() {
+            return Ok(None);
+        }
+        // Alone first, so that an error quotes what the user wrote.
+        Regex::new(&self.topic_pattern)?;
+        Regex::new(&format!("^(?:{})$", self.topic_pattern)).map(Some)
+    }
+
+    /// Whether one of its topics could be read under this name.
+    fn may_use_name(&self, name: &str) -> bool {
+        let parts = name.rsplit_once(BEFORE_TOPIC);
+        self.has_several_topics() && parts.is_some_and(|(consumer, _)| consumer == self.name)
+    }
+
     /// The limits that types don't express.
     pub fn check(&self, index: usize, earlier: &[Consumer]) -> Result<(), Problem> {
         let sound = |key: &str, holds: bool, message: &str| match holds {
@@ -148,7 +182,53 @@ impl Consumer {
             earlier.iter().all(|other| other.name != self.name),
             "an earlier `[[consumer]]` has this name",
         )?;
-        sound("topic", is_valid_topic(&self.topic), "not a topic's name")?;
+        let collides =
+            |other: &Consumer| other.may_use_name(&self.name) || self.may_use_name(&other.name);
+        sound(
+            "name",
+            !earlier.iter().any(collides),
+            "a consumer with several topics uses the names NAME:TOPIC, and another `[[consumer]]` has such a name: rename one of the two",
+        )?;
+        sound(
+            "topic",
+            !self.topic.is_empty() || self.has_several_topics(),
+            "name what to read with `topic`, `topics` or `topic_pattern`",
+        )?;
+        sound(
+            "topic",
+            self.topic.is_empty() || is_valid_topic(&self.topic),
+            "not a topic's name",
+        )?;
+        for (at, topic) in self.topics.iter().enumerate() {
+            sound(
+                "topics",
+                is_valid_topic(topic),
+                &format!("{topic:?} is not a topic's name; for a pattern use `topic_pattern`"),
+            )?;
+            let is_repeated = *topic == self.topic || self.topics[..at].contains(topic);
+            sound(
+                "topics",
+                !is_repeated,
+                &format!("topic {topic} is named twice"),
+            )?;
+        }
+        sound(
+            "topics",
+            self.topics.len() <= MOST_TOPICS,
+            &format!("at most {MOST_TOPICS} topics"),
+        )?;
+        if let Err(error) = self.pattern() {
+            sound(
+                "topic_pattern",
+                false,
+                &format!("not a regular expression: {error}"),
+            )?;
+        }
+        sound(
+            "from",
+            self.topic_pattern.is_empty() || self.from == From::Earliest,
+            "`topic_pattern` needs \"earliest\", or a new topic would lose its first events; to begin at the end, list the topics in `topics`",
+        )?;
         sound(
             "event_id",
             !self.event_id.is_empty(),

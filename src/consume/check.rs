@@ -18,6 +18,7 @@ use crate::{
         consumer::{Consumer, Handler, reader},
         group::LastFailure,
         start::{self, Topic, compare},
+        subscription::Subscription,
     },
     finding::Findings,
     postgres::client::conninfo::ConnInfo,
@@ -40,8 +41,7 @@ pub async fn check(
     ask_process: impl AsyncFn(&str) -> Option<serde_json::Value>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    for one in &config.consumer {
-        let consumer = Consumer::of(config, Some(&one.name))?;
+    for consumer in consumers(config, findings).await? {
         let name = &consumer.name;
         let mut is_ready = false;
         if let Some(client) = client {
@@ -109,6 +109,27 @@ pub async fn check(
         }
     }
     Ok(())
+}
+
+/// Returns the consumer of each topic, also of those that match a pattern now.
+async fn consumers(config: &Config, findings: &mut Findings) -> anyhow::Result<Vec<Consumer>> {
+    let mut all = Vec::new();
+    for one in &config.consumer {
+        let (subscription, name) = (Subscription::new(config, one)?, &one.name);
+        all.extend(subscription.listed());
+        if subscription.has_pattern() {
+            let found = subscription.discover(config).await;
+            let well = |found: &Vec<Consumer>| {
+                format!("consumer {name}: its pattern adds {} topics", found.len())
+            };
+            all.extend(
+                findings
+                    .judge("consumer.topic_pattern", name, found, well)
+                    .unwrap_or_default(),
+            );
+        }
+    }
+    Ok(all)
 }
 
 /// Asks Kafka with a client that has the consumer's group, and never joins it.

@@ -1,4 +1,4 @@
-//! One `[[consumer]]`, as all its parts need it.
+//! One `[[consumer]]` with one of its topics, as all its parts need it.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use super::{
 use crate::{
     config::{
         self, Config,
-        consumer::{CONCURRENCY, From},
+        consumer::{BEFORE_TOPIC, CONCURRENCY, From},
         kafka::{consumer_settings, read_property_files},
     },
     error::{Exit, Stop},
@@ -20,6 +20,7 @@ use crate::{
 };
 
 /// What applies the events.
+#[derive(Clone)]
 pub enum Handler {
     /// A function, and the statement that calls it.
     Sql {
@@ -43,10 +44,15 @@ impl fmt::Display for Handler {
     }
 }
 
+#[derive(Clone)]
 pub struct Consumer {
-    /// Also the group's in Kafka.
+    /// Of its state in the database, and of its group in Kafka: `NAME`, or `NAME:TOPIC`.
     pub name: String,
+    /// `NAME`, which all topics of a `[[consumer]]` share.
+    pub configured_name: String,
     pub topic: String,
+    /// The handler gets the events of several topics, so each record gets a header with its topic.
+    pub adds_topic_header: bool,
     pub from: From,
     pub event_id: Attribute,
     pub event_type: Attribute,
@@ -62,31 +68,8 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// The one of this name, or the only one.
-    pub fn of(config: &Config, name: Option<&str>) -> Result<Consumer, Stop> {
-        let names = || {
-            let names = config.consumer.iter().map(|one| one.name.as_str());
-            names.collect::<Vec<_>>().join(", ")
-        };
-        let mut found = config.consumer.iter();
-        let found = match name {
-            Some(name) => found.find(|one| one.name == name),
-            None if config.consumer.len() > 1 => {
-                let why = format!("name the consumer: {}", names());
-                return Err(stop!(Exit::Usage, "{why}"));
-            }
-            None => found.next(),
-        };
-        let Some(one) = found else {
-            return Err(match name.filter(|_| !config.consumer.is_empty()) {
-                Some(name) => stop!(
-                    Exit::Usage,
-                    "there is no consumer {name}; configured: {}",
-                    names()
-                ),
-                None => stop!(Exit::Usage, "the configuration has no `[[consumer]]`"),
-            });
-        };
+    /// Returns the consumer of `one.topic`, which may be empty.
+    pub(super) fn new(config: &Config, one: &config::Consumer) -> Result<Consumer, Stop> {
         if config.outbox.is_empty() && !config.dead_letters.topic.is_empty() {
             return Err(stop!(
                 Exit::Usage,
@@ -118,7 +101,9 @@ impl Consumer {
         };
         Ok(Consumer {
             name: one.name.clone(),
+            configured_name: one.name.clone(),
             topic: one.topic.clone(),
+            adds_topic_header: one.has_several_topics(),
             from: one.from,
             event_id: Attribute::new(&one.event_id),
             event_type: Attribute::new(&one.event_type),
@@ -135,6 +120,11 @@ impl Consumer {
                 retry_after: config.dead_letters.retry_after.clone(),
             },
         })
+    }
+
+    /// Returns the name that the topic has if it is in `topics` or matches `topic_pattern`.
+    pub fn name_with(&self, topic: &str) -> String {
+        format!("{}{BEFORE_TOPIC}{topic}", self.configured_name)
     }
 }
 

@@ -388,7 +388,9 @@ impl Session for Connection {
         let begun = self.run("BEGIN");
         let turn = async {
             if self.deadlocks.is_recent() {
-                self.query(statements::TAKE_TURN, &values[..1]).await?;
+                // The topics of a consumer share its function, and so the rows that it changes.
+                let name: [Typed<'_>; 1] = [(&self.consumer.configured_name, Type::TEXT)];
+                self.query(statements::TAKE_TURN, &name).await?;
             }
             Ok::<(), Lost>(())
         };

@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{Instrument as _, debug, info, warn};
 
 use self::comparison::Comparison;
 use super::{
@@ -211,7 +211,7 @@ impl Run<'_> {
             news: self.news.clone(),
             stop: stop.clone(),
         };
-        let task = tokio::spawn(owner.work());
+        let task = tokio::spawn(owner.work().in_current_span());
         self.hands.insert(partition, Hand { task, stop });
         Ok(())
     }
@@ -361,7 +361,7 @@ impl Run<'_> {
             not_ready_after: driver.not_ready_after,
             is_refused,
         };
-        self.comparing.spawn(comparison.work());
+        self.comparing.spawn(comparison.work().in_current_span());
     }
 
     fn counts_held(&self) -> Result<(), Stop> {

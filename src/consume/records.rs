@@ -36,6 +36,9 @@ use crate::{
 /// An id must fit into an index entry, and a little more.
 pub const LONGEST_ID: usize = 1000;
 
+/// Comes last, so it counts even if the record has a header of this name.
+const TOPIC_HEADER: &str = "walpost_topic";
+
 /// PostgreSQL knows later times, and people don't: 9999-12-31, in milliseconds.
 const LAST_TIME: i64 = 253_402_300_799_999;
 
@@ -109,6 +112,12 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
                 headers.push((header.key.to_owned(), header.value.map(<[u8]>::to_vec)));
             }
         }
+    }
+    if consumer.adds_topic_header {
+        headers.push((
+            TOPIC_HEADER.to_owned(),
+            Some(consumer.topic.clone().into_bytes()),
+        ));
     }
     let sent_at = message.timestamp().to_millis().filter(|at| *at >= 0);
     let now = || {

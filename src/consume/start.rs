@@ -60,15 +60,37 @@ pub struct Topic {
     pub partitions: Vec<Ends>,
 }
 
-/// Asks Kafka; blocks.
-pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
+/// Makes a client for questions about topics. Blocks.
+fn client_without_group(
+    factory: &Factory,
+) -> anyhow::Result<factory::Client<BaseConsumer<LastFailure>>> {
     factory.wait_for_token()?;
     // Closing a client with a group waits for its coordinator, without a limit.
     let mut factory = factory.clone();
     factory.settings.remove("group.id");
-    let client: factory::Client<BaseConsumer<LastFailure>> = factory
+    factory
         .create(LastFailure::default())
-        .context("make a Kafka client")?;
+        .context("make a Kafka client")
+}
+
+/// Asks Kafka for the topics that the login may describe, and sorts them. Blocks.
+pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
+    let client = client_without_group(factory)?;
+    let metadata = client.fetch_metadata(None, KAFKA_TIMEOUT);
+    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
+    let metadata = metadata.context("ask Kafka for its topics")?;
+    let mut names: Vec<_> = metadata
+        .topics()
+        .iter()
+        .map(|topic| topic.name().to_owned())
+        .collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Asks Kafka; blocks.
+pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
+    let client = client_without_group(factory)?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
     let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
     let metadata = metadata.context("ask Kafka for the topic's partitions")?;
@@ -154,6 +176,7 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         )
         .into());
     }
+    check_name(client, consumer).await?;
     guard::check(client, consumer).await?;
     let Handler::Sql { function, .. } = &consumer.handler else {
         return Ok(());
@@ -182,6 +205,38 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         )
         .into()),
     }
+}
+
+/// Fails if the topic was moved between `topic` and `topics` or `topic_pattern`. Under its new name
+/// it would have an empty inbox, so its events would be applied again.
+async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let (name, topic) = (&consumer.name, &consumer.topic);
+    let (other, fix) = if *name == consumer.configured_name {
+        (
+            consumer.name_with(topic),
+            format!("move it from `topic` to `topics = [\"{topic}\"]`"),
+        )
+    } else {
+        (
+            consumer.configured_name.clone(),
+            format!("keep `topic = \"{topic}\"`, and add only the other topics to `topics`"),
+        )
+    };
+    let text = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND topic = $2 LIMIT 1";
+    let values = [(&other as _, Type::TEXT), (topic as _, Type::TEXT)];
+    if client
+        .query_typed(text, &values)
+        .await
+        .map_err(explain)?
+        .is_empty()
+    {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Usage,
+        "topic {topic} was read under the name {other}, and as {name} its events would be applied again: {fix}"
+    )
+    .into())
 }
 
 /// Positions, and the topic's id, as the database has them.

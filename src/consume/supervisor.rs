@@ -9,7 +9,7 @@ use tokio::{
     task::{JoinSet, block_in_place},
     time::{sleep, timeout},
 };
-use tracing::info;
+use tracing::{Instrument as _, info};
 
 use super::{
     cleanup::Cleanup,
@@ -24,7 +24,6 @@ use crate::{
     config::Config,
     core::dead_letter::circuit_breaker::Guard,
     dead_letters::operator_session::OperatorSession,
-    env::Env,
     error::Failure,
     postgres::client::conninfo::ConnInfo,
     retry::{Attempted, Retried, keep_trying},
@@ -39,8 +38,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A consumer whose configuration is valid, and that has not connected to any server yet.
-pub struct Supervisor<'a> {
-    config: &'a Config,
+pub struct Supervisor {
+    config: Arc<Config>,
     info: ConnInfo,
     consumer: Arc<Consumer>,
     progress: Arc<Progress>,
@@ -48,30 +47,26 @@ pub struct Supervisor<'a> {
 }
 
 /// What the HTTP server needs to report on a consumer and to manage its dead letters.
+#[derive(Clone)]
 pub struct ConsumerHandle {
     pub consumer: Arc<Consumer>,
     pub progress: Arc<Progress>,
     pub operator: Arc<OperatorSession>,
 }
 
-impl<'a> Supervisor<'a> {
-    pub fn new(
-        config: &'a Config,
-        env: &Env,
-        name: Option<&str>,
-        accept_gap: bool,
-    ) -> anyhow::Result<Self> {
-        let consumer = Arc::new(Consumer::of(config, name)?);
-        let info = ConnInfo::resolve(&config.postgres, env)?;
-        // A file that is missing at the start is a configuration error, not an outage.
-        reader(config, &consumer)?;
-        Ok(Supervisor {
+impl Supervisor {
+    pub fn new(config: Arc<Config>, info: ConnInfo, consumer: Consumer, accept_gap: bool) -> Self {
+        Supervisor {
             config,
             info,
-            consumer,
+            consumer: Arc::new(consumer),
             progress: Arc::default(),
             accept_gap,
-        })
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        &self.consumer.name
     }
 
     pub fn handle(&self) -> ConsumerHandle {
@@ -106,7 +101,7 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn consume(&self, shutdown: &Shutdown) -> anyhow::Result<()> {
-        let (config, consumer) = (self.config, &self.consumer);
+        let (config, consumer) = (&*self.config, &self.consumer);
         // Dropping the set aborts its tasks.
         let mut background = JoinSet::new();
         let cleanup = Cleanup {
@@ -115,7 +110,7 @@ impl<'a> Supervisor<'a> {
             progress: self.progress.clone(),
             keep_letters: config.dead_letters.keep_resolved,
         };
-        background.spawn(cleanup.work());
+        background.spawn(cleanup.work().in_current_span());
         let files = Files::of(&config.kafka);
         let mut kafka = reader(config, consumer)?;
         let (renew, mut renewed) = channel(1);
@@ -147,13 +142,13 @@ impl<'a> Supervisor<'a> {
 }
 
 /// The checks before the group is joined.
-impl Retried for Supervisor<'_> {
+impl Retried for Supervisor {
     async fn attempt(&mut self, _: &mut Backoff) -> Attempted {
         let (info, consumer) = (&self.info, &*self.consumer);
         let verify = async {
             let client = connect(info, consumer).await?;
             check(&client, info, consumer).await?;
-            let kafka = reader(self.config, consumer)?;
+            let kafka = reader(&self.config, consumer)?;
             agree(&client, &kafka, consumer, self.accept_gap).await
         };
         let verified = timeout(start::PATIENCE, verify).await;

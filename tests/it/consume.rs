@@ -7,6 +7,7 @@ mod ids;
 mod pooler;
 mod rate;
 mod reports;
+mod several;
 mod stops;
 mod versions;
 

@@ -11,7 +11,7 @@ use crate::{
     cli::dead_letters::{DeadLetters, Selectors, Verb},
     commands::output::Out,
     config::Config,
-    consume::consumer::Consumer,
+    consume::subscription::Subscription,
     dead_letters::operator::{Book, Selection, prepare, trouble},
     env::Env,
     error::Exit,
@@ -34,8 +34,11 @@ pub async fn dead_letters(
         && !config.consumer.is_empty()
         && !matches!(options.verb, Verb::Resend(_));
     let book = match &options.consumer {
-        Some(name) => Book::Consumer(Consumer::of(config, Some(name))?.name),
+        Some(name) => Book::Consumer(Subscription::one_topic(config, Some(name))?.name),
         None if is_for_consumers => match config.consumer.as_slice() {
+            [only] if only.has_several_topics() => {
+                Book::Consumer(Subscription::one_topic(config, None)?.name)
+            }
             [only] => Book::Consumer(only.name.clone()),
             several => {
                 let names: Vec<_> = several.iter().map(|one| one.name.as_str()).collect();

@@ -16,12 +16,13 @@ use crate::{
     consume::{
         consumer::{Consumer, reader},
         start::{self, connect},
+        subscription::Subscription,
     },
     core::dead_letter::messages::DeadLetterCounts,
     env::Env,
     error::Exit,
     postgres::{
-        admin::consumers::{count_dead_letters, positions},
+        admin::consumers::{count_dead_letters, positions, topics},
         client::conninfo::ConnInfo,
     },
     terminal::shown,
@@ -74,12 +75,29 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
 pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
     for one in &config.consumer {
-        let consumer = Consumer::of(config, Some(&one.name))?;
-        let seen = timeout(QUERY_TIMEOUT, query_one(config, info, &consumer)).await;
-        let seconds = QUERY_TIMEOUT.as_secs();
-        all.push(seen.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {seconds} s")))?);
+        let subscription = Subscription::new(config, one)?;
+        let mut consumers = subscription.listed();
+        if subscription.has_pattern() {
+            consumers.extend(in_time(started(info, &subscription)).await?);
+        }
+        for consumer in &consumers {
+            all.push(in_time(query_one(config, info, consumer)).await?);
+        }
     }
     Ok(all)
+}
+
+async fn in_time<T>(query: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let seconds = QUERY_TIMEOUT.as_secs();
+    let answer = timeout(QUERY_TIMEOUT, query).await;
+    answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {seconds} s")))
+}
+
+/// Returns the consumers of a pattern's topics that have positions, even if Kafka does not answer.
+async fn started(info: &ConnInfo, subscription: &Subscription) -> anyhow::Result<Vec<Consumer>> {
+    let template = subscription.template();
+    let client = connect(info, template).await?;
+    Ok(subscription.matching(&topics(&client, &template.name_with("")).await?))
 }
 
 async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
@@ -113,8 +131,12 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
 /// `/api/status` of this consumer's process, if one answers at `http.listen`.
 pub async fn ask_process(config: &Config, name: &str) -> Option<serde_json::Value> {
     let answer = timeout(ASK_TIMEOUT, ask::<serde_json::Value>(&config.http.listen)).await;
-    let answer = answer.ok().and_then(Result::ok);
-    answer.filter(|answer| answer["consumer"] == name)
+    let answer = answer.ok()?.ok()?;
+    let several = answer["consumers"].as_array().into_iter().flatten();
+    several
+        .chain([&answer])
+        .find(|one| one["consumer"] == name)
+        .cloned()
 }
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {

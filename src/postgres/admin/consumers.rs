@@ -13,6 +13,16 @@ pub async fn positions(client: &Client, consumer: &str) -> anyhow::Result<Vec<(i
         .collect()
 }
 
+/// Returns the topics that have positions under a name of this prefix and the topic, in order.
+pub async fn topics(client: &Client, prefix: &str) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT DISTINCT topic FROM walpost.consumer_position WHERE consumer = $1 || topic ORDER BY 1";
+    let rows = client.query_typed(text, &[(&prefix, Type::TEXT)]).await;
+    rows.map_err(explain)?
+        .iter()
+        .map(|row| Ok(row.try_get(0)?))
+        .collect()
+}
+
 /// Counts the consumer's dead letters by status.
 pub async fn count_dead_letters(
     client: &Client,

@@ -1,11 +1,17 @@
-//! `/live`, `/ready`, `/metrics`, `/api/status` and `/api/dead-letters` of a consumer.
+//! `/live`, `/ready`, `/metrics`, `/api/status` and `/api/dead-letters` of a process's consumers.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use axum::{Extension, Json, Router, extract::State, http::HeaderMap, routing::get};
+use axum::{
+    Extension, Json, Router,
+    extract::{Path, Query, Request, State},
+    http::{HeaderMap, StatusCode},
+    response::Response,
+    routing::{get, post},
+};
 use jiff::Timestamp;
 use prometheus_client::{
     encoding::prometheus_text,
@@ -13,38 +19,36 @@ use prometheus_client::{
     registry::Registry,
 };
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 
 use super::{
     Client, Guard,
-    dead_letters::letter_routes,
+    dead_letters::{self, LISTS, Letters, Refused, refused},
     probes::{Probed, probes},
 };
 use crate::{
-    consume::{
-        consumer::Consumer,
-        progress::{Progress, Seen},
-        supervisor::ConsumerHandle,
-    },
-    dead_letters::operator_session::OperatorSession,
+    consume::{progress::Seen, roster::Roster, supervisor::ConsumerHandle},
     observe::metrics::process,
 };
 
+/// The parameters of a request's query.
+type Flags = Vec<(String, String)>;
+
 #[derive(Clone)]
 pub struct ConsumerApi {
-    consumer: Arc<Consumer>,
-    progress: Arc<Progress>,
-    operator: Arc<OperatorSession>,
+    roster: Arc<Roster>,
+    /// See [`LISTS`].
+    lists: Arc<Semaphore>,
     guard: Arc<Guard>,
     not_ready_after: Duration,
     started_at: Timestamp,
 }
 
 impl ConsumerApi {
-    pub fn new(handle: ConsumerHandle, guard: Guard, not_ready_after: Duration) -> Self {
+    pub fn new(roster: Arc<Roster>, guard: Guard, not_ready_after: Duration) -> Self {
         ConsumerApi {
-            consumer: handle.consumer,
-            progress: handle.progress,
-            operator: handle.operator,
+            roster,
+            lists: Arc::new(Semaphore::new(LISTS)),
             guard: Arc::new(guard),
             not_ready_after,
             started_at: Timestamp::now(),
@@ -54,8 +58,51 @@ impl ConsumerApi {
     pub fn routes(self) -> Router {
         probes()
             .route("/api/status", get(status))
-            .merge(letter_routes(self.operator.clone()))
+            .route("/api/dead-letters", get(list))
+            .route("/api/dead-letters/{id}/{verb}", post(change))
             .with_state(self)
+    }
+
+    /// Takes parameter `consumer` out of `flags`, and returns the dead letters that it names. A
+    /// process with one consumer does not need it.
+    fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused> {
+        let name = flags.extract_if(.., |(flag, _)| flag == "consumer").last();
+        let handles = self.roster.handles();
+        let found = handles.iter().find(|handle| match &name {
+            Some((_, name)) => handle.consumer.name == *name,
+            None => self.roster.is_single(),
+        });
+        let Some(handle) = found else {
+            let names: Vec<_> = handles
+                .iter()
+                .map(|handle| handle.consumer.name.as_str())
+                .collect();
+            let why = format!(
+                "name one of this process's consumers with ?consumer=: {}",
+                names.join(", ")
+            );
+            return Err(refused(StatusCode::BAD_REQUEST, why));
+        };
+        Ok(Letters::sharing(
+            handle.operator.clone(),
+            self.lists.clone(),
+        ))
+    }
+
+    fn status_of(&self, handle: &ConsumerHandle, shows_errors: bool) -> Value {
+        let seen = handle.progress.lock().clone();
+        let partitions = seen.reported().into_iter().map(|(partition, seen)| {
+            json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
+        });
+        let reason = shown(seen.trouble(self.not_ready_after), shows_errors);
+        json!({
+            "consumer": handle.consumer.name,
+            "topic": handle.consumer.topic,
+            "ready": reason.is_none(),
+            "reason": reason,
+            "partitions": partitions.collect::<Vec<_>>(),
+            "dead_letters": seen.letters,
+        })
     }
 }
 
@@ -65,31 +112,41 @@ impl Probed for ConsumerApi {
     }
 
     fn turned(&self) -> Option<Instant> {
-        self.progress.lock().turned
+        let handles = self.roster.handles();
+        handles
+            .iter()
+            .filter_map(|handle| handle.progress.lock().turned)
+            .min()
     }
 
     fn not_ready(&self, shows_errors: bool) -> Option<String> {
-        let reason = self.progress.lock().trouble(self.not_ready_after)?;
-        if shows_errors {
-            Some(reason)
-        } else {
-            Some("the consumer's log says why".into())
-        }
+        shown(self.roster.trouble(self.not_ready_after), shows_errors)
     }
 
     fn metrics_text(&self) -> String {
-        let seen = self.progress.lock().clone();
-        let is_ready = seen.trouble(self.not_ready_after).is_none();
-        let registries = [
-            registry(&self.consumer.name, &seen, is_ready),
-            process::registry(self.started_at),
-        ];
+        let metrics = Metrics::default();
+        for handle in self.roster.handles() {
+            let seen = handle.progress.lock().clone();
+            let is_ready = seen.trouble(self.not_ready_after).is_none();
+            metrics.add(&handle.consumer.name, &seen, is_ready);
+        }
+        for name in self.roster.failed_searches().keys() {
+            metrics.set_ready(name, false);
+        }
         let mut text = String::new();
-        for registry in &registries {
+        for registry in &[metrics.into_registry(), process::registry(self.started_at)] {
             // Writing to a String does not fail.
             let _ = prometheus_text::encode(&mut text, registry);
         }
         text
+    }
+}
+
+fn shown(reason: Option<String>, shows_errors: bool) -> Option<String> {
+    if shows_errors {
+        reason
+    } else {
+        reason.map(|_| "the consumer's log says why".into())
     }
 }
 
@@ -98,87 +155,120 @@ async fn status(
     Extension(client): Extension<Client>,
     headers: HeaderMap,
 ) -> Json<Value> {
-    let seen = api.progress.lock().clone();
-    let partitions = seen.reported().into_iter().map(|(partition, seen)| {
-        json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
-    });
-    let reason = api.not_ready(api.shows_errors(&headers, &client));
-    Json(json!({
-        "consumer": api.consumer.name,
-        "topic": api.consumer.topic,
-        "ready": reason.is_none(),
-        "reason": reason,
-        "partitions": partitions.collect::<Vec<_>>(),
-        "dead_letters": seen.letters,
-    }))
+    let shows_errors = api.shows_errors(&headers, &client);
+    let handles = api.roster.handles();
+    let mut all: Vec<_> = handles
+        .iter()
+        .map(|handle| api.status_of(handle, shows_errors))
+        .collect();
+    if api.roster.is_single() {
+        return Json(all.remove(0));
+    }
+    let reason = api.not_ready(shows_errors);
+    Json(json!({ "ready": reason.is_none(), "reason": reason, "consumers": all }))
+}
+
+async fn list(
+    State(api): State<ConsumerApi>,
+    client: Extension<Client>,
+    headers: HeaderMap,
+    Query(mut flags): Query<Flags>,
+) -> Result<Response, Refused> {
+    let letters = Extension(api.letters(&mut flags)?);
+    dead_letters::list(State(api), letters, client, headers, Query(flags)).await
+}
+
+async fn change(
+    State(api): State<ConsumerApi>,
+    client: Extension<Client>,
+    path: Path<(String, String)>,
+    Query(mut flags): Query<Flags>,
+    request: Request,
+) -> Result<Json<Value>, Refused> {
+    let letters = Extension(api.letters(&mut flags)?);
+    dead_letters::change(State(api), letters, client, path, request).await
 }
 
 type Labels = Vec<(&'static str, String)>;
 
-fn gauges(samples: impl IntoIterator<Item = (Labels, i64)>) -> Family<Labels, Gauge> {
-    let family = Family::<Labels, Gauge>::default();
-    for (labels, value) in samples {
-        family.get_or_create(&labels).set(value);
-    }
-    family
+/// The samples of all consumers. A page may have each family only once.
+#[derive(Default)]
+struct Metrics {
+    ready: Family<Labels, Gauge>,
+    lag: Family<Labels, Gauge>,
+    oldest: Family<Labels, Gauge>,
+    events: Family<Labels, Counter>,
+    letters: Family<Labels, Gauge>,
 }
 
-fn registry(name: &str, seen: &Seen, is_ready: bool) -> Registry {
-    let mut all = Registry::with_prefix("walpost");
-    let consumer = || vec![("consumer", name.to_owned())];
-    let with = |label, value: &str| vec![("consumer", name.to_owned()), (label, value.to_owned())];
-    let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
-    all.register(
-        "build_info",
-        "Version of this process",
-        gauges([(version, 1)]),
-    );
-    // Not `walpost_ready`: in a job with a publisher it would hide that the publisher isn't ready.
-    all.register(
-        "consumer_ready",
-        "1 when /ready answers 200",
-        gauges([(consumer(), is_ready.into())]),
-    );
-    let lags = seen
-        .reported()
-        .into_iter()
-        .filter_map(|(number, partition)| {
-            Some((with("partition", &number.to_string()), partition.lag()?))
-        });
-    all.register(
-        "consumer_lag_records",
-        "Records of a partition that are not settled",
-        gauges(lags),
-    );
-    let partitions = seen.partitions.values();
-    let oldest = partitions.filter_map(|partition| partition.oldest).min();
-    let now = Timestamp::now().as_millisecond();
-    let seconds = oldest.map_or(0, |oldest| (now - oldest).max(0) / 1000);
-    all.register(
-        "consumer_oldest_unapplied_seconds",
-        "Age of the oldest event that was read and is not settled",
-        gauges([(consumer(), seconds)]),
-    );
-    let events = Family::<Labels, Counter>::default();
-    for (result, count) in [
-        ("applied", seen.applied),
-        ("duplicate", seen.duplicates),
-        ("stale", seen.stale),
-        ("held", seen.held),
-        ("dead_letter", seen.failed),
-    ] {
-        events.get_or_create(&with("result", result)).inc_by(count);
+impl Metrics {
+    fn set_ready(&self, name: &str, is_ready: bool) {
+        let labels = vec![("consumer", name.to_owned())];
+        self.ready.get_or_create(&labels).set(is_ready.into());
     }
-    all.register("consumer_events", "Events that were settled", events);
-    if let Some(letters) = seen.letters {
-        let counts = [
+
+    fn add(&self, name: &str, seen: &Seen, is_ready: bool) {
+        let consumer = || ("consumer", name.to_owned());
+        let with = |label, value: &str| vec![consumer(), (label, value.to_owned())];
+        self.set_ready(name, is_ready);
+        for (number, partition) in seen.reported() {
+            if let Some(lag) = partition.lag() {
+                self.lag
+                    .get_or_create(&with("partition", &number.to_string()))
+                    .set(lag);
+            }
+        }
+        let partitions = seen.partitions.values();
+        let oldest = partitions.filter_map(|partition| partition.oldest).min();
+        let now = Timestamp::now().as_millisecond();
+        let seconds = oldest.map_or(0, |oldest| (now - oldest).max(0) / 1000);
+        self.oldest.get_or_create(&vec![consumer()]).set(seconds);
+        for (result, count) in [
+            ("applied", seen.applied),
+            ("duplicate", seen.duplicates),
+            ("stale", seen.stale),
+            ("held", seen.held),
+            ("dead_letter", seen.failed),
+        ] {
+            self.events
+                .get_or_create(&with("result", result))
+                .inc_by(count);
+        }
+        let Some(letters) = seen.letters else {
+            return;
+        };
+        for (status, count) in [
             ("pending", letters.pending),
             ("replaying", letters.replaying),
             ("held", letters.held),
             ("dead", letters.dead),
-        ];
-        let counts = counts.map(|(status, count)| (with("status", status), count.cast_signed()));
-        all.register("consumer_dead_letters", "Open dead letters", gauges(counts));
+        ] {
+            self.letters
+                .get_or_create(&with("status", status))
+                .set(count.cast_signed());
+        }
     }
-    all
+
+    fn into_registry(self) -> Registry {
+        let mut all = Registry::with_prefix("walpost");
+        let build = Family::<Labels, Gauge>::default();
+        let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
+        build.get_or_create(&version).set(1);
+        all.register("build_info", "Version of this process", build);
+        // Not `walpost_ready`: in a job with a publisher it would hide that the publisher isn't ready.
+        all.register("consumer_ready", "1 when the consumer is ready", self.ready);
+        all.register(
+            "consumer_lag_records",
+            "Records of a partition that are not settled",
+            self.lag,
+        );
+        all.register(
+            "consumer_oldest_unapplied_seconds",
+            "Age of the oldest event that was read and is not settled",
+            self.oldest,
+        );
+        all.register("consumer_events", "Events that were settled", self.events);
+        all.register("consumer_dead_letters", "Open dead letters", self.letters);
+        all
+    }
 }

@@ -51,12 +51,16 @@ pub struct Letters {
 
 impl Letters {
     pub fn new(operator: Arc<OperatorSession>) -> Letters {
-        let lists = Arc::new(Semaphore::new(LISTS));
+        Letters::sharing(operator, Arc::new(Semaphore::new(LISTS)))
+    }
+
+    /// For a process with several books, which share the permits for lists.
+    pub fn sharing(operator: Arc<OperatorSession>, lists: Arc<Semaphore>) -> Letters {
         Letters { operator, lists }
     }
 }
 
-/// The same for publishers and consumers: `operator` has the book.
+/// The routes of a process with one book, which `operator` has.
 pub fn letter_routes<P: Probed>(operator: Arc<OperatorSession>) -> Router<P> {
     Router::new()
         .route("/api/dead-letters", get(list::<P>))
@@ -70,7 +74,7 @@ pub struct Refused {
     body: Value,
 }
 
-fn refused(code: StatusCode, error: impl ToString) -> Refused {
+pub fn refused(code: StatusCode, error: impl ToString) -> Refused {
     Refused {
         code,
         body: json!({ "error": error.to_string() }),
@@ -247,7 +251,7 @@ fn flag(name: &str, value: &str) -> Result<bool, String> {
 }
 
 /// `POST /api/dead-letters/{id}/{verb}`.
-async fn change<P: Probed>(
+pub async fn change<P: Probed>(
     Handed(shared): Handed<P>,
     Extension(Letters { operator, .. }): Extension<Letters>,
     Extension(client): Extension<Client>,
