@@ -2,6 +2,7 @@
 
 pub mod dead_letters;
 mod import_debezium;
+mod page;
 mod replay;
 mod shadow;
 
@@ -185,7 +186,7 @@ pub enum Command {
     ImportDebezium(ImportDebezium),
     /// Print a page of the manual; without a name, the list of pages
     Docs {
-        #[arg(value_name = "PAGE", ignore_case = true)]
+        #[arg(value_name = "PAGE", ignore_case = true, value_parser = page::PageParser)]
         page: Option<Page>,
     },
     /// Print the script that completes commands and flags in this shell

@@ -1,0 +1,61 @@
+//! The page that `walpost docs` prints, also as a link names it: `incidents.md`, `recovery#anchor`.
+
+use std::ffi::OsStr;
+
+use clap::{
+    Arg, Command,
+    builder::{EnumValueParser, PossibleValue, TypedValueParser},
+};
+
+use crate::docs::Page;
+
+/// Wraps clap's parser, so that help, completion and errors still list the pages.
+#[derive(Clone)]
+pub struct PageParser;
+
+impl TypedValueParser for PageParser {
+    type Value = Page;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<Page, clap::Error> {
+        let link = value.to_string_lossy();
+        let file = link.split('#').next().unwrap_or_default();
+        let name = file.strip_suffix(".md").unwrap_or(file);
+        EnumValueParser::<Page>::new().parse_ref(command, arg, OsStr::new(name))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        let pages = <Page as clap::ValueEnum>::value_variants().iter();
+        Some(Box::new(
+            pages.filter_map(clap::ValueEnum::to_possible_value),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::{self, Cli};
+
+    #[test]
+    fn a_page_can_be_named_as_in_a_link() {
+        let parse = |name| Cli::try_parse_from(["walpost", "docs", name]).map(|cli| cli.command);
+        for name in ["Recovery", "recovery.md", "recovery#a", "recovery.md#a.md"] {
+            let is_found = matches!(
+                parse(name),
+                Ok(cli::Command::Docs {
+                    page: Some(Page::Recovery)
+                })
+            );
+            assert!(is_found, "{name}");
+        }
+        let error = parse("recover.md").err().expect("an error").to_string();
+        assert!(error.contains("recovery"), "{error}");
+    }
+}
