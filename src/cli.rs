@@ -96,10 +96,22 @@ impl Cli {
             let cli = alone.try_get_matches_from(arguments);
             match cli.and_then(|matches| Cli::from_arg_matches(&matches)) {
                 Ok(cli) if cli.command.only_prints() => Ok(cli),
-                _ => Err(error),
+                _ => Err(suggest_verb(error)),
             }
         })
     }
+}
+
+/// For a verb without its `dead-letters`, clap would suggest a command that is only spelled alike.
+fn suggest_verb(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind, ContextValue};
+    if let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand)
+        && matches!(verb.as_str(), "resend" | "ignore")
+    {
+        let meant = ContextValue::Strings(vec![format!("dead-letters {verb}")]);
+        error.insert(ContextKind::SuggestedSubcommand, meant);
+    }
+    error
 }
 
 impl Command {
