@@ -55,7 +55,7 @@ mod tests {
             );
             assert!(is_found, "{name}");
         }
-        let error = parse("recover.md").err().expect("an error").to_string();
+        let error = parse("recover.md").expect_err("an error").to_string();
         assert!(error.contains("recovery"), "{error}");
     }
 }

@@ -33,7 +33,9 @@ fn stored((release, dump): (&str, &str)) -> (Scene, Walpost) {
     ));
     // The retries that a dump has planned would become due as it ages.
     role.run("UPDATE walpost.dead_letter SET next_retry_at = now() + interval '1 day' WHERE next_retry_at IS NOT NULL");
-    let walpost = scene.walpost();
+    let mut walpost = scene.walpost();
+    // So would the removal of its ignored dead letter.
+    walpost.set("dead_letters.keep_resolved", "3650d");
     (scene, walpost)
 }
 
