@@ -57,7 +57,11 @@ const TAKE_OVER: &[&str] = &[
 ];
 
 /// What a publisher writes all along: each of them is made up for by the next one.
-const NOTES: &[&str] = &["UPDATE walpost.slot SET updated_at", "INTO walpost.passed"];
+const NOTES: &[&str] = &[
+    "UPDATE walpost.slot SET updated_at",
+    "INTO walpost.passed",
+    "DELETE FROM walpost.idempotency_key",
+];
 
 const SIDES: [Side; 2] = [Side::Before, Side::After];
 
