@@ -249,7 +249,8 @@ fn consume(example: &str) {
     walpost.environment("WALPOST_CONSUMER__0__NAME", &scene.tag);
     walpost.environment("WALPOST_CONSUMER__0__TOPIC", &topic);
     walpost.command(&["init"]).expect(0, &[]);
-    if example.contains("handler = \"http\"\n") {
+    // The other handlers, and several topics, are run by the tests of `consume`.
+    if example.contains("handler = \"http\"\n") || !example.contains("public.on_order") {
         return;
     }
     let mut functions = blocks("sql").into_iter();
@@ -294,7 +295,7 @@ fn emits(scene: &Scene) {
 #[test]
 fn every_example_configuration_works() {
     let examples = blocks("toml");
-    assert_eq!(examples.len(), 14);
+    assert_eq!(examples.len(), 17);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),
