@@ -7,7 +7,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     ops::RangeInclusive,
-    thread,
 };
 
 use serde_json::{Value, json};
@@ -60,14 +59,8 @@ fn imported_connectors_give_the_recorded_records() {
         .partition(|shape| shape.messages || shape.snapshot.is_some());
     let shared = together.chunks(together.len().div_ceil(SHARED_PUBLISHERS));
     let groups = alone.chunks(1).chain(shared);
-    let mismatches: Vec<String> = thread::scope(|scope| {
-        let runs: Vec<_> = groups
-            .map(|group| scope.spawn(move || publish(group)))
-            .collect();
-        runs.into_iter()
-            .flat_map(|run| run.join().expect("the shapes are published"))
-            .collect()
-    });
+    // One after the other: side by side, commands over this many tables come near their time limit.
+    let mismatches: Vec<String> = groups.flat_map(publish).collect();
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
