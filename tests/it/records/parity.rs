@@ -173,7 +173,7 @@ fn write_and_publish(
             .command(&["init", "--include-existing"])
             .expect(0, &[]);
     }
-    let _run = walpost.start();
+    let _run = scene.started(walpost);
     walpost
         .command(&["drain", "--timeout", "50s"])
         .expect(0, &[]);
