@@ -300,7 +300,7 @@ impl Redelivery {
         })
     }
 
-    /// Wakes the held keys that the poll names, and chooses the other replays to fetch. Returns
+    /// Queues the polled held keys for release, and chooses the other replays to fetch. Returns
     /// whether there is anything to fetch.
     pub fn on_polled(
         &mut self,
@@ -419,7 +419,7 @@ fn share(free: u64) -> u64 {
     (free / 2).max(1)
 }
 
-/// Wakes the key of a dead letter. Returns whether the key is held.
+/// Queues the key of a dead letter for release. Returns whether the key is held.
 fn wake_key(lanes: &mut Lanes, held: &mut HeldKeys, reread: &Reread, wanted: &Wanted) -> bool {
     if reread.postpones(&wanted.outbox) {
         return false;
