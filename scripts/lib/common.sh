@@ -128,6 +128,21 @@ cached() {
   exec {lock}>&-
 }
 
+# conda_program NAME TEXT PACKAGE: the programs of a package of conda-forge, in NAME/bin of the cache.
+conda_program() {
+  [ -d "$(cache)/$1" ] || command -v micromamba > /dev/null || die "there is no micromamba, which installs $3: install it and try again"
+  cached "$1" "$2" conda_environment "$3"
+}
+
+# conda_environment PACKAGE FOLDER: an environment knows its own place and can't be moved, so FOLDER only points to it.
+conda_environment() {
+  local place=${2%.part}.environment
+  rm -rf "$place"
+  micromamba create -y -q -c conda-forge --override-channels "$1" -p "$place"
+  mkdir "$2"
+  ln -s "$place/bin" "$2/bin"
+}
+
 need_java() {
   local version
   need_commands java:default-jre-headless

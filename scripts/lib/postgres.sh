@@ -21,7 +21,7 @@ postgres_install() {
   if [ "$(id -u)" = 0 ] && ! id postgres > /dev/null 2>&1; then need postgresql-common; fi
   [ -z "$(postgres_bin "$1")" ] || return 0
   if conda_has_postgres "$1"; then
-    cached "postgresql-$1" "installing PostgreSQL $1" postgres_create_environment "$1"
+    conda_program "postgresql-$1" "installing PostgreSQL $1" "postgresql=$1"
     return
   fi
   need_commands java:default-jre-headless mvn:maven xz:xz-utils
@@ -32,15 +32,6 @@ postgres_install() {
 conda_has_postgres() {
   command -v micromamba > /dev/null &&
     micromamba create --dry-run -y -q -c conda-forge --override-channels "postgresql=$1" -p "$(cache)/dry-run" > /dev/null 2>&1
-}
-
-# conda-forge's build has all programs, and knows its own place: it can't be moved.
-postgres_create_environment() {
-  local place=${2%.part}.environment
-  rm -rf "$place"
-  micromamba create -y -q -c conda-forge --override-channels "postgresql=$1" -p "$place"
-  mkdir "$2"
-  ln -s "$place/bin" "$2/bin"
 }
 
 postgres_fetch() {
