@@ -11,7 +11,7 @@ use regex::Regex;
 
 /// What each folder may import besides itself and the ground, from the top down. The ground is
 /// every file of `src` that is not listed here.
-const FOLDERS: [(&str, &[&str]); 14] = [
+const FOLDERS: [(&str, &[&str]); 16] = [
     ("main", &["*"]),
     ("commands", &["*"]),
     ("logging", &["cli"]),
@@ -20,6 +20,7 @@ const FOLDERS: [(&str, &[&str]); 14] = [
     (
         "service",
         &[
+            "audit",
             "config",
             "consume",
             "core",
@@ -27,6 +28,20 @@ const FOLDERS: [(&str, &[&str]); 14] = [
             "observe",
             "pipeline",
             "postgres",
+            "registry",
+            "sink",
+        ],
+    ),
+    (
+        "audit",
+        &[
+            "checker",
+            "config",
+            "consume",
+            "core",
+            "dead_letters",
+            "postgres",
+            "registry",
             "sink",
         ],
     ),
@@ -38,6 +53,7 @@ const FOLDERS: [(&str, &[&str]); 14] = [
             "dead_letters",
             "observe",
             "postgres",
+            "registry",
             "sink",
         ],
     ),
@@ -49,10 +65,12 @@ const FOLDERS: [(&str, &[&str]); 14] = [
             "dead_letters",
             "observe",
             "postgres",
+            "registry",
             "sink",
         ],
     ),
     ("observe", &["config", "core", "dead_letters", "postgres"]),
+    ("registry", &["config", "core"]),
     ("sink", &["config", "core"]),
     ("dead_letters", &["config", "core", "postgres"]),
     ("postgres", &["config", "core"]),
