@@ -54,6 +54,13 @@ pub async fn check(
         if let Handler::Http { receiver, .. } = &consumer.handler {
             let well = |(): &()| format!("consumer {name}: {} can be reached", consumer.handler);
             findings.judge("consumer.receiver", name, receiver.reach().await, well);
+            for word in receiver.unknown_placeholders() {
+                let message = format!(
+                    "consumer {name}: {{{word}}} in its url is no placeholder, and is sent as it is"
+                );
+                let fix = "if it is misspelled, use {id}, {type}, {key}, {header.NAME} or {payload->FIELD}; otherwise write the braces as %7B and %7D";
+                findings.warn("consumer.url", name, message, fix);
+            }
         }
         // Only a call with an event shows how the handler answers, and `check` makes none.
         if let Some(answer) = ask_process(name).await

@@ -108,6 +108,11 @@ impl Receiver {
         format!("receiver {host}{port}{}", self.url.path())
     }
 
+    /// Returns the names in braces of its URL that are no placeholders.
+    pub fn unknown_placeholders(&self) -> &[String] {
+        self.target.unknown_names()
+    }
+
     /// Whether something listens there.
     pub async fn reach(&self) -> anyhow::Result<()> {
         let reached = timeout(self.timeout, self.connect()).await;
@@ -332,7 +337,7 @@ fn url(text: &str) -> anyhow::Result<(Uri, Target)> {
     let (origin, rest) = text.split_at(text.len() - after_scheme.len() + authority.len());
     let template = rest.split('#').next().unwrap_or_default();
     let slash = if template.starts_with('/') { "" } else { "/" };
-    let target = Target::parse(&format!("{slash}{template}"))?;
+    let target = Target::parse(&format!("{slash}{template}"));
     let url: Uri = format!("{origin}{}", target.outline()).parse()?;
     if !matches!(url.scheme_str(), Some("http" | "https")) || url.host().is_none() {
         bail!("write it as \"http://localhost:8080/events\"");

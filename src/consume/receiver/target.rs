@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 
-use anyhow::bail;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::consume::{attribute::Attribute, core::Record};
@@ -23,6 +22,8 @@ pub struct Target {
     placeholders: Vec<(String, Placeholder)>,
     /// The text after the last one.
     end: String,
+    /// Names in braces that are no placeholders, and may be misspelled ones.
+    unknown_names: Vec<String>,
 }
 
 struct Placeholder {
@@ -39,26 +40,35 @@ enum Value {
 }
 
 impl Target {
-    /// Braces around anything that is not like a name, such as JSON in a query, are plain text.
-    pub fn parse(template: &str) -> anyhow::Result<Self> {
-        let (mut placeholders, mut done) = (Vec::new(), 0);
+    /// Braces around anything but a placeholder, such as JSON in a query, are plain text.
+    pub fn parse(template: &str) -> Self {
+        let (mut placeholders, mut unknown_names, mut done) = (Vec::new(), Vec::new(), 0);
         for (start, _) in template.match_indices('{') {
             let inner = template[start + 1..].split_once('}');
             let Some((name, _)) = inner.filter(|(name, _)| is_name(name)) else {
                 continue;
             };
+            let Some(value) = Value::named(name) else {
+                unknown_names.push(name.to_owned());
+                continue;
+            };
             let placeholder = Placeholder {
                 name: name.to_owned(),
-                value: Value::named(name)?,
+                value,
                 is_in_path: !template[..start].contains('?'),
             };
             placeholders.push((template[done..start].to_owned(), placeholder));
             done = start + name.len() + 2;
         }
-        Ok(Target {
+        Target {
             placeholders,
             end: template[done..].to_owned(),
-        })
+            unknown_names,
+        }
+    }
+
+    pub fn unknown_names(&self) -> &[String] {
+        &self.unknown_names
     }
 
     /// Returns the path and query with `*` for each placeholder.
@@ -107,17 +117,15 @@ impl Target {
 }
 
 impl Value {
-    fn named(name: &str) -> anyhow::Result<Self> {
+    fn named(name: &str) -> Option<Self> {
         let header = name.strip_prefix("header.").filter(|name| !name.is_empty());
         let attribute = Attribute::new(header.unwrap_or(name));
-        Ok(match name {
+        Some(match name {
             "id" => Value::Id,
             "type" => Value::Type,
             "key" => Value::Key,
             _ if header.is_some() || attribute.is_in_payload() => Value::Attribute(attribute),
-            _ => bail!(
-                "there is no placeholder {{{name}}}: use {{id}}, {{type}}, {{key}}, {{header.NAME}} or {{payload->FIELD}}, or write braces as %7B and %7D"
-            ),
+            _ => return None,
         })
     }
 
@@ -148,8 +156,16 @@ mod tests {
             value: Some(r#"{"shop": "a&b=c"}"#.into()),
             ..Record::default()
         };
-        let target = Target::parse(template).map_err(|error| error.to_string())?;
-        target.of(&record).map(Cow::into_owned)
+        Target::parse(template).of(&record).map(Cow::into_owned)
+    }
+
+    #[test]
+    fn braces_that_are_no_placeholder_are_sent_as_they_are() {
+        let template = "/{tenant}/{key}/%7Bkey%7D?a={header.}&b={payload}";
+        let sent = "/{tenant}/k/%7Bkey%7D?a={header.}&b={payload}";
+        assert_eq!(target(template, b"k").as_deref(), Ok(sent));
+        let target = Target::parse(template);
+        assert_eq!(target.unknown_names(), ["tenant", "header.", "payload"]);
     }
 
     #[test]
@@ -179,7 +195,6 @@ mod tests {
             ("/a/{key}", b".", "would change the path"),
             ("/a/{key}?b", b"..", "would change the path"),
             ("/a/{key}", &[b' '; 3000], "longer than 8000 bytes"),
-            ("/a/{kye}", b"k", "there is no placeholder {kye}"),
         ] {
             let error = target(template, key).unwrap_err();
             assert!(error.contains(expected), "{error}");
