@@ -12,6 +12,8 @@ pub mod load;
 pub mod postgres;
 pub mod process;
 pub mod proxy;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq;
 pub mod records;
 pub mod run;
 pub mod scene;

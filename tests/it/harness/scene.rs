@@ -6,6 +6,8 @@ use std::{
 };
 
 mod looking;
+#[cfg(feature = "rabbitmq")]
+mod queues;
 mod writing;
 
 pub use looking::learn_positions;
@@ -26,6 +28,9 @@ pub struct Scene {
     topics: Mutex<Vec<String>>,
     /// The last `seq` of each key.
     seqs: Mutex<HashMap<String, u64>>,
+    /// Takes the place of Kafka.
+    #[cfg(feature = "rabbitmq")]
+    vhost: Option<super::rabbitmq::Vhost>,
 }
 
 /// The outbox table with another payload type than `init --create-table` gives it.
@@ -71,6 +76,8 @@ impl Scene {
             tag,
             topics: Mutex::default(),
             seqs: Mutex::default(),
+            #[cfg(feature = "rabbitmq")]
+            vhost: None,
         }
     }
 
@@ -90,6 +97,10 @@ impl Scene {
             .lock()
             .expect("no panic under this lock")
             .push(self.topic(kind));
+        #[cfg(feature = "rabbitmq")]
+        if self.vhost.is_some() {
+            return self.create_queue(&self.topic(kind));
+        }
         self.kafka.create(&self.topic(kind), partitions, settings);
     }
 
@@ -162,11 +173,18 @@ impl Scene {
             .set("postgres.publication", self.tag.as_str())
             .set("outbox.table", "public.outbox")
             .set("outbox.topic", self.topic("{aggregate_type}"))
-            .set("kafka.brokers", self.brokers.as_str())
             // Tests wait for confirmed positions all the time.
             .set("postgres.status_interval", "100ms")
             // Nothing is tried again by chance while a test looks.
             .set("dead_letters.retry_after", vec!["24h".to_owned(); 6]);
+        #[cfg(feature = "rabbitmq")]
+        if let Some(vhost) = &self.vhost {
+            walpost
+                .set("rabbitmq.url", vhost.url())
+                .set("rabbitmq.exchange", super::rabbitmq::EXCHANGE);
+            return walpost;
+        }
+        walpost.set("kafka.brokers", self.brokers.as_str());
         walpost
     }
 
@@ -192,6 +210,10 @@ impl Scene {
 
 impl Drop for Scene {
     fn drop(&mut self) {
+        #[cfg(feature = "rabbitmq")]
+        if self.vhost.is_some() {
+            return self.server.drop_database(&self.tag);
+        }
         self.kafka
             .delete(&self.topics.lock().expect("no panic under this lock"));
         self.server.drop_database(&self.tag);

@@ -18,17 +18,27 @@ pub fn find(name: &str) -> Option<&'static str> {
     given.or_else(|| SETTINGS.get(name)).map(String::as_str)
 }
 
+/// The same for RabbitMQ, which is started only for the tests that need it.
+#[cfg(feature = "rabbitmq")]
+pub fn rabbitmq_setting(name: &str) -> &'static str {
+    static WITH_RABBITMQ: LazyLock<HashMap<String, String>> = LazyLock::new(|| up(&["--rabbitmq"]));
+    let found = ENVIRONMENT.get(name).or_else(|| WITH_RABBITMQ.get(name));
+    found.unwrap_or_else(|| panic!("{name} is not set: run scripts/services up --rabbitmq"))
+}
+
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-const NAMES: [&str; 6] = [
+const NAMES: [&str; 8] = [
     "DATABASE_URL",
     "KAFKA_BROKERS",
     "KAFKA_SASL_BROKERS",
     "WALPOST_TEST_PG_SUPERUSER_URL",
     "WALPOST_TEST_PG_BIN",
     "WALPOST_TEST_KAFKA_LIBS",
+    "RABBITMQ_URL",
+    "WALPOST_TEST_RABBITMQ_API",
 ];
 
 static ENVIRONMENT: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
@@ -37,10 +47,13 @@ static ENVIRONMENT: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
 });
 
 /// What the environment leaves out.
-static SETTINGS: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
+static SETTINGS: LazyLock<HashMap<String, String>> = LazyLock::new(|| up(&[]));
+
+fn up(options: &[&str]) -> HashMap<String, String> {
     // It changes nothing when all is up.
     let up = Command::new(root().join("scripts/services"))
         .arg("up")
+        .args(options)
         .output()
         .expect("run scripts/services up");
     assert!(
@@ -49,7 +62,7 @@ static SETTINGS: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         String::from_utf8_lossy(&up.stderr)
     );
     read(&root().join("target/services/env"))
-});
+}
 
 /// Lines `NAME=value` or `export NAME='value'`.
 fn read(file: &PathBuf) -> HashMap<String, String> {

@@ -150,13 +150,25 @@ impl Scene {
     pub fn records(&self) -> Vec<Record> {
         self.topics()
             .iter()
-            .flat_map(|topic| self.kafka.read(topic))
+            .flat_map(|topic| self.read(topic))
             .collect()
+    }
+
+    fn read(&self, topic: &str) -> Vec<Record> {
+        #[cfg(feature = "rabbitmq")]
+        if let Some(vhost) = &self.vhost {
+            return vhost.read(topic);
+        }
+        self.kafka.read(topic)
     }
 
     /// All records of topic `order`, once there are `count`.
     #[track_caller]
     pub fn wait_records(&self, count: usize) -> Vec<Record> {
+        #[cfg(feature = "rabbitmq")]
+        if let Some(vhost) = &self.vhost {
+            return vhost.wait(&self.topic("order"), count, 60);
+        }
         self.kafka.wait(&self.topic("order"), count, 60)
     }
 
