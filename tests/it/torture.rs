@@ -3,6 +3,7 @@
 //! What is done to whom, and in which order, is decided by the seed alone: each part has a thread
 //! and dice of its own. Only how it falls in time differs from run to run.
 
+mod brokers;
 mod evidence;
 mod faults;
 mod finale;
@@ -34,6 +35,7 @@ use std::{
 };
 
 use self::{
+    brokers::Brokers,
     evidence::Evidence,
     history::History,
     keeper::Keeper,
@@ -166,16 +168,16 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         walposts,
         scene,
         wires,
-        second,
-        broker,
+        brokers,
         cluster,
         in_flight,
         ..
     } = &mut world;
     let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
+    let brokers = &**brokers;
     let mut observed = Observed::of(scene, world::observed_publication(scene, kinds));
-    let load = World::load(scene, kinds, &mut dice.fork());
-    let mut keeper = Keeper::new(scene, walposts, wires, second, kinds, &history);
+    let load = World::load(scene, kinds, brokers.sizes(), &mut dice.fork());
+    let mut keeper = Keeper::new(scene, walposts, wires, brokers, kinds, &history);
     keeper.is_roomy = in_flight >= ROOMY;
     let mut members =
         (setting("TORTURE_CONSUME", 0) > 0).then(|| Members::new(scene, wires, &history));
@@ -188,13 +190,13 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         };
         part(Box::new(|dice| keeper.keep(cluster, dice)));
         if kinds.servers {
-            part(Box::new(|dice| faults::broker(broker, history, dice)));
+            part(Box::new(|dice| brokers.harm(scene, history, dice)));
             part(Box::new(|dice| {
                 faults::postgres(cluster, scene, history, dice);
             }));
         }
         for (n, wires) in wires.iter().enumerate().filter(|_| kinds.servers) {
-            for (wire, server) in [(&wires.kafka, "kafka"), (&wires.postgres, "postgresql")] {
+            for (wire, server) in [(&wires.broker, "broker"), (&wires.postgres, "postgresql")] {
                 let name = format!("wire {} to {server}", n + 1);
                 part(Box::new(move |dice| {
                     faults::wire(&name, wire, history, dice)
@@ -202,14 +204,16 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
             }
         }
         if kinds.random_poison() {
-            part(Box::new(|dice| letters::operate(scene, history, dice)));
+            part(Box::new(|dice| {
+                letters::operate(scene, brokers, history, dice)
+            }));
         }
         if let Some(members) = &mut members {
             part(Box::new(move |dice| members.keep(dice)));
         }
         part(Box::new(|_| observer::sample(scene, history, samples)));
         part(Box::new(|_| decoder.follow(history)));
-        watch(scene, history, seconds);
+        watch(scene, brokers, history, seconds);
     });
     println!("  faults lifted");
     judge_load(&load.stop(), &history);
@@ -232,7 +236,7 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
             scene,
             walpost,
             wires,
-            second,
+            brokers,
             &mut observed,
             &history,
             &mut dice,
@@ -240,8 +244,8 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     }
     let effects = members.as_mut().map_or(0, Members::finish);
     observed.decoder.finish();
-    let evidence = Evidence::gather(scene);
-    let terms = world::terms(walposts, scene, broker, second);
+    let evidence = Evidence::gather(scene, brokers);
+    let terms = brokers.terms(scene, walposts);
     let judged = evidence.judge(&observed, &history, &terms, &gaps);
     for ended in &ended {
         if let Some(text) = terms.left_behind(ended, &evidence.arrived) {
@@ -275,11 +279,7 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let kept = Kept {
         scene,
         walposts,
-        servers: [
-            ("postgresql", postgres_log),
-            ("kafka-1", broker.log()),
-            ("kafka-2", second.log()),
-        ],
+        servers: [vec![("postgresql".into(), postgres_log)], brokers.logs()].concat(),
         history: &history,
         evidence: &evidence,
         observed: &observed,
@@ -312,7 +312,7 @@ fn guard(history: &History, act: impl FnOnce()) {
 }
 
 /// Tells how it goes until the time is over.
-fn watch(scene: &Scene, history: &History, seconds: u64) {
+fn watch(scene: &Scene, brokers: &dyn Brokers, history: &History, seconds: u64) {
     let began = Instant::now();
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     let unknown = || "?".to_owned();
@@ -321,10 +321,9 @@ fn watch(scene: &Scene, history: &History, seconds: u64) {
             .try_rows("SELECT (SELECT count(*) FROM public.outbox) + (SELECT count(*) FROM public.removed)")
             .ok();
         let committed = count.and_then(|rows| rows.into_iter().next()?.into_iter().next()?);
-        let topics = [WIDE, TIGHT].map(|kind| scene.kafka.count(&scene.topic(kind)));
-        let received: Option<i64> = topics.into_iter().sum();
+        let received = brokers.count(scene, &[WIDE, TIGHT].map(|kind| scene.topic(kind)));
         println!(
-            "  {:>4} s  {} committed, {} records in Kafka, {} faults",
+            "  {:>4} s  {} committed, {} records at the brokers, {} faults",
             began.elapsed().as_secs(),
             committed.unwrap_or_else(unknown),
             received.map_or_else(unknown, |count| count.to_string()),

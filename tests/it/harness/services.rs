@@ -1,12 +1,6 @@
 //! Where the shared servers are: the environment, else what `scripts/services up` wrote.
 
-use std::{
-    collections::HashMap,
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-    sync::LazyLock,
-};
+use std::{collections::HashMap, fs, path::Path, process::Command, sync::LazyLock};
 
 /// The value of a setting of the test services; a panic that says what to do when there is none.
 pub fn setting(name: &str) -> &'static str {
@@ -65,7 +59,7 @@ fn up(options: &[&str]) -> HashMap<String, String> {
 }
 
 /// Lines `NAME=value` or `export NAME='value'`.
-fn read(file: &PathBuf) -> HashMap<String, String> {
+pub fn read(file: &Path) -> HashMap<String, String> {
     let text = fs::read_to_string(file).expect("read target/services/env");
     let entry = |line: &str| {
         let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;

@@ -1,14 +1,18 @@
 //! Who published when, and of which slot. A publisher that was superseded may repeat, late, what its
 //! client library still had: those records have no place in the order of repeats.
 
-use std::{collections::HashMap, fs, path::PathBuf};
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+    path::PathBuf,
+};
 
 use walpost::{
     checker::{Arrived, Committed, Fault, Verdict, judge},
     core::wal::position::Lsn,
 };
 
-use super::{Walpost, batches::Batches};
+use super::{Walpost, batches::Batches, records::Record};
 
 /// From here on, until the next one's begins, one process is the publisher.
 struct Term {
@@ -39,6 +43,10 @@ pub struct Terms {
     producers: HashMap<i64, usize>,
     /// By topic.
     batches: HashMap<String, Batches>,
+    /// Topic and offset → the process that sent the record, where the brokers have no batches that tell.
+    senders: HashMap<(String, i64), usize>,
+    /// Records of a connection that was given up, which arrived behind those of the next one.
+    overtaken: HashSet<(String, i64)>,
 }
 
 /// The judgement of publishers that superseded each other.
@@ -110,6 +118,22 @@ impl Terms {
             logs,
             producers,
             batches,
+            senders: HashMap::new(),
+            overtaken: HashSet::new(),
+        }
+    }
+
+    /// A process of this publisher sent the record, at a time in µs since 1970: the last one that had the slot by then.
+    #[cfg_attr(not(feature = "rabbitmq"), expect(dead_code))]
+    pub fn learn_sender(&mut self, record: &Record, by: &Walpost, at: i64, is_overtaken: bool) {
+        let place = (record.topic.clone(), record.offset);
+        let is_its = |term: &&Term| self.logs[term.process].starts_with(&by.folder);
+        let mut terms = self.terms.iter().filter(is_its);
+        if let Some(process) = terms.rfind(|term| term.began <= at).map(|t| t.process) {
+            self.senders.insert(place.clone(), process);
+        }
+        if is_overtaken {
+            self.overtaken.insert(place);
         }
     }
 
@@ -231,7 +255,10 @@ impl Terms {
 
     /// Who sent a record, if its log tells.
     fn process(&self, record: &Arrived) -> Option<usize> {
-        let batches = self.batches.get(&record.topic)?;
+        let Some(batches) = self.batches.get(&record.topic) else {
+            let place = (record.topic.clone(), record.offset);
+            return self.senders.get(&place).copied();
+        };
         let producer = batches.producer(record.partition, record.offset)?;
         self.producers.get(&producer).copied()
     }
@@ -256,7 +283,8 @@ impl Terms {
             return Some(Some((process, own.unwrap_or_default())));
         }
         let is_old = record.position.is_some_and(|p| p.commit < current.start);
-        (is_old && !is_letter).then_some(None)
+        let place = (record.topic.clone(), record.offset);
+        ((is_old && !is_letter) || self.overtaken.contains(&place)).then_some(None)
     }
 }
 

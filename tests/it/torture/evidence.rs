@@ -4,7 +4,6 @@
 use std::{
     collections::{HashMap, HashSet},
     fmt::Write as _,
-    time::Duration,
 };
 
 use walpost::{
@@ -13,6 +12,7 @@ use walpost::{
 };
 
 use super::{
+    brokers::Brokers,
     history::{History, Moment},
     observer::Observed,
     publication::Gap,
@@ -54,7 +54,7 @@ pub struct Evidence {
 const DIGESTED: usize = 500;
 
 impl Evidence {
-    pub fn gather(scene: &Scene) -> Evidence {
+    pub fn gather(scene: &Scene, brokers: &dyn Brokers) -> Evidence {
         let rows = scene.sql.rows(&format!(
             "SELECT event_id::text, seq, {WRITTEN_BY}, aggregate_id, payload->>'seq', CASE WHEN octet_length(payload::text) > {DIGESTED}
              THEN encode(sha256(convert_to(payload::text, 'UTF8')), 'hex') ELSE payload::text END
@@ -79,38 +79,34 @@ impl Evidence {
         let (mut arrived, mut recovered, mut placeless) = (Vec::new(), 0, None);
         let (mut asked_for, mut released) = (Vec::new(), HashSet::new());
         for topic in scene.topics() {
-            let mut tail = scene.kafka.tail(&topic);
-            while !tail.is_at_end() {
-                tail.poll(Duration::from_millis(200));
-                for record in tail.records.drain(..) {
-                    let is_placed = record.header("wal_position").is_some();
-                    let reread = record.header("walpost_replay").map(str::to_owned);
-                    recovered += usize::from(reread.as_deref() == Some("recover"));
-                    let is_asked_for = record.is_asked_for();
-                    let (arrived_, at) = digest(record);
-                    // One of a letter has its position, unless its row was read from the table.
-                    let is_released = reread.as_deref() == Some("dead-letter");
-                    if is_released {
-                        let Arrived {
-                            topic,
-                            partition,
-                            offset,
-                            ..
-                        } = &arrived_;
-                        released.insert((topic.clone(), *partition, *offset));
-                    }
-                    if is_placed == reread.is_some() && !is_released {
-                        let text = format!("{arrived_}, walpost_replay {reread:?}");
-                        placeless.get_or_insert((text, at));
-                    }
-                    let place = if is_asked_for {
-                        &mut asked_for
-                    } else {
-                        &mut arrived
-                    };
-                    place.push((arrived_, at));
+            brokers.read(scene, &topic, &mut |record| {
+                let is_placed = record.header("wal_position").is_some();
+                let reread = record.header("walpost_replay").map(str::to_owned);
+                recovered += usize::from(reread.as_deref() == Some("recover"));
+                let is_asked_for = record.is_asked_for();
+                let (arrived_, at) = digest(record);
+                // One of a letter has its position, unless its row was read from the table.
+                let is_released = reread.as_deref() == Some("dead-letter");
+                if is_released {
+                    let Arrived {
+                        topic,
+                        partition,
+                        offset,
+                        ..
+                    } = &arrived_;
+                    released.insert((topic.clone(), *partition, *offset));
                 }
-            }
+                if is_placed == reread.is_some() && !is_released {
+                    let text = format!("{arrived_}, walpost_replay {reread:?}");
+                    placeless.get_or_insert((text, at));
+                }
+                let place = if is_asked_for {
+                    &mut asked_for
+                } else {
+                    &mut arrived
+                };
+                place.push((arrived_, at));
+            });
         }
         arrived.sort_by(|(a, _), (b, _)| {
             (&a.topic, a.partition, a.offset).cmp(&(&b.topic, b.partition, b.offset))

@@ -14,7 +14,7 @@ use crate::harness::{
 const CALM: (u64, u64) = (1_500, 12_000);
 
 /// Waits for the next fault. `acts`: the last one lasts until now.
-fn calm(history: &History, dice: &mut Dice, acts: &mut bool) -> bool {
+pub fn calm(history: &History, dice: &mut Dice, acts: &mut bool) -> bool {
     if std::mem::take(acts) {
         history.acts(false);
     }

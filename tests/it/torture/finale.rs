@@ -2,16 +2,16 @@
 //! publisher at its place, and when the limit that it broke is raised, everything arrives.
 
 use super::{
+    brokers::{Brokers, Sizes},
     evidence::Evidence,
     history::History,
     keeper::Keeper,
     kinds::Kinds,
     observer::Observed,
-    world::{self, Wires, topic_settings},
+    world::{self, Wires},
 };
 use crate::harness::{
     Dice, Scene, Walpost,
-    kafka_server::KafkaServer,
     load::{noise, rows},
 };
 
@@ -32,25 +32,26 @@ pub fn poison(
     scene: &Scene,
     walpost: &mut [Walpost],
     wires: &[Wires],
-    second: &mut KafkaServer,
+    brokers: &dyn Brokers,
     observed: &mut Observed,
     history: &History,
     dice: &mut Dice,
 ) {
-    let refuser = *dice.pick(&[Refuser::Client, Refuser::Topic]);
-    let (kind, length) = match refuser {
-        Refuser::Client => (world::WIDE, 1_200_000),
-        Refuser::Topic => (world::TIGHT, 90_000),
+    let sizes = brokers.sizes();
+    let wanted = *dice.pick(&[Refuser::Client, Refuser::Topic]);
+    let (refuser, kind, length) = match (wanted, sizes.too_long_for_client) {
+        (Refuser::Client, Some(length)) => (Refuser::Client, world::WIDE, length),
+        _ => (Refuser::Topic, world::TIGHT, sizes.too_long),
     };
     history.note("poison", &format!("to be refused by: {refuser:?}"));
     walpost[0].set("outbox.on_poison", "stop");
     let is_backlog = *dice.pick(&[true, false]);
     let none = Kinds::none();
-    let mut keeper = Keeper::new(scene, walpost, wires, second, none, history);
+    let mut keeper = Keeper::new(scene, walpost, wires, brokers, none, history);
     if !is_backlog {
         keeper.start_all();
     }
-    let id = write(scene, kind, length, dice);
+    let id = write(scene, sizes, kind, length, dice);
     if is_backlog {
         keeper.start_all();
     }
@@ -70,7 +71,7 @@ pub fn poison(
         let text = format!("the slot passed event {id} at {position}, which was refused");
         history.found("slot ahead", None, text);
     }
-    let evidence = Evidence::gather(scene);
+    let evidence = Evidence::gather(scene, brokers);
     // Other topics and partitions may have got theirs before it was found out.
     if let Some(record) = evidence.of_key_from(&id) {
         let text = format!("event {id} at {position} was refused, but behind it arrived {record}");
@@ -81,29 +82,24 @@ pub fn poison(
         Refuser::Client => {
             walpost[0].set("kafka.properties.message.max.bytes", 2_000_000);
         }
-        Refuser::Topic => {
-            let mut settings = topic_settings(kind);
-            settings.retain(|(name, _)| *name != "max.message.bytes");
-            settings.push(("max.message.bytes", "200000"));
-            scene.kafka.configure(&scene.topic(kind), &settings);
-        }
+        Refuser::Topic => assert!(brokers.widen(scene, true), "the limit stays"),
     }
-    let mut keeper = Keeper::new(scene, walpost, wires, second, none, history);
+    let mut keeper = Keeper::new(scene, walpost, wires, brokers, none, history);
     keeper.start_all();
     observed.drain(scene, &mut keeper, history);
     keeper.stop_drained();
 }
 
 /// Rows of all keys, the one that is too long, and rows of all keys behind it; its id.
-fn write(scene: &Scene, kind: &str, length: u64, dice: &mut Dice) -> String {
+fn write(scene: &Scene, sizes: Sizes, kind: &str, length: u64, dice: &mut Dice) -> String {
     let keys: Vec<u64> = (0..world::KEYS).collect();
-    let of_kind = |key: &u64| world::kind_of(*key) == kind;
+    let of_kind = |key: &u64| sizes.kind_of(*key) == kind;
     let candidates: Vec<u64> = keys.iter().copied().filter(of_kind).collect();
     let key = *dice.pick(&candidates);
     let some = |dice: &mut Dice| {
         for _ in 0..30 {
             let key = *dice.pick(&keys);
-            scene.sql.run(&rows(key, world::kind_of(key), 1, "x"));
+            scene.sql.run(&rows(key, sizes.kind_of(key), 1, "x"));
         }
     };
     some(dice);

@@ -43,11 +43,11 @@ impl Keeper<'_> {
                 let hold = dice.between(5_500, 10_000);
                 self.fault(n, "cut off", &format!(" for {hold} ms"));
                 let wires = self.publishers[n].wires;
-                for wire in [&wires.kafka, &wires.postgres] {
+                for wire in [&wires.broker, &wires.postgres] {
                     wire.swallow();
                 }
                 self.history.pass(hold);
-                for wire in [&wires.kafka, &wires.postgres] {
+                for wire in [&wires.broker, &wires.postgres] {
                     wire.forward();
                     wire.reset_swallowed();
                 }

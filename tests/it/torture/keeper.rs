@@ -8,14 +8,13 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
+    brokers::Brokers,
     history::{History, now},
     kinds::Kinds,
     publication::Gap,
     world::Wires,
 };
-use crate::harness::{
-    Dice, Run, Scene, Walpost, kafka_server::KafkaServer, postgres::Cluster, sql::Sql, terms::Ended,
-};
+use crate::harness::{Dice, Run, Scene, Walpost, postgres::Cluster, sql::Sql, terms::Ended};
 
 /// More than `delivery.shutdown_grace`: the machine is busy.
 const STOPS_WITHIN: u64 = 15;
@@ -50,8 +49,7 @@ pub struct Keeper<'a> {
     /// The operator's session.
     pub(super) sql: Sql,
     pub(super) history: &'a History,
-    /// The broker of few rows.
-    pub(super) second: &'a mut KafkaServer,
+    pub(super) brokers: &'a dyn Brokers,
     pub(super) kinds: Kinds,
     /// Thousands of rows may be on their way.
     pub(super) is_roomy: bool,
@@ -71,7 +69,7 @@ impl<'a> Keeper<'a> {
         scene: &'a Scene,
         walposts: &'a [Walpost],
         wires: &'a [Wires],
-        second: &'a mut KafkaServer,
+        brokers: &'a dyn Brokers,
         kinds: Kinds,
         history: &'a History,
     ) -> Keeper<'a> {
@@ -91,7 +89,7 @@ impl<'a> Keeper<'a> {
             scene,
             sql: Sql::new(scene.server.superuser(&scene.tag)),
             history,
-            second,
+            brokers,
             kinds,
             is_roomy: false,
             gaps: Vec::new(),
@@ -243,8 +241,8 @@ impl<'a> Keeper<'a> {
         ));
         let topics = self.scene.topics();
         let records = topics
-            .iter()
-            .filter_map(|topic| self.scene.kafka.count(topic));
+            .chunks(1)
+            .filter_map(|topic| self.brokers.count(self.scene, topic));
         Some((places?, records.sum()))
     }
 

@@ -29,7 +29,7 @@ pub struct Kept<'a> {
     pub scene: &'a Scene,
     pub walposts: &'a [Walpost],
     /// Name → the log of a server.
-    pub servers: [(&'a str, PathBuf); 3],
+    pub servers: Vec<(String, PathBuf)>,
     pub history: &'a History,
     pub evidence: &'a Evidence,
     pub observed: &'a Observed<'a>,

@@ -21,11 +21,15 @@ const CLIENT_GIVES_UP: Duration = Duration::from_secs(20);
 
 /// What does not work.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Lasting {
+#[cfg_attr(not(feature = "rabbitmq"), expect(dead_code))]
+pub enum Lasting {
     /// The only broker of a topic does not answer.
     FrozenBroker,
     /// It is gone, so its topic has no leader.
     NoLeader,
+    /// No queue is bound to the exchange of a topic.
+    NoBinding,
+    NoExchange,
     /// Rows of a topic that is created only afterwards.
     NoTopic,
     /// Somebody's transaction has locked an open dead letter.
@@ -39,8 +43,9 @@ enum Lasting {
 impl Keeper<'_> {
     /// Begins and ends at rest.
     pub(super) fn last(&mut self, dice: &mut Dice) {
-        use Lasting::{AbsentStandby, FrozenBroker, LockedLetter, LockedSlot, NoLeader, NoTopic};
-        let mut kinds = vec![FrozenBroker, NoLeader, NoTopic];
+        use Lasting::{AbsentStandby, LockedLetter, LockedSlot, NoTopic};
+        let of_topics = [&self.brokers.hindrances()[..], &[NoTopic]].concat();
+        let mut kinds = of_topics.clone();
         // Events whose letters cannot be written stay on their way, and fill a small room.
         if self.is_roomy {
             kinds.extend([LockedLetter, LockedSlot, AbsentStandby]);
@@ -51,8 +56,6 @@ impl Keeper<'_> {
         let locker = Sql::new(self.scene.server.superuser(&self.scene.tag));
         let mut kind = REMOTE.to_owned();
         match fault {
-            FrozenBroker => self.second.freeze(),
-            NoLeader => self.second.kill(),
             NoTopic => kind = format!("late{}", self.scene.topics().len()),
             LockedLetter => {
                 let letter = "SELECT id FROM walpost.dead_letter WHERE status IN ('pending', 'dead', 'held') ORDER BY random() LIMIT 1 FOR UPDATE";
@@ -65,22 +68,19 @@ impl Keeper<'_> {
                 let _ = locker.try_rows("BEGIN; SELECT 1 FROM walpost.slot FOR UPDATE");
             }
             AbsentStandby => self.set_standby("absent"),
+            _ => self.brokers.hinder(self.scene, fault, true),
         }
-        if matches!(fault, FrozenBroker | NoLeader | NoTopic) {
+        if of_topics.contains(&fault) {
             self.write(world::KEYS + 2, &kind, count);
         }
         self.others_arrive(fault);
         match fault {
-            FrozenBroker => self.second.thaw(),
-            NoLeader => self.second.restart(),
-            NoTopic => {
-                let settings = world::topic_settings(REMOTE);
-                self.scene.create_topic_at(&kind, &[&[1]], &settings);
-            }
+            NoTopic => self.brokers.create_topic(self.scene, &kind),
             LockedLetter | LockedSlot => {
                 let _ = locker.try_rows("ROLLBACK");
             }
             AbsentStandby => self.set_standby(""),
+            _ => self.brokers.hinder(self.scene, fault, false),
         }
         self.history.note("lasting", "over");
     }
@@ -102,8 +102,8 @@ impl Keeper<'_> {
 
     fn others_arrive(&mut self, fault: Lasting) {
         let kinds = [(WIDE, world::KEYS), (TIGHT, world::KEYS + 1)];
-        let mut tails =
-            kinds.map(|(kind, _)| self.scene.kafka.tail_of_new(&self.scene.topic(kind)));
+        let (brokers, scene) = (self.brokers, self.scene);
+        let mut tails = kinds.map(|(kind, _)| brokers.follow(scene, scene.topic(kind)));
         let within = match fault {
             Lasting::FrozenBroker => ARRIVES_WITHIN + CLIENT_GIVES_UP,
             _ => ARRIVES_WITHIN,
@@ -115,16 +115,12 @@ impl Keeper<'_> {
             let mut missing: HashSet<String> = written.into_iter().flatten().collect();
             while !missing.is_empty() && !self.history.is_over() {
                 self.look();
-                for tail in &mut tails {
-                    let polled = Instant::now();
-                    while tail.poll(Duration::from_millis(20)) && polled.elapsed().as_secs() < 1 {}
-                    for record in tail.records.drain(..) {
-                        missing.remove(record.event_id());
-                    }
+                for id in tails.iter_mut().flat_map(|tail| tail()) {
+                    missing.remove(&id);
                 }
                 if !missing.is_empty() && began.elapsed() > within {
                     let text = format!(
-                        "{fault:?} has nothing to do with events {missing:?}, but they are not in Kafka after {within:?}; {}",
+                        "{fault:?} has nothing to do with events {missing:?}, but they have not arrived after {within:?}; {}",
                         self.tell()
                     );
                     return self.history.found("all wait for one", None, text);

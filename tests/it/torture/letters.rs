@@ -3,7 +3,7 @@
 
 use std::{thread::sleep, time::Duration};
 
-use super::{history::History, keeper::Keeper, patience::Patience, world::widen};
+use super::{brokers::Brokers, history::History, keeper::Keeper, patience::Patience};
 use crate::harness::{Dice, Scene, sql::Sql};
 
 const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
@@ -19,7 +19,7 @@ fn attempt(sql: &Sql, statement: &str) -> usize {
 }
 
 /// Acts until the run is over.
-pub fn operate(scene: &Scene, history: &History, mut dice: Dice) {
+pub fn operate(scene: &Scene, brokers: &dyn Brokers, history: &History, mut dice: Dice) {
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     let one = |verb: &str, which: &str, n: u64| {
         format!(
@@ -51,7 +51,7 @@ pub fn operate(scene: &Scene, history: &History, mut dice: Dice) {
                 );
             }
             17..19 => {
-                if !widen(scene, true) {
+                if !brokers.widen(scene, true) {
                     continue;
                 }
                 let all =
@@ -64,7 +64,7 @@ pub fn operate(scene: &Scene, history: &History, mut dice: Dice) {
                     &format!(": {count}, for {time} ms"),
                 );
                 history.pass(time);
-                while !history.is_over() && !widen(scene, false) {
+                while !history.is_over() && !brokers.widen(scene, false) {
                     sleep(Duration::from_millis(200));
                 }
             }
@@ -87,7 +87,7 @@ pub fn close(scene: &Scene, keeper: &mut Keeper, history: &History) -> i64 {
         let rows = sql.try_rows(&query).ok();
         rows.and_then(|rows| rows.first()?.first()?.as_deref()?.parse().ok())
     };
-    while !widen(scene, true) {
+    while !keeper.brokers.widen(scene, true) {
         sleep(Duration::from_millis(200));
     }
     // Operators hit such events only in rare runs.
@@ -120,7 +120,7 @@ pub fn close(scene: &Scene, keeper: &mut Keeper, history: &History) -> i64 {
         sleep(Duration::from_millis(300));
     }
     history.note("operator", "closed all letters");
-    while !widen(scene, false) {
+    while !keeper.brokers.widen(scene, false) {
         sleep(Duration::from_millis(200));
     }
     count("true").unwrap_or_default()

@@ -49,7 +49,7 @@ impl<'a> Members<'a> {
                 .url_at("127.0.0.1", wires.postgres.port, &database);
             walpost
                 .set("postgres.url", url)
-                .set("kafka.brokers", wires.kafka.address())
+                .set("kafka.brokers", wires.broker.address())
                 .set("kafka.properties.session.timeout.ms", "6000")
                 .set("kafka.properties.socket.timeout.ms", "10000")
                 .outbox(format!(

@@ -85,7 +85,7 @@ impl Keeper<'_> {
         // The first row fills a batch. The delay lets the next batch leave before the refusal is back.
         let refused = rows(KEY, KIND, 1, &noise(dice, 995_000));
         let behind = rows(KEY, KIND, 3, &noise(dice, 10_000));
-        let wire = &self.publishers[0].wires.kafka;
+        let wire = &self.publishers[0].wires.broker;
         wire.delay(20);
         self.sql.run(&format!("BEGIN; {refused} {behind} COMMIT"));
         self.rest();
@@ -102,7 +102,7 @@ impl Keeper<'_> {
         self.drop_slot();
         self.sql.run(&rows(KEY, WIDE, 500, "only in the table"));
         self.recover(dice);
-        let wire = &self.publishers[0].wires.kafka;
+        let wire = &self.publishers[0].wires.broker;
         wire.swallow();
         self.start(0);
         let has_logged = |keeper: &Self, words| {
@@ -125,7 +125,7 @@ impl Keeper<'_> {
             .create_topic_at(KIND, &[&[1]], &world::topic_settings(KIND));
         let wires = self.publishers[self.publishing().unwrap_or_default()].wires;
         // Rows of a new topic stay out of the client until the brokers have described the topic.
-        wires.kafka.delay(600_000);
+        wires.broker.delay(600_000);
         self.sql
             .run(&rows(KEY, KIND, ROWS.cast_unsigned(), "waits"));
         let is_received = format!(
@@ -139,7 +139,7 @@ impl Keeper<'_> {
         self.wait(SEES_WITHIN, |_| arrived() >= Some(ROWS));
         self.history
             .note("occasion", "the former publisher reaches Kafka again");
-        wires.kafka.forward();
+        wires.broker.forward();
         self.wait(TEMPTED, |_| arrived() >= Some(2 * ROWS));
         wires.postgres.forward();
         wires.postgres.reset_swallowed();

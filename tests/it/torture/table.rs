@@ -40,7 +40,7 @@ impl Keeper<'_> {
         let until = Instant::now() + Duration::from_millis(time);
         while Instant::now() < until {
             let key = dice.between(0, world::KEYS);
-            let one = rows(key, world::kind_of(key), 2, "away");
+            let one = rows(key, self.brokers.sizes().kind_of(key), 2, "away");
             // The server may be away too.
             let _ = self.sql.try_rows(&one.replace("public.outbox", AWAY));
             self.history.pass(100);

@@ -3,14 +3,15 @@
 
 use std::sync::Mutex;
 
-use super::kinds::Kinds;
+use super::{
+    brokers::{self, Brokers, Sizes, Started},
+    kinds::Kinds,
+};
 use crate::harness::{
     Dice, Scene, Walpost,
-    kafka_server::KafkaServer,
     load::{Kind, Load, Plan},
     postgres::Cluster,
     proxy::Proxy,
-    terms::{Terms, reveal},
 };
 
 pub struct World {
@@ -20,9 +21,7 @@ pub struct World {
     pub scene: Scene,
     /// Each publisher's own.
     pub wires: Vec<Wires>,
-    /// Has topic `REMOTE` alone, and no part in the cluster's life.
-    pub second: KafkaServer,
-    pub broker: KafkaServer,
+    pub brokers: Box<dyn Brokers>,
     /// Whoever harms it holds the lock.
     pub cluster: Mutex<Cluster>,
     /// No publisher has more rows on their way.
@@ -32,7 +31,7 @@ pub struct World {
 }
 
 pub struct Wires {
-    pub kafka: Proxy,
+    pub broker: Proxy,
     pub postgres: Proxy,
 }
 
@@ -64,16 +63,13 @@ const KINDS: &[Kind] = &[
     Kind::Alter,
 ];
 
-/// Payloads of this type go up to just below the client's own limit of 1,000,000 bytes a message.
+/// This type has the largest payloads.
 pub const WIDE: &str = "order";
-/// Few rows are of this type: now and then its only broker is away, and the others go on.
+/// Few rows are of this type: now and then its topic takes none, and the others go on.
 pub const REMOTE: &str = "remote";
-/// Payloads of this type go up to just below the topic's limit, so its batches are over it.
+/// Some payloads of this type are too large for the brokers.
 pub const TIGHT: &str = "parcel";
 const TIGHT_LIMIT: &str = "60000";
-/// Texts that this topic does not take.
-const TOO_LONG: (&str, u64) = (TIGHT, 90_000);
-const TYPES: &[(&str, u64)] = &[(WIDE, 995_000), (WIDE, 20_000), (TIGHT, 55_000)];
 pub const KEYS: u64 = 24;
 
 /// The column of our tables that says which transaction wrote a row. What the server itself says is
@@ -97,20 +93,17 @@ impl World {
             cluster.set("autovacuum", "off");
         }
         let publishers = if kinds.take_overs { 2 } else { 1 };
-        let (broker, proxies) = KafkaServer::proxied(publishers);
-        let second = broker.second(publishers);
-        let wires = |kafka| Wires {
-            kafka,
+        let Started {
+            scene,
+            wires,
+            brokers,
+            described,
+        } = brokers::start(cluster.server.clone(), publishers, dice);
+        let with_postgres = |broker| Wires {
+            broker,
             postgres: Proxy::new(cluster.server.socket_address()),
         };
-        let wires: Vec<Wires> = proxies.into_iter().map(wires).collect();
-        let scene = Scene::on(cluster.server.clone(), broker.kafka.clone());
-        let partitions = dice.between(1, 7);
-        for kind in [WIDE, TIGHT] {
-            let leaders = vec![&[1][..]; usize::try_from(partitions).expect("a small number")];
-            scene.create_topic_at(kind, &leaders, &topic_settings(kind));
-        }
-        scene.create_topic_at(REMOTE, &[&[2]], &topic_settings(REMOTE));
+        let wires: Vec<Wires> = wires.into_iter().map(with_postgres).collect();
 
         kinds.layout.create(&scene);
         let mut walpost = scene.walpost();
@@ -127,8 +120,7 @@ impl World {
         let silence = if roomy { "30s" } else { silence };
         // Published rows are removed as soon as it is allowed.
         let cleanup = *dice.pick(&["delete", "delete", "none"]);
-        let codec = *dice.pick(&["lz4", "none", "zstd"]);
-        let linger = *dice.pick(&["5", "0", "50"]);
+        let client = brokers.configure(&mut walpost, dice);
         walpost
             .set("postgres.receive_timeout", silence)
             .set("postgres.status_interval", "1s")
@@ -147,21 +139,16 @@ impl World {
             .set("cleanup.every", "1s")
             .set("delivery.in_flight_rows", rows)
             .set("delivery.in_flight_bytes", bytes)
-            .set("delivery.shutdown_grace", "3s")
-            .set("kafka.properties.compression.type", codec)
-            .set("kafka.properties.linger.ms", linger)
-            .set("kafka.properties.socket.timeout.ms", "10000");
+            .set("delivery.shutdown_grace", "3s");
         walpost.environment("WALPOST_DEAD_LETTERS__GUARD__COUNT", "1000000");
-        reveal(&mut walpost);
         let by = |wires: &Wires| {
             let mut walpost = walpost.twin();
             let port = wires.postgres.port;
-            walpost
-                .set(
-                    "postgres.url",
-                    scene.server.url_at("127.0.0.1", port, &scene.tag),
-                )
-                .set("kafka.brokers", wires.kafka.address());
+            walpost.set(
+                "postgres.url",
+                scene.server.url_at("127.0.0.1", port, &scene.tag),
+            );
+            brokers.connect(&mut walpost, &wires.broker);
             walpost
         };
         let walposts: Vec<Walpost> = wires.iter().map(by).collect();
@@ -181,7 +168,7 @@ impl World {
         scene.observe();
         World {
             described: format!(
-                "{:?}{}, {partitions} partitions, {rows} rows and {bytes} in flight, compression {codec}, linger {linger} ms, receive timeout {silence}, clean-up: {cleanup}",
+                "{:?}{}, {described}, {rows} rows and {bytes} in flight, {client}, receive timeout {silence}, clean-up: {cleanup}",
                 kinds.layout,
                 if kinds.all_tables {
                     " in a publication of all tables"
@@ -191,23 +178,22 @@ impl World {
             ),
             cluster: Mutex::new(cluster),
             in_flight: usize::try_from(rows).expect("a small number"),
-            second,
-            broker,
+            brokers,
             wires,
             scene,
             walposts,
         }
     }
 
-    pub fn load(scene: &Scene, kinds: Kinds, dice: &mut Dice) -> Load {
+    pub fn load(scene: &Scene, kinds: Kinds, sizes: Sizes, dice: &mut Dice) -> Load {
         let plan = Plan {
             writers: 7,
             keys: KEYS,
             pause: 30,
             // As long as the run.
             kinds: kinds.of(KINDS).leak(),
-            types: TYPES,
-            too_long: TOO_LONG,
+            types: sizes.types,
+            too_long: (TIGHT, sizes.too_long),
             seed: Some(dice.next()),
             ..Plan::default()
         };
@@ -238,36 +224,6 @@ fn note_transactions(scene: &Scene) {
     ));
 }
 
-/// Who published when, as it is known now.
-pub fn terms(
-    walposts: &[Walpost],
-    scene: &Scene,
-    broker: &KafkaServer,
-    second: &KafkaServer,
-) -> Terms {
-    let batches = |topic: String| {
-        let batches = broker.batches(&topic).and(second.batches(&topic));
-        (topic, batches)
-    };
-    let batches = scene.topics().into_iter().map(batches);
-    let walposts: Vec<&Walpost> = walposts.iter().collect();
-    Terms::read(&walposts, batches.collect())
-}
-
-/// From now on the topic of tight limits takes what was too long, or does not any more; `false`: the
-/// broker is away.
-pub fn widen(scene: &Scene, wide: bool) -> bool {
-    let mut settings = topic_settings(TIGHT);
-    if wide {
-        settings.retain(|(name, _)| *name != "max.message.bytes");
-        settings.push(("max.message.bytes", "200000"));
-    }
-    scene
-        .kafka
-        .try_configure(&scene.topic(TIGHT), &settings)
-        .is_ok()
-}
-
 /// With the broker's own time at each record: it tells whether a record was there at a moment.
 pub fn topic_settings(kind: &str) -> Vec<(&'static str, &'static str)> {
     let limit = if kind == TIGHT {
@@ -284,9 +240,4 @@ pub fn limited_to(limit: &'static str) -> Vec<(&'static str, &'static str)> {
         ("message.timestamp.type", "LogAppendTime"),
         ("max.message.bytes", limit),
     ]
-}
-
-/// The type of a key's rows.
-pub fn kind_of(key: u64) -> &'static str {
-    TYPES[(key % TYPES.len() as u64) as usize].0
 }

@@ -13,9 +13,6 @@ use crate::harness::{block_on, records::Record, until};
 /// Tells the tests' own connections from the program's.
 pub(super) const CONNECTION_NAME: &str = "walpost-tests";
 
-/// The header in which the publisher puts a record's key.
-const KEY_HEADER: &str = "walpost_key";
-
 /// How many messages are taken before they are acknowledged.
 const BATCH: u16 = 2000;
 
@@ -40,16 +37,21 @@ impl Message {
         let mut headers: Vec<_> = (self.properties.headers().iter().flatten())
             .map(|(name, value)| (name.to_string(), bytes(value)))
             .collect();
-        let key = headers.iter().position(|(name, _)| name == KEY_HEADER);
-        let key = key.and_then(|at| headers.remove(at).1);
+        // The publisher has these headers for what a message has no place for.
+        let mut take = |wanted: &str| {
+            let at = headers.iter().position(|(name, _)| name == wanted)?;
+            headers.remove(at).1
+        };
+        let (key, tombstone) = (take("walpost_key"), take("walpost_tombstone"));
+        let timestamp = take("walpost_timestamp").and_then(|text| String::from_utf8(text).ok());
         Record {
             topic: queue.to_owned(),
             partition: 0,
             offset: offset as i64,
             key,
-            value: Some(self.body.clone()),
+            value: tombstone.is_none().then(|| self.body.clone()),
             headers,
-            timestamp: (self.properties.timestamp()).map(|seconds| seconds as i64 * 1000),
+            timestamp: timestamp.and_then(|text| text.parse().ok()),
         }
     }
 }
@@ -139,7 +141,7 @@ impl Vhost {
     }
 
     /// Takes the messages that are in the queue at the time of the call.
-    fn take(&self, queue: &str) -> lapin::Result<Vec<Message>> {
+    pub fn take(&self, queue: &str) -> lapin::Result<Vec<Message>> {
         self.on_channel(async |channel| {
             let count = look_at(channel, queue).await?.message_count() as usize;
             let mut messages = Vec::new();
