@@ -12,6 +12,7 @@ import consume
 import drain
 import latency
 import memory
+import rabbitmq
 import report
 import settings
 import unrelated
@@ -40,7 +41,7 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "settings", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "settings", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
@@ -53,11 +54,14 @@ def options():
     parser.add_argument("--stall", type=above_zero, default=60)
     parser.add_argument("--transactions", type=above_zero, default=200_000)
     parser.add_argument("--old", type=above_zero, default=2_000_000)
+    parser.add_argument("--window", type=above_zero, default=20_000)
     parser.add_argument("--json")
     parser.add_argument("--plot")
     given = parser.parse_args()
     if given.plot and given.what != "drain":
         parser.error("--plot shows drains alone")
+    if given.property and given.what == "rabbitmq":
+        parser.error("--property is for Kafka")
     return given
 
 
@@ -65,7 +69,7 @@ class Bench:
     def __init__(self, options):
         self.options, self.work = options, Path(os.environ["BENCH_WORK"])
         self.stamp = time.strftime("%H%M%S")
-        self.postgres, self.kafka = Postgres(), Kafka()
+        self.postgres, self.kafka = Postgres(), None if options.what == "rabbitmq" else Kafka()
         self.postgres.fresh()
         self.properties = dict(p.split("=", 1) for p in options.property)
         self.result = {"what": options.what} | report.about(self)
@@ -102,6 +106,7 @@ def main():
         "drain": (drain.run, report.drains),
         "latency": (latency.run, latency.table),
         "memory": (memory.run, memory.table),
+        "rabbitmq": (rabbitmq.run, rabbitmq.table),
         "settings": (settings.run, settings.table),
         "unrelated": (unrelated.run, unrelated.table),
     }[bench.options.what]

@@ -12,7 +12,7 @@ REFERENCE_SLOT = "reference"
 WARM_UP = "warm-up"
 
 
-def ours(bench, walpost, topic, rows, end):
+def timed(bench, walpost, rows, end):
     """From the start of the process to the broker's last acknowledgement."""
     watch, sender = Stopwatch(bench.broker()), Watched(bench.postgres, walpost.slot)
     walpost.start()
@@ -24,6 +24,11 @@ def ours(bench, walpost, topic, rows, end):
     figures |= {"confirmed": watch.seconds(), "peak_bytes": walpost.peak()}
     walpost.stop()
     sender.end()
+    return figures
+
+
+def ours(bench, walpost, topic, rows, end):
+    figures = timed(bench, walpost, rows, end)
     arrived = bench.kafka.count(topic)
     if arrived != rows:
         raise SystemExit(f"bench: {rows} rows were committed and {arrived} records are in {topic}")

@@ -19,11 +19,12 @@ def free_port():
 
 
 class Walpost:
-    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more=""):
+    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more="", sink=None):
         self.postgres, self.slot, self.port, self.process = postgres, slot, free_port(), None
         self.binary = os.environ["BENCH_WALPOST"]
         self.config, self.log = Path(work) / f"{slot}.toml", Path(work) / f"{slot}.log"
         lines = "".join(f'"{name}" = "{value}"\n' for name, value in (properties or {}).items())
+        sink = sink or f'[kafka]\nbrokers = "{kafka.brokers}"\n\n[kafka.properties]\n{lines}'
         self.config.write_text(f"""
 [postgres]
 url = '{postgres.uri()}'
@@ -35,11 +36,7 @@ table = "public.{table}"
 topic = "{topic}"
 {"messages = true" if messages else ""}
 
-[kafka]
-brokers = "{kafka.brokers}"
-
-[kafka.properties]
-{lines}
+{sink}
 [http]
 listen = "127.0.0.1:{self.port}"
 

@@ -1,0 +1,117 @@
+"""A backlog is drained into a quorum queue, in turn with RabbitMQ's own PerfTest, which sends as many messages."""
+
+import base64
+import json
+import os
+import re
+import subprocess
+import time
+import urllib.request
+from typing import Any
+from urllib.parse import urlsplit
+
+import report
+from drain import WARM_UP, timed
+from processes import Stopwatch
+from publisher import Walpost
+
+EXCHANGE = "outbox"
+PER_TX = 100
+# The management API counts a queue's messages every five seconds.
+COUNTED_WITHIN = 60
+
+Figures = dict[str, float]
+
+
+class RabbitMq:
+    """The node that scripts/services started, through its management API."""
+
+    def __init__(self) -> None:
+        self.url = os.environ["RABBITMQ_URL"]
+        api = urlsplit(os.environ["BENCH_RABBITMQ_API"])
+        self.api = f"http://{api.hostname}:{api.port}/api"
+        self.login = base64.b64encode(f"{api.username}:{api.password}".encode()).decode()
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        data = None if body is None else json.dumps(body).encode()
+        headers = {"Authorization": f"Basic {self.login}", "Content-Type": "application/json"}
+        with urllib.request.urlopen(urllib.request.Request(f"{self.api}/{path}", data, headers, method=method), timeout=120) as answer:
+            return json.loads(answer.read() or "null")
+
+    def make(self, queue: str) -> None:
+        self.call("PUT", f"exchanges/%2f/{EXCHANGE}", {"type": "direct", "durable": True})
+        self.call("PUT", f"queues/%2f/{queue}", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
+        self.call("POST", f"bindings/%2f/e/{EXCHANGE}/q/{queue}", {"routing_key": queue})
+
+    def expect(self, queue: str, messages: int) -> None:
+        """Ends the bench unless the queue has exactly so many. Deletes the queue."""
+        end = time.monotonic() + COUNTED_WITHIN
+        while (count := self.call("GET", f"queues/%2f/{queue}").get("messages", 0)) < messages and time.monotonic() < end:
+            time.sleep(0.5)
+        if count != messages:
+            raise SystemExit(f"bench: {messages} messages were sent and {count} are in {queue}")
+        self.call("DELETE", f"queues/%2f/{queue}")
+
+
+def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) -> Figures:
+    """By its own clock, which leaves out the start of its JVM and the wait for its last confirms."""
+    watch, before = Stopwatch(bench.broker()), os.times()
+    done = subprocess.run(
+        ["java", "-Xmx1g", "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", "com.rabbitmq.perf.PerfTest",
+         "--producers", "1", "--consumers", "0", "--pmessages", str(rows), "--size", str(size),
+         "--confirm", str(bench.options.window), "--flag", "persistent", "--flag", "mandatory",
+         "--predeclared", "--skip-binding-queues", "--exchange", EXCHANGE, "--routing-key", queue, "--queue", queue],
+        # PerfTest reads each option from the environment too, where the password is not seen.
+        env={"PATH": os.environ["PATH"], "URI": broker.url}, capture_output=True, text=True, timeout=1800)
+    figures: Figures = watch.figures()
+    after = os.times()
+    rate = re.search(r"sending rate avg: (\d+) msg/s", done.stdout)
+    if done.returncode or not rate:
+        raise SystemExit(f"bench: PerfTest failed: {done.stdout[-2000:]}{done.stderr[-2000:]}")
+    client = after.children_user + after.children_system - before.children_user - before.children_system
+    return figures | {"seconds": rows / int(rate[1]), "process_seconds": figures["seconds"], "client_cpu": client, "walsender_cpu": 0}
+
+
+def run(bench: Any) -> None:
+    options, postgres, broker = bench.options, bench.postgres, RabbitMq()
+    rows = max(PER_TX, options.rows - options.rows % PER_TX)
+    bench.result["versions"]["rabbitmq"] = broker.call("GET", "overview")["rabbitmq_version"]
+    sink = f"[rabbitmq]\nurl = '{broker.url}'\nexchange = '{EXCHANGE}'\n"
+    more = f"[delivery]\nin_flight_rows = {options.window}\n"
+    queues = [f"bench-{bench.stamp}-{n}" for n in range(1 + options.runs)]
+    walposts = []
+    for n, queue in enumerate(queues):
+        broker.make(queue)
+        walposts.append(Walpost(bench.work, postgres, None, f"walpost_{n}", queue, more=more, sink=sink))
+        walposts[-1].init()
+    bench.say(f"{rows:,} rows, {PER_TX} in a transaction: loading")
+    postgres.load(rows, PER_TX, options.payload)
+    end = postgres.end()
+    size = int(postgres.one("SELECT avg(octet_length(payload::text)) FROM outbox"))
+    ours: list[Figures] = []
+    peer: list[Figures] = []
+    for n, (walpost, queue) in enumerate(zip(walposts, queues, strict=True)):
+        broker.make(f"{queue}-peer")
+        bench.quiet()
+        peer.append(perf_test(bench, broker, f"{queue}-peer", size, rows))
+        bench.told(f"  PerfTest {n or WARM_UP}", peer[-1], rows)
+        broker.expect(f"{queue}-peer", rows)
+        bench.quiet()
+        ours.append(timed(bench, walpost, rows, end))
+        bench.told(f"  walpost {n or WARM_UP}", ours[-1], rows)
+        broker.expect(queue, rows)
+    bench.result["rabbitmq"] = {
+        "rows": rows, "body_bytes": size, "window": options.window, "ours": ours[1:], "peer": peer[1:],
+        "rate_to_peer": report.median(peer[1:], "seconds") / report.median(ours[1:], "seconds"),
+    }
+    postgres.fresh()
+
+
+def table(result: dict[str, Any]) -> None:
+    found, lines = result["rabbitmq"], []
+    for who, runs in (("PerfTest", found["peer"]), ("walpost", found["ours"])):
+        seconds, peak = report.median(runs, "seconds"), max(run.get("peak_bytes", 0) for run in runs)
+        figures = (seconds, report.spread(runs, "seconds"), report.median(runs, "client_cpu"), report.median(runs, "broker_cpu"))
+        lines.append([who, report.number(found["rows"] / seconds, 0), *map(report.number, figures), report.number(peak / 2**20 or None, 0)])
+    report.text_table(["", "messages/s", "seconds", "spread", "its CPU s", "broker s", "peak MiB"], lines)
+    print(f"bodies of {found['body_bytes']} bytes, {found['window']} unconfirmed: walpost has {found['rate_to_peer']:.2f} of PerfTest's rate")
