@@ -54,7 +54,6 @@ def options():
     parser.add_argument("--stall", type=above_zero, default=60)
     parser.add_argument("--transactions", type=above_zero, default=200_000)
     parser.add_argument("--old", type=above_zero, default=2_000_000)
-    parser.add_argument("--window", type=above_zero, default=20_000)
     parser.add_argument("--json")
     parser.add_argument("--plot")
     given = parser.parse_args()

@@ -17,6 +17,8 @@ from publisher import Walpost
 
 EXCHANGE = "outbox"
 PER_TX = 100
+# The most unconfirmed messages: WINDOW of src/core/sink/rabbitmq/destination.rs.
+WINDOW = 1000
 # The management API counts a queue's messages every five seconds.
 COUNTED_WITHIN = 60
 
@@ -59,7 +61,7 @@ def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) ->
     done = subprocess.run(
         ["java", "-Xmx1g", "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", "com.rabbitmq.perf.PerfTest",
          "--producers", "1", "--consumers", "0", "--pmessages", str(rows), "--size", str(size),
-         "--confirm", str(bench.options.window), "--flag", "persistent", "--flag", "mandatory",
+         "--confirm", str(WINDOW), "--flag", "persistent", "--flag", "mandatory",
          "--predeclared", "--skip-binding-queues", "--exchange", EXCHANGE, "--routing-key", queue, "--queue", queue],
         # PerfTest reads each option from the environment too, where the password is not seen.
         env={"PATH": os.environ["PATH"], "URI": broker.url}, capture_output=True, text=True, timeout=1800)
@@ -77,12 +79,11 @@ def run(bench: Any) -> None:
     rows = max(PER_TX, options.rows - options.rows % PER_TX)
     bench.result["versions"]["rabbitmq"] = broker.call("GET", "overview")["rabbitmq_version"]
     sink = f"[rabbitmq]\nurl = '{broker.url}'\nexchange = '{EXCHANGE}'\n"
-    more = f"[delivery]\nin_flight_rows = {options.window}\n"
     queues = [f"bench-{bench.stamp}-{n}" for n in range(1 + options.runs)]
     walposts = []
     for n, queue in enumerate(queues):
         broker.make(queue)
-        walposts.append(Walpost(bench.work, postgres, None, f"walpost_{n}", queue, more=more, sink=sink))
+        walposts.append(Walpost(bench.work, postgres, None, f"walpost_{n}", queue, sink=sink))
         walposts[-1].init()
     bench.say(f"{rows:,} rows, {PER_TX} in a transaction: loading")
     postgres.load(rows, PER_TX, options.payload)
@@ -101,7 +102,7 @@ def run(bench: Any) -> None:
         bench.told(f"  walpost {n or WARM_UP}", ours[-1], rows)
         broker.expect(queue, rows)
     bench.result["rabbitmq"] = {
-        "rows": rows, "body_bytes": size, "window": options.window, "ours": ours[1:], "peer": peer[1:],
+        "rows": rows, "body_bytes": size, "window": WINDOW, "ours": ours[1:], "peer": peer[1:],
         "rate_to_peer": report.median(peer[1:], "seconds") / report.median(ours[1:], "seconds"),
     }
     postgres.fresh()
