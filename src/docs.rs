@@ -50,6 +50,7 @@ pages! {
     Cleanup "cleanup",
     Metrics "metrics",
     Performance "performance",
+    Shards "shards",
     Architecture "architecture",
 }
 

@@ -28,7 +28,7 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
-    commands::{output::TO_STDOUT, status},
+    commands::{output::TO_STDOUT, shards, status},
     config::{Config, mappings},
     consume,
     env::{Env, Setting},
@@ -122,6 +122,7 @@ async fn publisher(
         if let Some(facts) = facts {
             waiting(config, &names, &facts, &mut sample).await;
             dead_letters::check(client, &names.slot, &facts, &mut sample, findings).await;
+            shards::check(client, config, (&names, &facts), findings).await;
             let what = (info, &names, &facts);
             table::check(client, config, what, &mut sample, findings).await?;
         }

@@ -14,6 +14,7 @@ use crate::{
         output::Out,
         progress::follow,
         setup::{Setup, possible, warn_all},
+        shards,
     },
     config::{Config, mappings},
     core::record::row::Reread,
@@ -72,6 +73,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
     let report = init.run().await?;
     setup.note_before(config).await?;
     let facts = setup.facts().await?;
+    shards::warn(setup.client(), setup.names(), &facts).await;
     out.object(&Initialised::of(setup.names(), &facts, report))?;
     if options.include_existing && !options.detach {
         follow(setup.client(), setup.names(), &setup.conninfo().user).await?;

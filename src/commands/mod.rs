@@ -17,6 +17,7 @@ pub mod resume;
 mod run;
 mod setup;
 mod shadow;
+mod shards;
 pub mod skip;
 mod slot_copy;
 pub mod status;
@@ -46,6 +47,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         _ => {}
     }
     let (config, settings) = config::load(cli.config.as_deref(), &env)?;
+    shards::announce(&config, &cli.command)?;
     match cli.command {
         Command::Init(options) => init::init(&config, &env, &options).await,
         Command::Recover(options) => recover::recover(&config, &env, &options).await,

@@ -15,7 +15,7 @@ use toml::{
 use super::{
     Config, Problem,
     origins::settings,
-    paths, spelling,
+    paths, shard, spelling,
     variables::{LISTS, OUTSIDE, PREFIX, Variable, variables},
 };
 use crate::{
@@ -180,6 +180,7 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
                         )
                     };
                     config.check().map_err(place)?;
+                    shard::apply(&mut config).map_err(place)?;
                     if !variables
                         .iter()
                         .any(|variable| variable.path == ["postgres", "url"])

@@ -60,7 +60,8 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
     let mapping = Mapping {
         table: outbox.table.clone(),
         preset: outbox.preset,
-        condition: some(&outbox.condition),
+        condition: outbox.row_filter(),
+        table_condition: some(&outbox.condition),
         roles: [
             columns.event_id,
             columns.aggregate_type,

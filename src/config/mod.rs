@@ -12,6 +12,7 @@ mod mapping;
 mod origins;
 pub mod outbox;
 mod paths;
+mod shard;
 mod spelling;
 mod token;
 mod units;
@@ -33,6 +34,7 @@ pub use layers::load;
 pub use limits::Problem;
 pub use mapping::{mapping, mappings};
 pub use outbox::Outbox;
+pub use shard::Shard;
 pub use token::Token;
 
 use crate::{
@@ -117,9 +119,12 @@ pub struct Postgres {
     /// The folder of the configuration file if `url` is from there, for the relative paths in it.
     #[serde(skip)]
     pub url_folder: PathBuf,
-    /// Lower case, digits, underscore; at most 63.
+    /// Lower case, digits, underscore; at most 63. `load` adds the shard to this name and the next.
     pub slot: String,
     pub publication: String,
+    /// The part of the rows that this publisher has; `None`: all.
+    #[serde(deserialize_with = "shard::deserialize")]
+    pub shard: Option<Shard>,
     /// `init` makes a slot that standbys keep in step, so that a promoted one has it. PostgreSQL 17+.
     pub failover_slot: bool,
     /// A file whose first line is the password, read again at each connection.
@@ -164,6 +169,7 @@ impl Default for Postgres {
             url_folder: PathBuf::new(),
             slot: "walpost".into(),
             publication: "walpost".into(),
+            shard: None,
             failover_slot: false,
             password_file: None,
             password_command: None,

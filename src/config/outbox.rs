@@ -8,7 +8,7 @@ use serde::{
     de::{Error, Visitor},
 };
 
-use super::units;
+use super::{Shard, units};
 use crate::{
     core::record::{
         mapping::{Additional, ColumnText, Encoding, Format, OnPoison, Preset},
@@ -25,6 +25,8 @@ pub struct Outbox {
     pub preset: Preset,
     /// Key `where`: a SQL condition that the rows which are events meet.
     pub condition: String,
+    /// Key `postgres.shard`.
+    pub shard: Option<Shard>,
     /// Template: `{column}` is that column's text, doubled braces are literal.
     pub topic: String,
     /// The column whose text is the topic's name, instead of the template.
@@ -71,6 +73,17 @@ pub struct Outbox {
 }
 
 impl Outbox {
+    /// Returns the SQL condition for the rows that this publisher has: those of its shard that meet
+    /// key `where`. `None`: all rows.
+    pub fn row_filter(&self) -> Option<String> {
+        let shard = self.shard.map(|shard| shard.condition(&self.key));
+        match (shard, self.condition.as_str()) {
+            (shard, "") => shard,
+            (None, condition) => Some(condition.to_owned()),
+            (Some(shard), condition) => Some(format!("{shard} AND ({condition})")),
+        }
+    }
+
     /// Some events have no row.
     pub fn takes_messages(&self) -> bool {
         self.messages || !self.message_prefixes.is_empty()
@@ -297,6 +310,7 @@ impl TryFrom<Written> for Outbox {
             table: written.table,
             preset: written.preset,
             condition: super::condition::one_line(&written.condition)?,
+            shard: None,
             topic,
             topic_column,
             topic_regex: written.topic_regex,

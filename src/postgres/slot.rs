@@ -17,5 +17,6 @@ pub mod publication;
 pub mod publisher_lock;
 pub mod query;
 pub mod schema_version;
+pub mod shards;
 pub mod tables;
 pub mod timeline;

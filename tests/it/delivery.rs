@@ -7,6 +7,7 @@ pub mod main_path;
 pub mod poison;
 pub mod restart;
 pub mod server_shutdown;
+mod shards;
 pub mod some_rows;
 pub mod standby;
 pub mod stream;

@@ -11,6 +11,7 @@ imagePullSecrets: []
 # One entry for each database. Each runs a publisher and a standby.
 publishers: []
 # - name: orders
+#   shards: 1                 # more divide the table among as many publishers; read `walpost docs shards` before you change it
 #   secrets: [orders-db]      # each key of such a Secret is the file /run/secrets/orders-db/KEY
 #   config: |                 # walpost.toml
 #     [postgres]

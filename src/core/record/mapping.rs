@@ -198,8 +198,10 @@ pub enum OnPoison {
 pub struct Mapping {
     pub table: TableName,
     pub preset: Preset,
-    /// A SQL condition that the rows which are events meet; `None`: all are.
+    /// A SQL condition that the rows which are this publisher's events meet; `None`: all are.
     pub condition: Option<String>,
+    /// The same for the events of all shards.
+    pub table_condition: Option<String>,
     /// The column of each role, by `Role as usize`.
     pub roles: [Option<String>; Role::ALL.len()],
     pub route: Route,

@@ -4,7 +4,7 @@ use tokio_postgres::{Client, Error, error::SqlState};
 
 use super::{COLUMNS, Moved, Refused, fetch::body, reason};
 use crate::{
-    config::Outbox,
+    config::{Outbox, Shard},
     core::{
         dead_letter::messages::{Body, DeadLetter},
         record::{
@@ -44,7 +44,7 @@ impl From<&Outbox> for Source {
             table: outbox.table.name.clone(),
             event_id: outbox.columns.event_id.clone(),
             order_by: outbox.order_by.clone(),
-            condition: Some(outbox.condition.clone()).filter(|text| !text.is_empty()),
+            condition: outbox.row_filter(),
         }
     }
 }
@@ -108,7 +108,7 @@ pub async fn find_event(
         (letter.outbox, letter.topic) = (found.outbox, found.topic);
         (letter.key, letter.body, letter.failed) = (found.key, found.body, found.failed);
     } else {
-        letter.body = Body::Broken(trouble.unwrap_or_else(|| nowhere(letter)));
+        letter.body = Body::Broken(trouble.unwrap_or_else(|| nowhere(letter, slot)));
     }
     Ok(())
 }
@@ -123,8 +123,13 @@ fn is_of_class(error: &Error, class: &str) -> bool {
     error.code().is_some_and(|c| c.code().starts_with(class))
 }
 
-fn nowhere(letter: &DeadLetter) -> String {
+fn nowhere(letter: &DeadLetter, slot: &str) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
+    if let Some(shard) = Shard::of_slot(slot) {
+        return format!(
+            "event {event:?} is neither a dead letter nor a row of shard {shard}; it may belong to another shard"
+        );
+    }
     match letter.outbox.as_str() {
         "" => format!("event {event:?} is neither a dead letter nor in an outbox table"),
         outbox => format!("event {event:?} of {outbox} is neither a dead letter nor in the table"),

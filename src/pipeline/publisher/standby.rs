@@ -7,11 +7,16 @@ use tracing::warn;
 
 use super::slot::Slot;
 use crate::{
+    config::Shard,
     error::Failure,
     observe::snapshot::Role,
     postgres::{
-        client::server_error::ServerError, replication::session::ReplicationSession,
-        slot::publisher_lock::PublisherLock,
+        client::server_error::ServerError,
+        replication::session::ReplicationSession,
+        slot::{
+            publisher_lock::{PublisherLock, TableLock},
+            shards,
+        },
     },
 };
 
@@ -25,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Takes the locks of the slot and of its tables. Tables are locked in the order of their OIDs, so
-/// that two publishers with tables in common cannot deadlock.
+/// that two publishers with tables in common do not keep each other out.
 pub async fn take_locks(
     slot: &mut Slot,
     session: &mut ReplicationSession,
@@ -33,8 +38,17 @@ pub async fn take_locks(
 ) -> Result<(), Failure> {
     take_slot_lock(slot, session).await?;
     table_oids.sort_unstable();
-    for oid in table_oids {
-        take_table_lock(slot, session, oid).await?;
+    let (mut wait, mut last) = (Wait::new(), String::new());
+    while let Some(reason) = try_tables(slot, session, &table_oids).await? {
+        // A change of the number of shards has several steps, and the log names the next one.
+        if reason != last {
+            wait.warn_again();
+        }
+        wait.check_if_due(slot).await?;
+        let name = &slot.names().slot;
+        let text = format!("{reason}; slot {name} is not read meanwhile and retains WAL");
+        wait.pause(slot, text, true).await;
+        last = reason;
     }
     Ok(())
 }
@@ -54,25 +68,35 @@ async fn take_slot_lock(slot: &mut Slot, session: &mut ReplicationSession) -> Re
     Ok(())
 }
 
-async fn take_table_lock(
-    slot: &mut Slot,
+/// Takes the locks of all tables, or returns the reason to wait and keeps none: a publisher with
+/// another number of shards may have to run first.
+async fn try_tables(
+    slot: &Slot,
     session: &mut ReplicationSession,
-    oid: u32,
-) -> Result<(), Failure> {
-    let lock = PublisherLock::of_table(oid);
-    let mut wait = Wait::new();
-    while !lock.try_take(session).await? {
-        wait.check_if_due(slot).await?;
-        let (holder, _) = lock.holder(session).await?;
-        let names = slot.names();
-        let reason = format!(
-            "table {} is published by another walpost with another slot ({holder}); slot {} is not read meanwhile and retains WAL",
-            names.listed(),
-            names.slot
-        );
-        wait.pause(slot, reason, true).await;
+    table_oids: &[u32],
+) -> Result<Option<String>, Failure> {
+    let names = slot.names();
+    let (mut taken, mut reason) = (Vec::new(), None);
+    for &oid in table_oids {
+        let lock = TableLock::new(oid, Shard::of_slot(&names.slot));
+        reason = match lock.try_take(session).await? {
+            Ok(()) => {
+                taken.push(lock);
+                shards::obstacle(session, &names.slot, oid).await?
+            }
+            Err(holder) => Some(format!(
+                "table {} is published by another walpost with another slot ({holder})",
+                names.listed()
+            )),
+        };
+        if reason.is_some() {
+            for lock in &taken {
+                lock.release(session).await?;
+            }
+            break;
+        }
     }
-    Ok(())
+    Ok(reason)
 }
 
 /// Starts replication once the slot is inactive. An active slot belongs to another program, or to
@@ -133,6 +157,10 @@ impl Wait {
             checked_at: Instant::now(),
             warned_at: None,
         }
+    }
+
+    fn warn_again(&mut self) {
+        self.warned_at = None;
     }
 
     async fn check_if_due(&mut self, slot: &mut Slot) -> Result<(), Failure> {

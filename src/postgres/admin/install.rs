@@ -55,7 +55,7 @@ pub async fn create_table(
 ) -> anyhow::Result<()> {
     let (outbox, statements) = (&mapping.table, outbox_sql(mapping, Some(version_num))?);
     if let Some(condition) = &mapping.condition {
-        condition::has_row_filters(version_num, outbox)?;
+        condition::has_row_filters(version_num, outbox, condition)?;
         condition::try_as_filter(client, outbox, condition, &statements).await?;
     }
     let made = client.batch_execute(&statements).await;

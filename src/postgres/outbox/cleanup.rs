@@ -128,7 +128,8 @@ impl Cleaner {
             event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
         }
         let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
-        let verdict = match &reader.shape().mapping.condition {
+        // The proof covers all shards, so whichever of them has the lock cleans the whole table.
+        let verdict = match &reader.shape().mapping.table_condition {
             // In a query of its own, where a name cannot be taken for a column of the proof.
             Some(condition) => format!(
                 "CASE WHEN EXISTS (SELECT FROM (SELECT o.*) AS {} WHERE ({condition})) THEN {verdict} ELSE 'no_event' END",

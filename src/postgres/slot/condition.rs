@@ -1,5 +1,6 @@
 //! Key `where`: only rows that meet the condition are events. The stream gets it as the publication's row
 //! filter, and each read of the table adds it to its own statement. The server judges and compares it.
+//! A shard is one more term of that condition.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,6 +8,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use crate::{
+    config::Shard,
     core::record::column_types::FIRST_OF_USERS,
     error::{Exit, Stop},
     postgres::{
@@ -108,7 +110,11 @@ async fn compare(
         }
     }
     let record = format!("{} ({})", ident(&name.name), columns.join(", "));
-    let ours = match plan(client, &record, &condition.text).await {
+    let planned = async {
+        try_hash(client, &record, &condition.text).await?;
+        plan(client, &record, &condition.text).await
+    };
+    let ours = match planned.await {
         Ok(plan) => plan,
         Err(error) if is_refusal(&error) => {
             let hides_column =
@@ -133,6 +139,17 @@ async fn compare(
     }
 }
 
+/// Fails if the key's type has no hash function, which the server would notice only at the first row
+/// of the stream.
+async fn try_hash(client: &Client, record: &str, condition: &str) -> Result<(), Error> {
+    if Shard::is_in(condition) {
+        let text =
+            format!("SELECT {condition} FROM pg_catalog.jsonb_to_record('{{}}') AS {record}");
+        client.query_typed(&text, &[]).await?;
+    }
+    Ok(())
+}
+
 async fn plan(client: &Client, record: &str, expression: &str) -> Result<Vec<String>, Error> {
     let text = format!(
         "EXPLAIN (COSTS OFF) SELECT FROM pg_catalog.jsonb_to_record('{{}}') AS {record} WHERE ({expression})"
@@ -152,16 +169,24 @@ pub fn possible(facts: &SlotFacts, outbox: &Outbox, found: &TableFacts) -> Resul
     let Some(condition) = outbox.condition() else {
         return Ok(());
     };
-    has_row_filters(facts.server.version_num, &outbox.table)?;
+    has_row_filters(facts.server.version_num, &outbox.table, condition)?;
     match &found.condition {
         Compared::Refused(why) => Err(refused(&outbox.table, condition, why)),
         Compared::Differs | Compared::Same => Ok(()),
     }
 }
 
-pub fn has_row_filters(version_num: i32, name: &TableName) -> Result<(), Stop> {
+pub fn has_row_filters(version_num: i32, name: &TableName, condition: &str) -> Result<(), Stop> {
     if version_num >= FIRST_VERSION {
         return Ok(());
+    }
+    if Shard::is_in(condition) {
+        return Err(stop!(
+            Exit::Usage,
+            "a shard needs PostgreSQL 15 or later, whose publications have row filters, and the server is PostgreSQL {}: upgrade it, or \
+             remove `postgres.shard`",
+            version_num / 10_000
+        ));
     }
     Err(stop!(
         Exit::Usage,
@@ -201,6 +226,15 @@ pub async fn try_as_filter(
 }
 
 fn refused(name: &TableName, condition: &str, why: &str) -> Stop {
+    if Shard::is_in(condition) {
+        return stop!(
+            Exit::Usage,
+            "PostgreSQL refuses the shard's condition ({condition}) as a row filter of table {}: {}; with shards, `key` must be a column of \
+             a built-in type such as text, uuid or bigint, or a path into a jsonb column, and `where` a valid row filter",
+            table(name),
+            why.trim_end_matches('.')
+        );
+    }
     // The server casts such a list as an array, which it does not allow in a row filter, and does not say so.
     let mut words = condition.split([' ', '(', ')']);
     let cast = match words.any(|word| word.eq_ignore_ascii_case("in")) {

@@ -1,6 +1,7 @@
 //! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
 use crate::{
+    config::Shard,
     core::{
         record::path::{column_of, is_malformed},
         wal::position::Lsn,
@@ -245,9 +246,14 @@ impl Coverage<'_> {
             "`walpost recover`, because the publication was changed and may have left events out. If that change was meant, set \
              `where` to its filter instead and run `walpost init --accept-publication`"
         };
+        let unless = if Shard::is_in(condition) && facts.record.is_some() {
+            ". Do not change `key` this way, as rows would belong to no shard meanwhile: see `walpost docs shards`"
+        } else {
+            ""
+        };
         Err(stop!(
             Exit::Slot,
-            "publication {name} has {has} on table {outbox}, but the configuration says where ({condition}): `{}`, then {then}",
+            "publication {name} has {has} on table {outbox}, but the configuration says where ({condition}): `{}`, then {then}{unless}",
             self.add_table_again()
         ))
     }

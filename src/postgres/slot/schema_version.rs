@@ -18,6 +18,7 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/walpost-3/idempotency.sql"),
         include_str!("../../../sql/walpost-3/versions.sql"),
     ),
+    include_str!("../../../sql/walpost-4/shards.sql"),
 ];
 
 /// What this binary works with.

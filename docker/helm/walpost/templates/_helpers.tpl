@@ -32,24 +32,36 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 {{- end }}
 
-{{/* Publishers and consumers as one JSON object by name, each entry with the defaults, its `role` and its `fullname`. */}}
+{{/* Publishers and consumers as one JSON object by name, each entry with the defaults, its `role` and its `fullname`. Each shard is an entry. */}}
 {{- define "walpost.entries" -}}
 {{- $entries := dict }}
 {{- range $role, $list := dict "publisher" .Values.publishers "consumer" .Values.consumers }}
-  {{- range $list }}
-    {{- $fullname := printf "%s-%s" (include "walpost.prefix" $) .name }}
-    {{- if hasKey $entries .name }}
-      {{- fail (printf "two entries of publishers and consumers have the name %s: rename one" .name) }}
+  {{- range $written := $list }}
+    {{- $shards := int ($written.shards | default 1) }}
+    {{- range $index := until $shards }}
+      {{- $name := gt $shards 1 | ternary (printf "%s-%dof%d" $written.name (add1 $index) $shards) $written.name }}
+      {{- $fullname := printf "%s-%s" (include "walpost.prefix" $) $name }}
+      {{- if hasKey $entries $name }}
+        {{- fail (printf "two entries of publishers and consumers have the name %s: rename one" $name) }}
+      {{- end }}
+      {{- /* The name of a Job has 63 characters at most, and 14 more than this. */}}
+      {{- if gt (len $fullname) 49 }}
+        {{- fail (printf "%s is longer than 49 characters: shorten the release's name or the entry's" $fullname) }}
+      {{- end }}
+      {{- $entry := dict "role" $role "fullname" $fullname }}
+      {{- range $key, $value := $.Values.defaults }}{{ $_ := set $entry $key $value }}{{ end }}
+      {{- range $key, $value := $written }}{{ $_ := set $entry $key $value }}{{ end }}
+      {{- include "walpost.checkConfig" $entry }}
+      {{- if gt $shards 1 }}
+        {{- if or (regexMatch `(?m)^\s*(postgres\.)?shard\s*=\s*["'][^"']` $entry.config) (contains "WALPOST_POSTGRES__SHARD" (toJson $entry.env)) }}
+          {{- fail (printf "%s has shards, so the chart sets postgres.shard: remove that from its config and env" $written.name) }}
+        {{- end }}
+        {{- $shard := dict "name" "WALPOST_POSTGRES__SHARD" "value" (printf "%d/%d" (add1 $index) $shards) }}
+        {{- $_ := set $entry "env" (append $entry.env $shard) }}
+        {{- $_ := set $entry "name" $name }}
+      {{- end }}
+      {{- $_ := set $entries $name $entry }}
     {{- end }}
-    {{- /* The name of a Job has 63 characters at most, and 14 more than this. */}}
-    {{- if gt (len $fullname) 49 }}
-      {{- fail (printf "%s is longer than 49 characters: shorten the release's name or the entry's" $fullname) }}
-    {{- end }}
-    {{- $entry := dict "role" $role "fullname" $fullname }}
-    {{- range $key, $value := $.Values.defaults }}{{ $_ := set $entry $key $value }}{{ end }}
-    {{- range $key, $value := . }}{{ $_ := set $entry $key $value }}{{ end }}
-    {{- include "walpost.checkConfig" $entry }}
-    {{- $_ := set $entries .name $entry }}
   {{- end }}
 {{- end }}
 {{- if not $entries }}

@@ -47,7 +47,7 @@ struct Partition {
     /// It is not recorded yet, and the transaction that created it attached it. Usually that one
     /// wrote no row into it.
     is_new: bool,
-    /// A backfill of all rows was requested after it was attached.
+    /// A backfill of all rows was requested after it was attached; with shards, for each slot.
     is_backfilled: bool,
 }
 
@@ -156,8 +156,10 @@ impl<'a> Coverage<'a> {
         let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let text = format!(
             "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
-               EXISTS (SELECT FROM walpost.backfill b WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached)
-             FROM walpost.partition_coverage({oid}) p
+               EXISTS (SELECT FROM pg_catalog.unnest(whole.slots) slot WHERE slot !~ '_shard_[0-9]+_of_[0-9]+$'
+                 OR whole.slots @> ARRAY(SELECT h.slot FROM walpost.horizon({oid}) h))
+             FROM walpost.partition_coverage({oid}) p, LATERAL (SELECT pg_catalog.array_agg(b.slot) AS slots FROM walpost.backfill b
+               WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached) whole
              WHERE p.attached > (SELECT since_xid FROM walpost.coverage({oid})) AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
         );
         let rows = self.cleaner.query(&text).await?;

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use crate::{postgres::client::quote::table, table_name::TableName};
+use crate::{config::Shard, postgres::client::quote::table, table_name::TableName};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hold {
@@ -13,6 +13,8 @@ pub enum Hold {
     OwnSlot(String, SlotState),
     /// Another slot has no position, or is inactive and more than `keep` behind the caller's.
     OtherSlot(String),
+    /// The same of another shard, which may also have no slot.
+    OtherShard(Shard),
     /// This open dead letter has neither an event id nor a value of `order_by`.
     Letter(i64),
     /// This table or partition had rows that the stream lacks, and `order_by` cannot identify them.
@@ -65,8 +67,8 @@ pub async fn find(
     // What needs an operator comes before what passes by itself.
     Ok(if !has_slot {
         Some(Hold::NoSlot)
-    } else if let Some(other) = row.try_get(2)? {
-        Some(Hold::OtherSlot(other))
+    } else if let Some(other) = row.try_get::<_, Option<String>>(2)? {
+        Some(Shard::of_slot(&other).map_or(Hold::OtherSlot(other), Hold::OtherShard))
     } else if let Some(letter) = row.try_get(3)? {
         Some(Hold::Letter(letter))
     } else if let Some(name) = row.try_get(4)? {
@@ -104,6 +106,10 @@ impl Hold {
             Hold::OtherSlot(slot) => format!(
                 "slot {slot} holds published rows back: no publisher reads it, or it is lost or has a backfill to finish"
             ),
+            Hold::OtherShard(shard) => format!(
+                "shard {shard} holds published rows back: it is not initialised, no publisher reads it, or it is lost or has a backfill \
+                 to finish"
+            ),
             Hold::Letter(id) => format!(
                 "dead letter {id} holds all rows back: it has no event id and no `order_by` that would identify its row"
             ),
@@ -121,6 +127,9 @@ impl Hold {
             Hold::OwnSlot(..) => "see `walpost status`".into(),
             Hold::OtherSlot(_) => {
                 "run its publisher, or remove it with `walpost uninstall` and its configuration".into()
+            }
+            Hold::OtherShard(shard) => {
+                format!("run `walpost check` with WALPOST_POSTGRES__SHARD={shard}")
             }
             Hold::Letter(id) => format!("replay or ignore it; see `walpost dead-letters show {id}`"),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {
