@@ -14,8 +14,10 @@
 //! | [`ledger`] | the open rows, and the position that may be confirmed |
 //! | [`record`] | the mapping of a row to a record |
 //! | [`wal`] | positions and the pgoutput protocol |
+//! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
 
 pub mod clock;
+pub mod codec;
 pub mod dead_letter;
 pub mod dispatch;
 pub mod engine;

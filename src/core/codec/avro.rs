@@ -1,0 +1,16 @@
+//! Avro's binary encoding. <https://avro.apache.org/docs/1.12.0/specification/>
+
+mod decode;
+mod encode;
+mod parse;
+mod scalar;
+#[cfg(all(test, feature = "schemas"))]
+mod tests;
+mod types;
+
+pub use self::{
+    decode::{decode, decode_bytes},
+    encode::{Mode, encode},
+    parse::compile,
+    types::Types,
+};

@@ -1,0 +1,313 @@
+//! Walks an Avro schema over a JSON value and writes the binary encoding.
+//!
+//! Each recursion but that of a union enters an object or an array, and a union contains no
+//! union, so the payload's depth limit bounds the stack.
+
+use std::fmt;
+
+use super::{
+    scalar,
+    types::{Field, Id, Names, Shape, Types},
+};
+use crate::core::codec::{
+    error::{MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
+    json::{Kind, Value},
+    limits::MAX_PAYLOAD_BYTES,
+    wire::{write_long, write_sized},
+};
+
+/// A walk may take this many steps, and more for each byte of JSON, up to a maximum. Trying the
+/// branches of unions inside unions would otherwise take exponential time.
+const STEPS: usize = 100_000;
+const STEPS_PER_BYTE: usize = 64;
+const MAX_STEPS: usize = 32_000_000;
+
+/// A dropped field weighs more than any conversions, when a union compares its branches.
+const DROPPED_FIELD: u64 = 1 << 32;
+
+#[derive(Clone, Copy)]
+pub struct Mode {
+    pub drop_unknown_fields: bool,
+    /// Whether an error gets text and path. Branches of unions fail all the time, so the first
+    /// walk does without.
+    pub explain: bool,
+    /// Whether the value is a default in a schema.
+    pub is_default: bool,
+}
+
+/// Appends `value` as type `id`. `stack` is working memory.
+pub fn encode(
+    types: &Types,
+    id: Id,
+    value: Value<'_>,
+    mode: Mode,
+    stack: &mut Vec<u32>,
+    out: &mut Vec<u8>,
+) -> Result<(), Mismatch> {
+    stack.clear();
+    let mut walk = Walk {
+        types,
+        mode,
+        stack,
+        end: out.len() + MAX_PAYLOAD_BYTES,
+        out,
+        steps: (STEPS + STEPS_PER_BYTE * value.text().len()).min(MAX_STEPS),
+        is_comparing: false,
+        distance: 0,
+    };
+    walk.value(id, value)
+}
+
+struct Walk<'a> {
+    types: &'a Types,
+    mode: Mode,
+    /// For each field of each open record, the index of its value; 0 if it has none.
+    stack: &'a mut Vec<u32>,
+    out: &'a mut Vec<u8>,
+    /// The length that `out` may reach.
+    end: usize,
+    /// The steps that are left; 0 once a limit is reached.
+    steps: usize,
+    /// Whether a union is comparing its branches, by the `distance` that each adds.
+    is_comparing: bool,
+    distance: u64,
+}
+
+/// A way to read a value as a branch of a union.
+#[derive(Clone, Copy)]
+struct Reading<'a> {
+    branch: usize,
+    id: Id,
+    tag: Option<&'a str>,
+    value: Value<'a>,
+}
+
+impl Walk<'_> {
+    #[cold]
+    fn fail(&self, problem: impl fmt::Display) -> Mismatch {
+        if self.mode.explain {
+            Mismatch::new(problem)
+        } else {
+            Mismatch::unexplained()
+        }
+    }
+
+    #[cold]
+    fn wrong_type(&self, id: Id, value: Value<'_>) -> Mismatch {
+        if self.mode.explain {
+            Mismatch::expected(self.types.describe(id), value)
+        } else {
+            Mismatch::unexplained()
+        }
+    }
+
+    #[inline]
+    fn spend(&mut self, steps: usize) -> Result<(), Mismatch> {
+        self.steps = self.steps.saturating_sub(steps);
+        if self.steps > 0 && self.out.len() <= self.end {
+            return Ok(());
+        }
+        Err(self.give_up())
+    }
+
+    #[cold]
+    fn give_up(&mut self) -> Mismatch {
+        self.steps = 0;
+        if self.out.len() > self.end {
+            return Mismatch::too_large();
+        }
+        Mismatch::new(
+            "too many ways to read the unions of the schema; name the branches, as in \
+             {\"com.example.Type\": {...}}",
+        )
+    }
+
+    fn value(&mut self, id: Id, value: Value<'_>) -> Result<(), Mismatch> {
+        let shape = &self.types.node(id).shape;
+        match (shape, value.kind()) {
+            (Shape::Union(branches), _) => self.union(id, branches, value),
+            (Shape::Record(fields, names), Kind::Object) => self.record(fields, names, value),
+            (Shape::Array(items), Kind::Array) => self.array(*items, value),
+            (Shape::Map(values), Kind::Object) => self.map(*values, value),
+            _ => {
+                let encoded = if self.mode.is_default {
+                    scalar::encode_default(shape, value, self.out)
+                } else {
+                    scalar::encode(shape, value, self.out)
+                };
+                let mut steps = 1;
+                if self.is_comparing {
+                    self.distance += scalar::distance(shape, value) as u64;
+                    steps += value.text().len() / 16;
+                }
+                self.spend(steps)?;
+                encoded.ok_or_else(|| self.wrong_type(id, value))
+            }
+        }
+    }
+
+    fn record(
+        &mut self,
+        fields: &[Field],
+        names: &Names,
+        value: Value<'_>,
+    ) -> Result<(), Mismatch> {
+        self.spend(1 + fields.len())?;
+        let start = self.stack.len();
+        self.stack.resize(start + fields.len(), 0);
+        for (name, member) in value.members() {
+            match names.position(name) {
+                Some(position) if self.stack[start + position] == 0 => {
+                    self.stack[start + position] = member.index();
+                }
+                Some(_) => return Err(self.fail(REPEATED_FIELD).in_field(name)),
+                None if self.mode.drop_unknown_fields => {
+                    self.spend(1)?;
+                    self.distance += DROPPED_FIELD;
+                }
+                None => return Err(self.fail(UNKNOWN_FIELD).in_field(name)),
+            }
+        }
+        // Names alone rule out most branches of a union, so check them before any value.
+        let mut given = fields.iter().zip(&self.stack[start..]);
+        if let Some((field, _)) = given.find(|(field, at)| **at == 0 && field.default.is_none()) {
+            return Err(self.fail(MISSING_FIELD).in_field(&field.name));
+        }
+        for (position, field) in fields.iter().enumerate() {
+            match (self.stack[start + position], &field.default) {
+                (0, Some(default)) => {
+                    self.out.extend_from_slice(default);
+                    self.spend(default.len() / 16)?;
+                }
+                (index, _) => {
+                    let encoded = self.value(field.id, value.at(index));
+                    // The key precedes its value. It may be an alias.
+                    encoded.map_err(|e| e.in_field(value.at(index - 1).text()))?;
+                }
+            }
+        }
+        self.stack.truncate(start);
+        Ok(())
+    }
+
+    fn array(&mut self, items: Id, value: Value<'_>) -> Result<(), Mismatch> {
+        self.begin_block(value.items().count())?;
+        for (index, item) in value.items().enumerate() {
+            self.value(items, item).map_err(|e| e.in_item(index))?;
+        }
+        self.out.push(0);
+        Ok(())
+    }
+
+    fn map(&mut self, values: Id, value: Value<'_>) -> Result<(), Mismatch> {
+        self.begin_block(value.members().count())?;
+        if let Some(key) = value.repeated_key(self.stack) {
+            return Err(self.fail(REPEATED_FIELD).in_field(key));
+        }
+        for (key, member) in value.members() {
+            write_sized(self.out, key.as_bytes());
+            self.value(values, member).map_err(|e| e.in_field(key))?;
+        }
+        self.out.push(0);
+        Ok(())
+    }
+
+    fn begin_block(&mut self, count: usize) -> Result<(), Mismatch> {
+        if count > 0 {
+            write_long(self.out, count as i64);
+        }
+        self.spend(1 + count)
+    }
+
+    fn union(&mut self, id: Id, branches: &[Id], value: Value<'_>) -> Result<(), Mismatch> {
+        self.spend(1 + branches.len() / 4)?;
+        let (types, kind) = (self.types, value.kind());
+        let plain = branches.iter().enumerate();
+        let plain = plain.filter(|(_, id)| types.node(**id).shape.takes(kind));
+        let plain = plain.map(|(branch, id)| Reading {
+            branch,
+            id: *id,
+            tag: None,
+            value,
+        });
+        let readings = self.tagged(branches, value).into_iter().chain(plain);
+        let mut probe = readings.clone();
+        match (probe.next(), probe.next()) {
+            (None, _) => Err(self.wrong_type(id, value)),
+            (Some(only), None) => self.branch(only),
+            _ => self.nearest(id, readings, value),
+        }
+    }
+
+    /// Reads `{"string": "a"}`, Avro's own JSON form of a union.
+    fn tagged<'v>(&self, branches: &[Id], value: Value<'v>) -> Option<Reading<'v>> {
+        let mut members = value.members();
+        let (tag, value) = members.next().filter(|_| members.next().is_none())?;
+        let names = || branches.iter().map(|id| self.types.node(*id).name.as_str());
+        let is_short = |name: &str| name.rsplit('.').next() == Some(tag);
+        let branch = names().position(|name| name == tag);
+        let branch = branch.or_else(|| names().position(is_short))?;
+        (tag != "null" && !self.mode.is_default).then(|| Reading {
+            branch,
+            id: branches[branch],
+            tag: Some(tag),
+            value,
+        })
+    }
+
+    fn branch(&mut self, reading: Reading<'_>) -> Result<(), Mismatch> {
+        write_long(self.out, reading.branch as i64);
+        let encoded = self.value(reading.id, reading.value);
+        encoded.map_err(|mismatch| match reading.tag {
+            Some(tag) => mismatch.in_field(tag),
+            None => mismatch,
+        })
+    }
+
+    /// Writes the reading with the least distance, and of those the first.
+    fn nearest<'v>(
+        &mut self,
+        id: Id,
+        readings: impl Iterator<Item = Reading<'v>>,
+        value: Value<'v>,
+    ) -> Result<(), Mismatch> {
+        let (start, height, before) = (self.out.len(), self.stack.len(), self.distance);
+        let was_comparing = std::mem::replace(&mut self.is_comparing, true);
+        // The bytes of the best reading so far stay at `start`, and the next is tried after them.
+        let mut best: Option<u64> = None;
+        let mut furthest: Option<((usize, bool), Mismatch)> = None;
+        for reading in readings {
+            let kept = self.out.len();
+            self.distance = 0;
+            match self.branch(reading) {
+                Ok(()) if best.is_none_or(|best| self.distance < best) => {
+                    self.out.drain(start..kept);
+                    best = Some(self.distance);
+                    // A tag or a default leaves no choice.
+                    if self.distance == 0 || reading.tag.is_some() || self.mode.is_default {
+                        break;
+                    }
+                }
+                Ok(()) => self.out.truncate(kept),
+                Err(mismatch) if self.steps == 0 => return Err(mismatch),
+                Err(mismatch) => {
+                    self.out.truncate(kept);
+                    self.stack.truncate(height);
+                    // The branch that was meant most likely has the right names, at least.
+                    let has_names = ![UNKNOWN_FIELD, MISSING_FIELD].contains(&mismatch.problem());
+                    let progress = (mismatch.depth(), has_names);
+                    if furthest.as_ref().is_none_or(|(most, _)| progress > *most) {
+                        furthest = Some((progress, mismatch));
+                    }
+                }
+            }
+        }
+        self.is_comparing = was_comparing;
+        self.distance = before + best.unwrap_or(0);
+        match (best, furthest) {
+            (Some(_), _) => Ok(()),
+            (None, Some((_, mismatch))) if mismatch.depth() > 0 => Err(mismatch),
+            (None, _) => Err(self.wrong_type(id, value)),
+        }
+    }
+}

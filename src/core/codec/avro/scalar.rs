@@ -1,0 +1,128 @@
+//! Encodes the Avro types that contain no others.
+
+use super::types::Shape;
+use crate::core::codec::{
+    json::{Kind, Tape, Value},
+    limits::MAX_PRECISION,
+    number::{Number, float, integer, is_not_finite, write_decimal},
+    text::{read_bytes, read_uuid},
+    time,
+    wire::{insert_varint, write_long, write_sized, zigzag},
+};
+
+/// Appends a value, if it fits. Otherwise the caller discards what was appended.
+#[inline]
+pub fn encode(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Option<()> {
+    let (kind, text, start) = (value.kind(), value.text(), out.len());
+    if !shape.takes(kind) {
+        return None;
+    }
+    let is_number = kind == Kind::Number;
+    match *shape {
+        Shape::Null => {}
+        Shape::Boolean => out.push(value.boolean()?.into()),
+        Shape::Int => write_long(out, integer::<i32>(text)?.into()),
+        Shape::Long => write_long(out, integer(text)?),
+        Shape::Float | Shape::Double if !is_number && !is_not_finite(text) => return None,
+        Shape::Float => out.extend(float::<f32>(text)?.to_le_bytes()),
+        Shape::Double => out.extend(float::<f64>(text)?.to_le_bytes()),
+        Shape::String => write_sized(out, text.as_bytes()),
+        Shape::Bytes(size) => {
+            read_bytes(text, out)?;
+            end_bytes(out, start, size)?;
+        }
+        Shape::Uuid(Some(_)) => out.extend(read_uuid(text)?),
+        Shape::Uuid(None) => {
+            read_uuid(text)?;
+            write_sized(out, text.as_bytes());
+        }
+        Shape::Decimal {
+            size,
+            precision,
+            scale,
+        } => {
+            Number::parse(text)?.write_unscaled(precision, scale, out)?;
+            if let Some(size) = size {
+                let padding = size.checked_sub(out.len() - start)?;
+                let sign = if out[start] >= 0x80 { 0xff } else { 0 };
+                out.resize(start + size, sign);
+                out[start..].rotate_right(padding);
+            }
+            end_bytes(out, start, size)?;
+        }
+        Shape::BigDecimal => {
+            let number = Number::parse(text)?;
+            let scale = number.written_scale()?;
+            number.write_unscaled(MAX_PRECISION, scale, out)?;
+            end_bytes(out, start, None)?;
+            write_long(out, scale as i64);
+            end_bytes(out, start, None)?;
+        }
+        Shape::Date if is_number => write_long(out, integer::<i32>(text)?.into()),
+        Shape::Date => write_long(out, time::date(text)?),
+        Shape::Time(unit) if is_number => {
+            let is_in_day = |units: &i64| (0..unit.per_day()).contains(units);
+            write_long(out, integer(text).filter(is_in_day)?);
+        }
+        Shape::Time(unit) => write_long(out, time::time_of_day(text, unit)?),
+        Shape::Timestamp(..) if is_number => write_long(out, integer(text)?),
+        Shape::Timestamp(unit, zone) => {
+            let (seconds, fraction) = time::timestamp(text, unit, zone)?;
+            let units = i128::from(seconds) * i128::from(unit.per_second()) + i128::from(fraction);
+            write_long(out, units.try_into().ok()?);
+        }
+        Shape::Enum(_, ref names) => write_long(out, names.position(text)? as i64),
+        Shape::Array(_) | Shape::Map(_) | Shape::Union(_) | Shape::Record(..) => return None,
+    }
+    Some(())
+}
+
+/// Appends a schema's default. There, a string stands for bytes with one character for each.
+pub fn encode_default(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Option<()> {
+    let size = match (shape, value.string()) {
+        // By the specification "0.00" is the bytes of 8083333.60, which no author means.
+        (Shape::Decimal { .. }, Some(text)) if Number::parse(text).is_some() => return None,
+        (Shape::Bytes(size) | Shape::Decimal { size, .. }, Some(_)) => *size,
+        (Shape::Uuid(Some(size)), Some(text)) if read_uuid(text).is_none() => Some(*size),
+        _ => return encode(shape, value, out),
+    };
+    let start = out.len();
+    for character in value.text().chars() {
+        out.push(character.try_into().ok()?);
+    }
+    if let Shape::Decimal { scale, .. } = shape {
+        // Java cannot read a decimal of no bytes, and the precision holds for a default too.
+        let mut text = Vec::new();
+        out.get(start)?;
+        write_decimal(&mut text, &out[start..], *scale as i64)?;
+        out.truncate(start);
+        let mut tape = Tape::default();
+        return encode(shape, tape.parse(&text).ok()?.root(), out);
+    }
+    end_bytes(out, start, size)
+}
+
+/// Checks the size of a `fixed` that begins at `start`, or inserts the length of `bytes`.
+fn end_bytes(out: &mut Vec<u8>, start: usize, size: Option<usize>) -> Option<()> {
+    let length = out.len() - start;
+    if size.is_none() {
+        insert_varint(out, start, zigzag(length as i64));
+    }
+    size.is_none_or(|size| size == length).then_some(())
+}
+
+/// Rates how far a value that fits is from the type's own values; 0 if it is one of them. A union
+/// prefers the nearest branch: `"12"` is a string rather than a long, and 0.123456789 is a double
+/// rather than a float.
+pub fn distance(shape: &Shape, value: Value<'_>) -> usize {
+    let is_string = value.kind() == Kind::String;
+    let digits = || Number::parse(value.text()).map_or(usize::MAX, |number| number.digits());
+    match shape {
+        Shape::Float if digits() > f32::DIGITS as usize => 2,
+        Shape::Double if digits() > f64::DIGITS as usize => 1,
+        Shape::Bytes(_) => 1,
+        Shape::Long | Shape::Decimal { .. } | Shape::BigDecimal => is_string.into(),
+        Shape::Date | Shape::Time(_) | Shape::Timestamp(..) => (!is_string).into(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,228 @@
+//! Validation by JSON Schema. A `$ref` leads to one of the given references, never to a file or
+//! a server.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    error::Error,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use jsonschema::{
+    Draft, Retrieve, Uri, ValidationError, Validator, error::ValidationErrorKind,
+    paths::LocationSegment,
+};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use super::{
+    error::{MISSING_FIELD, Mismatch, REPEATED_FIELD, SchemaError, UNKNOWN_FIELD, shorten},
+    json::{Kind, Tape, Value},
+    source::{Reference, check_size, without_bom},
+};
+
+/// The URI of the folder, for schemas without an `$id`.
+const BASE: &str = "walpost:///";
+
+const NOT_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b'_');
+
+#[derive(Debug)]
+pub struct JsonSchema {
+    validator: Validator,
+    only_field: Option<String>,
+}
+
+impl JsonSchema {
+    pub fn of_registry(text: &str, references: &[&Reference]) -> Result<Self, SchemaError> {
+        let references = references.iter().copied().cloned().collect();
+        // Draft 7 is the default of Confluent's registry.
+        JsonSchema::compile("", text, references, Draft::Draft7)
+    }
+
+    pub fn of_folder(name: &str, files: &[Reference]) -> Result<Self, SchemaError> {
+        let file = files.iter().find(|file| file.name == name);
+        let file = file.ok_or_else(|| SchemaError::new(format_args!("there is no file {name}")))?;
+        check_size(file.text.len(), 0)?;
+        JsonSchema::compile(name, &file.text, files.to_vec(), Draft::Draft202012)
+    }
+
+    fn compile(
+        name: &str,
+        text: &str,
+        references: Vec<Reference>,
+        default_draft: Draft,
+    ) -> Result<Self, SchemaError> {
+        let invalid = |problem: &dyn std::fmt::Display| {
+            SchemaError::new(format_args!(
+                "the schema is not a valid JSON Schema: {problem}"
+            ))
+        };
+        let schema = parse(text).map_err(|mismatch| invalid(&mismatch))?;
+        let mut options = jsonschema::options()
+            .with_base_uri(format!("{BASE}{}", utf8_percent_encode(name, NOT_IN_PATH)))
+            .should_validate_formats(true)
+            .with_retriever(References {
+                all: references,
+                is_folder: !name.is_empty(),
+                bytes: text.len().into(),
+                count: 0.into(),
+            });
+        if schema.get("$schema").is_none() {
+            options = options.with_draft(default_draft);
+        }
+        let validator = options.build(&schema).map_err(|error| match error.kind() {
+            ValidationErrorKind::Referencing(_) => SchemaError::new(format_args!(
+                "a $ref or $schema cannot be resolved: {}",
+                error.to_string().replace(BASE, "")
+            )),
+            _ => invalid(&locate(Mismatch::new(&error), &error)),
+        })?;
+        let properties = schema.get("properties").and_then(|all| all.as_object());
+        let only = properties.filter(|all| all.len() == 1);
+        Ok(JsonSchema {
+            validator,
+            only_field: only.and_then(|all| all.keys().next().cloned()),
+        })
+    }
+
+    pub fn only_field(&self) -> Option<String> {
+        self.only_field.clone()
+    }
+
+    pub fn validate(&self, value: Value<'_>) -> Result<(), Mismatch> {
+        let instance = to_serde(value)?;
+        if self.validator.is_valid(&instance) {
+            return Ok(());
+        }
+        let result = self.validator.validate(&instance);
+        result.map_err(|error| explain(&error))
+    }
+}
+
+fn explain(error: &ValidationError<'_>) -> Mismatch {
+    use ValidationErrorKind as Why;
+    let mismatch = match error.kind() {
+        Why::Required { property } => {
+            Mismatch::new(MISSING_FIELD).in_field(property.as_str().unwrap_or_default())
+        }
+        Why::AdditionalProperties { unexpected } | Why::UnevaluatedProperties { unexpected } => {
+            Mismatch::new(UNKNOWN_FIELD).in_field(unexpected.first().map_or("", String::as_str))
+        }
+        // These would quote the payload even when masked.
+        Why::UnevaluatedItems { .. } | Why::AdditionalItems { .. } => {
+            Mismatch::new("the array has more items than the schema allows")
+        }
+        Why::PropertyNames { .. } => Mismatch::new("a key does not fit propertyNames"),
+        kind => {
+            // An optional object is "null or that object"; the fault is inside of the latter.
+            if let Why::AnyOf { context } | Why::OneOfNotValid { context } = kind {
+                let inner = context.iter().filter_map(|branch| branch.first());
+                let deepest = inner.rev().map(explain).max_by_key(Mismatch::depth);
+                let own_depth = error.instance_path().segments().count();
+                if let Some(deepest) = deepest.filter(|inner| inner.depth() > own_depth) {
+                    return deepest;
+                }
+            }
+            Mismatch::new(shorten(&error.masked_with("the value").to_string(), 200))
+        }
+    };
+    locate(mismatch, error)
+}
+
+fn locate(mismatch: Mismatch, error: &ValidationError<'_>) -> Mismatch {
+    let steps: Vec<_> = error.instance_path().segments().collect();
+    steps.iter().rfold(mismatch, |mismatch, step| match step {
+        LocationSegment::Property(name) => mismatch.in_field(name),
+        LocationSegment::Index(index) => mismatch.in_item(*index),
+    })
+}
+
+fn parse(text: &str) -> Result<serde_json::Value, Mismatch> {
+    to_serde(Tape::default().parse(without_bom(text).as_bytes())?.root())
+}
+
+/// Refuses a repeated key: a consumer might read another of its values than was validated.
+fn to_serde(value: Value<'_>) -> Result<serde_json::Value, Mismatch> {
+    Ok(match value.kind() {
+        Kind::Null => serde_json::Value::Null,
+        Kind::False => false.into(),
+        Kind::True => true.into(),
+        Kind::String => value.text().into(),
+        Kind::Number => {
+            let expected = |_| Mismatch::expected("a number below 1e308", value);
+            serde_json::Value::Number(value.text().parse().map_err(expected)?)
+        }
+        Kind::Array => {
+            let items = value.items().enumerate();
+            let items = items.map(|(index, item)| to_serde(item).map_err(|e| e.in_item(index)));
+            serde_json::Value::Array(items.collect::<Result<_, _>>()?)
+        }
+        Kind::Object => {
+            let mut object = serde_json::Map::new();
+            for (key, member) in value.members() {
+                let member = to_serde(member).map_err(|e| e.in_field(key))?;
+                if object.insert(key.to_owned(), member).is_some() {
+                    return Err(Mismatch::new(REPEATED_FIELD).in_field(key));
+                }
+            }
+            object.into()
+        }
+    })
+}
+
+struct References {
+    all: Vec<Reference>,
+    is_folder: bool,
+    /// What has been handed out, with the schema itself.
+    bytes: AtomicUsize,
+    count: AtomicUsize,
+}
+
+impl References {
+    /// Finds a reference by its name, then by its `$id`, then by the end of the URI: an `$id`
+    /// turns a relative `$ref` into a URL.
+    fn find(&self, uri: &str) -> Option<&Reference> {
+        let path = percent_decode_str(uri).decode_utf8_lossy();
+        let relative = path.strip_prefix(BASE);
+        let is_named = |other: &&Reference| other.name == relative.unwrap_or(uri);
+        let has_id = |other: &&Reference| {
+            let schema = parse(&other.text).unwrap_or_default();
+            let id = schema.get("$id").or_else(|| schema.get("id"));
+            let id = id
+                .and_then(|id| id.as_str())
+                .map(|id| id.trim_end_matches('#'));
+            id == Some(relative.unwrap_or(uri))
+        };
+        let ends_path = |other: &&Reference| {
+            let name = other.name.trim_start_matches(['.', '/']);
+            path.strip_suffix(name)
+                .is_some_and(|start| start.ends_with('/'))
+        };
+        let all = || self.all.iter();
+        let found = all().find(is_named).or_else(|| all().find(has_id));
+        if found.is_some() || (self.is_folder && relative.is_some()) {
+            return found;
+        }
+        all().filter(ends_path).max_by_key(|other| other.name.len())
+    }
+}
+
+impl Retrieve for References {
+    fn retrieve(
+        &self,
+        uri: &Uri<String>,
+    ) -> Result<serde_json::Value, Box<dyn Error + Send + Sync>> {
+        let found = self.find(uri.as_str()).ok_or(if self.is_folder {
+            "no file of the folder has that path or $id, and nothing is fetched"
+        } else {
+            "the schema is registered without a reference of that name, and nothing is fetched"
+        })?;
+        let bytes = self.bytes.fetch_add(found.text.len(), Ordering::Relaxed) + found.text.len();
+        check_size(bytes, self.count.fetch_add(1, Ordering::Relaxed) + 1)?;
+        Ok(parse(&found.text).map_err(|mismatch| format!("{}: {mismatch}", found.name))?)
+    }
+}
