@@ -26,7 +26,7 @@ use crate::{
     time::{parse_duration, parse_time},
 };
 
-/// Publishes a PostgreSQL outbox table to Kafka from the write-ahead log.
+/// Publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.
 ///
 /// Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check or shadow found failures, 4 the slot or
 /// publication needs the operator, 5 stopped at an event that cannot be published, 6 a timeout expired.
@@ -155,7 +155,7 @@ pub enum Command {
     ///
     /// Exits with 3 if an event differs, and with 6 if it is interrupted; it then reports the events judged so far.
     Shadow(Shadow),
-    /// Check PostgreSQL, Kafka and the configuration, and print the command that repairs each failure
+    /// Check PostgreSQL, the broker and the configuration, and print the command that repairs each failure
     Check(Check),
     /// Publish until SIGTERM or SIGINT; a second signal stops without waiting
     ///

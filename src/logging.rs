@@ -153,7 +153,10 @@ fn filter(level: LevelFilter) -> Targets {
     let discreet = DISCREET.map(|target| (target, level.min(LevelFilter::INFO)));
     let targets = Targets::new().with_default(level).with_targets(discreet);
     // Even its warnings may quote a file of credentials. A target is matched by its beginning.
-    targets.with_target("reqsign", LevelFilter::OFF)
+    let targets = targets.with_target("reqsign", LevelFilter::OFF);
+    // lapin logs a returned message with its payload, and errors that walpost explains itself.
+    let amqp = ["lapin", "amq_protocol"].map(|target| (target, LevelFilter::OFF));
+    targets.with_targets(amqp)
 }
 
 impl From<LogLevel> for LevelFilter {

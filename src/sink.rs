@@ -5,6 +5,8 @@
 
 pub mod kafka;
 pub mod profile;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq;
 pub mod sample;
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc};
@@ -27,9 +29,19 @@ use crate::{
 /// path of a row has no `dyn`.
 macro_rules! with_sink {
     ($config:expr, $io:ident => $body:expr) => {{
-        let _: &$crate::config::Config = &$config;
-        type $io = $crate::sink::kafka::KafkaIo;
-        $body
+        let config: &$crate::config::Config = &$config;
+        match config.rabbitmq.is_some() {
+            #[cfg(feature = "rabbitmq")]
+            true => {
+                type $io = $crate::sink::rabbitmq::RabbitMqIo;
+                $body
+            }
+            // Without the feature, `Config::check` has refused the section.
+            _ => {
+                type $io = $crate::sink::kafka::KafkaIo;
+                $body
+            }
+        }
     }};
 }
 pub(crate) use with_sink;

@@ -214,7 +214,7 @@ impl ValueEnum for Status {
             Status::Replaying => "About to be sent",
             Status::Held => "Waits behind an older letter of its key",
             Status::Dead => "Failed at the last retry",
-            Status::Resolved => "In Kafka",
+            Status::Resolved => "Published",
             Status::Ignored => "Given up by an operator",
         }))
     }

@@ -30,6 +30,7 @@ use crate::{
     config, docs,
     env::Env,
     error::Exit,
+    stop,
 };
 
 /// Runs the command that was asked for. Its results are on stdout; the caller prints the error.
@@ -52,6 +53,12 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Init(options) => init::init(&config, &env, &options).await,
         Command::Recover(options) => recover::recover(&config, &env, &options).await,
         Command::Preview(options) => preview::preview(&config, &env, &options).await,
+        Command::Shadow(_) if config.rabbitmq.is_some() => Err(stop!(
+            Exit::Usage,
+            "`walpost shadow` reads another publisher's records from Kafka, so it cannot work with \
+             [rabbitmq]; `walpost preview` shows what walpost would send"
+        )
+        .into()),
         Command::Shadow(options) => shadow::shadow(&config, &env, &options).await,
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
         Command::Run(options) => run::run(config, &env, &options).await,

@@ -26,10 +26,14 @@ use crate::{
 
 const DEFAULT_FILE: &str = "walpost.toml";
 
+const TWO_BROKERS: &str = "[rabbitmq] is set too, and one process has one broker: remove one \
+    section, and its WALPOST_KAFKA__ or WALPOST_RABBITMQ__ variables";
+
 /// The tables that come once.
-const SECTIONS: [&str; 7] = [
+const SECTIONS: [&str; 8] = [
     "postgres",
     "kafka",
+    "rabbitmq",
     "delivery",
     "dead_letters",
     "wal",
@@ -179,6 +183,9 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
                             at(problem, origins.get_ref(), source, &variables)
                         )
                     };
+                    if config.rabbitmq.is_some() && origins.get_ref().contains_key("kafka") {
+                        return Err(place(Problem::new("kafka", TWO_BROKERS)));
+                    }
                     config.check().map_err(place)?;
                     shard::apply(&mut config).map_err(place)?;
                     if !variables

@@ -36,6 +36,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         outbox,
         consumer,
         kafka,
+        rabbitmq,
         delivery,
         dead_letters,
         wal: _,
@@ -97,6 +98,9 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
     )?;
     kafka::refuse(kafka)?;
     kafka.token.check()?;
+    if let Some(rabbitmq) = rabbitmq {
+        rabbitmq.check(outbox)?;
+    }
     postgres.check_password()?;
     // librdkafka's queue bounds are 32-bit numbers: of messages, and of KiB.
     let most = i32::MAX as u64;

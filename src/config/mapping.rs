@@ -36,7 +36,12 @@ const CLOUDEVENTS: [&str; 10] = [
 
 /// The configured tables, in their order.
 pub fn mappings(config: &Config) -> Result<Vec<Arc<Mapping>>, Stop> {
-    let shared = |(index, outbox)| mapping(outbox, index).map(Arc::new);
+    let shared = |(index, outbox)| {
+        mapping(outbox, index).map(|mut mapping| {
+            mapping.names_content_type = config.rabbitmq.is_some();
+            Arc::new(mapping)
+        })
+    };
     let mappings = config.outbox.iter().enumerate().map(shared);
     mappings
         .collect::<Result<_, _>>()
@@ -93,6 +98,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         drop_empty_arrays: outbox.json_empty_arrays == Fields::Drop,
         source,
         additional: outbox.additional.iter().map(named).collect(),
+        names_content_type: false,
     };
     check(&mapping, outbox, &path)?;
     Ok(mapping)

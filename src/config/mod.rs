@@ -12,6 +12,7 @@ mod mapping;
 mod origins;
 pub mod outbox;
 mod paths;
+pub mod rabbitmq;
 mod shard;
 mod spelling;
 mod token;
@@ -34,6 +35,7 @@ pub use layers::load;
 pub use limits::Problem;
 pub use mapping::{mapping, mappings};
 pub use outbox::Outbox;
+pub use rabbitmq::RabbitMq;
 pub use shard::Shard;
 pub use token::Token;
 
@@ -52,6 +54,8 @@ pub struct Config {
     /// What `walpost consume` applies; each has a name.
     pub consumer: Vec<Consumer>,
     pub kafka: Kafka,
+    /// If the section exists, RabbitMQ is the broker and `kafka` is not used.
+    pub rabbitmq: Option<RabbitMq>,
     pub delivery: Delivery,
     pub dead_letters: DeadLetters,
     pub wal: Wal,
@@ -91,6 +95,12 @@ impl Config {
         files
             .map(PathBuf::as_path)
             .chain(kafka::secret_files(&self.kafka))
+            .chain(self.rabbitmq.iter().flat_map(RabbitMq::secret_files))
+    }
+
+    /// Returns the broker's name for messages.
+    pub fn broker_title(&self) -> &'static str {
+        self.rabbitmq.as_ref().map_or("Kafka", |_| "RabbitMQ")
     }
 
     /// How long the table's rows stay after they were confirmed.
@@ -104,7 +114,10 @@ impl Config {
         if !self.outbox.iter().any(Outbox::takes_messages) {
             return 0;
         }
-        let largest = kafka::largest_record(&self.kafka);
+        let largest = match &self.rabbitmq {
+            Some(rabbitmq) => rabbitmq.max_message_size,
+            None => kafka::largest_record(&self.kafka),
+        };
         let bytes = largest.max(self.delivery.in_flight_bytes) + MESSAGE_HEAD;
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }

@@ -69,6 +69,7 @@ impl Walk<'_> {
         match path.as_slice() {
             ["postgres", "url"] | ["consumer", _, "url"] | ["consumer", _, "headers", ..] => true,
             ["postgres", "password_command"] | ["kafka", "token", "command"] => true,
+            ["rabbitmq", "url"] => true,
             ["kafka", "properties", name] => !HARMLESS.contains(name),
             _ => false,
         }

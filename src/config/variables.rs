@@ -140,9 +140,17 @@ pub fn variables<'e>(env: &'e Env, file: &DeTable) -> Result<Vec<Variable<'e>>, 
             }
         }
     }
+    // An application's environment may name both brokers, so these variables choose none.
+    let is_rabbitmq =
+        file.contains_key("rabbitmq") || variables.iter().any(|one| one.path[0] == "rabbitmq");
+    let broker = if is_rabbitmq {
+        ("RABBITMQ_URL", "rabbitmq", "url")
+    } else {
+        ("KAFKA_BROKERS", "kafka", "brokers")
+    };
     for (name, section, key) in [
         ("DATABASE_URL", "postgres", "url"),
-        ("KAFKA_BROKERS", "kafka", "brokers"),
+        broker,
         ("HTTP_LISTEN", "http", "listen"),
     ] {
         let in_file = file.get(section).and_then(|value| value.get_ref().get(key));

@@ -125,6 +125,7 @@ impl Dispatcher {
             dead_letters.admit_held_rows(cx);
         }
         self.announce_lanes(cx.lanes, sink);
+        sink.set_may_send(may_send);
         sink.poll(cx.now, cx, &mut self.reports, commands);
         self.apply_reports(cx, dead_letters, |_, _| {});
     }
@@ -500,6 +501,7 @@ pub fn give_up(
         let fix = match closure.kind {
             ClosureKind::Missing => ". Create it",
             ClosureKind::Denied => ". Grant the right to write to it",
+            ClosureKind::Unbound => ". Bind a queue",
             ClosureKind::Unsupported => "",
         };
         fault.text = format!(

@@ -18,10 +18,11 @@
 //! record before those that wait behind it, and never has a record in the sink twice.
 //!
 //! Kafka keeps rule 3 with an idempotent, gapless producer. A broker without such a guarantee can
-//! keep it by sending one record of a key at a time. The sink may queue the key's later records, or
-//! answer [`Offer::LaneBusy`], which also delays the lane's other keys.
+//! keep it by sending one record of a key at a time. The sink may queue the key's later records, as
+//! RabbitMQ's does, or answer [`Offer::LaneBusy`], which also delays the lane's other keys.
 
 pub mod kafka;
+pub mod rabbitmq;
 
 use std::time::{Duration, Instant};
 
@@ -63,6 +64,11 @@ pub trait Sink {
         backlog: &impl Backlog,
         reports: &mut Vec<Report>,
     );
+
+    /// Announces whether the next [`Sink::poll`] may send records. A sink that sends queued records
+    /// by a command needs this, because another publisher may have the slot.
+    #[inline]
+    fn set_may_send(&mut self, _may_send: bool) {}
 
     /// Gives out the commands that follow from the offers and events since the last call.
     fn poll(
@@ -158,7 +164,8 @@ pub enum Report {
         retry: Retry,
         isolate: bool,
     },
-    /// Explains the next `Refused` or `Returned`, for the log and the metrics.
+    /// Explains the next `Refused` or `Returned`, or an attempt that the sink repeats by itself, for
+    /// the log and the metrics.
     Failed(Box<FailedAttempt>),
     /// `is_checked`: the sink asked the broker, and did not infer the state from a record's result.
     Lane {
@@ -232,6 +239,8 @@ pub enum ClosureKind {
     Denied,
     /// The destination does not take records of this format.
     Unsupported,
+    /// The destination exists, but passes its records to no queue.
+    Unbound,
 }
 
 /// Why a record was not delivered.

@@ -166,22 +166,22 @@ impl Metrics {
         let r = &mut self.registry;
         r.register(
             "events_published",
-            "Records that Kafka acknowledged",
+            "Records that the broker acknowledged",
             self.published.clone(),
         );
         r.register(
             "published_bytes",
-            "Bytes of keys and values that Kafka acknowledged",
+            "Bytes of keys and values that the broker acknowledged",
             self.published_bytes.clone(),
         );
         r.register(
             "publish_latency_seconds",
-            "Seconds from a row's commit to Kafka's acknowledgement",
+            "Seconds from a row's commit to the broker's acknowledgement",
             self.latency.clone(),
         );
         r.register(
             "delivery_failures",
-            "Records that Kafka or its client rejected, by class and code of the error",
+            "Records that the broker or its client rejected, by class and code of the error",
             self.delivery_failures.clone(),
         );
         r.register(

@@ -21,7 +21,9 @@ use crate::{
 pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &mut Findings) {
     postgres(info, findings);
     (Profile::of(config).check_settings)(config, findings);
-    let files = config.secret_files().chain(with_secret(settings, info));
+    let files = config
+        .secret_files()
+        .chain(with_secret(config, settings, info));
     let files: BTreeSet<_> = files.collect();
     for file in files.into_iter().filter(|file| others_can_read(file)) {
         let name = file.display().to_string();
@@ -37,9 +39,12 @@ pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &
 }
 
 /// The file of the configuration, if a password is in it.
-fn with_secret<'a>(settings: &'a [Setting], info: &ConnInfo) -> Option<&'a Path> {
-    let is_secret =
-        |key: &str| holds_secret(key) || (key == "postgres.url" && info.has_password_in_string());
+fn with_secret<'a>(config: &Config, settings: &'a [Setting], info: &ConnInfo) -> Option<&'a Path> {
+    let is_secret = |key: &str| match key {
+        "postgres.url" => info.has_password_in_string(),
+        "rabbitmq.url" => config.rabbitmq.iter().any(|one| one.url.password.is_some()),
+        key => holds_secret(key),
+    };
     let secrets = settings.iter().filter(|setting| is_secret(&setting.key));
     // file:line:column; a variable has no such place.
     let mut files = secrets.filter_map(|setting| setting.from.rsplitn(3, ':').nth(2));

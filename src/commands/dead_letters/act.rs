@@ -153,7 +153,7 @@ async fn report_fates(
     for id in ids {
         let text = match (is_read, &operator.book) {
             (true, Book::Slot(_)) => {
-                "replaying; Kafka has not accepted it yet, see `walpost status`"
+                "replaying; the broker has not accepted it yet, see `walpost status`"
             }
             (true, Book::Consumer(_)) => "replaying; its function has not returned yet",
             (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",

@@ -38,13 +38,13 @@ const OUTSIDE: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-const CONTENT_TYPE: &str = "content-type";
+pub(super) const CONTENT_TYPE: &str = "content-type";
 /// An additional column may say it better than the payload's type. In binary mode it is the header above.
 const DATA_CONTENT_TYPE: &str = "datacontenttype";
 const STRUCTURED: &str = "application/cloudevents+json; charset=UTF-8";
 
 /// What the data is, as a media type.
-fn media_type(content: Content) -> &'static str {
+pub(super) fn media_type(content: Content) -> &'static str {
     match content {
         Content::Json => "application/json",
         Content::Text => "text/plain; charset=UTF-8",

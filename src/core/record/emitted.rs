@@ -35,7 +35,7 @@ pub(super) const CUT_MARK: &str = "walpost.cut_message";
 /// The content of a message that is malformed.
 const CONTENT: &str = "walpost.message";
 
-pub(super) const TOO_LONG: &str = "its message is longer than delivery.in_flight_bytes and kafka.properties \"message.max.bytes\" allow, so its payload \
+pub(super) const TOO_LONG: &str = "its message is longer than delivery.in_flight_bytes and the client's limit (\"message.max.bytes\" or max_message_size) allow, so its payload \
     was not kept. If it is an event of yours, raise one of them and publish it once more; then ignore this one";
 
 /// The only version there is of the line before the payload.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::{
     GIANT,
-    cloudevents::CloudEvents,
+    cloudevents::{CONTENT_TYPE, CloudEvents, media_type},
     connect::{self, Converter},
     envelope,
     giant::Converted,
@@ -171,6 +171,9 @@ impl Mapper {
         let key = key(row, &mut self.key, &mut self.converter)?;
         let payload = payload(&mut self.payload, &mut self.pruner)?;
         let headers = &mut self.headers;
+        if mapping.names_content_type {
+            name_content_type(mapping, payload.as_ref(), headers);
+        }
         let happened_at = || {
             let recorded = Timestamp::from_millisecond(timestamp).unwrap_or(Timestamp::UNIX_EPOCH);
             occurred_at.unwrap_or(recorded)
@@ -395,6 +398,19 @@ impl Mapper {
     /// Entries of the JSON column that were dropped for their built-in name, since the last call.
     pub fn take_dropped_headers(&mut self) -> u64 {
         std::mem::take(&mut self.dropped_headers)
+    }
+}
+
+/// Adds header `content-type`, unless the event has its own, or its format adds one.
+#[inline(never)]
+fn name_content_type(mapping: &Mapping, payload: Option<&Payload<'_>>, headers: &mut Headers) {
+    let content = match (mapping.format, mapping.value_encoding) {
+        _ if mapping.is_cloudevents() || headers.get(CONTENT_TYPE).is_some() => None,
+        (Format::Raw, Encoding::Text) => payload.map(|payload| payload.content),
+        _ => Some(Content::Json),
+    };
+    if let Some(content) = content {
+        headers.push(CONTENT_TYPE, media_type(content).as_bytes());
     }
 }
 

@@ -232,6 +232,8 @@ pub struct Mapping {
     /// Attribute `source` of CloudEvents.
     pub source: Template,
     pub additional: Vec<Additional>,
+    /// Each record with a value has header `content-type`, because the broker has a place for it.
+    pub names_content_type: bool,
 }
 
 impl Mapping {

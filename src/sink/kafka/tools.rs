@@ -76,7 +76,7 @@ impl Tools {
                 self.create_if_missing(topic),
                 self.allow(topic)
             )),
-            ClosureKind::Unsupported => None,
+            ClosureKind::Unsupported | ClosureKind::Unbound => None,
         }
     }
 

@@ -59,7 +59,7 @@ fn waits_for_standbys(primary: &Node, findings: &mut Findings) {
     match primary.synchronized_standby_slots.as_deref().map(str::trim) {
         None => {}
         Some("") => {
-            let message = "server: synchronized_standby_slots is empty, so after a failover Kafka can have events whose rows the new primary never received";
+            let message = "server: synchronized_standby_slots is empty, so after a failover the broker can have events whose rows the new primary never received";
             let fix = format!(
                 "name the standby's physical slot: `ALTER SYSTEM SET synchronized_standby_slots = 'NAME'`, then `SELECT pg_reload_conf()`; \
                  {WITHOUT_ALTER_SYSTEM}. Publishing then waits while that standby is down"

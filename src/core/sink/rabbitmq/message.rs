@@ -1,0 +1,223 @@
+//! A record as an AMQP message. Making one checks every limit of the protocol, because the broker
+//! answers a malformed frame by closing the connection, without naming the message.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::routing::SHORT_STRING;
+use crate::core::{record::mapper::Record, sink::Fault};
+
+/// The header with the record's key. AMQP has no place of its own for one.
+pub const KEY: &str = "walpost_key";
+/// The header that tells a null value from an empty one.
+pub const TOMBSTONE: &str = "walpost_tombstone";
+/// The header with the record's time in milliseconds. Property `timestamp` has whole seconds.
+pub const TIMESTAMP: &str = "walpost_timestamp";
+/// The record's header that becomes property `content_type`.
+pub const CONTENT_TYPE: &str = "content-type";
+
+/// The headers that give property `message_id` and property `type`: the first that exists.
+const ID_HEADERS: [&str; 2] = ["event_id", "id"];
+const TYPE_HEADERS: [&str; 2] = ["event_type", "ce_type"];
+
+/// Stands for the length of a null header.
+const NULL: u32 = u32::MAX;
+
+/// An upper bound of what a header frame holds besides the headers.
+const FRAME_OVERHEAD: usize = 3 * (SHORT_STRING + 1) + 64;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The connection's largest frame, in bytes. All headers must fit in one.
+    pub frame_max: usize,
+    /// The largest body, in bytes.
+    pub body: usize,
+}
+
+/// Cheap to clone: the sink keeps a message until it is confirmed, to send it again.
+#[derive(Clone)]
+pub struct Message(Arc<Content>);
+
+struct Content {
+    /// The exchange, then the routing key.
+    route: String,
+    exchange_length: usize,
+    /// Each header as a length of 1 byte, its name, a length of 4 bytes and its value. Then the body.
+    bytes: Vec<u8>,
+    body_start: usize,
+    /// The body instead, if it is too large to copy.
+    giant: Option<Bytes>,
+    timestamp: i64,
+}
+
+impl Message {
+    /// The exchange and the routing key must be short strings.
+    pub fn new(
+        (exchange, routing_key): (&str, &str),
+        record: &Record<'_>,
+        giant_payload: Option<&Bytes>,
+        limits: Limits,
+    ) -> Result<Self, Fault> {
+        assert!(exchange.len().max(routing_key.len()) <= SHORT_STRING);
+        let body = record.payload.unwrap_or_default();
+        if body.len() > limits.body {
+            return Err(too_large(body.len(), limits.body));
+        }
+        let mut digits = itoa::Buffer::new();
+        let own = [
+            (KEY, record.key),
+            (TIMESTAMP, Some(digits.format(record.timestamp).as_bytes())),
+            (TOMBSTONE, record.payload.is_none().then_some(&b"true"[..])),
+        ];
+        let is_own = |name: &[u8]| own.iter().any(|(own, _)| own.as_bytes() == name);
+        let headers = || {
+            let own = own.iter().filter(|(_, value)| value.is_some());
+            let others = record.headers.iter().filter(|(name, _)| !is_own(name));
+            others.chain(own.map(|(name, value)| (name.as_bytes(), *value)))
+        };
+        // On the wire a header has two lengths and a type.
+        let size = headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len) + 6);
+        let size: usize = size.sum();
+        if size + FRAME_OVERHEAD > limits.frame_max {
+            return Err(headers_too_large(size, limits.frame_max));
+        }
+
+        let giant = giant_payload.filter(|giant| std::ptr::eq(&giant[..], body));
+        let copied = if giant.is_some() { &[][..] } else { body };
+        let mut bytes = Vec::with_capacity(size + copied.len());
+        for (name, value) in headers() {
+            check_name(name)?;
+            bytes.push(name.len() as u8);
+            bytes.extend_from_slice(name);
+            let length = value.map_or(NULL, |value| value.len() as u32);
+            bytes.extend_from_slice(&length.to_ne_bytes());
+            bytes.extend_from_slice(value.unwrap_or_default());
+        }
+        let body_start = bytes.len();
+        bytes.extend_from_slice(copied);
+        let message = Message(Arc::new(Content {
+            route: [exchange, routing_key].concat(),
+            exchange_length: exchange.len(),
+            bytes,
+            body_start,
+            giant: giant.cloned(),
+            timestamp: record.timestamp,
+        }));
+        message.check_properties()?;
+        Ok(message)
+    }
+
+    fn check_properties(&self) -> Result<(), Fault> {
+        for (property, names) in [
+            ("message_id", &ID_HEADERS[..]),
+            ("type", &TYPE_HEADERS),
+            ("content_type", &[CONTENT_TYPE]),
+        ] {
+            if let Some(value) = self.first_of(names)
+                && !is_short_string(value)
+            {
+                let text = format!(
+                    "header {} becomes the AMQP property {property}, which takes at most \
+                     {SHORT_STRING} bytes of UTF-8",
+                    names[0]
+                );
+                return Err(Fault::event("header_invalid", text));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn exchange(&self) -> &str {
+        &self.0.route[..self.0.exchange_length]
+    }
+
+    pub fn routing_key(&self) -> &str {
+        &self.0.route[self.0.exchange_length..]
+    }
+
+    pub fn body(&self) -> &[u8] {
+        let copied = &self.0.bytes[self.0.body_start..];
+        self.0.giant.as_deref().unwrap_or(copied)
+    }
+
+    /// Returns the record's time in milliseconds since 1970.
+    pub fn timestamp(&self) -> i64 {
+        self.0.timestamp
+    }
+
+    /// Returns names and values in order. Each name is UTF-8 and a short string.
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        let mut rest = &self.0.bytes[..self.0.body_start];
+        std::iter::from_fn(move || {
+            let (&length, tail) = rest.split_first()?;
+            let (name, tail) = tail.split_at(length.into());
+            let (length, tail) = tail.split_first_chunk()?;
+            let length = u32::from_ne_bytes(*length);
+            let (value, tail) = tail.split_at(if length == NULL { 0 } else { length as usize });
+            rest = tail;
+            Some((name, (length != NULL).then_some(value)))
+        })
+    }
+
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        let mut headers = self.headers();
+        headers.find_map(|(known, value)| value.filter(|_| known == name.as_bytes()))
+    }
+
+    pub fn message_id(&self) -> Option<&str> {
+        self.property(&ID_HEADERS)
+    }
+
+    /// Returns property `type`.
+    pub fn kind(&self) -> Option<&str> {
+        self.property(&TYPE_HEADERS)
+    }
+
+    pub fn content_type(&self) -> Option<&str> {
+        self.property(&[CONTENT_TYPE])
+    }
+
+    fn property(&self, names: &[&str]) -> Option<&str> {
+        std::str::from_utf8(self.first_of(names)?).ok()
+    }
+
+    fn first_of(&self, names: &[&str]) -> Option<&[u8]> {
+        names.iter().find_map(|name| self.header(name))
+    }
+}
+
+fn is_short_string(bytes: &[u8]) -> bool {
+    bytes.len() <= SHORT_STRING && std::str::from_utf8(bytes).is_ok()
+}
+
+fn check_name(name: &[u8]) -> Result<(), Fault> {
+    let text = match name {
+        b"CC" | b"BCC" => "RabbitMQ reserves the headers CC and BCC for more routing keys".into(),
+        _ if is_short_string(name) => return Ok(()),
+        _ => format!(
+            "a header's name has {} bytes, but AMQP takes at most {SHORT_STRING} bytes of UTF-8",
+            name.len()
+        ),
+    };
+    Err(Fault::event("header_invalid", text))
+}
+
+/// The code of a body that is over walpost's limit or the broker's.
+pub const TOO_LARGE: &str = "message_too_large";
+
+pub fn too_large(size: usize, limit: usize) -> Fault {
+    let text = format!(
+        "the message has {size} bytes, and rabbitmq.max_message_size is {limit}: raise that key \
+         and the broker's max_message_size"
+    );
+    Fault::event(TOO_LARGE, text)
+}
+
+fn headers_too_large(size: usize, frame_max: usize) -> Fault {
+    let text = format!(
+        "its key and headers have {size} bytes, and must fit with its properties in one AMQP \
+         frame of {frame_max} bytes: raise the broker's frame_max"
+    );
+    Fault::event("headers_too_large", text)
+}

@@ -1,0 +1,12 @@
+//! RabbitMQ's client. [`RabbitMqIo`] is the I/O half of the sink; `consume` shares [`connect`].
+
+mod channel;
+pub mod check;
+pub mod connect;
+mod copies;
+mod io;
+mod profile;
+mod session;
+mod tools;
+
+pub use self::io::RabbitMqIo;

@@ -1,0 +1,313 @@
+//! RabbitMQ's part of `walpost check`: the login at each host, and the route of each topic.
+//!
+//! AMQP cannot ask for a permission, so a message is published in a transaction that is rolled
+//! back; it reaches no queue. Nor can it ask for a binding: only a running publisher shows one missing.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use anyhow::{anyhow, bail};
+use futures_util::{StreamExt, future::join_all};
+use lapin::{
+    BasicProperties, Connection,
+    options::{BasicPublishOptions, QueueDeclareOptions},
+    types::FieldTable,
+};
+use tokio::time::timeout;
+
+use super::{
+    connect::{Client, connect, connect_to, describe, reply_code},
+    profile::section,
+    tools::Tools,
+};
+use crate::{
+    config::{Config, RabbitMq},
+    core::sink::{
+        ClosureKind,
+        rabbitmq::{
+            Routing,
+            outcome::{ACCESS_REFUSED, NOT_FOUND},
+            routing::SHORT_STRING,
+        },
+    },
+    finding::{Findings, Then},
+    sink::sample::Sample,
+};
+
+const CONNECTION_NAME: &str = "walpost:check";
+
+/// The limit for the questions about one route.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// Logs in at each host, and returns the first connection.
+pub async fn check_connection(config: &RabbitMq, findings: &mut Findings) -> Option<Client> {
+    let hosts = &config.url.hosts;
+    let attempts = (0..hosts.len()).map(|index| connect_to(config, CONNECTION_NAME, index));
+    let attempts = join_all(attempts).await;
+    let is_reachable = attempts.iter().any(Result::is_ok);
+    let mut first = None;
+    for (host, attempt) in hosts.iter().map(ToString::to_string).zip(attempts) {
+        match attempt {
+            Ok(client) => {
+                let message = format!("broker {host}: connected to vhost {}", config.vhost());
+                findings.pass("rabbitmq.connect", &host, message);
+                match first {
+                    None => first = Some(client),
+                    Some(_) => client.close().await,
+                }
+            }
+            Err(error) => {
+                let message = format!("broker {host}: no connection: {error}");
+                let fix = if error.is_refused {
+                    "correct `[rabbitmq]` as the message says"
+                } else {
+                    "correct `rabbitmq.url`, start the broker, or open the network to it"
+                };
+                if is_reachable {
+                    findings.warn("rabbitmq.connect", &host, message, fix);
+                } else {
+                    findings.fail("rabbitmq.connect", &host, message, fix);
+                }
+            }
+        }
+    }
+    first
+}
+
+pub(super) async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
+    let rabbitmq = section(config);
+    let routing = rabbitmq.routing().expect("`Config::check` has parsed it");
+    let Some(client) = check_connection(rabbitmq, findings).await else {
+        return;
+    };
+    let routes = Routes {
+        connection: client.connection(),
+        tools: Tools::new(rabbitmq, routing.clone()),
+        routing,
+    };
+    if let Err(reason) = routes.check(config, sample, findings).await {
+        let (host, is_blocked) = (client.host(), client.connection().status().blocked());
+        if is_blocked {
+            let message =
+                format!("broker {host}: it blocks publishers because of a resource alarm");
+            let fix =
+                "free memory or disk space on the node that `rabbitmq-diagnostics alarms` names";
+            findings.fail("rabbitmq.alarm", host, message, fix);
+        } else {
+            let message = format!("broker {host}: the routes could not be checked: {reason:#}");
+            findings.fail(
+                "rabbitmq.connect",
+                host,
+                message,
+                "run `walpost check` again",
+            );
+        }
+    }
+    client.close().await;
+}
+
+/// Returns, for each of these topics whose exchange or queue is missing, the command that creates it.
+pub(super) async fn missing_destinations(
+    config: &RabbitMq,
+    topics: Vec<String>,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let routing = config.routing().map_err(|problem| anyhow!("{problem}"))?;
+    if routing.exchange.varies() {
+        bail!("rabbitmq.exchange depends on each event");
+    }
+    let client = connect(config, CONNECTION_NAME, 0).await;
+    let client = client.map_err(|error| anyhow!("brokers {}: {error}", config.address()))?;
+    let routes = Routes {
+        connection: client.connection(),
+        tools: Tools::new(config, routing.clone()),
+        routing,
+    };
+    let mut missing = BTreeMap::new();
+    for topic in topics {
+        let obstacle = routes.obstacle_of(&topic).await?;
+        let obstacle = obstacle.filter(|(kind, _)| *kind != ClosureKind::Denied);
+        let fix = obstacle.and_then(|(kind, _)| routes.tools.open(&topic, kind));
+        missing.extend(fix.map(|fix| (topic, fix)));
+    }
+    client.close().await;
+    Ok(missing)
+}
+
+/// What keeps a message from being published, and the broker's words for it.
+type Obstacle = Option<(ClosureKind, String)>;
+
+struct Routes<'c> {
+    connection: &'c Connection,
+    routing: Routing,
+    tools: Tools,
+}
+
+impl Routes<'_> {
+    async fn check(
+        &self,
+        config: &Config,
+        sample: &Sample,
+        findings: &mut Findings,
+    ) -> anyhow::Result<()> {
+        let exchange = &self.routing.exchange;
+        if exchange.varies() {
+            let (name, fix) = (exchange.show("{topic}"), "create each of them");
+            let message = format!("exchanges {name}: not checked, as each event chooses its own");
+            findings.warn("rabbitmq.exchange", &name, message, fix);
+        } else {
+            for (topic, seen) in sample.topics() {
+                let is_certain = !seen.is_guessed;
+                self.check_topic(topic, seen.waiting, is_certain, findings)
+                    .await?;
+            }
+            // An exchange that all topics share is needed whatever rows will come.
+            let is_certain = !exchange.uses_topic() && !exchange.show("").is_empty();
+            for unknown in sample.unknown() {
+                self.check_topic(&unknown.topic, 0, is_certain, findings)
+                    .await?;
+            }
+        }
+        let queue = &config.dead_letters.topic;
+        if !queue.is_empty()
+            && let Some((kind, text)) = self.obstacle("", queue, true).await?
+        {
+            let fix = match kind {
+                ClosureKind::Denied => self.tools.permit(""),
+                _ => self.tools.declare_queue(queue),
+            };
+            let message = format!("queue {queue} (dead_letters.topic) takes no copies: {text}");
+            findings.fail("rabbitmq.queue", queue, message, &format!("`{fix}`"));
+        }
+        Ok(())
+    }
+
+    /// `waiting`: the events that wait for it in the running publisher. `is_certain`: rows need it.
+    async fn check_topic(
+        &self,
+        topic: &str,
+        waiting: usize,
+        is_certain: bool,
+        findings: &mut Findings,
+    ) -> anyhow::Result<()> {
+        let route = format!(
+            "topic {topic} (exchange {:?}, routing key {:?})",
+            self.routing.exchange.show(topic),
+            self.routing.routing_key.show(topic)
+        );
+        let fix = |kind| format!("`{}`", self.tools.open(topic, kind).unwrap_or_default());
+        let Some((kind, text)) = self.obstacle_of(topic).await? else {
+            let message = format!("{route}: the exchange exists and may be written to");
+            findings.pass("rabbitmq.exchange", topic, message);
+            let bind = fix(ClosureKind::Unbound);
+            if waiting > 0 {
+                let message =
+                    format!("{route}: {waiting} events wait, as no queue is bound for it");
+                findings.fail("rabbitmq.binding", topic, message, &bind);
+            } else if matches!(findings.then(), Then::Init | Then::TakeOver) {
+                let message = format!(
+                    "{route}: its events wait unless a queue is bound for it, which AMQP cannot show"
+                );
+                let fix = format!("if none is: {bind}");
+                findings.warn("rabbitmq.binding", topic, message, &fix);
+            }
+            return Ok(());
+        };
+        let id = match kind {
+            ClosureKind::Unbound => "rabbitmq.queue",
+            _ => "rabbitmq.exchange",
+        };
+        let message = format!("{route}: its events would wait: {text}");
+        if is_certain {
+            findings.fail(id, topic, message, &fix(kind));
+        } else {
+            findings.warn(id, topic, message, &fix(kind));
+        }
+        Ok(())
+    }
+
+    async fn obstacle_of(&self, topic: &str) -> anyhow::Result<Obstacle> {
+        let exchange = self.routing.exchange.show(topic);
+        let routing_key = &self.routing.routing_key;
+        let names_queue = exchange.is_empty() && !routing_key.varies();
+        self.obstacle(&exchange, &routing_key.show(topic), names_queue)
+            .await
+    }
+
+    /// `names_queue`: the routing key is the name of a queue, which must exist.
+    async fn obstacle(
+        &self,
+        exchange: &str,
+        routing_key: &str,
+        names_queue: bool,
+    ) -> anyhow::Result<Obstacle> {
+        if exchange.len().max(routing_key.len()) > SHORT_STRING {
+            bail!(
+                "exchange {exchange:?} or routing key {routing_key:?} is over {SHORT_STRING} bytes"
+            );
+        }
+        let publish = async {
+            let channel = self.connection.create_channel().await?;
+            channel.tx_select().await?;
+            let (options, properties) =
+                (BasicPublishOptions::default(), BasicProperties::default());
+            channel
+                .basic_publish(
+                    exchange.into(),
+                    routing_key.into(),
+                    options,
+                    b"",
+                    properties,
+                )
+                .await?;
+            channel.tx_rollback().await?;
+            channel.close(200, "OK".into()).await
+        };
+        match self.refusal(publish).await? {
+            Some((NOT_FOUND, text)) => return Ok(Some((ClosureKind::Missing, text))),
+            Some((ACCESS_REFUSED, text)) => return Ok(Some((ClosureKind::Denied, text))),
+            Some((_, text)) => bail!(text),
+            None if !names_queue => return Ok(None),
+            None => {}
+        }
+        let look_up = async {
+            let channel = self.connection.create_channel().await?;
+            let options = QueueDeclareOptions {
+                passive: true,
+                ..QueueDeclareOptions::default()
+            };
+            channel
+                .queue_declare(routing_key.into(), options, FieldTable::default())
+                .await?;
+            channel.close(200, "OK".into()).await
+        };
+        // Another refusal says only that this user may not ask.
+        let refusal = self.refusal(look_up).await?;
+        let missing = refusal.filter(|(code, _)| *code == NOT_FOUND);
+        Ok(missing.map(|(_, text)| (ClosureKind::Unbound, text)))
+    }
+
+    /// Returns the code and text with which the broker closed the channel of `work`, if it did.
+    async fn refusal(
+        &self,
+        work: impl Future<Output = lapin::Result<()>>,
+    ) -> anyhow::Result<Option<(u16, String)>> {
+        // A call on a channel that is closed already fails without the reason; the event has it.
+        let mut news = pin!(self.connection.events_listener());
+        let answer = async {
+            let failed = work.await.err()?;
+            while let Some(event) = news.next().await {
+                if let lapin::Event::Error(error) = event {
+                    return Some(error);
+                }
+            }
+            Some(failed)
+        };
+        let answer = timeout(ANSWER_WITHIN, answer).await;
+        match answer.map_err(|_| anyhow!("no answer within {} s", ANSWER_WITHIN.as_secs()))? {
+            None => Ok(None),
+            Some(error) => match reply_code(&error) {
+                Some(code) => Ok(Some((code, describe(&error)))),
+                None => bail!(describe(&error)),
+            },
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Opens a connection to one of the brokers: TCP, TLS and the login, within a time limit. The
+//! publisher and the consumer share it.
+
+use std::{
+    fs, io,
+    net::Shutdown,
+    path::Path,
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow, ensure};
+use lapin::{
+    AsyncTcpStream, Connection, ConnectionProperties, ErrorKind,
+    uri::{AMQPUri, AMQPUserInfo, SASLMechanism},
+};
+use openssl::{
+    pkey::PKey,
+    ssl::{SslConnector, SslContextBuilder, SslMethod, SslVerifyMode, SslVersion},
+    x509::{X509, store::X509StoreBuilder},
+};
+use socket2::{SockRef, Socket};
+use tokio::time::timeout;
+
+use crate::{
+    config::{RabbitMq, rabbitmq::url::Host},
+    text_file,
+};
+
+/// The limit for one host, from the name's look-up to the end of the login.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+
+/// A broker that blocks publishers does not answer a request to close.
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+
+/// The client's buffers are 64 times the frame size, so a broker without a limit must not choose it.
+const FRAME_MAX: u32 = 128 << 10;
+
+/// Reply codes of `connection.close` for a wrong login, and for a vhost that is missing or forbidden.
+const REFUSALS: [u16; 2] = [403, 530];
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct ConnectError {
+    /// Has no secret.
+    pub reason: String,
+    /// The login, the vhost or a file is at fault, so waiting alone does not help.
+    pub is_refused: bool,
+}
+
+impl ConnectError {
+    fn outage(reason: impl ToString) -> Self {
+        ConnectError {
+            reason: reason.to_string(),
+            is_refused: false,
+        }
+    }
+
+    fn refusal(reason: String) -> Self {
+        ConnectError {
+            reason,
+            is_refused: true,
+        }
+    }
+}
+
+/// Cuts a socket when it is dropped. lapin's thread owns the socket, and would wait for a silent
+/// peer for ever, or send its queue long after the connection was given up.
+struct SocketGuard(Socket);
+
+impl Drop for SocketGuard {
+    fn drop(&mut self) {
+        // It fails only if the socket is closed already.
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
+}
+
+/// A connection without automatic recovery, which would hide that messages were lost.
+pub struct Client {
+    connection: Connection,
+    host: String,
+    host_index: usize,
+    _socket: SocketGuard,
+}
+
+impl Client {
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    pub fn host_index(&self) -> usize {
+        self.host_index
+    }
+
+    /// Ends the connection in order, which spares the broker's log a warning.
+    pub async fn close(self) {
+        let _ = timeout(CLOSE_WITHIN, self.connection.close(200, "OK".into())).await;
+    }
+}
+
+/// Tries each host once, beginning with number `first_host`. `name` is shown by the broker.
+pub async fn connect(
+    config: &RabbitMq,
+    name: &str,
+    first_host: usize,
+) -> Result<Client, ConnectError> {
+    let hosts = &config.url.hosts;
+    let (mut reasons, mut is_refused) = (Vec::new(), false);
+    for index in (0..hosts.len()).map(|step| (first_host % hosts.len() + step) % hosts.len()) {
+        match connect_to(config, name, index).await {
+            Ok(client) => return Ok(client),
+            Err(error) if hosts.len() == 1 => return Err(error),
+            Err(error) => {
+                is_refused |= error.is_refused;
+                reasons.push(format!("{}: {error}", hosts[index]));
+            }
+        }
+    }
+    let reason = reasons.join("; ");
+    Err(ConnectError { reason, is_refused })
+}
+
+/// Connects to the host with this number. The files are read each time, as they may be renewed.
+pub async fn connect_to(
+    config: &RabbitMq,
+    name: &str,
+    host_index: usize,
+) -> Result<Client, ConnectError> {
+    let host = &config.url.hosts[host_index];
+    let Ok(opened) = timeout(CONNECT_WITHIN, open(config, name, host)).await else {
+        let seconds = CONNECT_WITHIN.as_secs();
+        return Err(ConnectError::outage(format!(
+            "no answer within {seconds} s"
+        )));
+    };
+    let (connection, _socket) = opened?;
+    Ok(Client {
+        connection,
+        host: host.to_string(),
+        host_index,
+        _socket,
+    })
+}
+
+async fn open(
+    config: &RabbitMq,
+    name: &str,
+    host: &Host,
+) -> Result<(Connection, SocketGuard), ConnectError> {
+    let rejection = Arc::new(OnceLock::new());
+    let (uri, tls) = prepare(config, rejection.clone()).await?;
+    let hint = text_file::suspect(&uri.authority.userinfo.password);
+
+    let runtime = lapin::runtime::default_runtime().map_err(ConnectError::outage)?;
+    let addresses = tokio::net::lookup_host((host.name.as_str(), host.port)).await;
+    let addresses: Vec<_> = addresses.map_err(ConnectError::outage)?.collect();
+    let stream = AsyncTcpStream::connect(&runtime, addresses).await;
+    let mut stream = stream.map_err(ConnectError::outage)?;
+    let AsyncTcpStream::Plain(plain) = &stream else {
+        unreachable!("a new stream has no TLS");
+    };
+    let socket = SockRef::from(plain.get_ref()).try_clone();
+    let socket = SocketGuard(socket.map_err(ConnectError::outage)?);
+    if let Some(tls) = tls {
+        let secured = stream.into_openssl(&tls, &host.name).await;
+        stream = secured.map_err(|error| tls_error(&error, rejection.get()))?;
+    }
+
+    let stream = Mutex::new(Some(stream));
+    let hand_over = async move |_, _| {
+        let stream = stream.lock().ok().and_then(|mut stream| stream.take());
+        stream.ok_or_else(|| lapin::Error::from(io::Error::from(io::ErrorKind::ConnectionAborted)))
+    };
+    let properties = ConnectionProperties::default().with_connection_name(name.into());
+    match Connection::connector(uri, runtime, hand_over, properties).await {
+        Ok(connection) => Ok((connection, socket)),
+        Err(error) => Err(login_error(config, &error, hint)),
+    }
+}
+
+/// Reads the files, off the runtime's threads: the system's authorities take a while to parse.
+async fn prepare(
+    config: &RabbitMq,
+    rejection: Arc<OnceLock<&'static str>>,
+) -> Result<(AMQPUri, Option<SslConnector>), ConnectError> {
+    let config = config.clone();
+    let read = move || {
+        let tls = config.url.is_tls.then(|| connector(&config, rejection));
+        anyhow::Ok((login(&config)?, tls.transpose()?))
+    };
+    let read = tokio::task::spawn_blocking(read).await;
+    let read = read.map_err(ConnectError::outage)?;
+    read.map_err(|error| ConnectError::refusal(format!("{error:#}")))
+}
+
+/// Verifies that the password file and the files for TLS can be used. Opens no connection.
+pub fn check_files(config: &RabbitMq) -> anyhow::Result<()> {
+    login(config)?;
+    load_certificates(
+        &mut SslContextBuilder::new(SslMethod::tls_client())?,
+        config,
+    )
+}
+
+/// Returns what lapin needs for the login. The address in it is not used.
+fn login(config: &RabbitMq) -> anyhow::Result<AMQPUri> {
+    let url = &config.url;
+    let mut uri = AMQPUri {
+        vhost: url.vhost.clone(),
+        ..AMQPUri::default()
+    };
+    uri.query.heartbeat = u16::try_from(config.heartbeat.as_secs()).ok();
+    uri.query.frame_max = Some(FRAME_MAX);
+    let password = match (&config.password_file, &url.password) {
+        (Some(file), _) => {
+            let context = || format!("cannot read rabbitmq.password_file {}", file.display());
+            text_file::first_line(&text_file::read(file).with_context(context)?).to_owned()
+        }
+        (None, Some(password)) => password.reveal().to_owned(),
+        (None, None) => String::new(),
+    };
+    match url.user.clone() {
+        Some(username) => uri.authority.userinfo = AMQPUserInfo { username, password },
+        None if config.cert_file.is_some() => {
+            uri.query.auth_mechanism = Some(SASLMechanism::External);
+        }
+        // The specification's default is the user `guest`.
+        None => {}
+    }
+    Ok(uri)
+}
+
+/// `rejection` receives the reason for which the broker's certificate is not accepted.
+fn connector(
+    config: &RabbitMq,
+    rejection: Arc<OnceLock<&'static str>>,
+) -> anyhow::Result<SslConnector> {
+    let mut builder = SslConnector::builder(SslMethod::tls_client())?;
+    builder.set_min_proto_version(Some(SslVersion::TLS1_2))?;
+    builder.set_verify_callback(SslVerifyMode::PEER, move |is_valid, chain| {
+        if !is_valid {
+            rejection.get_or_init(|| chain.error().error_string());
+        }
+        is_valid
+    });
+    load_certificates(&mut builder, config)?;
+    Ok(builder.build())
+}
+
+fn load_certificates(builder: &mut SslContextBuilder, config: &RabbitMq) -> anyhow::Result<()> {
+    if let Some(file) = &config.ca_file {
+        // A store of its own, because the builder's also trusts the system's authorities.
+        let mut store = X509StoreBuilder::new()?;
+        for certificate in certificates("ca_file", file)? {
+            store.add_cert(certificate)?;
+        }
+        builder.set_cert_store(store.build());
+    }
+    let (Some(cert_file), Some(key_file)) = (&config.cert_file, &config.key_file) else {
+        return Ok(());
+    };
+    let mut chain = certificates("cert_file", cert_file)?;
+    builder.set_certificate(&chain.remove(0))?;
+    for certificate in chain {
+        builder.add_extra_chain_cert(certificate)?;
+    }
+    let name = key_file.display();
+    // Without a passphrase, OpenSSL would ask for one on the terminal.
+    let key = PKey::private_key_from_pem_passphrase(&read("key_file", key_file)?, b"")
+        .map_err(|_| anyhow!("rabbitmq.key_file {name} has no unencrypted key in PEM form"))?;
+    let matching = builder.set_private_key(&key);
+    matching.map_err(|_| anyhow!("rabbitmq.key_file {name} is not the key of rabbitmq.cert_file"))
+}
+
+fn read(key: &str, file: &Path) -> anyhow::Result<Vec<u8>> {
+    fs::read(file).with_context(|| format!("cannot read rabbitmq.{key} {}", file.display()))
+}
+
+/// Returns at least one certificate.
+fn certificates(key: &str, file: &Path) -> anyhow::Result<Vec<X509>> {
+    let certificates = X509::stack_from_pem(&read(key, file)?).unwrap_or_default();
+    let name = file.display();
+    ensure!(
+        !certificates.is_empty(),
+        "rabbitmq.{key} {name} has no certificate in PEM form"
+    );
+    Ok(certificates)
+}
+
+fn tls_error(error: &io::Error, rejection: Option<&&str>) -> ConnectError {
+    match rejection {
+        Some(reason) => ConnectError::refusal(format!(
+            "its certificate is not accepted: {reason}; it must name the host of rabbitmq.url, and \
+             be signed by an authority of the system, or of rabbitmq.ca_file if that is set"
+        )),
+        None => ConnectError::outage(format!(
+            "the TLS handshake failed: {error}; amqps:// needs the broker's TLS port, usually 5671"
+        )),
+    }
+}
+
+/// `hint` describes what looks wrong about the password.
+fn login_error(config: &RabbitMq, error: &lapin::Error, hint: Option<&str>) -> ConnectError {
+    let text = describe(error);
+    if reply_code(error).is_some_and(|code| REFUSALS.contains(&code)) {
+        let hint = hint.map(|hint| format!("; the password {hint}"));
+        return ConnectError::refusal(format!(
+            "{text}; check user, password and vhost of rabbitmq.url, and the user's permissions{}",
+            hint.unwrap_or_default()
+        ));
+    }
+    let hint = if config.url.is_tls {
+        "a broker that demands a client certificate needs rabbitmq.cert_file"
+    } else {
+        "amqp:// needs the broker's plain AMQP port, usually 5672"
+    };
+    ConnectError::outage(format!("the login did not finish: {text}; {hint}"))
+}
+
+/// Returns the broker's own text for an error, or the operating system's.
+pub fn describe(error: &lapin::Error) -> String {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => error.get_message().to_string(),
+        ErrorKind::IOError(error) => error.to_string(),
+        // Its details would quote what the peer has sent.
+        ErrorKind::ParsingError(_) => "the peer does not speak AMQP 0-9-1".into(),
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the code with which the broker has closed the channel or the connection.
+pub fn reply_code(error: &lapin::Error) -> Option<u16> {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => Some(error.get_id()),
+        _ => None,
+    }
+}

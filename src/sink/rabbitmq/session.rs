@@ -1,0 +1,147 @@
+//! The task that executes the sink's commands. It has one connection at a time, and exchanges
+//! whole batches with the event loop.
+
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::StreamExt;
+use tokio::{
+    sync::{
+        Notify,
+        mpsc::{UnboundedReceiver, UnboundedSender},
+    },
+    time::{MissedTickBehavior, interval, sleep},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::{
+    channel::Channels,
+    connect::{Client, ConnectError, connect, describe},
+};
+use crate::{
+    config::RabbitMq,
+    core::sink::rabbitmq::{Command, Event, Outcome},
+};
+
+/// How often connection and channels are inspected for an end of which lapin sends no event.
+const INSPECT_EVERY: Duration = Duration::from_millis(250);
+
+/// The sink's windows bound both queues.
+pub struct Session {
+    config: RabbitMq,
+    name: String,
+    commands: UnboundedReceiver<Command>,
+    events: UnboundedSender<Vec<Event>>,
+}
+
+impl Session {
+    pub fn new(
+        config: RabbitMq,
+        name: String,
+        commands: UnboundedReceiver<Command>,
+        events: UnboundedSender<Vec<Event>>,
+    ) -> Self {
+        Session {
+            config,
+            name,
+            commands,
+            events,
+        }
+    }
+
+    /// Runs until `stop`. Notifies `logged_in` of each connection.
+    pub async fn run(mut self, stop: CancellationToken, logged_in: Arc<Notify>) {
+        let mut first_host = 0;
+        while let Some(Some(client)) = stop.run_until_cancelled(self.connect(first_host)).await {
+            logged_in.notify_one();
+            if stop
+                .run_until_cancelled(self.serve(&client))
+                .await
+                .is_none()
+            {
+                return client.close().await;
+            }
+            // A node that has just failed is the least likely one to answer.
+            first_host = client.host_index() + 1;
+        }
+    }
+
+    fn send(&self, events: Vec<Event>) {
+        // The receiver goes only when this task is aborted.
+        let _ = self.events.send(events);
+    }
+
+    /// Executes commands until one of them has made a connection.
+    async fn connect(&mut self, first_host: usize) -> Option<Client> {
+        loop {
+            match self.commands.recv().await? {
+                Command::Publish(batch) => {
+                    let seqs = batch.iter().map(|outgoing| outgoing.seq);
+                    self.send(seqs.map(|seq| Event::Outcome(seq, Outcome::Lost)).collect());
+                }
+                Command::Connect { after } => {
+                    sleep(after).await;
+                    match connect(&self.config, &self.name, first_host).await {
+                        Ok(client) => return Some(client),
+                        Err(ConnectError { reason, is_refused }) => {
+                            self.send(vec![Event::Disconnected { reason, is_refused }]);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Publishes until the connection ends.
+    async fn serve(&mut self, client: &Client) {
+        let connection = client.connection();
+        let mut news = pin!(connection.events_listener());
+        info!(host = client.host(), "connected to rabbitmq");
+        let frame_max = connection.configuration().frame_max() as usize;
+        self.send(vec![Event::Connected { frame_max }]);
+
+        let mut channels = Channels::new(connection);
+        let mut inspections = interval(INSPECT_EVERY);
+        inspections.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut cause, mut last_outcomes) = (None, Vec::new());
+        while connection.status().connected() {
+            tokio::select! {
+                biased; // Commands come before outcomes, so that one pass serves both.
+                Some(event) = news.next() => match event {
+                    lapin::Event::ConnectionBlocked(reason) => self.send(vec![Event::Blocked(reason)]),
+                    lapin::Event::ConnectionUnblocked => self.send(vec![Event::Unblocked]),
+                    lapin::Event::Error(error) if !error.is_amqp_soft_error() => cause = Some(error),
+                    _ => {}
+                },
+                _ = inspections.tick() => channels.tick(),
+                Some(command) = self.commands.recv() => match command {
+                    Command::Publish(batch) => channels.publish(batch),
+                    Command::Connect { .. } => unreachable!("the sink connects only after a loss"),
+                },
+                outcomes = poll_fn(|cx| channels.poll(cx)) => {
+                    if outcomes.iter().any(|event| matches!(event, Event::Outcome(_, Outcome::Lost))) {
+                        last_outcomes = outcomes;
+                        break;
+                    }
+                    self.send(outcomes);
+                }
+            }
+        }
+        // lapin fails the confirms and changes the status a moment before it names the cause.
+        while cause.is_none()
+            && let Ok(Some(event)) = tokio::time::timeout(INSPECT_EVERY, news.next()).await
+        {
+            if let lapin::Event::Error(error) = event {
+                cause = Some(error).filter(|error| !error.is_amqp_soft_error());
+            }
+        }
+        let cause = cause.as_ref().map_or_else(|| "closed".into(), describe);
+        let mut events = vec![Event::Disconnected {
+            reason: format!("the connection to {} was lost: {cause}", client.host()),
+            is_refused: false,
+        }];
+        events.append(&mut last_outcomes);
+        events.append(&mut channels.abandon());
+        self.send(events);
+    }
+}

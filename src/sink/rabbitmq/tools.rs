@@ -1,0 +1,85 @@
+//! The commands of `rabbitmqadmin` (version 2) and `rabbitmqctl` that repair a destination.
+
+use crate::{
+    config::RabbitMq,
+    core::sink::{ClosureKind, rabbitmq::Routing},
+};
+
+#[derive(Clone)]
+pub struct Tools {
+    vhost: String,
+    user: String,
+    routing: Routing,
+}
+
+impl Tools {
+    pub fn new(config: &RabbitMq, routing: Routing) -> Self {
+        let unnamed = if config.cert_file.is_some() {
+            "USER"
+        } else {
+            "guest"
+        };
+        Tools {
+            vhost: quote(config.vhost()),
+            user: quote(config.url.user.as_deref().unwrap_or(unnamed)),
+            routing,
+        }
+    }
+
+    /// Returns the command that opens the lane of a topic.
+    pub fn open(&self, topic: &str, kind: ClosureKind) -> Option<String> {
+        let exchange = self.routing.exchange.show(topic);
+        // In a topic exchange `#` matches whatever a placeholder becomes.
+        let routing_key = self.routing.routing_key.show_with(topic, |_| "#".into());
+        match kind {
+            ClosureKind::Missing => Some(self.declare_exchange(&exchange)),
+            ClosureKind::Denied => Some(self.permit(&exchange)),
+            ClosureKind::Unbound if exchange.is_empty() => Some(self.declare_queue(&routing_key)),
+            ClosureKind::Unbound => Some(format!(
+                "{} && {} binding --source {} --destination-type queue --destination {topic} \
+                 --routing-key {}",
+                self.declare_queue(topic),
+                self.declare(),
+                quote(&exchange),
+                quote(&routing_key),
+            )),
+            ClosureKind::Unsupported => None,
+        }
+    }
+
+    fn declare(&self) -> String {
+        format!("rabbitmqadmin --vhost {} declare", self.vhost)
+    }
+
+    fn declare_exchange(&self, name: &str) -> String {
+        let (declare, name) = (self.declare(), quote(name));
+        format!("{declare} exchange --name {name} --type topic --durable true")
+    }
+
+    pub fn declare_queue(&self, name: &str) -> String {
+        let (declare, name) = (self.declare(), quote(name));
+        format!("{declare} queue --name {name} --type quorum --durable true")
+    }
+
+    pub fn permit(&self, exchange: &str) -> String {
+        let name = match exchange {
+            "" => "amq.default",
+            name => name,
+        };
+        let pattern = quote(&format!("^{}$", regex::escape(name)));
+        format!(
+            "rabbitmqctl set_permissions -p {} {} '^$' {pattern} '^$'  # replaces the user's \
+             permissions: keep the patterns that it needs",
+            self.vhost, self.user
+        )
+    }
+}
+
+/// Quotes a word for the shell, unless it needs no quotes.
+fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
