@@ -1,12 +1,17 @@
 //! Validation by JSON Schema. A `$ref` leads to one of the given references, never to a file or
 //! a server.
 
+mod bounds;
+mod metered;
 #[cfg(test)]
 mod tests;
 
 use std::{
     error::Error,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use jsonschema::{
@@ -15,14 +20,25 @@ use jsonschema::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
+use self::{
+    bounds::Graph,
+    metered::{Metered, MeteredJson, within},
+};
 use super::{
     error::{MISSING_FIELD, Mismatch, REPEATED_FIELD, SchemaError, UNKNOWN_FIELD, shorten},
     json::{Kind, Tape, Value},
+    limits::MAX_DEPTH,
     source::{Reference, check_size, without_bom},
 };
 
 /// The URI of the folder, for schemas without an `$id`.
 const BASE: &str = "walpost:///";
+
+/// A validation may take this many steps, and more for each byte of JSON, up to a maximum. The
+/// search for the error gets no more than the first, since each of its steps may take memory.
+const STEPS: usize = 50_000;
+const STEPS_PER_BYTE: usize = 256;
+const MAX_STEPS: usize = 64_000_000;
 
 const NOT_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
@@ -32,7 +48,7 @@ const NOT_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
 
 #[derive(Debug)]
 pub struct JsonSchema {
-    validator: Validator,
+    validator: Validator<MeteredJson>,
     only_field: Option<String>,
 }
 
@@ -47,13 +63,13 @@ impl JsonSchema {
         let file = files.iter().find(|file| file.name == name);
         let file = file.ok_or_else(|| SchemaError::new(format_args!("there is no file {name}")))?;
         check_size(file.text.len(), 0)?;
-        JsonSchema::compile(name, &file.text, files.to_vec(), Draft::Draft202012)
+        JsonSchema::compile(name, &file.text, files.into(), Draft::Draft202012)
     }
 
     fn compile(
         name: &str,
         text: &str,
-        references: Vec<Reference>,
+        references: Arc<[Reference]>,
         default_draft: Draft,
     ) -> Result<Self, SchemaError> {
         let invalid = |problem: &dyn std::fmt::Display| {
@@ -62,23 +78,30 @@ impl JsonSchema {
             ))
         };
         let schema = parse(text).map_err(|mismatch| invalid(&mismatch))?;
-        let mut options = jsonschema::options()
-            .with_base_uri(format!("{BASE}{}", utf8_percent_encode(name, NOT_IN_PATH)))
+        let unresolved = |error: &dyn Error| {
+            let error = error.to_string().replace(BASE, "");
+            SchemaError::new(format_args!(
+                "a $ref or $schema cannot be resolved: {error}"
+            ))
+        };
+        let base = format!("{BASE}{}", utf8_percent_encode(name, NOT_IN_PATH));
+        let references = || References {
+            all: references.clone(),
+            is_folder: !name.is_empty(),
+            bytes: text.len().into(),
+            count: 0.into(),
+        };
+        let graph = Graph::of(&schema, &base, default_draft.detect(&schema), references());
+        graph.map_err(|error| unresolved(&error))?.check()?;
+        let mut options = jsonschema::options_for::<MeteredJson>()
+            .with_base_uri(base)
             .should_validate_formats(true)
-            .with_retriever(References {
-                all: references,
-                is_folder: !name.is_empty(),
-                bytes: text.len().into(),
-                count: 0.into(),
-            });
+            .with_retriever(references());
         if schema.get("$schema").is_none() {
             options = options.with_draft(default_draft);
         }
         let validator = options.build(&schema).map_err(|error| match error.kind() {
-            ValidationErrorKind::Referencing(_) => SchemaError::new(format_args!(
-                "a $ref or $schema cannot be resolved: {}",
-                error.to_string().replace(BASE, "")
-            )),
+            ValidationErrorKind::Referencing(error) => unresolved(error),
             _ => invalid(&locate(Mismatch::new(&error), &error)),
         })?;
         let properties = schema.get("properties").and_then(|all| all.as_object());
@@ -95,15 +118,25 @@ impl JsonSchema {
 
     pub fn validate(&self, value: Value<'_>) -> Result<(), Mismatch> {
         let instance = to_serde(value)?;
-        if self.validator.is_valid(&instance) {
-            return Ok(());
+        let steps = (STEPS + STEPS_PER_BYTE * value.text().len()).min(MAX_STEPS);
+        match within(steps, || self.validator.is_valid(Metered(&instance))) {
+            Some(true) => return Ok(()),
+            Some(false) => {}
+            None => return Err(Mismatch::new("the validation takes too many steps")),
         }
-        let result = self.validator.validate(&instance);
-        result.map_err(|error| explain(&error))
+        Err(
+            match within(STEPS, || self.validator.validate(Metered(&instance))) {
+                Some(Err(error)) => explain(&error, 0),
+                _ => Mismatch::new(
+                    "the payload is invalid, and too large or too deep to find the field",
+                ),
+            },
+        )
     }
 }
 
-fn explain(error: &ValidationError<'_>) -> Mismatch {
+/// `level` counts the `anyOf` and `oneOf` around the error.
+fn explain(error: &ValidationError<'_>, level: usize) -> Mismatch {
     use ValidationErrorKind as Why;
     let mismatch = match error.kind() {
         Why::Required { property } => {
@@ -119,9 +152,14 @@ fn explain(error: &ValidationError<'_>) -> Mismatch {
         Why::PropertyNames { .. } => Mismatch::new("a key does not fit propertyNames"),
         kind => {
             // An optional object is "null or that object"; the fault is inside of the latter.
-            if let Why::AnyOf { context } | Why::OneOfNotValid { context } = kind {
+            if let Why::AnyOf { context } | Why::OneOfNotValid { context } = kind
+                && level < MAX_DEPTH
+            {
                 let inner = context.iter().filter_map(|branch| branch.first());
-                let deepest = inner.rev().map(explain).max_by_key(Mismatch::depth);
+                let deepest = inner
+                    .rev()
+                    .map(|error| explain(error, level + 1))
+                    .max_by_key(Mismatch::depth);
                 let own_depth = error.instance_path().segments().count();
                 if let Some(deepest) = deepest.filter(|inner| inner.depth() > own_depth) {
                     return deepest;
@@ -175,7 +213,7 @@ fn to_serde(value: Value<'_>) -> Result<serde_json::Value, Mismatch> {
 }
 
 struct References {
-    all: Vec<Reference>,
+    all: Arc<[Reference]>,
     is_folder: bool,
     /// What has been handed out, with the schema itself.
     bytes: AtomicUsize,

@@ -112,3 +112,64 @@ fn files_refer_to_each_other_by_path_or_id() {
         );
     }
 }
+
+#[test]
+fn a_recursive_schema_refuses_a_deep_payload_quickly() {
+    let branch = |kind| {
+        format!(
+            r##"{{"type":"object","properties":{{"a":{{"$ref":"#"}},"z":{{"type":"{kind}"}}}}}}"##
+        )
+    };
+    let either = format!(
+        r#"{{"anyOf":[{},{}]}}"#,
+        branch("integer"),
+        branch("string")
+    );
+    let schema = encoder(Format::JsonSchema, &either);
+    let nested = |depth, last| {
+        format!(
+            "{}{last}{}",
+            r#"{"a":"#.repeat(depth),
+            r#","z":""}"#.repeat(depth)
+        )
+    };
+    body(&schema, &nested(60, "{}"));
+    assert_has(&refusal(&schema, &nested(3, "1")), "$.a.a.a: ");
+    assert_has(&refusal(&schema, &nested(60, "1")), "to find the field");
+}
+
+#[test]
+fn references_cannot_overflow_the_stack_or_multiply() {
+    let chain = |length: usize, link: &str, last: &str| {
+        let links = (0..length).map(|n| {
+            let next = format!(r##"{{"$ref":"#/definitions/d{}"}}"##, n + 1);
+            format!(r#""d{n}":{},"#, link.replace("NEXT", &next))
+        });
+        let links: String = links.collect();
+        format!(r##"{{"$ref":"#/definitions/d0","definitions":{{{links}"d{length}":{last}}}}}"##)
+    };
+    for (schema, expected) in [
+        (chain(1500, "NEXT", "{}"), "inside each other"),
+        (
+            chain(8, r#"{"anyOf":[NEXT,NEXT,NEXT,NEXT]}"#, "{}"),
+            "10000 subschemas",
+        ),
+        (
+            chain(1, r#"{"not":NEXT}"#, r##"{"$ref":"#"}"##),
+            "back to itself",
+        ),
+        (chain(2001, r#"{"items":NEXT}"#, "{}"), "2000 places"),
+    ] {
+        assert_has(&schema_error(Format::JsonSchema, &schema), expected);
+    }
+    // The longest chain at each level of the deepest payload.
+    let longest = chain(
+        10,
+        r#"{"anyOf":[NEXT,false]}"#,
+        r##"{"type":"array","items":{"$ref":"#"}}"##,
+    );
+    let schema = encoder(Format::JsonSchema, &longest);
+    let nested = |last| format!("{}{last}{}", "[".repeat(64), "]".repeat(64));
+    body(&schema, &nested(""));
+    refusal(&schema, &nested("1"));
+}
