@@ -23,6 +23,7 @@ pub mod memory;
 pub mod observe;
 pub mod pipeline;
 pub mod postgres;
+pub mod reactor;
 mod retry;
 pub mod service;
 pub mod shutdown;

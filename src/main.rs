@@ -51,7 +51,12 @@ fn main() -> ExitCode {
             if !stops_itself {
                 end_as_first_process(&runtime);
             }
-            let outcome = runtime.block_on(commands::execute(cli, Env::of_process()));
+            let is_publisher = matches!(cli.command, Command::Run(_));
+            let command = commands::execute(cli, Env::of_process());
+            let outcome = match is_publisher {
+                true => walpost::reactor::block_on(&runtime, command)?,
+                false => runtime.block_on(command),
+            };
             // A name look-up that hangs must not keep the process from ending.
             runtime.shutdown_background();
             outcome

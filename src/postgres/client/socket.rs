@@ -3,8 +3,8 @@
 //! The walsender hands each message to the system on its own. If we sleep in wait for it, each of
 //! them wakes us, and the waking is paid for by the walsender: it takes about as long as all the
 //! decoding. So after a read the next one waits for a moment, and what came meanwhile is read at
-//! once. The runtime must not wait for the socket either: it is registered only while nothing is
-//! there.
+//! once. The runtime must not wait for the socket either: it is not registered while reads gather.
+//! The first few messages after a silence are read as they come, since there is nothing to gather.
 //!
 //! Within one machine that is half of it. As long as our receive buffer has room, the system carries
 //! each message over on its own at once, in the walsender's time; only what finds the buffer full is
@@ -32,8 +32,16 @@ use tokio::{
 };
 use tracing::warn;
 
+use crate::reactor;
+
 /// Time from one read to the next. Longer lets the socket's buffer fill up, and the walsender waits.
 const GATHER: Duration = Duration::from_micros(200);
+
+/// So long between two reads is a silence. It is longer than [`GATHER`] with a timer's delay.
+const SILENCE: Duration = Duration::from_micros(500);
+
+/// In bytes: reads gather once so much has come since a silence. A few small transactions.
+const TRICKLE: usize = 2 << 10;
 
 /// Within one machine, after much was read: the walsender writes 100 KB and more in it.
 const GATHER_MUCH: Duration = Duration::from_millis(2);
@@ -90,8 +98,12 @@ pub async fn connect(address: SocketAddr, reading: Reading) -> io::Result<TcpStr
 /// A connected stream socket.
 pub struct Socket {
     inner: Arc<socket2::Socket>,
-    /// Registered to be woken by what arrives, while nothing is there.
+    /// Registered to be woken by what arrives, except while reads gather.
     arrival: Option<AsyncFd<Arc<socket2::Socket>>>,
+    /// The last read left nothing, so the next one waits for `arrival`.
+    is_empty: bool,
+    /// In bytes.
+    since_silence: usize,
     /// Another descriptor of the same socket, registered for room to write alone: what arrives wakes
     /// no task through it.
     room: AsyncFd<Arc<socket2::Socket>>,
@@ -124,6 +136,8 @@ impl Socket {
             room: registered(Arc::new(inner.try_clone()?), Interest::WRITABLE)?,
             inner: Arc::new(inner),
             arrival: None,
+            is_empty: false,
+            since_silence: 0,
             reading,
             is_local,
             gathered: 0,
@@ -131,6 +145,17 @@ impl Socket {
             pause: Duration::ZERO,
             last_read: Instant::now(),
         })
+    }
+
+    /// Registers the socket for reading, unless it is registered.
+    fn arrival(&mut self) -> io::Result<&AsyncFd<Arc<socket2::Socket>>> {
+        let register = || registered(self.inner.clone(), Interest::READABLE);
+        let arrival = match (self.arrival.take(), self.reading) {
+            (Some(arrival), _) => arrival,
+            (None, Reading::AtOnce) => register()?,
+            (None, Reading::Gathered) => reactor::on_this_thread(register)?,
+        };
+        Ok(self.arrival.insert(arrival))
     }
 
     /// Notes a read and how long the next one waits.
@@ -147,6 +172,14 @@ impl Socket {
                 self.grow()?;
             }
         }
+        if waited >= SILENCE {
+            self.since_silence = 0;
+        }
+        self.since_silence = self.since_silence.saturating_add(bytes);
+        if self.since_silence < TRICKLE && self.gathered == 0 {
+            return Ok(());
+        }
+        (self.arrival, self.is_empty) = (None, false);
         self.gathered += bytes;
         if self.is_local && bytes >= MUCH {
             return Ok(());
@@ -187,9 +220,10 @@ impl AsyncRead for Socket {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            if let Some(arrival) = &self.arrival {
-                drop(ready!(arrival.poll_read_ready(cx))?);
-                self.arrival = None;
+            if self.is_empty {
+                // Cleared before the read, so that what arrives during it is not missed.
+                ready!(self.arrival()?.poll_read_ready(cx))?.clear_ready();
+                self.is_empty = false;
             }
             if !self.pause.is_zero() {
                 thread::sleep(self.pause.saturating_sub(self.last_read.elapsed()));
@@ -201,12 +235,10 @@ impl AsyncRead for Socket {
                     // SAFETY: `recv` wrote this many bytes.
                     unsafe { buf.assume_init(read) };
                     buf.advance(read);
+                    self.is_empty = read > 0 && buf.remaining() > 0;
                     return Poll::Ready(self.has_read(read));
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let inner = self.inner.clone();
-                    self.arrival = Some(registered(inner, Interest::READABLE)?);
-                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.is_empty = true,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
