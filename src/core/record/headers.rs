@@ -103,6 +103,38 @@ impl Headers {
         json: &[u8],
         is_built_in: impl Fn(&[u8]) -> bool,
     ) -> Result<u64, Unmappable> {
+        let (text, entries) = (self.text.len(), self.entries.len());
+        if let Some(dropped) = self.spread_plain(json, &is_built_in) {
+            return Ok(dropped);
+        }
+        self.text.truncate(text);
+        self.entries.truncate(entries);
+        self.spread_any(json, is_built_in)
+    }
+
+    /// Spreads the usual column in a fifth of the parser's instructions: an object of strings in
+    /// ASCII without escapes. The headers are ranges in one copy of it. `None`: it is something else.
+    fn spread_plain(&mut self, json: &[u8], is_built_in: impl Fn(&[u8]) -> bool) -> Option<u64> {
+        let base = self.append(json).start;
+        let shifted = |range: Range<usize>| base + range.start..base + range.end;
+        let (mut at, mut before, mut dropped) = (0, b'{', 0);
+        while json.get(at) != Some(&b'}') || at == 0 {
+            let name = plain_string(json, at, before)?;
+            let value = plain_string(json, name.end + 1, b':')?;
+            (at, before) = (value.end + 1, b',');
+            match is_built_in(&json[name.clone()]) {
+                true => dropped += 1,
+                false => self.entries.push((shifted(name), Some(shifted(value)))),
+            }
+        }
+        (at + 1 == json.len()).then_some(dropped)
+    }
+
+    fn spread_any(
+        &mut self,
+        json: &[u8],
+        is_built_in: impl Fn(&[u8]) -> bool,
+    ) -> Result<u64, Unmappable> {
         let mut parser = serde_json::Deserializer::from_slice(json);
         let spread = parser
             .deserialize_map(Entries(self, is_built_in))
@@ -122,6 +154,20 @@ impl Headers {
             Err(Unmappable::new("headers_not_an_object", text))
         })
     }
+}
+
+/// Finds the text of the string that follows `before` at `at` and at most one blank, if no byte of
+/// it needs decoding or checking.
+#[inline]
+fn plain_string(json: &[u8], at: usize, before: u8) -> Option<Range<usize>> {
+    let start = match *json.get(at..)? {
+        [first, b'"', ..] if first == before => at + 2,
+        [first, b' ', b'"', ..] if first == before => at + 3,
+        _ => return None,
+    };
+    let is_special = |b: &u8| matches!(b, b'"' | b'\\' | ..b' ' | 0x80..);
+    let end = start + json[start..].iter().position(is_special)?;
+    (json[end] == b'"').then_some(start..end)
 }
 
 /// The trace's id in header `traceparent`: 32 hexadecimal digits.
@@ -243,6 +289,27 @@ mod tests {
             .map(|(n, v)| ((*n).to_owned(), v.map(str::to_owned)))
             .collect();
         assert_eq!(spread(json), Ok((expected, 0)));
+    }
+
+    #[test]
+    fn the_short_way_gives_what_the_parser_gives() {
+        let is_built_in = |name: &[u8]| name == b"id";
+        let compare = |json: &[u8]| {
+            let (mut short, mut parsed) = (Headers::default(), Headers::default());
+            let result = short.spread(json, is_built_in);
+            assert_eq!(result, parsed.spread_any(json, is_built_in), "{json:?}");
+            assert!(short.iter().eq(parsed.iter()), "{json:?}");
+        };
+        let plain = br#"{"a": "b c", "id": "7","":""}"#;
+        assert_eq!(Headers::default().spread_plain(plain, is_built_in), Some(1));
+        for at in 0..plain.len() {
+            compare(&plain[..at]);
+            compare(&[&plain[..at], &plain[at + 1..]].concat());
+            for byte in 0..=u8::MAX {
+                compare(&[&plain[..at], &[byte], &plain[at + 1..]].concat());
+                compare(&[&plain[..=at], &[byte], &plain[at + 1..]].concat());
+            }
+        }
     }
 
     #[test]
