@@ -15,6 +15,7 @@ import memory
 import rabbitmq
 import report
 import settings
+import steady
 import unrelated
 from processes import busy, having
 from servers import Kafka, Postgres
@@ -41,12 +42,12 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "settings", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "settings", "steady", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
     parser.add_argument("--runs", type=above_zero, default=3)
-    parser.add_argument("--peer", choices=["none", "pg_recvlogical", "debezium"], default="pg_recvlogical")
+    parser.add_argument("--peer", choices=["none", "pg_recvlogical", "debezium", "floor"], default="pg_recvlogical")
     parser.add_argument("--property", type=pair, action="append", default=[])
     parser.add_argument("--rate", type=above_zero, default=1000)
     parser.add_argument("--seconds", type=above_zero, default=15)
@@ -57,8 +58,10 @@ def options():
     parser.add_argument("--json")
     parser.add_argument("--plot")
     given = parser.parse_args()
-    if given.plot and given.what != "drain":
-        parser.error("--plot shows drains alone")
+    if given.plot and given.what not in ("drain", "steady"):
+        parser.error("--plot shows drain and steady alone")
+    if given.peer == "floor" and given.what != "drain":
+        parser.error("--peer floor is for drains alone")
     if given.property and given.what == "rabbitmq":
         parser.error("--property is for Kafka")
     return given
@@ -107,6 +110,7 @@ def main():
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),
         "settings": (settings.run, settings.table),
+        "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),
     }[bench.options.what]
     run(bench)
@@ -114,7 +118,7 @@ def main():
     if bench.options.json:
         report.save(bench.result, bench.options.json)
     if bench.options.plot:
-        report.plot(bench.result, bench.options.plot)
+        (steady if bench.options.what == "steady" else report).plot(bench.result, bench.options.plot)
 
 
 main()

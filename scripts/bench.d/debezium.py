@@ -25,21 +25,33 @@ def fill(name, work, **values):
     return file
 
 
-def drain(bench, slot, rows):
-    """From the start of the process until the topic holds all records."""
+def start(bench, slot, topic):
     p, work = bench.postgres.parts, bench.work
-    topic = f"bench-{bench.stamp}-{slot}"
-    bench.kafka.make(topic)
     (work / "debezium.offsets").unlink(missing_ok=True)
     worker = fill("worker.properties", work, BROKERS=bench.kafka.brokers, PORT=free_port(), WORK=work)
     connector = fill("connector.properties", work, HOST=p["host"], PORT=p["port"], USER=p["user"], PASSWORD=p["password"],
                      DATABASE=p["dbname"], SLOT=slot, TOPIC=topic)
-    log = work / "debezium.log"
-    watch, sender = processes.Stopwatch(bench.broker()), processes.Watched(bench.postgres, slot)
-    with open(log, "wb") as out:
-        process = subprocess.Popen(
+    with open(work / "debezium.log", "wb") as out:
+        return subprocess.Popen(
             ["java", HEAP, "-cp", f"{os.environ['BENCH_DEBEZIUM']}/*", f"-Dlog4j2.configurationFile={os.environ['BENCH_ROOT']}/scripts/kafka/log4j2.properties",
              "org.apache.kafka.connect.cli.ConnectStandalone", worker, connector], stdout=out, stderr=out)
+
+
+def stop(process):
+    process.send_signal(signal.SIGTERM)
+    try:
+        process.wait(30)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def drain(bench, slot, rows):
+    """From the start of the process until the topic holds all records."""
+    topic, log = f"bench-{bench.stamp}-{slot}", bench.work / "debezium.log"
+    bench.kafka.make(topic)
+    watch, sender = processes.Stopwatch(bench.broker()), processes.Watched(bench.postgres, slot)
+    process = start(bench, slot, topic)
     first = warm = None
     try:
         while (count := bench.kafka.count(topic)) < rows:
@@ -56,10 +68,5 @@ def drain(bench, slot, rows):
         figures["warm_us_per_row"] = (figures["client_cpu"] - warm[2]) / (count - warm[1]) * 1e6
         return figures
     finally:
-        process.send_signal(signal.SIGTERM)
-        try:
-            process.wait(30)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        stop(process)
         bench.kafka.drop(topic)

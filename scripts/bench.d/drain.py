@@ -5,6 +5,7 @@ import subprocess
 import time
 
 import debezium
+import floor
 from processes import Stopwatch, Watched
 from publisher import Walpost
 
@@ -90,6 +91,10 @@ def shape(bench, per_tx):
             bench.quiet()
             results["peer"].append(debezium.drain(bench, slot, rows))
             bench.told(f"  debezium {n or WARM_UP}", results["peer"][-1], rows)
+        elif options.peer == "floor":
+            bench.quiet()
+            results["peer"].append(floor.drain(bench, f"floor-{per_tx}-{n}", rows))
+            bench.told(f"  floor {n or WARM_UP}", results["peer"][-1], rows)
         bench.quiet()
         results["ours"].append(ours(bench, walpost, topic, rows, end))
         bench.told(f"  walpost {n or WARM_UP}", results["ours"][-1], rows)

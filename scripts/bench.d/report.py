@@ -86,9 +86,9 @@ def drains(result):
             shape["ratios"] |= {
                 "seconds_to_peer": median(ours, "seconds") / median(peer, "seconds"),
                 "cpu_to_peer": client / median(peer, "client_cpu"),
-                "walsender_to_peer": sender / median(peer, "walsender_cpu"),
+                "walsender_to_peer": sender / median(peer, "walsender_cpu") if peer_name != "floor" else None,
             }
-            ratios = f"÷ {peer_name}: time {shape['ratios']['seconds_to_peer']:.2f}, walsender {shape['ratios']['walsender_to_peer']:.2f}, our CPU {shape['ratios']['cpu_to_peer']:.3f}; {ratios}"
+            ratios = f"÷ {peer_name}: time {shape['ratios']['seconds_to_peer']:.2f}, walsender {number(shape['ratios']['walsender_to_peer'])}, our CPU {shape['ratios']['cpu_to_peer']:.3f}; {ratios}"
         if peer and "warm_rows_per_second" in peer[0]:
             # Its second half alone: a JVM needs seconds until it is fast. Ours is measured with its start.
             warm_rate, warm_cost = median(peer, "warm_rows_per_second"), median(peer, "warm_us_per_row")
