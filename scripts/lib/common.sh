@@ -143,6 +143,23 @@ conda_environment() {
   ln -s "$place/bin" "$2/bin"
 }
 
+make_venv() {
+  python3 -m venv --copies "$2"
+  "$2/bin/pip" install -q --disable-pip-version-check -r "$1"
+}
+
+# need_python REQUIREMENTS FOLDER: sets `venv`, an environment in FOLDER with these packages.
+need_python() {
+  need_commands python3:python3
+  python3 -c 'import ensurepip' 2> /dev/null || need python3-venv
+  venv=$2/python-$(cksum < "$1" | cut -d ' ' -f 1)
+  [ ! -x "$venv/bin/python" ] || return 0
+  rm -rf "$venv.part"
+  # Its scripts know their folder, and only python is called: the whole one may be moved.
+  slowly "installing Python packages" make_venv "$1" "$venv.part"
+  mv "$venv.part" "$venv"
+}
+
 need_java() {
   local version
   need_commands java:default-jre-headless

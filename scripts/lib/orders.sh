@@ -1,22 +1,22 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2034,SC2154 # Names that scripts/demo sets and reads.
-# scripts/demo --orders: orders are placed while publisher, consumers and receiver are killed again and again. Afterwards the
-# stock that a SQL function has reserved, and the sales that a receiver has counted, are those of the orders. Needs common.sh.
+# scripts/demo --orders: customers repeat their requests to a shop, whose events reserve stock through a SQL function and
+# keep a projection in Valkey. All parts are killed again and again. The programs are in scripts/demo.d.
 
-articles=(tea coffee cocoa)
+orders=200
 stock=${name}_stock
+programs=$root/scripts/demo.d
+consumers=(inventory projection)
 declare -A part=()
 
-# transactions FIRST: every $writers-th order from FIRST, as SQL.
-transactions() {
-  local n article
-  for ((n = $1; n <= orders; n += writers)); do
-    article=${articles[n % 3]}
-    echo "SELECT pg_sleep(0.1); BEGIN; INSERT INTO orders (id, customer, cents, article) VALUES ($n, 'customer-$((n % 25))', 500, '$article');"
-    event "$n" 1 OrderPlaced "{\"order\": $n, \"article\": \"$article\"}"
-    if [ $((n % 10)) = 0 ]; then echo "ROLLBACK;"; else echo "COMMIT;"; fi
-  done
+need_valkey() {
+  valkey=$(command -v valkey-server || command -v redis-server) || {
+    conda_program valkey-9 "installing Valkey" valkey-server=9
+    valkey=$(cache)/valkey-9/bin/valkey-server
+  }
 }
+
+ask_valkey() { "${valkey%-server}-cli" -h 127.0.0.1 -p "$valkey_port" --raw "$@"; }
 
 # configure_consumer NAME LINE…
 configure_consumer() {
@@ -26,15 +26,9 @@ url = '$(with_database "$url" "$stock")'
 
 [[consumer]]
 name = "$name-$1"
-topic = "$topic"
-from = "earliest"
+event_id = "$id_header"
 $(printf '%s\n' "${@:2}")
-
-[kafka]
-brokers = "$KAFKA_BROKERS"
-
-[kafka.properties]
-"session.timeout.ms" = "6000"   # A killed consumer is missed soon.
+$(broker_subscription "$1")
 
 [http]
 listen = ""
@@ -43,9 +37,13 @@ TOML
 
 # start_part NAME: its process id is in part[NAME].
 start_part() {
+  local python=("$venv/bin/python" -B -X "demo=$work")
   case $1 in
     publisher) "$binary" --config "$config" run >> "$work/walpost.log" 2>&1 {lock}>&- & ;;
-    receiver) (cd "$work" && exec python3 -u "$work/receiver.py" >> "$work/receiver.log" 2>&1 {lock}>&-) & ;;
+    shop) SHOP_DATABASE=$url "${python[@]}" "$programs/shop.py" "$shop_port" >> "$work/shop.log" 2>&1 {lock}>&- & ;;
+    receiver) "${python[@]}" "$programs/projection.py" "$receiver_port" "$valkey_port" >> "$work/receiver.log" 2>&1 {lock}>&- & ;;
+    # Its arguments stay in the list of processes, where stop_orders looks for them.
+    valkey) "$valkey" --dir "$work/valkey" --bind 127.0.0.1 --port "$valkey_port" --appendonly yes --set-proc-title no >> "$work/valkey.log" 2>&1 {lock}>&- & ;;
     *) "$binary" --config "$work/$1.toml" consume >> "$work/$1.log" 2>&1 {lock}>&- & ;;
   esac
   part[$1]=$!
@@ -57,74 +55,70 @@ kill_part() {
 }
 
 prepare_orders() {
-  local port
-  need_commands python3:python3
-  port=$(free_port)
-  sql "$url" -c "ALTER TABLE orders ADD article text"
+  stop_orders
+  need_valkey
+  need_python "$programs/requirements.txt" "$(cache)"
+  shop_port=$(free_port) receiver_port=$(free_port) valkey_port=$(free_port)
+  rm -rf "$work/valkey"
+  mkdir "$work/valkey"
+  sql "$url" -v is_debezium="$(if [ "$preset" = debezium ]; then echo on; else echo off; fi)" -f "$programs/shop.sql"
   sql "$admin" -c "CREATE DATABASE $stock OWNER \"$(sql "$DATABASE_URL" -At -c 'SELECT current_user')\""
   configure_consumer inventory 'function = "public.on_order"'
-  configure_consumer projection 'handler = "http"' "url = \"http://localhost:$port/events\""
+  configure_consumer projection 'handler = "http"' "url = \"http://127.0.0.1:$receiver_port/orders\""
   "$binary" --config "$work/inventory.toml" init
-  sql "$(with_database "$url" "$stock")" -c "CREATE TABLE public.stock (article text PRIMARY KEY, reserved integer NOT NULL)" -c '
-    CREATE FUNCTION public.on_order(e walpost.event) RETURNS void LANGUAGE sql AS $$
-      INSERT INTO public.stock VALUES ((e).payload->>'"'article'"', 1) ON CONFLICT (article) DO UPDATE SET reserved = stock.reserved + 1
-    $$'
-  # The one of the manual.
-  rm -f "$work/sold.db"
-  # shellcheck disable=SC2016 # These are no expansions.
-  sed -n '/^```python$/,/^```$/{/^```/!p}' "$root/docs/consume.md" | sed "s/8080/$port/" > "$work/receiver.py"
+  sql "$(with_database "$url" "$stock")" -f "$programs/stock.sql"
 }
 
 # Kills one after the other while orders are placed.
 place_orders() {
-  local names=(publisher inventory projection receiver) victim kills=0 writing
-  publisher=''
+  local names=(shop publisher "${consumers[@]}" receiver valkey) victim kills=0 buying
   for victim in "${names[@]}"; do start_part "$victim"; done
-  run_orders &
-  writing=$!
-  while kill -0 "$writing" 2> /dev/null; do
+  "$venv/bin/python" -B -X "demo=$work" "$programs/customers.py" "$shop_port" "$orders" > "$work/answered" {lock}>&- &
+  buying=$!
+  while kill -0 "$buying" 2> /dev/null; do
     sleep "0.$((RANDOM % 10))"
-    victim=${names[RANDOM % 4]}
+    victim=${names[RANDOM % ${#names[@]}]}
     kill_part "$victim"
     start_part "$victim"
     kills=$((kills + 1))
   done
-  wait "$writing"
+  wait "$buying" || die "the customers failed"
   publisher=${part[publisher]}
   echo "$kills processes were killed and started again"
 }
 
-consumers_are_done() {
-  local consumer lags
-  for consumer in inventory projection; do
-    lags=$("$binary" --config "$work/$consumer.toml" status --json | grep -o '"lag": *[0-9]*') || return 1
-    if grep -qv ': *0$' <<< "$lags"; then return 1; fi
-  done
+# Repeats, which the consumers' inboxes recognise, and new events with old versions, which the projection must refuse.
+send_old_events() {
+  [ "$(sql "$url" -At -c "SELECT (SELECT sum(version) FROM orders) = (SELECT count(*) FROM $table)")" = t ] ||
+    die "the outbox does not have one event for each version of an order"
+  walpost replay --to-seq "$(sql "$url" -At -c "SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY seq) FROM $table")"
+  late=$(sql "$url" -At -c "SELECT announce((id, article, 'Paid', 2)) FROM orders WHERE state = 'Shipped'" | wc -l)
+  echo "a late job announces $late shipped orders as paid"
+  until_true 60 has_caught_up || die "walpost did not catch up within 60 s"
 }
 
 compare_orders() {
+  local older
+  sql "$url" -At -F ' ' -c "SELECT id, article, state, version FROM orders ORDER BY id" > "$work/ordered"
+  diff "$work/ordered" <(sort -n "$work/answered") || die "the answers to the customers (>) are not the orders (<)"
+  diff "$work/ordered" <(ask_valkey HVALS orders | sort -n) || die "the projection (>) is not the orders (<)"
   sql "$url" -At -F ' ' -c "SELECT article, count(*) FROM orders GROUP BY 1 ORDER BY 1" > "$work/placed"
   sql "$(with_database "$url" "$stock")" -At -F ' ' -c "SELECT article, reserved FROM stock ORDER BY 1" > "$work/reserved"
-  python3 -c 'import sqlite3, sys
-for row in sqlite3.connect(sys.argv[1]).execute("SELECT article, count FROM sold ORDER BY 1"): print(*row)' "$work/sold.db" > "$work/sold"
-  paste -d ' ' "$work/placed" <(cut -d ' ' -f 2 "$work/reserved") <(cut -d ' ' -f 2 "$work/sold") |
-    awk 'BEGIN { printf "%-10s%8s%10s%6s\n", "article", "orders", "reserved", "sold" } { printf "%-10s%8d%10d%6d\n", $1, $2, $3, $4 }'
   diff "$work/placed" "$work/reserved" || die "the reserved stock (>) is not that of the orders (<)"
-  diff "$work/placed" "$work/sold" || die "the counted sales (>) are not those of the orders (<)"
+  paste -d ' ' "$work/placed" <(cut -d ' ' -f 2 "$work/reserved") |
+    awk 'BEGIN { printf "%-10s%8s%10s\n", "article", "orders", "reserved" } { printf "%-10s%8d%10d\n", $1, $2, $3 }'
+  older=$(ask_valkey GET older)
+  [ "${older:-0}" -ge "$late" ] || die "only ${older:-0} of the $late older versions reached the projection"
+  echo "$(wc -l < "$work/ordered") orders: the same in the answers, the database and Valkey, which refused $older older versions"
 }
 
 stop_orders() {
   local consumer
-  for consumer in inventory projection; do stop_process --config "$work/$consumer.toml" TERM KILL; done
-  stop_process -u "$work/receiver.py" TERM KILL
+  for consumer in "${consumers[@]}"; do stop_process --config "$work/$consumer.toml" TERM KILL; done
+  stop_process -X "demo=$work" TERM KILL
+  stop_process --dir "$work/valkey" TERM KILL
 }
 
 forget_orders() {
-  local consumer
   if [ -n "$given_postgres" ]; then sql "$admin" -c "DROP DATABASE $stock"; fi
-  if [ -n "$given_kafka" ]; then
-    for consumer in inventory projection; do
-      kafka_tool org.apache.kafka.tools.consumer.group.ConsumerGroupCommand --bootstrap-server "$KAFKA_BROKERS" --delete --group "$name-$consumer"
-    done
-  fi
 }

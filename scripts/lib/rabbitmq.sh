@@ -89,6 +89,12 @@ rabbitmq_start() {
   done
 }
 
+# rabbitmq_control ARGUMENT…: rabbitmqctl, for node 1.
+rabbitmq_control() {
+  env -i PATH="$(rabbitmq_home)/bin:$PATH" HOME="$dir/rabbitmq" LANG=C.UTF-8 ERL_EPMD_ADDRESS=127.0.0.1 ERL_EPMD_PORT="$(cat "$dir/rabbitmq-epmd.port")" \
+    RABBITMQ_CTL_ERL_ARGS='-kernel inet_dist_use_interface {127,0,0,1}' "$(rabbitmq_home)/lib/rabbitmq/sbin/rabbitmqctl" --node node-1@localhost "$@"
+}
+
 # rabbitmq_signal NODE SIGNAL…
 rabbitmq_signal() { stop_process -walpost_node "$dir/rabbitmq/node-$1" "${@:2}"; }
 
