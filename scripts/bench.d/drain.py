@@ -19,7 +19,15 @@ def timed(bench, walpost, rows, end):
     walpost.start()
     walpost.wait(lambda: walpost.published() > 0, every=0.005)
     first = watch.seconds()
-    walpost.wait(lambda: walpost.published() >= rows)
+
+    def is_done():
+        # Each look at /metrics costs walpost CPU, so the next one comes after half of the time that seems left.
+        published = walpost.published()
+        if published < rows:
+            time.sleep(min(0.25, (watch.seconds() - first) * (rows - published) / max(published, 1) / 2))
+        return published >= rows
+
+    walpost.wait(is_done, every=0.005)
     figures = watch.figures() | {"first_record": first, "client_cpu": walpost.cpu(), "walsender_cpu": sender.look()}
     walpost.wait(lambda: bench.postgres.reached(walpost.slot, end), every=0.1)
     figures |= {"confirmed": watch.seconds(), "peak_bytes": walpost.peak()}
