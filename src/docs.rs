@@ -38,6 +38,7 @@ pages! {
     Move "move",
     Debezium "debezium",
     Operations "operations",
+    Page "page",
     Kubernetes "kubernetes",
     Incidents "incidents",
     Recovery "recovery",
@@ -140,7 +141,8 @@ mod tests {
                 let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
                 let target = match file {
                     "" => text.to_owned(),
-                    file => fs::read_to_string(folder.join(file))
+                    file => fs::read(folder.join(file))
+                        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
                         .unwrap_or_else(|error| panic!("{name}: {link}: {error}")),
                 };
                 assert!(

@@ -2,6 +2,7 @@
 //! the texts and numbers derived from it. It has no HTTP, and publishing never depends on it.
 
 pub mod forecast;
+pub mod history;
 pub mod metrics;
 pub mod snapshot;
 pub mod status;

@@ -7,7 +7,11 @@ mod process;
 use std::sync::Arc;
 
 use self::{
-    http::{consumer::ConsumerApi, publisher::PublisherApi},
+    http::{
+        consumer::ConsumerApi,
+        history::{self, ConsumerSampler, PublisherSampler},
+        publisher::PublisherApi,
+    },
     process::Process,
 };
 use crate::{
@@ -21,8 +25,12 @@ use crate::{
 pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Result<()> {
     let config = Arc::new(config);
     let pipeline = Pipeline::new(config.clone(), env)?;
-    let (handle, not_ready_after) = (pipeline.handle(), config.http.not_ready_after);
-    let routes = |guard| PublisherApi::new(handle, guard, not_ready_after).routes();
+    let handle = pipeline.handle();
+    let routes = |guard| {
+        let sampler = PublisherSampler::new(handle.state.clone(), handle.metrics.clone());
+        let api = PublisherApi::new(handle, guard, config.clone());
+        api.routes().merge(history::routes(sampler))
+    };
     let process = Process::start(&config.http, routes).await?;
     let result = pipeline.run(process.shutdown(), on_stop).await;
     process.end().await?;
@@ -37,8 +45,12 @@ pub async fn consume(
     accept_gap: bool,
 ) -> anyhow::Result<()> {
     let launcher = Launcher::new(config, env, names, accept_gap)?;
-    let (roster, not_ready_after) = (launcher.roster(), config.http.not_ready_after);
-    let routes = |guard| ConsumerApi::new(roster, guard, not_ready_after).routes();
+    let roster = launcher.roster();
+    let routes = |guard| {
+        let sampler = ConsumerSampler::new(roster.clone());
+        let api = ConsumerApi::new(roster, guard, config);
+        api.routes().merge(history::routes(sampler))
+    };
     let process = Process::start(&config.http, routes).await?;
     let result = launcher.run(process.shutdown()).await;
     process.end().await?;

@@ -126,6 +126,18 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         http.listen.is_empty() || port(&http.listen),
         "write address:port, such as \"127.0.0.1:9464\", or \"\" to switch it off",
     )?;
+    let header = http.user_header.to_ascii_lowercase();
+    let is_in_name = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
+    sound(
+        "http.user_header",
+        header.bytes().all(is_in_name),
+        "write the name of a header, such as \"X-Forwarded-User\", or \"\" for none",
+    )?;
+    sound(
+        "http.user_header",
+        !header.ends_with("authorization") && header != "cookie",
+        "this header has a secret, which the audit log would store; name the one with the user's name",
+    )?;
     sound(
         "http.not_ready_after",
         !http.not_ready_after.is_zero(),

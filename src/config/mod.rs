@@ -290,6 +290,10 @@ pub struct Http {
     /// request. Without one, both are refused.
     #[serde(deserialize_with = "units::path_or_empty")]
     pub admin_token_file: Option<PathBuf>,
+    /// Serves the page at `/`.
+    pub page: bool,
+    /// A header in which a proxy names its user, for the audit log; empty: none.
+    pub user_header: String,
 }
 
 impl Default for Http {
@@ -298,6 +302,8 @@ impl Default for Http {
             listen: "127.0.0.1:9464".into(),
             not_ready_after: Duration::from_secs(60),
             admin_token_file: None,
+            page: true,
+            user_header: String::new(),
         }
     }
 }

@@ -7,17 +7,19 @@ mod book;
 mod count;
 mod detail;
 mod fate;
+mod review;
 mod select;
 mod skipped;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
-pub use act::{Outcome, Refusal, Standing, Verb, act};
+pub use act::{Actor, Outcome, Refusal, Standing, Verb, act, act_for};
 pub use book::Book;
 pub use count::{Counted, Sizes, count, holding, ignored_events, open, open_of, sizes};
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
-pub use select::{Selection, content_bytes, ids, page};
+pub use review::{AuditEntry, Summary, audit_log, summaries};
+pub use select::{Order, Selection, content_bytes, ids, page, window};
 pub use skipped::Skipped;
 
 use crate::{

@@ -32,7 +32,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 /// Upper bounds in seconds: from a local broker's acknowledgement to an outage of ten minutes. Close
 /// together around the default linger of 5 ms.
-const LATENCY_BUCKETS: [f64; 19] = [
+pub const LATENCY_BUCKETS: [f64; 19] = [
     0.001, 0.002, 0.003, 0.005, 0.006, 0.007, 0.01, 0.015, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 15.0, 60.0, 600.0,
 ];
@@ -265,6 +265,22 @@ impl Metrics {
         self.latency.observe(seconds);
     }
 
+    /// Returns the cumulative count of each of [`LATENCY_BUCKETS`], and last that of all records.
+    /// The histogram gives them only as text; counting twice would cost time for each record.
+    pub fn latency_counts(&self) -> Vec<u64> {
+        let mut registry = Registry::default();
+        registry.register("latency", "", self.latency.clone());
+        let mut text = String::new();
+        // Writing to a String does not fail.
+        let _ = prometheus_text::encode(&mut text, &registry);
+        let buckets = text
+            .lines()
+            .filter(|line| line.starts_with("latency_bucket"));
+        buckets
+            .filter_map(|line| line.rsplit(' ').next()?.parse().ok())
+            .collect()
+    }
+
     pub fn add_possible_duplicates(&self, records: u64) {
         self.duplicates_possible.inc_by(records);
     }
@@ -363,6 +379,22 @@ impl Metrics {
         ] {
             gauge.get_or_create_owned(&outbox).set(number.cast_signed());
         }
+    }
+
+    /// Returns a table's last measured size, and its last clean-up in seconds since 1970.
+    pub fn table(&self, outbox: &str) -> (Option<Size>, Option<i64>) {
+        let outbox = Outbox {
+            outbox: outbox.to_owned(),
+        };
+        let read = |family: &Family<Outbox, Gauge>| Some(family.get(&outbox)?.get());
+        let size = || {
+            Some(Size {
+                rows: read(&self.table_rows)?.cast_unsigned(),
+                dead_rows: read(&self.table_dead_rows)?.cast_unsigned(),
+                bytes: read(&self.table_bytes)?.cast_unsigned(),
+            })
+        };
+        (size(), read(&self.cleaned_at))
     }
 
     /// The body of `/metrics` of the publisher of this slot.

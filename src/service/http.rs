@@ -1,12 +1,16 @@
 //! The HTTP server. [`publisher`] and [`consumer`] each define their routes; both share the probes,
-//! the routes for dead letters and the guard.
+//! the routes for dead letters and for the [`page`], and the guard.
 
+mod bulk;
 mod connections;
 pub mod consumer;
 mod dead_letters;
 mod guard;
+pub mod history;
+pub mod page;
 mod probes;
 pub mod publisher;
+mod review;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

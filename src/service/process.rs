@@ -24,11 +24,11 @@ impl Process {
         let guard = Guard::new(config)?;
         let shutdown = Shutdown::on_signals()?;
         let server = listener.map(|listener| {
-            tokio::spawn(http::serve(
-                listener,
-                routes(guard),
-                shutdown.forced.clone(),
-            ))
+            let mut routes = routes(guard);
+            if config.page {
+                routes = routes.merge(http::page::routes());
+            }
+            tokio::spawn(http::serve(listener, routes, shutdown.forced.clone()))
         });
         Ok(Process { shutdown, server })
     }

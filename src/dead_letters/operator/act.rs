@@ -99,6 +99,38 @@ pub async fn act(
     }
 }
 
+/// The origin of a request over HTTP, for the audit log.
+#[derive(Clone, Debug)]
+pub struct Actor {
+    pub address: String,
+    /// The user that a proxy has named.
+    pub user: Option<String>,
+}
+
+/// Acts as [`act`] does, and adds the user to the entry of the audit log in the same transaction.
+/// After an error the connection may be within that transaction, and must be closed.
+pub async fn act_for(
+    client: &Client,
+    book: &Book,
+    verb: Verb<'_>,
+    actor: &Actor,
+) -> Result<Outcome, Error> {
+    let Some(user) = &actor.user else {
+        return act(client, book, verb, Some(&actor.address)).await;
+    };
+    client.batch_execute("BEGIN").await?;
+    let outcome = act(client, book, verb, Some(&actor.address)).await?;
+    if let Outcome::Refused(_) = outcome {
+        client.batch_execute("ROLLBACK").await?;
+        return Ok(outcome);
+    }
+    let text = "UPDATE walpost.audit_log SET detail = coalesce(detail, '{}') || pg_catalog.jsonb_build_object('by', $1)
+        WHERE id = (SELECT id FROM walpost.audit_log WHERE xmin = pg_catalog.pg_current_xact_id()::xid ORDER BY id DESC LIMIT 1)";
+    client.query_typed(text, &[(user, Type::TEXT)]).await?;
+    client.batch_execute("COMMIT").await?;
+    Ok(outcome)
+}
+
 type Value<'a> = (&'a (dyn ToSql + Sync), Type);
 
 async fn call(client: &Client, text: &str, values: &[Value<'_>]) -> Result<String, Error> {

@@ -10,7 +10,13 @@ use super::{
     book::Book,
     detail::{Listed, columns},
 };
-use crate::core::dead_letter::state::Status;
+use crate::{
+    core::dead_letter::{
+        messages::DeadLetterCounts,
+        state::{Change, Status},
+    },
+    postgres::{client::sql::FromJson, slot::letter_status::allows},
+};
 
 /// Letters of one book that have all of these; what is left out excludes none.
 #[derive(Clone, Debug, Default)]
@@ -89,6 +95,44 @@ pub async fn ids(client: &Client, selection: &Selection) -> Result<Vec<i64>, Err
         .map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
     let rows = selection.query(client, "l.id", 0, limit).await?;
     rows.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// The order of a [`window`].
+#[derive(Clone, Copy, Debug)]
+pub enum Order {
+    /// Those that never failed, because they are held, come last.
+    NewestFailure,
+    /// Those that allow the change come first, so that repeated requests reach them all.
+    For(Change),
+}
+
+/// Counts all that are selected, and returns the ids of some of them, both as of one moment.
+pub async fn window(
+    client: &Client,
+    selection: &Selection,
+    order: Order,
+    offset: u32,
+    length: u32,
+) -> Result<(DeadLetterCounts, Vec<i64>), Error> {
+    let order = match order {
+        Order::NewestFailure => "last_failed_at DESC NULLS LAST, id DESC".to_owned(),
+        // Newest first: once the first letter of a key is ignored, those behind it are published.
+        Order::For(Change::Ignore) => format!("({}) DESC, id DESC", allows(Change::Ignore)),
+        Order::For(change) => format!("({}) DESC, id", allows(change)),
+    };
+    let text = format!(
+        "WITH found AS MATERIALIZED (SELECT l.id, l.status, l.last_failed_at FROM {} WHERE {WHERE})
+        SELECT (SELECT coalesce(pg_catalog.json_object_agg(status, letters), '{{}}')
+            FROM (SELECT status, pg_catalog.count(*) AS letters FROM found GROUP BY status) AS by_status),
+          ARRAY(SELECT id FROM found ORDER BY {order} OFFSET {offset} LIMIT {length})",
+        selection.book.letters()
+    );
+    let limit = selection
+        .limit
+        .map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+    let rows = selection.ask(client, &text, 0, limit).await?;
+    let FromJson(counts) = rows[0].try_get(0)?;
+    Ok((counts, rows[0].try_get(1)?))
 }
 
 /// How many bytes payloads, keys and raw rows of all that are selected have together, about.

@@ -1,4 +1,5 @@
-//! `/live`, `/ready`, `/metrics`, `/api/status` and `/api/dead-letters` of a process's consumers.
+//! The routes of a process's consumers: the probes, `/api/status`, and those of dead letters and
+//! the page.
 
 use std::{
     sync::Arc,
@@ -7,10 +8,9 @@ use std::{
 
 use axum::{
     Extension, Json, Router,
-    extract::{Path, Query, Request, State},
+    extract::State,
     http::{HeaderMap, StatusCode},
-    response::Response,
-    routing::{get, post},
+    routing::get,
 };
 use jiff::Timestamp;
 use prometheus_client::{
@@ -23,16 +23,16 @@ use tokio::sync::Semaphore;
 
 use super::{
     Client, Guard,
-    dead_letters::{self, LISTS, Letters, Refused, refused},
+    bulk::bulk_routes,
+    dead_letters::{Flags, HasLetters, LISTS, Letters, Refused, letter_routes, refused},
     probes::{Probed, probes},
+    review::{Reviewed, review_routes},
 };
 use crate::{
+    config::Config,
     consume::{progress::Seen, roster::Roster, supervisor::ConsumerHandle},
     observe::metrics::process,
 };
-
-/// The parameters of a request's query.
-type Flags = Vec<(String, String)>;
 
 #[derive(Clone)]
 pub struct ConsumerApi {
@@ -41,16 +41,18 @@ pub struct ConsumerApi {
     lists: Arc<Semaphore>,
     guard: Arc<Guard>,
     not_ready_after: Duration,
+    broker: &'static str,
     started_at: Timestamp,
 }
 
 impl ConsumerApi {
-    pub fn new(roster: Arc<Roster>, guard: Guard, not_ready_after: Duration) -> Self {
+    pub fn new(roster: Arc<Roster>, guard: Guard, config: &Config) -> Self {
         ConsumerApi {
             roster,
             lists: Arc::new(Semaphore::new(LISTS)),
             guard: Arc::new(guard),
-            not_ready_after,
+            not_ready_after: config.http.not_ready_after,
+            broker: config.broker_title(),
             started_at: Timestamp::now(),
         }
     }
@@ -58,35 +60,10 @@ impl ConsumerApi {
     pub fn routes(self) -> Router {
         probes()
             .route("/api/status", get(status))
-            .route("/api/dead-letters", get(list))
-            .route("/api/dead-letters/{id}/{verb}", post(change))
+            .merge(letter_routes())
+            .merge(bulk_routes())
+            .merge(review_routes())
             .with_state(self)
-    }
-
-    /// Takes parameter `consumer` out of `flags`, and returns the dead letters that it names. A
-    /// process with one consumer does not need it.
-    fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused> {
-        let name = flags.extract_if(.., |(flag, _)| flag == "consumer").last();
-        let handles = self.roster.handles();
-        let found = handles.iter().find(|handle| match &name {
-            Some((_, name)) => handle.consumer.name == *name,
-            None => self.roster.is_single(),
-        });
-        let Some(handle) = found else {
-            let names: Vec<_> = handles
-                .iter()
-                .map(|handle| handle.consumer.name.as_str())
-                .collect();
-            let why = format!(
-                "name one of this process's consumers with ?consumer=: {}",
-                names.join(", ")
-            );
-            return Err(refused(StatusCode::BAD_REQUEST, why));
-        };
-        Ok(Letters::sharing(
-            handle.operator.clone(),
-            self.lists.clone(),
-        ))
     }
 
     fn status_of(&self, handle: &ConsumerHandle, shows_errors: bool) -> Value {
@@ -142,6 +119,55 @@ impl Probed for ConsumerApi {
     }
 }
 
+impl HasLetters for ConsumerApi {
+    /// Takes parameter `consumer` out of `flags`, and returns the dead letters that it names. A
+    /// process with one consumer does not need it.
+    fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused> {
+        let name = flags.extract_if(.., |(flag, _)| flag == "consumer").last();
+        let handles = self.roster.handles();
+        let found = handles.iter().find(|handle| match &name {
+            Some((_, name)) => handle.consumer.name == *name,
+            None => self.roster.is_single(),
+        });
+        let Some(handle) = found else {
+            let names: Vec<_> = handles
+                .iter()
+                .map(|handle| handle.consumer.name.as_str())
+                .collect();
+            let why = format!(
+                "name one of this process's consumers with ?consumer=: {}",
+                names.join(", ")
+            );
+            return Err(refused(StatusCode::BAD_REQUEST, why));
+        };
+        Ok(Letters::sharing(
+            handle.operator.clone(),
+            self.lists.clone(),
+        ))
+    }
+}
+
+impl Reviewed for ConsumerApi {
+    fn overview(&self, _: bool) -> Value {
+        let consumers = self.roster.handles().into_iter().map(|handle| {
+            let seen = handle.progress.lock();
+            json!({
+                "consumer": handle.consumer.name,
+                "applied": seen.applied,
+                "duplicates": seen.duplicates,
+                "stale": seen.stale,
+            })
+        });
+        json!({
+            "process": "consumer",
+            "broker": self.broker,
+            "version": env!("CARGO_PKG_VERSION"),
+            "started_at": self.started_at,
+            "consumers": consumers.collect::<Vec<_>>(),
+        })
+    }
+}
+
 fn shown(reason: Option<String>, shows_errors: bool) -> Option<String> {
     if shows_errors {
         reason
@@ -166,27 +192,6 @@ async fn status(
     }
     let reason = api.not_ready(shows_errors);
     Json(json!({ "ready": reason.is_none(), "reason": reason, "consumers": all }))
-}
-
-async fn list(
-    State(api): State<ConsumerApi>,
-    client: Extension<Client>,
-    headers: HeaderMap,
-    Query(mut flags): Query<Flags>,
-) -> Result<Response, Refused> {
-    let letters = Extension(api.letters(&mut flags)?);
-    dead_letters::list(State(api), letters, client, headers, Query(flags)).await
-}
-
-async fn change(
-    State(api): State<ConsumerApi>,
-    client: Extension<Client>,
-    path: Path<(String, String)>,
-    Query(mut flags): Query<Flags>,
-    request: Request,
-) -> Result<Json<Value>, Refused> {
-    let letters = Extension(api.letters(&mut flags)?);
-    dead_letters::change(State(api), letters, client, path, request).await
 }
 
 type Labels = Vec<(&'static str, String)>;

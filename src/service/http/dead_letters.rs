@@ -12,7 +12,7 @@ use axum::{
 };
 use clap::ValueEnum;
 use jiff::Timestamp;
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::{sync::Semaphore, time::timeout};
 use tracing::info;
@@ -21,7 +21,7 @@ use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
     core::dead_letter::state::Status,
     dead_letters::{
-        operator::{Book, Outcome, Selection, Verb, act, content_bytes, one, page},
+        operator::{Book, Outcome, Selection, Verb, act_for, content_bytes, one, page},
         operator_session::OperatorSession,
     },
     time::{TimeRange, parse_time},
@@ -42,9 +42,18 @@ const LONGEST_LIST: usize = 16 << 20;
 /// Lists that are put together or sent at once for clients without a token: a slow reader keeps its list in our memory.
 pub const LISTS: usize = 4;
 
+/// The parameters of a request's query.
+pub type Flags = Vec<(String, String)>;
+
+/// A process with one or more books of dead letters.
+pub trait HasLetters: Probed {
+    /// Returns the book that a request names, and takes the parameters for that out of `flags`.
+    fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused>;
+}
+
 #[derive(Clone)]
 pub struct Letters {
-    operator: Arc<OperatorSession>,
+    pub operator: Arc<OperatorSession>,
     /// See [`LISTS`].
     lists: Arc<Semaphore>,
 }
@@ -58,14 +67,23 @@ impl Letters {
     pub fn sharing(operator: Arc<OperatorSession>, lists: Arc<Semaphore>) -> Letters {
         Letters { operator, lists }
     }
+
+    /// Takes one of the [`LISTS`] permits, until the client's connection ends.
+    pub async fn wait_for_turn(&self, client: &Client) -> Result<(), Refused> {
+        let turn = self.lists.clone().acquire_owned();
+        let Ok(Ok(turn)) = timeout(ANSWER_TIMEOUT, turn).await else {
+            let why = "other clients are still reading their lists: try again";
+            return Err(refused(StatusCode::SERVICE_UNAVAILABLE, why));
+        };
+        *client.turn.lock().await = Some(turn);
+        Ok(())
+    }
 }
 
-/// The routes of a process with one book, which `operator` has.
-pub fn letter_routes<P: Probed>(operator: Arc<OperatorSession>) -> Router<P> {
+pub fn letter_routes<P: HasLetters>() -> Router<P> {
     Router::new()
         .route("/api/dead-letters", get(list::<P>))
         .route("/api/dead-letters/{id}/{verb}", post(change::<P>))
-        .route_layer(Extension(Letters::new(operator)))
 }
 
 /// An answer that is not 200.
@@ -78,6 +96,14 @@ pub fn refused(code: StatusCode, error: impl ToString) -> Refused {
     Refused {
         code,
         body: json!({ "error": error.to_string() }),
+    }
+}
+
+impl Refused {
+    /// Adds a field to the body.
+    pub fn with(mut self, name: &str, value: impl Into<Value>) -> Refused {
+        self.body[name] = value.into();
+        self
     }
 }
 
@@ -101,7 +127,7 @@ impl IntoResponse for Refused {
 }
 
 /// What the database says, in time.
-async fn answer<T>(
+pub async fn answer<T>(
     is_trusted: bool,
     asked: impl Future<Output = anyhow::Result<T>>,
 ) -> Result<T, Refused> {
@@ -121,13 +147,14 @@ async fn answer<T>(
 }
 
 /// The array of `dead-letters list --json`.
-pub async fn list<P: Probed>(
+pub async fn list<P: HasLetters>(
     Handed(shared): Handed<P>,
-    Extension(Letters { operator, lists }): Extension<Letters>,
     Extension(client): Extension<Client>,
     headers: HeaderMap,
-    Query(flags): Query<Vec<(String, String)>>,
+    Query(mut flags): Query<Flags>,
 ) -> Result<Response, Refused> {
+    let letters = shared.letters(&mut flags)?;
+    let operator = &letters.operator;
     let (selection, with_content) =
         selection(operator.book(), &flags).map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
     let is_operator = with_content || shared.is_operator(&headers, &client);
@@ -135,12 +162,7 @@ pub async fn list<P: Probed>(
         // The application's data is not for everybody who may look at figures.
         shared.allow(&headers, &client)?;
     } else if !is_operator {
-        let turn = lists.acquire_owned();
-        let Ok(Ok(turn)) = timeout(ANSWER_TIMEOUT, turn).await else {
-            let why = "other clients are still reading their lists: try again";
-            return Err(refused(StatusCode::SERVICE_UNAVAILABLE, why));
-        };
-        *client.turn.lock().await = Some(turn);
+        letters.wait_for_turn(&client).await?;
     }
     let list = answer(with_content, async {
         let session = operator.session(is_operator).await?;
@@ -186,7 +208,7 @@ pub async fn list<P: Probed>(
 }
 
 /// The flags of the command as query parameters.
-fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool), String> {
+pub fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool), String> {
     let mut selection = Selection {
         book: book.clone(),
         ..Selection::default()
@@ -251,13 +273,14 @@ fn flag(name: &str, value: &str) -> Result<bool, String> {
 }
 
 /// `POST /api/dead-letters/{id}/{verb}`.
-pub async fn change<P: Probed>(
+async fn change<P: HasLetters>(
     Handed(shared): Handed<P>,
-    Extension(Letters { operator, .. }): Extension<Letters>,
     Extension(client): Extension<Client>,
     Path((id, verb)): Path<(String, String)>,
+    Query(mut flags): Query<Flags>,
     request: Request,
 ) -> Result<Json<Value>, Refused> {
+    let operator = shared.letters(&mut flags)?.operator;
     let (head, body) = request.into_parts();
     shared.allow(&head.headers, &client)?;
     let client = client.address;
@@ -267,7 +290,7 @@ pub async fn change<P: Probed>(
             format!("there is no dead letter {id}"),
         )
     };
-    let body = read(&head.headers, body).await?;
+    let body: Asked = read(&head.headers, body).await?;
     let number: i64 = id.parse().map_err(|_| unknown())?;
     let reason = match verb.as_str() {
         "resend" if operator.book().consumer().is_some() => {
@@ -275,7 +298,7 @@ pub async fn change<P: Probed>(
             return Err(refused(StatusCode::NOT_FOUND, why));
         }
         "replay" | "resend" => String::new(),
-        "ignore" => body.reason.unwrap_or_default().trim().to_owned(),
+        "ignore" => required(body.reason)?,
         _ => {
             return Err(refused(
                 StatusCode::NOT_FOUND,
@@ -283,12 +306,7 @@ pub async fn change<P: Probed>(
             ));
         }
     };
-    if verb == "ignore" && reason.is_empty() {
-        return Err(refused(
-            StatusCode::BAD_REQUEST,
-            r#"a reason is required: {"reason": "…"}"#,
-        ));
-    }
+    let actor = shared.guard().actor(&head.headers, client);
     let outcome = answer(true, async {
         let session = operator.session(true).await?;
         let found = one(&session.client, operator.book(), number, false).await;
@@ -304,8 +322,7 @@ pub async fn change<P: Probed>(
                 outbox: &found.letter.outbox,
             },
         };
-        let from = client.ip().to_string();
-        let outcome = act(&session.client, operator.book(), verb, Some(&from)).await;
+        let outcome = act_for(&session.client, operator.book(), verb, &actor).await;
         let outcome = outcome.map_err(|error| operator.trouble(error))?;
         session.give_back();
         Ok(Some(outcome))
@@ -340,8 +357,21 @@ struct Asked {
     reason: Option<String>,
 }
 
+/// Returns the reason for `ignore`, which must not be blank.
+pub fn required(reason: Option<String>) -> Result<String, Refused> {
+    let reason = reason.unwrap_or_default().trim().to_owned();
+    if reason.is_empty() {
+        let why = r#"a reason is required: {"reason": "…"}"#;
+        return Err(refused(StatusCode::BAD_REQUEST, why));
+    }
+    Ok(reason)
+}
+
 /// JSON, or nothing at all. A form of another site's page can send neither.
-async fn read(headers: &HeaderMap, body: Body) -> Result<Asked, Refused> {
+pub async fn read<T: Default + DeserializeOwned>(
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<T, Refused> {
     let body = match timeout(BODY_TIMEOUT, to_bytes(body, LONGEST_BODY)).await {
         Ok(Ok(body)) => body,
         Ok(Err(error)) => return Err(refused(StatusCode::PAYLOAD_TOO_LARGE, error)),
@@ -353,7 +383,7 @@ async fn read(headers: &HeaderMap, body: Body) -> Result<Asked, Refused> {
         }
     };
     if body.is_empty() {
-        return Ok(Asked::default());
+        return Ok(T::default());
     }
     let media_type = headers
         .get(header::CONTENT_TYPE)

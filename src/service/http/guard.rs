@@ -5,7 +5,7 @@
 //! name is not ours.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
@@ -18,6 +18,7 @@ use axum::http::{
 
 use crate::{
     config,
+    dead_letters::operator::Actor,
     error::{Exit, Stop},
     stop, text_file,
 };
@@ -29,12 +30,17 @@ pub struct Forbidden(pub StatusCode, pub String);
 /// The shortest time between two warnings about refused requests.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
+/// Characters of a user's name that the audit log keeps.
+const LONGEST_USER: usize = 256;
+
 pub struct Guard {
     /// The host of `http.listen`, which may be a name.
     listen: String,
     /// This machine's name.
     machine: Option<String>,
     token_file: Option<PathBuf>,
+    /// `http.user_header`.
+    user_header: String,
     logged_at: Mutex<Option<Instant>>,
 }
 
@@ -45,6 +51,7 @@ impl Guard {
             listen: host(&config.listen).to_owned(),
             machine: whoami::hostname().ok(),
             token_file: config.admin_token_file.clone(),
+            user_header: config.user_header.clone(),
             logged_at: Mutex::default(),
         };
         guard.token().map_err(|why| stop!(Exit::Usage, "{why}"))?;
@@ -95,12 +102,50 @@ impl Guard {
                     .into(),
             );
         };
+        self.check_site(headers)
+            .or_else(|why| forbidden(why.into()))?;
+        if has_token(headers, &token) {
+            return Ok(());
+        }
+        Err(Forbidden(
+            StatusCode::UNAUTHORIZED,
+            "send the token of http.admin_token_file: Authorization: Bearer TOKEN".into(),
+        ))
+    }
+
+    /// Returns what this request lacks for a change, as `/api/access` names it.
+    pub fn needs(&self, headers: &HeaderMap) -> Option<&'static str> {
+        if self.check_site(headers).is_err() {
+            return Some("host name");
+        }
+        let token = self.token().ok().flatten();
+        let is_allowed = token.is_some_and(|token| has_token(headers, &token));
+        (!is_allowed).then_some("token")
+    }
+
+    pub fn has_token_file(&self) -> bool {
+        self.token_file.is_some()
+    }
+
+    /// Returns the origin of a request that was allowed. Without the token any client could claim
+    /// to be any user.
+    pub fn actor(&self, headers: &HeaderMap, client: SocketAddr) -> Actor {
+        // A proxy that appends its header leaves the client's own before it.
+        let user = headers.get_all(&self.user_header).iter().next_back();
+        let user = user.map(|user| String::from_utf8_lossy(user.as_bytes()));
+        let user = user.map(|user| user.trim().chars().take(LONGEST_USER).collect::<String>());
+        Actor {
+            address: client.ip().to_string(),
+            user: user.filter(|user| !user.is_empty()),
+        }
+    }
+
+    fn check_site(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let named = one(headers, HOST.as_str());
         let Some(named) = named.filter(|named| self.is_ours(named)) else {
-            return forbidden(
+            return Err(
                 "header Host is not an address or name of this process: use its IP address, the name of its machine, localhost, or a name \
-                 of a private network, such as walpost.ns.svc"
-                    .into(),
+                 of a private network, such as walpost.ns.svc",
             );
         };
         for origin in headers.get_all(ORIGIN) {
@@ -109,17 +154,14 @@ impl Guard {
                 origin.eq_ignore_ascii_case(named).then_some(())
             };
             if own("http://").or_else(|| own("https://")).is_none() {
-                return forbidden("header Origin names another site".into());
+                return Err("header Origin names another site");
             }
         }
-        let given = one(headers, AUTHORIZATION.as_str()).and_then(bearer);
-        match given.is_some_and(|given| same(given, &token)) {
-            true => Ok(()),
-            false => Err(Forbidden(
-                StatusCode::UNAUTHORIZED,
-                "send the token of http.admin_token_file: Authorization: Bearer TOKEN".into(),
-            )),
+        let mut sites = headers.get_all("sec-fetch-site").iter();
+        if sites.any(|site| site == "cross-site" || site == "same-site") {
+            return Err("header Sec-Fetch-Site says that the request is of another site");
         }
+        Ok(())
     }
 
     /// An address, or a name that no outsider can point at this machine. A Service finds a container
@@ -173,6 +215,11 @@ fn one<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     values.next().is_none().then_some(value)
+}
+
+fn has_token(headers: &HeaderMap, token: &str) -> bool {
+    let given = one(headers, AUTHORIZATION.as_str()).and_then(bearer);
+    given.is_some_and(|given| same(given, token))
 }
 
 fn bearer(header: &str) -> Option<&str> {

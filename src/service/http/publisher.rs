@@ -1,4 +1,4 @@
-//! The routes of a publisher: the probes, `/api/status` and `/api/dead-letters`.
+//! The routes of a publisher: the probes, `/api/status`, and those of dead letters and the page.
 
 use std::{
     sync::Arc,
@@ -7,15 +7,20 @@ use std::{
 
 use axum::{Extension, Json, Router, extract, http::HeaderMap, routing::get};
 use futures_util::future::BoxFuture;
+use jiff::Timestamp;
+use serde_json::{Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
 use super::{
     Client, Guard,
-    dead_letters::letter_routes,
+    bulk::bulk_routes,
+    dead_letters::{Flags, HasLetters, Letters, Refused, letter_routes},
     probes::{Probed, probes},
+    review::{Reviewed, review_routes},
 };
 use crate::{
-    dead_letters::{operator::Counted, operator_session::OperatorSession},
+    config::{Config, Mode, Outbox},
+    dead_letters::operator::Counted,
     observe::{
         metrics::Metrics,
         snapshot::{Role, Snapshot, State},
@@ -47,14 +52,15 @@ pub struct PublisherApi {
     pub(super) names: Arc<Names>,
     pub(super) refresh: Refresh,
     pub(super) not_ready_after: Duration,
-    pub(super) operator: Arc<OperatorSession>,
+    pub(super) config: Arc<Config>,
+    pub(super) letters: Letters,
     pub(super) guard: Arc<Guard>,
     /// The last result for `/api/status`, and its time.
     pub(super) cache: Arc<Mutex<Option<(Instant, Queried)>>>,
 }
 
 impl PublisherApi {
-    pub fn new(pipeline: PipelineHandle, guard: Guard, not_ready_after: Duration) -> Self {
+    pub fn new(pipeline: PipelineHandle, guard: Guard, config: Arc<Config>) -> Self {
         let monitor = pipeline.refresh;
         PublisherApi {
             state: pipeline.state,
@@ -64,8 +70,9 @@ impl PublisherApi {
                 let monitor = monitor.clone();
                 Box::pin(async move { monitor.facts().await })
             }),
-            not_ready_after,
-            operator: pipeline.operator,
+            not_ready_after: config.http.not_ready_after,
+            config,
+            letters: Letters::new(pipeline.operator),
             guard: Arc::new(guard),
             cache: Arc::default(),
         }
@@ -74,7 +81,9 @@ impl PublisherApi {
     pub fn routes(self) -> Router {
         probes()
             .route("/api/status", get(status))
-            .merge(letter_routes(self.operator.clone()))
+            .merge(letter_routes())
+            .merge(bulk_routes())
+            .merge(review_routes())
             .with_state(self)
     }
 
@@ -97,7 +106,7 @@ impl PublisherApi {
         }
         let (facts, counted) = tokio::join!(
             timeout(REFRESH_TIMEOUT, (self.refresh)()),
-            timeout(REFRESH_TIMEOUT, self.operator.count(COUNT_TIMEOUT)),
+            timeout(REFRESH_TIMEOUT, self.letters.operator.count(COUNT_TIMEOUT)),
         );
         let counted = counted.ok().and_then(Result::ok).flatten();
         let queried = (facts.ok().flatten(), counted);
@@ -131,6 +140,49 @@ impl Probed for PublisherApi {
 
     fn refused(&self, code: u16) {
         self.metrics.refused_request(code);
+    }
+}
+
+impl HasLetters for PublisherApi {
+    fn letters(&self, _: &mut Flags) -> Result<Letters, Refused> {
+        Ok(self.letters.clone())
+    }
+}
+
+impl Reviewed for PublisherApi {
+    fn overview(&self, shows_errors: bool) -> Value {
+        let (config, state) = (&*self.config, self.snapshot(shows_errors));
+        let table = |outbox: &Outbox| {
+            let name = outbox.table.to_string();
+            let (size, cleaned_at) = self.metrics.table(&name);
+            let is_cleaned = config.cleanup.mode == Mode::Delete;
+            json!({
+                "table": name,
+                "rows": size.map(|size| size.rows),
+                "bytes": size.map(|size| size.bytes),
+                "keep_seconds": is_cleaned.then(|| config.keep(outbox).as_secs()),
+                "cleaned_at": cleaned_at.and_then(|at| Timestamp::from_second(at).ok()),
+            })
+        };
+        let facts = state.slot.as_ref().map(|(facts, _)| facts);
+        let other_slots = |facts: &SlotFacts| {
+            let slots = facts.other_slots.iter().map(|slot| {
+                let retained = facts.behind(slot.restart_lsn);
+                json!({ "slot": slot.name, "plugin": slot.plugin, "active": slot.active, "retained_bytes": retained })
+            });
+            slots.collect::<Vec<_>>()
+        };
+        json!({
+            "process": "publisher",
+            "shard": config.postgres.shard.map(|shard| shard.to_string()),
+            "database": facts.map(|facts| &facts.database),
+            "broker": config.broker_title(),
+            "broker_error": state.sink_error.as_ref().or(state.sink_unanswered.as_ref()),
+            "in_flight_limit": { "rows": config.delivery.in_flight_rows, "bytes": config.delivery.in_flight_bytes },
+            "warn_before_seconds": config.wal.warn_before.as_secs(),
+            "tables": config.outbox.iter().map(table).collect::<Vec<_>>(),
+            "other_slots": facts.map(other_slots),
+        })
     }
 }
 

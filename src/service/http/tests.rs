@@ -63,7 +63,12 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         names: Arc::new(names()),
         refresh: Arc::new(refresh),
         not_ready_after: Duration::from_secs(60),
-        operator: Arc::new(OperatorSession::new(nowhere(), names().slot, Vec::new())),
+        config: Arc::default(),
+        letters: Letters::new(Arc::new(OperatorSession::new(
+            nowhere(),
+            names().slot,
+            Vec::new(),
+        ))),
         guard: Arc::new(Guard::new(&config::Http::default()).unwrap()),
         cache: Arc::default(),
     };
@@ -261,7 +266,6 @@ async fn who_opens_many_connections_keeps_out_no_probe() {
 #[tokio::test]
 async fn only_a_few_lists_are_in_memory_until_they_are_read() {
     let Server { shared, .. } = server(None).await;
-    let book = Extension(Letters::new(shared.operator.clone()));
     let ask = async |turn: &Arc<Mutex<_>>| {
         let client = Client {
             address: "192.0.2.1:1".parse().unwrap(),
@@ -269,13 +273,7 @@ async fn only_a_few_lists_are_in_memory_until_they_are_read() {
             turn: turn.clone(),
         };
         let (state, client) = (State(shared.clone()), Extension(client));
-        let answer = dead_letters::list(
-            state,
-            book.clone(),
-            client,
-            HeaderMap::new(),
-            Query(Vec::new()),
-        );
+        let answer = dead_letters::list(state, client, HeaderMap::new(), Query(Vec::new()));
         // There is no database: it answers at once that it has none.
         timeout(Duration::from_secs(2), answer).await.is_ok()
     };

@@ -1,0 +1,127 @@
+//! What the page shows beside a list of dead letters: keys, headers and the audit log.
+
+use std::collections::HashMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio_postgres::{
+    Client, Error, Row,
+    types::{ToSql, Type},
+};
+
+use super::book::Book;
+use crate::postgres::client::sql::FromJson;
+
+type Values<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
+
+/// Bytes of a key that a [`Summary`] has. A key may be as long as a record.
+const KEY_BYTES: i32 = 512;
+
+/// Headers that are longer as JSON, in bytes, are left out of a [`Summary`].
+const HEADER_BYTES: i32 = 32 << 10;
+
+/// A dead letter's content without its payload. It is the application's data, too.
+#[derive(Clone, Debug, Serialize)]
+pub struct Summary {
+    /// The start of the key, as text or as `\x` and hex digits.
+    key: Option<String>,
+    is_key_cut: bool,
+    headers: Option<Value>,
+    payload_bytes: Option<i32>,
+}
+
+/// Returns the summaries of these dead letters, by id.
+pub async fn summaries(
+    client: &Client,
+    book: &Book,
+    ids: &[i64],
+) -> Result<HashMap<i64, Summary>, Error> {
+    let text = format!(
+        "SELECT l.id, pg_catalog.substr(l.key, 1, {KEY_BYTES}), coalesce(pg_catalog.octet_length(l.key) > {KEY_BYTES}, false),
+          CASE WHEN pg_catalog.octet_length(l.headers::text) <= {HEADER_BYTES} THEN l.headers::json END, pg_catalog.octet_length(l.payload)
+        FROM {} WHERE l.slot = $1 AND l.id = ANY ($2)",
+        book.letters()
+    );
+    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let rows = client.query_typed(&text, values).await?;
+    let summary = |row: &Row| {
+        let key: Option<&[u8]> = row.try_get(1)?;
+        let is_key_cut = row.try_get(2)?;
+        let headers: Option<FromJson<Value>> = row.try_get(3)?;
+        let summary = Summary {
+            key: key.map(|key| key_text(key, is_key_cut)),
+            is_key_cut,
+            headers: headers.map(|FromJson(headers)| headers),
+            payload_bytes: row.try_get(4)?,
+        };
+        Ok((row.try_get(0)?, summary))
+    };
+    rows.iter().map(summary).collect()
+}
+
+/// Writes a key as the selection by key reads it.
+fn key_text(key: &[u8], is_cut: bool) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) => text.to_owned(),
+        // The cut went through a character.
+        Err(error) if is_cut && error.error_len().is_none() => String::from_utf8_lossy(key).into(),
+        Err(_) => {
+            let digits = key.iter().map(|byte| format!("{byte:02x}"));
+            std::iter::once("\\x".to_owned()).chain(digits).collect()
+        }
+    }
+}
+
+/// A row of `walpost.audit_log`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AuditEntry {
+    pub id: i64,
+    pub at: Timestamp,
+    pub who: String,
+    pub verb: String,
+    pub dead_letter_id: Option<i64>,
+    pub event_id: Option<String>,
+    pub detail: Option<Value>,
+}
+
+/// Returns the newest entries of this book, or of one of its dead letters. The table names no slot,
+/// so a slot also gets the entries of others that have no dead letter.
+pub async fn audit_log(
+    client: &Client,
+    book: &Book,
+    letter: Option<i64>,
+    limit: i64,
+) -> Result<Vec<AuditEntry>, Error> {
+    let of_book = match book {
+        Book::Slot(_) => {
+            "a.detail->>'consumer' IS NULL
+            AND NOT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.id = a.dead_letter_id AND d.slot <> $1)"
+        }
+        Book::Consumer(_) => "a.detail->>'consumer' = $1",
+    };
+    let text = format!(
+        "SELECT pg_catalog.row_to_json(a) FROM walpost.audit_log a
+        WHERE {of_book} AND ($2::bigint IS NULL OR a.dead_letter_id = $2) ORDER BY a.id DESC LIMIT $3"
+    );
+    let values: Values = &[
+        (&book.name(), Type::TEXT),
+        (&letter, Type::INT8),
+        (&limit, Type::INT8),
+    ];
+    let rows = client.query_typed(&text, values).await?;
+    let entry = |row: &Row| row.try_get(0).map(|FromJson(entry)| entry);
+    rows.iter().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_text_unless_it_is_binary() {
+        assert_eq!(key_text("é".as_bytes(), false), "é");
+        assert_eq!(key_text(&[b'a', 0xc3], true), "a\u{fffd}");
+        assert_eq!(key_text(&[b'a', 0xc3], false), "\\x61c3");
+    }
+}

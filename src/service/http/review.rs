@@ -1,0 +1,182 @@
+//! The routes that the page reads besides `/api/status`. None of them changes anything.
+
+use axum::{
+    Extension, Json, Router,
+    extract::{Query, State},
+    http::{HeaderMap, StatusCode},
+    routing::get,
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{
+    Client,
+    dead_letters::{Flags, HasLetters, Refused, answer, refused, selection},
+};
+use crate::{
+    core::dead_letter::messages::DeadLetterCounts,
+    dead_letters::operator::{
+        AuditEntry, Listed, Order, Selection, Summary, audit_log, held_behind, page, summaries,
+        window,
+    },
+};
+
+/// Dead letters on one page.
+const PAGE: u32 = 50;
+
+/// Entries of the audit log in one answer: without `limit`, and at most.
+const ENTRIES: i64 = 100;
+const MOST_ENTRIES: i64 = 1000;
+
+pub trait Reviewed: HasLetters {
+    /// What the page shows and `/api/status` does not have, as an object. It asks no server.
+    fn overview(&self, shows_errors: bool) -> Value;
+}
+
+pub fn review_routes<P: Reviewed>() -> Router<P> {
+    Router::new()
+        .route("/api/access", get(access::<P>))
+        .route("/api/overview", get(overview::<P>))
+        .route("/api/audit-log", get(entries::<P>))
+        .route("/api/dead-letters/browse", get(browse::<P>))
+}
+
+async fn access<P: Reviewed>(State(process): State<P>, headers: HeaderMap) -> Json<Value> {
+    let needs = process.guard().needs(&headers);
+    Json(json!({ "change": needs.is_none(), "needs": needs }))
+}
+
+async fn overview<P: Reviewed>(
+    State(process): State<P>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+) -> Json<Value> {
+    let mut overview = process.overview(process.shows_errors(&headers, &client));
+    overview["has_token_file"] = process.guard().has_token_file().into();
+    Json(overview)
+}
+
+/// Takes a parameter that is a number out of `flags`.
+fn take_number<T: std::str::FromStr>(flags: &mut Flags, name: &str) -> Result<Option<T>, Refused> {
+    let Some((_, value)) = flags.extract_if(.., |(flag, _)| flag == name).last() else {
+        return Ok(None);
+    };
+    let why = || format!("{name}: `{value}` is not a number");
+    let number = value.parse().map(Some);
+    number.map_err(|_| refused(StatusCode::BAD_REQUEST, why()))
+}
+
+async fn entries<P: Reviewed>(
+    State(process): State<P>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+    Query(mut flags): Query<Flags>,
+) -> Result<Json<Vec<AuditEntry>>, Refused> {
+    let letters = process.letters(&mut flags)?;
+    let limit = take_number(&mut flags, "limit")?.unwrap_or(ENTRIES);
+    let letter = take_number(&mut flags, "dead_letter_id")?;
+    if let Some((name, _)) = flags.first() {
+        let why = format!("unknown parameter {name}; use limit, dead_letter_id");
+        return Err(refused(StatusCode::BAD_REQUEST, why));
+    }
+    if !(0..=MOST_ENTRIES).contains(&limit) {
+        let why = format!("limit must be from 0 to {MOST_ENTRIES}");
+        return Err(refused(StatusCode::BAD_REQUEST, why));
+    }
+    let is_operator = process.is_operator(&headers, &client);
+    if !is_operator {
+        letters.wait_for_turn(&client).await?;
+    }
+    let operator = &letters.operator;
+    let mut entries = answer(is_operator, async {
+        let session = operator.session(is_operator).await?;
+        let entries = audit_log(&session.client, operator.book(), letter, limit).await;
+        let entries = entries.map_err(|error| operator.trouble(error))?;
+        session.give_back();
+        Ok(entries)
+    })
+    .await?;
+    if !(is_operator || client.is_here) {
+        // It has addresses and names of operators, and the text of errors.
+        entries.iter_mut().for_each(|entry| entry.detail = None);
+    }
+    Ok(Json(entries))
+}
+
+/// One page of a selection, and the size of the whole selection.
+#[derive(Serialize)]
+struct Browsed {
+    counts: DeadLetterCounts,
+    dead_letters: Vec<Shown>,
+}
+
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    listed: Listed,
+    /// Events that wait behind it.
+    held: i64,
+    /// `None` without the token.
+    content: Option<Summary>,
+}
+
+async fn browse<P: Reviewed>(
+    State(process): State<P>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+    Query(mut flags): Query<Flags>,
+) -> Result<Json<Browsed>, Refused> {
+    let letters = process.letters(&mut flags)?;
+    let operator = &letters.operator;
+    let book = operator.book();
+    let offset = take_number(&mut flags, "offset")?.unwrap_or(0);
+    let bad = |why: String| refused(StatusCode::BAD_REQUEST, why);
+    let (selection, with_content) = selection(book, &flags).map_err(bad)?;
+    if with_content {
+        return Err(bad("payloads are in /api/dead-letters only".into()));
+    }
+    let is_operator = process.is_operator(&headers, &client);
+    if !is_operator {
+        letters.wait_for_turn(&client).await?;
+    }
+    let browsed = answer(is_operator, async {
+        let session = operator.session(is_operator).await?;
+        let browsed = read_page(&session.client, selection, offset, is_operator).await;
+        let browsed = browsed.map_err(|error| operator.trouble(error))?;
+        session.give_back();
+        Ok(browsed)
+    });
+    browsed.await.map(Json)
+}
+
+async fn read_page(
+    client: &tokio_postgres::Client,
+    selection: Selection,
+    offset: u32,
+    with_summaries: bool,
+) -> Result<Browsed, tokio_postgres::Error> {
+    let (counts, ids) = window(client, &selection, Order::NewestFailure, offset, PAGE).await?;
+    let book = &selection.book;
+    let by_id = Selection {
+        book: book.clone(),
+        ids: Some(ids.clone()),
+        ..Selection::default()
+    };
+    let mut listed = page(client, &by_id, false, 0, 0).await?;
+    listed.sort_by_key(|listed| ids.iter().position(|id| *id == listed.letter.id));
+    let held = held_behind(client, book, &ids).await?;
+    let mut contents = if with_summaries {
+        summaries(client, book, &ids).await?
+    } else {
+        Default::default()
+    };
+    let shown = listed.into_iter().map(|listed| Shown {
+        held: held.get(&listed.letter.id).copied().unwrap_or(0),
+        content: contents.remove(&listed.letter.id),
+        listed,
+    });
+    Ok(Browsed {
+        counts,
+        dead_letters: shown.collect(),
+    })
+}

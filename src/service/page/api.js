@@ -1,0 +1,188 @@
+// The HTTP API and its types. URLs are relative, so that a proxy may serve the page under a prefix.
+
+/**
+ * @typedef {"pending" | "replaying" | "held" | "dead" | "resolved" | "ignored"} LetterStatus
+ * @typedef {Record<LetterStatus, number>} Counts
+ * @typedef {Record<string, string>} Query
+ *
+ * @typedef {object} PublisherStatus
+ * @property {string} slot
+ * @property {"publisher" | "standby" | "none"} role
+ * @property {boolean} ready
+ * @property {string | null} reason
+ * @property {string} version
+ * @property {string} started_at
+ * @property {{version: string} | null} server
+ * @property {{pid: number, client: string | null} | null} holder
+ * @property {number | null} events_per_second
+ * @property {number | null} confirmed_lag_bytes
+ * @property {number | null} oldest_unpublished_seconds
+ * @property {number | null} drain_eta_seconds
+ * @property {number | null} retained_bytes
+ * @property {string | null} wal_status
+ * @property {Record<"rate_bytes_per_second" | "limit_bytes" | "seconds_until_limit", number | null> & {cause: string | null}} wal
+ * @property {{rows: number, bytes: number} | null} in_flight
+ * @property {{topic: string, reason: string, rows: number, since: string}[] | null} waiting_topics
+ * @property {Counts | null} dead_letters
+ * @property {number | null} held_keys
+ * @property {{outbox: string} | null} backfill
+ * @property {string | null} last_error
+ * @property {string | null} last_error_at
+ *
+ * @typedef {object} PublisherOverview
+ * @property {"publisher"} process
+ * @property {boolean} has_token_file
+ * @property {string | null} shard
+ * @property {string | null} database null while PostgreSQL does not answer
+ * @property {string} broker
+ * @property {string | null} broker_error
+ * @property {{rows: number, bytes: number}} in_flight_limit
+ * @property {number} warn_before_seconds
+ * @property {({table: string, cleaned_at: string | null} & Record<"rows" | "bytes" | "keep_seconds", number | null>)[]} tables
+ * @property {{slot: string, plugin: string | null, active: boolean, retained_bytes: number | null}[] | null} other_slots
+ *
+ * @typedef {object} Consumer
+ * @property {string} consumer
+ * @property {string} topic
+ * @property {string} [queue]
+ * @property {boolean} ready
+ * @property {string | null} reason
+ * @property {{partition: number, lag: number | null}[]} partitions
+ * @property {Counts | null} dead_letters
+ *
+ * @typedef {{ready: boolean, reason: string | null, consumers: Consumer[]}} ConsumerStatus
+ *
+ * @typedef {object} ConsumerOverview
+ * @property {"consumer"} process
+ * @property {boolean} has_token_file
+ * @property {string} broker
+ * @property {string} version
+ * @property {string} started_at
+ * @property {({consumer: string} & Record<"applied" | "duplicates" | "stale", number>)[]} consumers
+ *
+ * @typedef {PublisherStatus & PublisherOverview} Publisher
+ * @typedef {ConsumerStatus & Omit<ConsumerOverview, "consumers"> & {totals: ConsumerOverview["consumers"]}} Consumers
+ * @typedef {Publisher | Consumers} Process
+ *
+ * @typedef {{step_seconds: number, until: string, series: Record<string, (number | null)[]>}} History
+ *
+ * @typedef {object} Content
+ * @property {string | null} key
+ * @property {boolean} is_key_cut
+ * @property {[string, string | null | {base64: string}][] | null} headers
+ * @property {number | null} payload_bytes
+ *
+ * @typedef {object} Letter
+ * @property {number} id
+ * @property {LetterStatus} status
+ * @property {string} [consumer]
+ * @property {string} [outbox]
+ * @property {string | null} event_id
+ * @property {string} topic
+ * @property {number | null} partition
+ * @property {number} [offset]
+ * @property {string | null} [position_lsn]
+ * @property {number | null} [position_ordinal]
+ * @property {string | null} [committed_at]
+ * @property {string | null} [record_at]
+ * @property {string | null} error_class
+ * @property {string | null} error_code
+ * @property {string | null} error_text
+ * @property {number} attempts
+ * @property {string | null} first_failed_at
+ * @property {string | null} last_failed_at
+ * @property {string | null} next_retry_at
+ * @property {number | null} held_behind
+ * @property {number} held events that wait behind it
+ * @property {Content | null} content null without the token
+ *
+ * @typedef {{counts: Counts, dead_letters: Letter[]}} Browsed
+ *
+ * @typedef {object} AuditEntry
+ * @property {string} at
+ * @property {string} who
+ * @property {string} verb
+ * @property {number | null} dead_letter_id
+ * @property {Record<string, unknown> | null} detail
+ */
+
+const TOKEN = "walpost.token";
+
+/** Longer than the server's own limit for the database, in milliseconds. */
+const TIMEOUT = 25_000;
+
+/** @type {LetterStatus[]} */
+export const OPEN = ["dead", "pending", "replaying", "held"];
+
+/** An answer other than 200, or none: then `status` is 0. */
+export class Refused extends Error {
+  /** @param {number} status @param {Record<string, any>} body */
+  constructor(status, body) {
+    super(body.error ?? `HTTP status ${status}`);
+    this.status = status;
+    this.body = body;
+  }
+}
+
+/** The admin token of this tab. */
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN),
+  /** @param {string} value */
+  set: (value) => sessionStorage.setItem(TOKEN, value),
+  forget: () => sessionStorage.removeItem(TOKEN),
+};
+
+/**
+ * Sends a GET, or with a body a POST. Empty parameters are left out.
+ * @param {string} path below /api
+ * @param {{query?: Query, body?: object, bearer?: string | null, timeout?: number}} [options]
+ * @returns {Promise<any>}
+ */
+export async function request(path, { query = {}, body, bearer = token.get(), timeout = TIMEOUT } = {}) {
+  const parameters = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value)));
+  const response = await fetch(`api/${path}${parameters && `?${parameters}`}`, {
+    method: body ? "POST" : "GET",
+    headers: { ...(bearer && { Authorization: `Bearer ${bearer}` }), ...(body && { "Content-Type": "application/json" }) },
+    body: body && JSON.stringify(body),
+    cache: "no-store",
+    signal: AbortSignal.timeout(timeout),
+  }).catch(() => null);
+  if (!response) throw new Refused(0, { error: "walpost does not answer" });
+  // A proxy answers with HTML: its error, or its login page.
+  const answer = await response.json().catch(() => null);
+  if (!response.ok || !answer) throw new Refused(response.status, answer ?? {});
+  return answer;
+}
+
+/** @returns {Promise<Process>} */
+export async function readProcess() {
+  const [status, overview] = await Promise.all(["status", "overview"].map((path) => request(path, { timeout: 6000 })));
+  if (overview.process === "publisher") return { ...status, ...overview };
+  // A process with one consumer answers with that consumer alone.
+  return { ...status, ...overview, consumers: status.consumers ?? [status], totals: overview.consumers };
+}
+
+/** @param {Query} query @returns {Promise<Browsed>} */
+export function browse(query) {
+  return request("dead-letters/browse", { query });
+}
+
+/** @param {number} id @param {string} consumer @returns {Promise<Letter | undefined>} */
+export async function readLetter(id, consumer) {
+  return (await browse({ id: String(id), consumer })).dead_letters[0];
+}
+
+/** @param {Query} query @returns {Promise<AuditEntry[]>} */
+export function readAuditLog(query) {
+  return request("audit-log", { query });
+}
+
+/** @param {Counts} counts @param {LetterStatus[]} statuses */
+export function sum(counts, statuses) {
+  return statuses.reduce((total, status) => total + counts[status], 0);
+}
+
+/** @param {unknown} error */
+export function messageOf(error) {
+  return error instanceof Error ? error.message : String(error);
+}

@@ -1,0 +1,167 @@
+// One dead letter: its error, position, headers, payload and history.
+
+import { accessEvents, askForToken, mayChange } from "./access.js";
+import { allows, askOne, keyOf } from "./actions.js";
+import { messageOf, readAuditLog, readLetter, request } from "./api.js";
+import { detailsOf, whoOf } from "./audit.js";
+import { byId, facts, make, rebuild, setParameters, setText, showText } from "./dom.js";
+import { bytes, capital, count, cut, joined, moment, plural } from "./format.js";
+
+/**
+ * @import { Verb } from "./actions.js"
+ * @import { AuditEntry, Letter } from "./api.js"
+ */
+
+/** Characters of a payload that are shown. A browser is slow to lay out megabytes. */
+const LONGEST_PAYLOAD = 100_000;
+
+const dialog = byId("detail", HTMLDialogElement);
+const payload = byId("payload");
+const showPayload = byId("payload-show");
+const verbs = [...byId("detail-verbs").querySelectorAll("button")];
+
+/** @type {{id: number, consumer: string, letter?: Letter} | null} */
+let shown = null;
+
+/** What happens next, unless an operator acts. @param {Letter} letter */
+function prospect(letter) {
+  const held = letter.held ? ` ${plural(letter.held, "later event")} of its key ${letter.held === 1 ? "is" : "are"} held behind it.` : "";
+  const next = {
+    dead: "It has no retry left. Repair the cause and replay it, or ignore it.",
+    pending: letter.next_retry_at ? `It is retried at ${moment(letter.next_retry_at)}.` : "No retry is scheduled. Repair the cause and replay it, or ignore it.",
+    held: `It follows when dead letter ${letter.held_behind ?? "before it"} is resolved or ignored.`,
+    replaying: "It is queued for another attempt.",
+    resolved: `It was ${letter.consumer ? "applied" : "published"}.`,
+    ignored: "An operator gave it up.",
+  };
+  return next[letter.status] + held;
+}
+
+/** @param {Letter} letter */
+function body(letter) {
+  const { content } = letter;
+  const hidden = "needs the token";
+  const error = letter.error_text ? [make("h3", "", "Error"), make("pre", "error", cut(letter.error_text, 10_000))] : [];
+  const event = facts([
+    ["Error code", joined(letter.error_code, letter.error_class && `class ${letter.error_class}`)],
+    ["Attempts", letter.attempts ? count(letter.attempts) : ""],
+    ["Event id", letter.event_id],
+    ["Key", content ? (keyOf(letter) ?? "none") : hidden],
+    ["Topic", letter.topic],
+    ["Partition", letter.partition?.toString()],
+    ["Offset", letter.offset?.toString()],
+    ["Table", letter.outbox],
+    ["WAL position", letter.position_lsn && `${letter.position_lsn}:${letter.position_ordinal}`],
+    ["Payload size", content?.payload_bytes == null ? "" : bytes(content.payload_bytes)],
+  ]);
+  /** @type {[string, string][]} */
+  const headers = (content?.headers ?? []).map(([name, value]) => [
+    name,
+    typeof value === "string" ? value || "(empty)" : value ? `base64 ${value.base64}` : "(null)",
+  ]);
+  const none = content ? "None stored, or too long for this page." : "They need the token.";
+  return [...error, make("h3", "", "Event"), event, make("h3", "", "Headers"), headers.length ? facts(headers) : make("p", "muted", none)];
+}
+
+/** @param {Letter} letter @param {AuditEntry[]} entries */
+function timeline(letter, entries) {
+  const { first_failed_at: first, last_failed_at: last } = letter;
+  const steps = [
+    [letter.committed_at, "Committed"],
+    [letter.record_at, "Occurred"],
+    [first, "Failed"],
+    [last !== first && last, "Failed again"],
+    ...entries.map((entry) => [entry.at, joined(`${capital(entry.verb)} by ${whoOf(entry)}`, detailsOf(entry))]),
+  ];
+  const known = /** @type {string[][]} */ (steps.filter(([at]) => at));
+  return known.sort(([a], [b]) => Date.parse(a) - Date.parse(b));
+}
+
+/** @param {Letter | undefined} letter @param {string} text */
+function showHead(letter, text) {
+  showText(byId("detail-status"), letter?.status ?? "");
+  byId("detail-status").dataset.status = letter?.status;
+  setText(byId("detail-next"), text);
+  for (const verb of verbs) verb.hidden = !letter || !allows(letter, /** @type {Verb} */ (verb.value));
+  showText(showPayload, letter && payload.hidden ? `Show payload${mayChange() ? "" : " (needs the token)"}` : "");
+}
+
+/** Reads the open dead letter again. */
+export async function refreshDetail() {
+  const mine = shown;
+  if (!mine) return;
+  const { id, consumer } = mine;
+  try {
+    const [letter, entries] = await Promise.all([readLetter(id, consumer), readAuditLog({ consumer, dead_letter_id: String(id) })]);
+    if (mine !== shown) return;
+    mine.letter = letter;
+    showHead(letter, letter ? prospect(letter) : "There is no such dead letter. Closed ones are deleted after a while.");
+    if (!letter) return;
+    rebuild(byId("detail-body"), { ...letter, held: 0 }, () => body(letter));
+    const steps = timeline(letter, entries);
+    rebuild(byId("detail-history"), steps, () => steps.map(([at, text]) => make("li", "", make("time", "", moment(at)), make("span", "", text))));
+  } catch (error) {
+    if (mine === shown) setText(byId("detail-next"), `Not up to date: ${messageOf(error)}`);
+  }
+}
+
+/** @param {number} id @param {string} consumer */
+export function openDetail(id, consumer) {
+  shown = { id, consumer };
+  setParameters({ letter: String(id) });
+  setText(byId("detail-title"), `Dead letter ${id}`);
+  for (const part of ["detail-body", "detail-history"]) rebuild(byId(part), null, () => []);
+  showText(payload, "");
+  showHead(undefined, "Loading…");
+  dialog.showModal();
+  refreshDetail();
+}
+
+export function closeDetail() {
+  dialog.close();
+}
+
+/** The dead letter that is open. */
+export function openLetter() {
+  return shown?.letter;
+}
+
+/** The payload is shown as stored: parsing JSON would round its large numbers. @param {Record<string, any>} stored */
+function payloadText({ payload: text, payload_base64: encoded, raw }) {
+  const parts = [text === "" ? "(empty)" : text, encoded && `base64 ${encoded}`, raw && JSON.stringify(raw, null, 2)];
+  const whole = parts.filter(Boolean).join("\n\n") || "No payload is stored.";
+  const rest = "\n\nThis is only its start. `walpost dead-letters list --json --payload` prints all.";
+  return cut(whole, LONGEST_PAYLOAD) + (whole.length > LONGEST_PAYLOAD ? rest : "");
+}
+
+showPayload.addEventListener("click", async () => {
+  const mine = shown;
+  if (!mine) return;
+  if (!mayChange()) return askForToken();
+  const query = { id: String(mine.id), consumer: mine.consumer, payload: "true" };
+  const text = await request("dead-letters", { query }).then(
+    ([stored]) => payloadText(stored ?? {}),
+    (error) => `The payload cannot be shown: ${messageOf(error)}`,
+  );
+  if (mine !== shown) return;
+  showText(payload, text);
+  payload.focus();
+  showPayload.hidden = true;
+});
+
+for (const verb of verbs) {
+  verb.addEventListener("click", () => shown?.letter && askOne(/** @type {Verb} */ (verb.value), shown.letter));
+}
+
+accessEvents.addEventListener("change", () => {
+  showText(payload, "");
+  refreshDetail();
+});
+
+dialog.addEventListener("close", () => {
+  // The event comes late, perhaps after another dead letter was opened.
+  if (dialog.open) return;
+  shown = null;
+  showText(payload, "");
+  setParameters({ letter: "" });
+});

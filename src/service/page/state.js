@@ -1,0 +1,197 @@
+// The state line: one verdict, the path of an event, and the reason with its commands.
+
+import { OPEN, sum } from "./api.js";
+import { byId, command, make, prose, rebuild, resize, setText } from "./dom.js";
+import { capital, clock, count, duration, joined, moment, plural, relative } from "./format.js";
+
+/**
+ * @import { Consumers, Counts, Process, Publisher } from "./api.js"
+ * @typedef {"good" | "warn" | "bad" | "idle"} Tone
+ * @typedef {{tone: Tone, headline: string, summary: string, reason?: string | null}} Verdict
+ * @typedef {{tone: Tone, name: string, text: string}} Stop one part of the path
+ */
+
+/** A publisher whose oldest event has waited for this many seconds is catching up. */
+const BEHIND = 30;
+
+/** The dead letters of all consumers together. @param {Process} process @returns {Counts | null} */
+export function lettersOf(process) {
+  if (process.process === "publisher") return process.dead_letters;
+  const known = process.consumers.flatMap((consumer) => consumer.dead_letters ?? []);
+  /** @param {Counts} a @param {Counts} b */
+  const add = (a, b) => ({ ...a, ...Object.fromEntries(OPEN.map((status) => [status, a[status] + b[status]])) });
+  return known.length ? known.reduce(add) : null;
+}
+
+/** @param {Publisher} process */
+export function isNearLimit({ wal, warn_before_seconds }) {
+  return wal.seconds_until_limit !== null && wal.seconds_until_limit < warn_before_seconds;
+}
+
+/** @param {Process} process @param {string} doing @param {string} done @returns {Verdict | undefined} */
+function judgeLetters(process, doing, done) {
+  const letters = lettersOf(process);
+  const open = letters ? sum(letters, OPEN) : 0;
+  if (!letters || !open) return undefined;
+  const failed = letters.dead + letters.pending;
+  const parts = [
+    failed && `${count(failed)} failed`,
+    letters.replaying && `${count(letters.replaying)} being replayed`,
+    letters.held && `${count(letters.held)} held back to keep the order`,
+  ];
+  const headline = `${doing}, but ${plural(open, "event")} ${open === 1 ? "is" : "are"} not ${done}`;
+  return { tone: "warn", headline, summary: `${parts.filter(Boolean).join(", ")}.` };
+}
+
+/** @param {Publisher} process @returns {Verdict} */
+function judgePublisher(process) {
+  const { broker, reason, wal } = process;
+  const kept = "New events wait in the slot.";
+  if (process.database === null) {
+    return { tone: "bad", headline: "No connection to PostgreSQL", summary: "walpost keeps trying.", reason };
+  }
+  if (process.broker_error) {
+    const tone = process.ready ? "warn" : "bad";
+    return { tone, headline: `${broker} is unavailable`, summary: kept, reason: reason ?? process.broker_error };
+  }
+  if (process.role === "standby") {
+    return { tone: "idle", headline: "Standby", summary: "It takes over when the publisher stops.", reason };
+  }
+  if (process.role === "none") {
+    const summary = process.wal_status === "lost" ? "The slot is lost." : "No event is sent at the moment.";
+    return { tone: "bad", headline: "Not publishing", summary, reason };
+  }
+  if (process.backfill) {
+    return { tone: "warn", headline: `Backfill of ${process.backfill.outbox}`, summary: kept, reason };
+  }
+  if (process.waiting_topics?.length) {
+    const topics = process.waiting_topics.length;
+    const headline = `Not ready: ${plural(topics, "topic")} ${topics === 1 ? "accepts" : "accept"} no records`;
+    return { tone: "bad", headline, summary: "Their events follow after the repair.", reason: "`walpost check` prints the repair." };
+  }
+  if (!process.ready) return { tone: "bad", headline: "Not ready", summary: "", reason };
+  if (isNearLimit(process)) {
+    const headline = `The slot is lost in about ${duration(wal.seconds_until_limit)}`;
+    const summary = "Its retained WAL approaches max_slot_wal_keep_size.";
+    return { tone: "bad", headline, summary, reason: wal.cause ?? "The cause is not known." };
+  }
+  const oldest = process.oldest_unpublished_seconds ?? 0;
+  if (oldest >= BEHIND) {
+    const summary = process.drain_eta_seconds ? `It catches up in about ${duration(process.drain_eta_seconds)}.` : "";
+    return { tone: "warn", headline: `Publishing, ${duration(Math.round(oldest))} behind`, summary };
+  }
+  const resting = process.in_flight?.rows ? `Events wait for ${broker} to acknowledge them.` : "No event is waiting.";
+  const summary = process.events_per_second ? `Events flow to ${broker}.` : resting;
+  return judgeLetters(process, "Publishing", "published") ?? { tone: "good", headline: "Publishing", summary };
+}
+
+/** @param {Consumers} process @returns {Verdict} */
+function judgeConsumers(process) {
+  const { consumers, reason } = process;
+  if (!process.ready) {
+    const failing = consumers.filter((consumer) => !consumer.ready).length;
+    const summary = consumers.length > 1 ? `This concerns ${failing} of ${consumers.length} consumers.` : "";
+    return { tone: "bad", headline: "Not ready", summary, reason };
+  }
+  const hasWork = consumers.some((consumer) => consumer.partitions.length > 0);
+  /** @type {Verdict} */
+  const fine = hasWork
+    ? { tone: "good", headline: "Consuming", summary: `Events are applied as they come from ${process.broker}.` }
+    : { tone: "idle", headline: "Standby", summary: "This process has nothing to read at the moment." };
+  return judgeLetters(process, fine.headline, "applied") ?? fine;
+}
+
+/** @param {Process} process @returns {Stop[]} */
+function pathOf(process) {
+  if (process.process === "consumer") {
+    const { consumers } = process;
+    const one = consumers.length === 1 ? consumers[0] : null;
+    return [
+      { tone: "idle", name: process.broker, text: one ? one.topic : plural(consumers.length, consumers.some((other) => other.queue) ? "queue" : "topic") },
+      { tone: process.ready ? "good" : "bad", name: "walpost", text: process.ready ? "consumer" : "not ready" },
+    ];
+  }
+  const hasDatabase = process.database !== null;
+  /** @type {Record<Publisher["role"], Tone>} */
+  const tones = { publisher: "good", standby: "idle", none: "bad" };
+  const isIdle = process.role !== "publisher";
+  return [
+    {
+      tone: hasDatabase ? "good" : "bad",
+      name: "PostgreSQL",
+      text: hasDatabase ? joined(process.database, process.server?.version.split(" ")[0]) : "no connection",
+    },
+    { tone: tones[process.role], name: "walpost", text: process.role === "none" ? "no stream" : process.role },
+    process.broker_error
+      ? { tone: "bad", name: process.broker, text: "unavailable" }
+      : { tone: isIdle ? "idle" : "good", name: process.broker, text: isIdle ? "not in use" : "connected" },
+  ];
+}
+
+/** @param {Verdict} verdict */
+function showVerdict({ tone, headline, summary, reason }) {
+  byId("state").dataset.tone = tone;
+  setText(byId("headline"), headline);
+  setText(byId("summary"), summary);
+  byId("banner").hidden = !reason;
+  if (!reason) return;
+  rebuild(byId("reason"), reason, () => prose(/^(walpost|\S*[_.`])/.test(reason) ? reason : capital(reason)));
+  // Errors quote users' text, so only plain commands get a button.
+  const named = [...reason.matchAll(/`((?:walpost|ALTER PUBLICATION) [\w ./:=,"'()-]+)`/g)].map((match) => match[1]);
+  const commands = [...new Set([...named, "walpost status"])];
+  rebuild(byId("commands"), commands, () => commands.map(command));
+}
+
+/** @param {Process} process */
+function nameOf(process) {
+  if (process.process === "publisher") return joined(`slot ${process.slot}`, process.shard && `shard ${process.shard}`);
+  const { consumers } = process;
+  return consumers.length === 1 ? `consumer ${consumers[0].consumer}` : plural(consumers.length, "consumer");
+}
+
+/** @param {Process} process @param {number} answeredAt */
+export function showState(process, answeredAt) {
+  const verdict = process.process === "publisher" ? judgePublisher(process) : judgeConsumers(process);
+  showVerdict(verdict);
+  document.body.classList.remove("is-stale");
+  document.title = joined(verdict.headline, nameOf(process), "walpost");
+  setText(byId("identity"), nameOf(process));
+  setText(byId("answered"), `Updated ${clock(answeredAt)}`);
+  const letters = lettersOf(process);
+  byId("to-letters").hidden = !letters || sum(letters, OPEN) === 0;
+  const path = pathOf(process);
+  resize(byId("path"), path.length, () => make("li", "", make("b"), make("span"))).forEach((item, index) => {
+    item.dataset.tone = path[index].tone;
+    setText(item.children[0], path[index].name);
+    setText(item.children[1], path[index].text);
+  });
+  const lastError = process.process === "publisher" && process.last_error_at && process.last_error;
+  setText(
+    byId("footer"),
+    joined(
+      `walpost ${process.version}`,
+      `started ${moment(process.started_at)}`,
+      `times in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`,
+      lastError && `last error ${relative(process.last_error_at)}: ${lastError}`,
+    ),
+  );
+}
+
+/** Greys out what is shown. It is kept, because the last figures help to find the cause. @param {number} answeredAt */
+export function showStale(answeredAt) {
+  document.body.classList.add("is-stale");
+  document.title = "walpost";
+  setText(byId("answered"), answeredAt ? `Stale since ${clock(answeredAt)}` : "");
+}
+
+/** @param {number} answeredAt 0 if it never has @param {number} status of HTTP, 0 without an answer */
+export function showLost(answeredAt, status) {
+  showStale(answeredAt);
+  document.title = "No answer · walpost";
+  showVerdict({
+    tone: "bad",
+    headline: "walpost does not answer",
+    summary: answeredAt ? `The figures below are of ${clock(answeredAt)}. This page keeps trying.` : "This page keeps trying.",
+    reason: status ? `The answer has HTTP status ${status}, and no state.` : "The process has ended, or the network to it is down.",
+  });
+}

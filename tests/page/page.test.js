@@ -1,0 +1,342 @@
+// The page in Chromium, against real walpost processes. The tests share one publisher, and run in order.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdirSync } from "node:fs";
+import { createServer, request } from "node:http";
+import { after, before, test } from "node:test";
+import { Tab, launch } from "./harness/browser.js";
+import { setMaxBytes } from "./harness/kafka.js";
+import { Scene, listen, literal, until } from "./harness/scene.js";
+
+const HOSTILE = `<script>window.ran=1</script><img src=x onerror="window.ran=1">`;
+const CONFLICT = /status of 409/;
+const PICTURES = new URL("../../target/page/", import.meta.url).pathname;
+
+const scene = new Scene();
+const { token } = scene;
+/** @type {import("playwright-core").Browser} */
+let browser;
+/** @type {import("./harness/scene.js").Walpost} */
+let publisher;
+
+before(async () => {
+  mkdirSync(PICTURES, { recursive: true });
+  browser = await launch();
+  await scene.create("order", "invoice", "small");
+  publisher = await scene.publisher({ http: 'admin_token_file = "token"\nuser_header = "X-User"' });
+  await publisher.start("run");
+});
+
+after(async () => {
+  await browser?.close();
+  await scene.remove();
+});
+
+/** @param {string} path @param {object} body @param {Record<string, string>} [headers] @returns {Promise<[number, any]>} */
+async function post(path, body, headers = { Authorization: `Bearer ${token}` }) {
+  const init = { method: "POST", body: JSON.stringify(body), headers: { "Content-Type": "application/json", ...headers } };
+  const response = await fetch(`${publisher.url}api/dead-letters/${path}`, init);
+  return [response.status, await response.json()];
+}
+
+/** @param {string[]} ids */
+const statusesOf = (...ids) => scene.sql(`SELECT string_agg(status, ' ' ORDER BY id) FROM walpost.dead_letter WHERE id IN (${ids})`);
+
+test("the page and its files have the promised headers", async () => {
+  const promised = {
+    "content-security-policy":
+      "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; " +
+      "frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cross-origin-opener-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+  };
+  const html = await (await fetch(publisher.url)).text();
+  const script = String(/page\/main\.js\?v=\w+/.exec(html));
+  for (const [path, type, caching] of [
+    ["", "text/html", "no-store"],
+    [script, "text/javascript", "public, max-age=31536000, immutable"],
+    ["page/page.css?v=another", "text/css", "no-store"],
+  ]) {
+    for (const method of ["GET", "HEAD"]) {
+      const response = await fetch(publisher.url + path, { method });
+      const headers = [...response.headers].filter(([name]) => !["connection", "content-length", "date"].includes(name));
+      assert.equal(response.status, 200);
+      assert.deepEqual(Object.fromEntries(headers), { ...promised, "content-type": `${type}; charset=utf-8`, "cache-control": caching });
+    }
+  }
+  assert.match(await (await fetch(publisher.url + script)).text(), /"\.\/api\.js\?v=\w+"/);
+  for (const path of ["page/x", "no-such"]) assert.equal((await fetch(publisher.url + path)).status, 404);
+  for (const path of ["history?range=2h", "audit-log?limit=1001", "audit-log?lmit=1", "dead-letters/browse?offset=-1", "find", "find?event_id="]) {
+    assert.equal((await fetch(`${publisher.url}api/${path}`)).status, 400, path);
+  }
+});
+
+test("an operator goes from the alert to a replayed dead letter", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  await tab.shows("h1", /^Publishing$/);
+  await tab.shows("#path", "Kafka");
+  await tab.shows("#letters", "No open dead letters");
+  const event = await scene.insert("order", "order-7", { isLarge: true, payload: { card: "4242" }, headers: { tenant: "acme" } });
+  await scene.insert("order", "order-7");
+  await tab.shows("h1", "2 events are not published");
+  await tab.page.getByRole("link", { name: "Review dead letters" }).click();
+  const id = await scene.letterOf(event);
+
+  // Without the token there is no verb and no content.
+  await tab.shows("#access-note", "need the token");
+  await tab.button(`Open dead letter ${id}`).click();
+  await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
+  assert.equal(await tab.page.getByRole("button", { name: /Replay|Ignore…|Resend/ }).count(), 0);
+  assert.doesNotMatch(await tab.page.content(), /order-7|acme|4242/);
+  await tab.button("Show payload (needs the token)").click();
+  await tab.page.keyboard.type("wrong\n");
+  await tab.shows("#token-error", "not the token");
+  assert.equal(await tab.page.evaluate(() => sessionStorage.length + localStorage.length), 0);
+  await tab.page.getByLabel("Token", { exact: true }).fill(token);
+  await tab.press("Enter");
+  await tab.shows("#detail", "acme");
+  await tab.button("Show payload").click();
+  await tab.shows("#payload", '"card": "4242"');
+  assert.ok(!tab.page.url().includes(token));
+
+  // Before the repair it fails again.
+  await tab.button("Replay…").click();
+  await tab.shows("#confirm", /order-7.*1 event held behind it/s);
+  await tab.button("Replay").click();
+  await tab.shows("#result", `Dead letter ${id} failed again`);
+
+  await setMaxBytes(`${scene.name}.order`, 1_000_000);
+  await tab.page.getByLabel("Event id to find").fill(event);
+  await tab.press("Enter");
+  await tab.page.locator("#found").getByRole("button", { name: `Open dead letter ${id}` }).click();
+  await tab.button("Replay…").click();
+  await tab.button("Replay").click();
+  await tab.shows("#result", `Dead letter ${id} is published`);
+  await tab.shows("h1", /^Publishing$/);
+  await tab.shows("#audit-table", "replay");
+  await tab.button("Find").click();
+  await tab.shows("#found", /published.*order-7.*Offset/s);
+  await tab.isAccessible();
+  await tab.close();
+  const found = await publisher.get(`api/find?event_id=${event}`);
+  assert.deepEqual([found.state, found.key], ["published", null]);
+});
+
+test("a dead letter is found and ignored by keyboard alone", async () => {
+  const [other, id] = [await scene.fail("small", "other"), await scene.fail("small", "rixj")];
+  const tab = await Tab.open(browser, publisher.url);
+  await tab.button("Unlock").waitFor();
+  await tab.tabTo("unlock");
+  await tab.press("Enter");
+  await tab.page.keyboard.type(`${token}\n`);
+  await tab.shows("#letters-table", "rixj");
+  await tab.press("/", "Tab");
+  // These letters are shortcuts elsewhere.
+  await tab.page.keyboard.type("rixj\n");
+  await tab.shows("#matches", /^1 dead letter/);
+  assert.match(tab.page.url(), /\?key=rixj$/);
+  await tab.press("j", "Enter");
+  await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
+  await tab.press("i", "Enter");
+  assert.equal(await tab.focused(), "confirm-reason", "a reason is required");
+  await tab.page.keyboard.type("sent by hand\n");
+  await tab.shows("#result", `Dead letter ${id} is ignored`);
+  await tab.shows("#audit-table", "sent by hand");
+  assert.equal(await statusesOf(other, id), "pending ignored");
+  await tab.press("?");
+  await tab.shows("#help", "Keyboard shortcuts");
+  await tab.close();
+});
+
+test("hostile text stays text, and all views are accessible in both themes and on a phone", async () => {
+  const id = await scene.letterOf(await scene.insert("small", `key${HOSTILE}`, { isLarge: true, headers: { [HOSTILE]: `header${HOSTILE}` } }));
+  await scene.letterOf(await scene.insert(HOSTILE, "invalid-topic"));
+  // No broker has such a topic or error, but a handler's error or another writer of the table may.
+  await scene.sql(`UPDATE walpost.dead_letter SET topic = ${literal(`topic${HOSTILE}`)}, error_text = ${literal(`error${HOSTILE}`)} WHERE id = ${id}`);
+  const tab = await Tab.open(browser, publisher.url, { token });
+  for (const part of ["key", "topic", "error"]) await tab.shows("#letters-table", part + HOSTILE);
+  for (const theme of ["light", "dark"]) {
+    if (theme === "dark") await tab.button("Dark theme").click();
+    for (const width of [390, 1280]) {
+      await tab.page.setViewportSize({ width, height: 900 });
+      await tab.page.evaluate(() => scrollTo(0, 0));
+      await tab.page.screenshot({ path: `${PICTURES}${theme}-${width}.png`, fullPage: true });
+      assert.equal(await tab.page.evaluate(() => document.documentElement.scrollWidth), width);
+    }
+    await tab.page.getByLabel(`Select dead letter ${id}`, { exact: true }).check();
+    await tab.isAccessible();
+    await tab.button(`Open dead letter ${id}`).click();
+    for (const part of ["key", "topic", "error", "header"]) await tab.shows("#detail", part + HOSTILE);
+    await tab.isAccessible();
+    await tab.press("i");
+    await tab.shows("#confirm", `key${HOSTILE}`);
+    await tab.isAccessible();
+    await tab.press("Escape", "Escape");
+  }
+  await tab.press("i");
+  await tab.page.keyboard.insertText(`reason${HOSTILE}`);
+  await tab.press("Enter");
+  await tab.shows("#audit-table", `reason${HOSTILE}`);
+  assert.deepEqual(await tab.page.evaluate("[window.ran, document.querySelectorAll('body script, img[src=x]').length]"), [undefined, 0]);
+  await tab.close();
+});
+
+test("of two tabs that replay at once, the second is told who was first", async () => {
+  const id = await scene.fail("invoice", "twice");
+  await setMaxBytes(`${scene.name}.invoice`, 1_000_000);
+  const tabs = [];
+  for (const user of ["ada", "grace"]) {
+    const tab = await Tab.open(browser, `${publisher.url}?key=twice`, { token, extraHTTPHeaders: { "X-User": user } });
+    await tab.shows("#letters-table", "twice");
+    await tab.press("j", "r");
+    tabs.push(tab);
+  }
+  await Promise.all(tabs.map((tab) => tab.button("Replay").click()));
+  await Promise.all(tabs.map((tab) => tab.shows("#result", /is published|Nothing was done/)));
+  const first = await scene.sql(`SELECT detail->>'by' FROM walpost.audit_log WHERE dead_letter_id = ${id}`);
+  assert.match(first, /^(ada|grace)$/, "one entry");
+  const [winner, loser] = first === "ada" ? tabs : tabs.toReversed();
+  await winner.shows("#result", "is published");
+  await loser.shows("#result", new RegExp(`after replay by ${first} from 127.0.0.1 at \\d\\d:\\d\\d:\\d\\d`));
+  await winner.close();
+  await loser.close(CONFLICT);
+});
+
+test("a selection stays through refreshes, and is refused once more dead letters match", async () => {
+  const since = encodeURIComponent(await scene.sql(`SELECT to_json(now()) #>> '{}'`));
+  const ids = [await scene.fail("small", "a"), await scene.fail("small", "b"), await scene.fail("small", "c")];
+  const tab = await Tab.open(browser, `${publisher.url}?since=${since}`, { token });
+  const order = () => tab.page.locator("td.id").allInnerTexts();
+  await tab.page.getByLabel(`Select dead letter ${ids[2]}`, { exact: true }).click();
+  await tab.page.getByLabel(`Select dead letter ${ids[0]}`, { exact: true }).click({ modifiers: ["Shift"] });
+  await tab.shows("#matches", "3 selected");
+  await tab.button("Select all that match (3)").click();
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("obsolete");
+  const late = await scene.fail("small", "d");
+  await tab.shows("#newer", "1 new");
+  assert.deepEqual(await order(), ids.toReversed());
+  assert.equal(await tab.page.locator("td :checked").count(), 3);
+  assert.equal(await tab.focused(), "confirm-reason");
+  await tab.press("Enter");
+  await tab.shows("#result", "Nothing was done: 4 dead letters match now, not 3");
+  assert.equal(await statusesOf(...ids, late), "pending pending pending pending");
+  await tab.button("Select all that match (4)").click();
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("obsolete\n");
+  await tab.shows("#result", "4 dead letters ignored");
+  await tab.shows("#letters", "No dead letter matches");
+  assert.equal(await statusesOf(...ids, late), "ignored ignored ignored ignored");
+  await tab.close(CONFLICT);
+});
+
+test("a request for a selection needs token, count and reason, and names what it left", async () => {
+  const [closed, open] = [await scene.fail("small", "e"), await scene.fail("small", "f")];
+  await post(`${closed}/ignore`, { reason: "first" });
+  const body = { select: { id: [Number(closed), Number(open)] }, expect: 2, reason: "both" };
+  const bearer = { Authorization: `Bearer ${token}` };
+  assert.equal((await post("ignore", body, { "X-User": "ada" }))[0], 401);
+  for (const site of ["cross-site", "same-site"]) assert.equal((await post("ignore", body, { ...bearer, "Sec-Fetch-Site": site }))[0], 403);
+  for (const change of [{ expect: undefined }, { reason: " " }, { select: { topc: "x" } }, { select: { topic: null } }, { select: { id: [] } }]) {
+    assert.equal((await post("ignore", { ...body, ...change }))[0], 400, JSON.stringify(change));
+  }
+  const [code, { count }] = await post("ignore", { ...body, expect: 1 });
+  assert.deepEqual([code, count, await statusesOf(open)], [409, 2, "pending"]);
+  const [, { done, refused, left }] = await post("ignore", body);
+  assert.deepEqual([done, left, refused.length, refused[0].id, refused[0].status], [1, 0, 1, Number(closed), "ignored"]);
+  assert.ok(refused[0].acted_by && refused[0].acted_at);
+  assert.deepEqual(await publisher.get("api/access"), { change: false, needs: "token" });
+  assert.deepEqual(await (await fetch(`${publisher.url}api/access`, { headers: bearer })).json(), { change: true, needs: null });
+  const [entry] = await publisher.get("api/audit-log?limit=1");
+  assert.deepEqual(Object.keys(entry), ["id", "at", "who", "verb", "dead_letter_id", "event_id", "detail"]);
+  assert.deepEqual([entry.dead_letter_id, entry.detail], [Number(open), { reason: "both", client: "127.0.0.1" }]);
+});
+
+test("a fresh tab shows past traffic, also under a proxy's prefix", async (context) => {
+  await scene.insert("order", "traffic");
+  const { series } = await until("a sample with events", async () => {
+    const history = await publisher.get("api/history?range=1h");
+    return history.series.latency_p99_seconds.some(Boolean) && history;
+  });
+  assert.deepEqual([series.events_per_second.length, series.events_per_second[0]], [720, null]);
+  const proxy = createServer((from, to) => {
+    if (!from.url?.startsWith("/ops/")) return void to.writeHead(404).end();
+    const onward = request(publisher.url + from.url.slice(5), { method: from.method, headers: from.headers }, (answer) => {
+      answer.pipe(to.writeHead(Number(answer.statusCode), answer.headers));
+    });
+    from.pipe(onward.on("error", () => to.destroy()));
+  });
+  context.after(() => proxy.close());
+  const tab = await Tab.open(browser, `http://127.0.0.1:${await listen(proxy)}/ops/`);
+  await tab.page.locator(".u-over").first().hover({ position: { x: 50, y: 50 } });
+  await tab.shows("#history-note", /^At /);
+  await tab.button("24 hours").click();
+  await tab.button("As tables").click();
+  await tab.shows("figure:nth-child(2) table", /\d (ms|s)/);
+  await tab.isAccessible();
+
+  // Without an answer the last figures stay, and are marked as old.
+  proxy.closeAllConnections();
+  await once(proxy.close(), "close");
+  await tab.shows("h1", "walpost does not answer");
+  await tab.shows("#answered", "Stale since");
+  await tab.shows("#figures", /Retained WAL\d/);
+  await tab.close(/net::ERR_/);
+});
+
+test("the page of consumers replays a dead letter that a handler rejected", async () => {
+  await scene.sql(`CREATE TABLE public.refusal AS SELECT ${literal(HOSTILE)} AS text;
+    CREATE FUNCTION public.handle(e walpost.event) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+      IF e.key = 'rejected' AND EXISTS (SELECT FROM public.refusal) THEN RAISE '%', (SELECT text FROM public.refusal); END IF;
+    END $$`);
+  const event = await scene.insert("order", "rejected");
+  const consumers = await scene.consumers(["invoice", "order"]);
+  await consumers.start("consume", `${scene.name}_invoice`, `${scene.name}_order`);
+  const id = await scene.letterOf(event, "consumer_dead_letter");
+  const tab = await Tab.open(browser, consumers.url, { token });
+  await tab.shows("h1", "Consuming, but 1 event is not applied");
+  await tab.page.getByLabel("Consumer", { exact: true }).selectOption(`${scene.name}_order`);
+  await tab.shows("#letters-table", HOSTILE);
+  await tab.shows("#charts", "Lag in events");
+  await tab.page.screenshot({ path: `${PICTURES}consumers.png`, fullPage: true });
+  await tab.isAccessible();
+  await scene.sql("DELETE FROM public.refusal");
+  await tab.button(`Open dead letter ${id}`).click();
+  await tab.button("Replay…").click();
+  assert.equal(await tab.button("Resend…").count(), 0);
+  await tab.button("Replay").click();
+  await tab.shows("#result", `Dead letter ${id} is applied`);
+  await tab.shows("h1", /^Consuming$/);
+  await tab.shows("#audit-table", "replay");
+  await tab.close();
+  await consumers.stop();
+});
+
+test("page = false removes the page and nothing else", async () => {
+  await publisher.stop();
+  const bare = await scene.publisher({ http: "page = false" });
+  await bare.start("run");
+  assert.equal((await fetch(bare.url)).status, 404);
+  for (const path of ["status", "history?range=24h", "access", "audit-log", "dead-letters"]) {
+    assert.equal((await fetch(`${bare.url}api/${path}`)).status, 200, path);
+  }
+  await bare.stop();
+});
+
+test("a paused publisher shows its reason with the command, and says what changes would need", async () => {
+  const paused = await scene.publisher({ http: "" });
+  await paused.start("run");
+  const tab = await Tab.open(browser, paused.url, { permissions: ["clipboard-read", "clipboard-write"] });
+  await tab.shows("#access-note", "http.admin_token_file");
+  await scene.sql(`ALTER PUBLICATION ${scene.name} DROP TABLE outbox`);
+  await tab.shows("h1", "Not publishing");
+  await tab.shows("#reason", /publication/i);
+  await tab.page.locator(".command", { hasText: "walpost status" }).getByRole("button").click();
+  assert.equal(await tab.page.evaluate(() => navigator.clipboard.readText()), "walpost status");
+  await tab.page.screenshot({ path: `${PICTURES}paused.png` });
+  await tab.isAccessible();
+  await tab.close();
+});
