@@ -14,6 +14,7 @@ import latency
 import memory
 import rabbitmq
 import report
+import scale
 import settings
 import steady
 import unrelated
@@ -34,6 +35,10 @@ def above_zero(text):
     return int(text)
 
 
+def counts(text: str) -> list[int]:
+    return [above_zero(part) for part in text.split(",")]
+
+
 def pair(text):
     if "=" not in text:
         raise argparse.ArgumentTypeError("name=value")
@@ -42,10 +47,11 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "settings", "steady", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
+    parser.add_argument("--shards", type=counts, default=[1, 2, 4])
     parser.add_argument("--runs", type=above_zero, default=3)
     parser.add_argument("--peer", choices=["none", "pg_recvlogical", "debezium", "floor"], default="pg_recvlogical")
     parser.add_argument("--property", type=pair, action="append", default=[])
@@ -109,6 +115,7 @@ def main():
         "latency": (latency.run, latency.table),
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),
+        "scale": (scale.run, scale.table),
         "settings": (settings.run, settings.table),
         "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),
