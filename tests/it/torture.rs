@@ -24,6 +24,7 @@ mod passed;
 mod patience;
 mod publication;
 mod report;
+mod shards;
 mod slot_loss;
 mod table;
 mod world;
@@ -44,6 +45,7 @@ use self::{
     members::Members,
     observer::Observed,
     report::Report,
+    shards::Other,
     world::{TIGHT, WIDE, World},
 };
 use crate::harness::{
@@ -175,9 +177,16 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     } = &mut world;
     let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
     let brokers = &**brokers;
-    let mut observed = Observed::of(scene, world::observed_publication(scene, kinds));
+    let slot = &shards::slot(scene, kinds.shard);
+    let mut observed = Observed::of(scene, slot, world::observed_publication(scene, kinds));
     let load = World::load(scene, kinds, brokers.sizes(), &mut dice.fork());
-    let mut keeper = Keeper::new(scene, walposts, wires, brokers, kinds, &history);
+    let (own, of_others) = walposts.split_at(wires.len());
+    let keeper_of = |walposts| Keeper::new(scene, walposts, wires, brokers, kinds, &history);
+    let others = of_others.chunks(wires.len()).zip(kinds.other_shards());
+    let mut others: Vec<_> = others
+        .map(|(walposts, shard)| Other::new(keeper_of(walposts), shard, walposts))
+        .collect();
+    let mut keeper = keeper_of(own);
     keeper.is_roomy = in_flight >= ROOMY;
     let mut members =
         (setting("TORTURE_CONSUME", 0) > 0).then(|| Members::new(scene, wires, &history));
@@ -211,13 +220,19 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         if let Some(members) = &mut members {
             part(Box::new(move |dice| members.keep(dice)));
         }
-        part(Box::new(|_| observer::sample(scene, history, samples)));
+        part(Box::new(|_| {
+            observer::sample(scene, slot, history, samples)
+        }));
+        for act in others.iter_mut().flat_map(Other::parts) {
+            part(act);
+        }
         part(Box::new(|_| decoder.follow(history)));
         watch(scene, brokers, history, seconds);
     });
     println!("  faults lifted");
     judge_load(&load.stop(), &history);
     let drained = observed.drain(scene, &mut keeper, &history);
+    others.iter_mut().for_each(Other::drain);
     let mut kept = 0;
     if kinds.poison {
         kept = letters::close(scene, &mut keeper, &history);
@@ -225,12 +240,14 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     }
     keeper.wait_roles();
     keeper.stop_drained();
+    others.into_iter().for_each(Other::finish);
     let (peak, starts, gaps, ended) = (keeper.peak, keeper.starts, keeper.gaps, keeper.ended);
     if peak > MEMORY {
         let text = format!("a process had {} MiB resident", peak >> 20);
         history.found("memory", None, text);
     }
-    if !is_proof {
+    // The last act writes rows of all keys for one publisher.
+    if !is_proof && kinds.shard.is_none() {
         let (walpost, wires) = (&mut walposts[..1], &wires[..1]);
         finale::poison(
             scene,
@@ -244,8 +261,8 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     }
     let effects = members.as_mut().map_or(0, Members::finish);
     observed.decoder.finish();
-    let evidence = Evidence::gather(scene, brokers);
-    let terms = brokers.terms(scene, walposts);
+    let evidence = Evidence::gather(scene, brokers).without(&shards::foreign_events(scene, slot));
+    let terms = brokers.terms(scene, &walposts[..wires.len()]);
     let judged = evidence.judge(&observed, &history, &terms, &gaps);
     for ended in &ended {
         if let Some(text) = terms.left_behind(ended, &evidence.arrived) {

@@ -134,6 +134,15 @@ impl Evidence {
         }
     }
 
+    /// Leaves out these events, which another shard's verdict has.
+    pub fn without(mut self, ids: &HashSet<String>) -> Evidence {
+        self.committed.retain(|event| !ids.contains(&event.id));
+        for records in [&mut self.arrived, &mut self.asked_for] {
+            records.retain(|(record, _)| record.id.as_ref().is_none_or(|id| !ids.contains(id)));
+        }
+        self
+    }
+
     /// A record of this event or of a later one of its key.
     pub fn of_key_from(&self, id: &str) -> Option<String> {
         let event = self.committed.iter().find(|event| event.id == id)?;

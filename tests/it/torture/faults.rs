@@ -64,8 +64,8 @@ pub fn postgres(cluster: &Mutex<Cluster>, scene: &Scene, history: &History, mut 
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     let walsender = || -> Option<i64> {
         let query = format!(
-            "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
-            scene.tag
+            "SELECT active_pid FROM pg_replication_slots WHERE {} ORDER BY random()",
+            super::shards::is_published(scene)
         );
         sql.try_rows(&query).ok()?.first()?[0]
             .as_deref()?

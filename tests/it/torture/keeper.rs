@@ -12,6 +12,7 @@ use super::{
     history::{History, now},
     kinds::Kinds,
     publication::Gap,
+    shards,
     world::Wires,
 };
 use crate::harness::{Dice, Run, Scene, Walpost, postgres::Cluster, sql::Sql, terms::Ended};
@@ -46,6 +47,8 @@ impl Publisher<'_> {
 pub struct Keeper<'a> {
     pub(super) publishers: Vec<Publisher<'a>>,
     pub(super) scene: &'a Scene,
+    /// The slot that its publishers read.
+    pub(super) slot: String,
     /// The operator's session.
     pub(super) sql: Sql,
     pub(super) history: &'a History,
@@ -87,6 +90,7 @@ impl<'a> Keeper<'a> {
                 .map(publisher)
                 .collect(),
             scene,
+            slot: shards::slot(scene, kinds.shard),
             sql: Sql::new(scene.server.superuser(&scene.tag)),
             history,
             brokers,
@@ -181,7 +185,7 @@ impl<'a> Keeper<'a> {
     }
 
     /// Mostly the one that publishes: what happens to a standby shows little.
-    fn victim(&self, dice: &mut Dice) -> usize {
+    pub(super) fn victim(&self, dice: &mut Dice) -> usize {
         let any = dice.between(0, self.publishers.len() as u64) as usize;
         match *dice.pick(&[true, true, true, false]) {
             true => self.publishing().unwrap_or(any),
@@ -198,8 +202,8 @@ impl<'a> Keeper<'a> {
         }
         let target = self.ask("SELECT pg_current_wal_lsn()");
         let is_through = format!(
-            "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND confirmed_flush_lsn >= '{}'",
-            self.scene.tag,
+            "SELECT 1 FROM pg_replication_slots WHERE {} HAVING bool_and(confirmed_flush_lsn >= '{}')",
+            shards::is_published(self.scene),
             target.unwrap_or_default()
         );
         let (began, mut moved_at, mut last) = (Instant::now(), Instant::now(), None);
@@ -237,7 +241,7 @@ impl<'a> Keeper<'a> {
     pub(super) fn progress(&self) -> Option<(String, i64)> {
         let places = self.ask(&format!(
             "SELECT concat(confirmed_flush_lsn, ' ', (SELECT sum(rows_sent) FROM walpost.backfill)) FROM pg_replication_slots WHERE slot_name = '{}'",
-            self.scene.tag
+            self.slot
         ));
         let topics = self.scene.topics();
         let records = topics
@@ -318,7 +322,7 @@ impl<'a> Keeper<'a> {
         // A server that crashed meanwhile may have the slot at an earlier place.
         if code == Some(0) && session.is_some() {
             let at = now() * 1_000;
-            let confirmed = self.scene.slot().map(|slot| slot.confirmed);
+            let confirmed = self.scene.slot_named(&self.slot).map(|slot| slot.confirmed);
             if let (Some(confirmed), true) = (confirmed, self.session() == session) {
                 let log = run.log.clone();
                 self.ended.push(Ended { log, at, confirmed });

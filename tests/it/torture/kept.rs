@@ -32,7 +32,7 @@ pub struct Kept<'a> {
     pub servers: Vec<(String, PathBuf)>,
     pub history: &'a History,
     pub evidence: &'a Evidence,
-    pub observed: &'a Observed<'a>,
+    pub observed: &'a Observed,
     pub terms: &'a Terms,
 }
 

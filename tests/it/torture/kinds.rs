@@ -1,5 +1,7 @@
 //! What beside faults of servers, wires and processes is done; each kind can be left out.
 
+use walpost::config::Shard;
+
 use super::{layout::Layout, occasion::Occasion, setting};
 use crate::harness::load::Kind;
 
@@ -24,6 +26,8 @@ pub struct Kinds {
     /// Nothing else happens.
     pub occasion: Option<Occasion>,
     pub layout: Layout,
+    /// The shard that meets all kinds of faults; `None`: the run has no shards.
+    pub shard: Option<Shard>,
 }
 
 impl Kinds {
@@ -40,6 +44,7 @@ impl Kinds {
             all_tables: false,
             occasion: None,
             layout: Layout::OneTable,
+            shard: None,
         }
     }
 
@@ -66,19 +71,29 @@ impl Kinds {
         let all_tables = commands && seed.is_multiple_of(4) && layout != Layout::TwoTables;
         // From 19 on walpost refuses it.
         let all_tables = all_tables && setting("WALPOST_TEST_PG_VERSION", 15) < 19;
+        let count = setting("TORTURE_SHARDS", 1);
+        let shard = Shard::new((seed % count + 1) as u8, count as u8);
         Kinds {
             servers,
             take_overs,
             slot_loss,
             // No table can leave it.
-            publication: publication && !all_tables,
-            schema,
+            publication: publication && !all_tables && shard.is_none(),
+            // Only one shard's keeper would know that the table has another name.
+            schema: schema && shard.is_none(),
             poison,
             commands,
             all_tables,
             occasion: None,
             layout,
+            shard,
         }
+    }
+
+    /// Returns the shards that run beside the chosen one.
+    pub fn other_shards(self) -> impl Iterator<Item = Option<Shard>> {
+        let all = self.shard.into_iter().flat_map(Shard::all).map(Some);
+        all.filter(move |shard| *shard != self.shard)
     }
 
     pub fn only_gaps(self) -> bool {

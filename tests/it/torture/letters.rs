@@ -8,8 +8,10 @@ use crate::harness::{Dice, Scene, sql::Sql};
 
 const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
 
-/// No replay helps: the row cannot be mapped, or a resend names such a row or one that clean-up has removed.
+/// No replay helps: the row cannot be mapped, or a resend names such a row or one that clean-up has removed, or one of
+/// another shard.
 const HOPELESS: &str = "(d.raw IS NOT NULL OR d.error_class = 'resend' AND (d.error_code = 'headers_not_an_object'
+    OR coalesce(d.error_text LIKE '%another shard%', false)
     OR NOT EXISTS (SELECT FROM public.outbox o WHERE o.event_id::text = d.event_id)
       AND NOT EXISTS (SELECT FROM walpost.dead_letter e WHERE e.event_id = d.event_id AND e.headers IS NOT NULL)))";
 

@@ -24,16 +24,16 @@ pub struct Sample {
 }
 
 /// What is known from outside.
-pub struct Observed<'a> {
+pub struct Observed {
     pub samples: Vec<Sample>,
-    pub decoder: Decoder<'a>,
+    pub decoder: Decoder,
 }
 
-impl Observed<'_> {
-    pub fn of(scene: &Scene, publication: String) -> Observed<'_> {
+impl Observed {
+    pub fn of(scene: &Scene, slot: &str, publication: String) -> Observed {
         Observed {
             samples: Vec::new(),
-            decoder: Decoder::new(scene, publication),
+            decoder: Decoder::new(scene, slot, publication),
         }
     }
 
@@ -45,7 +45,7 @@ impl Observed<'_> {
         let why = loop {
             keeper.look();
             thread::sleep(Duration::from_millis(50));
-            if let Some(sample) = sample_once(scene, &sql) {
+            if let Some(sample) = sample_once(&keeper.slot, &sql) {
                 self.samples.push(sample);
                 if sample.confirmed >= target {
                     history.note("publisher", "drained");
@@ -67,23 +67,22 @@ impl Observed<'_> {
 }
 
 /// Samples the slot until the run is over, while its place means something. The clock is read by the same statement, after the slot.
-pub fn sample(scene: &Scene, history: &History, samples: &mut Vec<Sample>) {
+pub fn sample(scene: &Scene, slot: &str, history: &History, samples: &mut Vec<Sample>) {
     let sql = Sql::new(scene.server.superuser(&scene.tag));
     while history.pass(50) {
         let is_trusted = !history.is_slot_distrusted();
-        let sample = sample_once(scene, &sql);
+        let sample = sample_once(slot, &sql);
         samples.extend(sample.filter(|_| is_trusted && !history.is_slot_distrusted()));
     }
 }
 
 /// `None` while rows before the slot are still published from the table. A server that replays its log has the slot before
 /// it has that request.
-pub fn sample_once(scene: &Scene, sql: &Sql) -> Option<Sample> {
+pub fn sample_once(slot: &str, sql: &Sql) -> Option<Sample> {
     let query = format!(
         "SELECT confirmed_flush_lsn, floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint
-         FROM pg_replication_slots WHERE slot_name = '{0}' AND NOT pg_is_in_recovery()
-           AND NOT EXISTS (SELECT FROM walpost.backfill WHERE slot = '{0}' AND read_to IS NULL)",
-        scene.tag
+         FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT pg_is_in_recovery()
+           AND NOT EXISTS (SELECT FROM walpost.backfill WHERE slot = '{slot}' AND read_to IS NULL)"
     );
     let row = sql.try_rows(&query).ok()?.into_iter().next()?;
     Some(Sample {
@@ -95,20 +94,20 @@ pub fn sample_once(scene: &Scene, sql: &Sql) -> Option<Sample> {
 /// Messages of one look; more stay for the next.
 const LOOK: usize = 20_000;
 
-/// Learns positions by the scene's second slot.
-pub struct Decoder<'a> {
-    scene: &'a Scene,
+/// Learns positions by a second slot beside the publishers'.
+pub struct Decoder {
+    slot: String,
     sql: Sql,
     publication: String,
     /// Event id → position.
     pub positions: HashMap<String, Position>,
 }
 
-impl Decoder<'_> {
-    pub fn new(scene: &Scene, publication: String) -> Decoder<'_> {
+impl Decoder {
+    pub fn new(scene: &Scene, slot: &str, publication: String) -> Decoder {
         Decoder {
             sql: Sql::new(scene.server.superuser(&scene.tag)),
-            scene,
+            slot: format!("{slot}_seen"),
             publication,
             positions: HashMap::new(),
         }
@@ -128,7 +127,7 @@ impl Decoder<'_> {
     /// Takes in the next transactions; false when there are none. The slot moves only when they
     /// have arrived here, so a crash loses nothing.
     fn look(&mut self) -> Result<bool, tokio_postgres::Error> {
-        let slot = format!("{}_seen", self.scene.tag);
+        let slot = &self.slot;
         let rows = self.sql.try_typed(&format!(
             "SELECT substr(data, 1, 120) FROM pg_logical_slot_peek_binary_changes('{slot}', NULL, {LOOK},
              'proto_version', '1', 'publication_names', '{}', 'messages', 'true')",

@@ -102,7 +102,7 @@ impl Keeper<'_> {
     pub(super) fn free_slot(&self) {
         let slot = format!(
             "FROM pg_replication_slots WHERE slot_name = '{}' AND active",
-            self.scene.tag
+            self.slot
         );
         self.surely(
             &format!("SELECT pg_terminate_backend(active_pid) {slot}"),

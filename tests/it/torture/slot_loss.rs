@@ -81,7 +81,7 @@ impl Keeper<'_> {
     }
 
     pub(super) fn drop_slot(&self) {
-        let slot = &self.scene.tag;
+        let slot = &self.slot;
         let drop = format!(
             "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}' AND active;
              SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active"
@@ -104,7 +104,7 @@ impl Keeper<'_> {
 
     /// The way that it went: some need what isn't always there.
     fn take_place(&self, wanted: Way, cluster: &Mutex<Cluster>) -> Way {
-        let slot = &self.scene.tag;
+        let slot = &self.slot;
         match wanted {
             Way::MadeAnew if self.is_given_back() => {
                 self.drop_slot();
@@ -123,7 +123,8 @@ impl Keeper<'_> {
                     ),
                 );
             }
-            Way::Invalidated if self.invalidate() => {}
+            // The limit would also apply to the other shards' slots.
+            Way::Invalidated if self.kinds.shard.is_none() && self.invalidate() => {}
             Way::FailedOver => {
                 let mut cluster = cluster.lock().expect("no panic under this lock");
                 cluster.fail_over(Some(slot));
@@ -146,7 +147,7 @@ impl Keeper<'_> {
         let query = format!(
             "SELECT 1 FROM pg_replication_slots r JOIN walpost.slot s ON s.slot = r.slot_name
              WHERE r.slot_name = '{}' AND s.holder IS NULL AND s.reserved_lsn <= r.confirmed_flush_lsn",
-            self.scene.tag
+            self.slot
         );
         self.ask(&query).is_some()
     }

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use super::{
     brokers::{self, Brokers, Sizes, Started},
     kinds::Kinds,
+    shards,
 };
 use crate::harness::{
     Dice, Scene, Walpost,
@@ -16,7 +17,7 @@ use crate::harness::{
 
 pub struct World {
     // In the order in which they go.
-    /// One, or two with the same settings.
+    /// One for each pair of wires, with the same settings; then the same for each other shard.
     pub walposts: Vec<Walpost>,
     pub scene: Scene,
     /// Each publisher's own.
@@ -141,7 +142,7 @@ impl World {
             .set("delivery.in_flight_bytes", bytes)
             .set("delivery.shutdown_grace", "3s");
         walpost.environment("WALPOST_DEAD_LETTERS__GUARD__COUNT", "1000000");
-        let by = |wires: &Wires| {
+        let by = |wires: &Wires, shard| {
             let mut walpost = walpost.twin();
             let port = wires.postgres.port;
             walpost.set(
@@ -149,9 +150,17 @@ impl World {
                 scene.server.url_at("127.0.0.1", port, &scene.tag),
             );
             brokers.connect(&mut walpost, &wires.broker);
+            shards::assign(&mut walpost, shard);
             walpost
         };
-        let walposts: Vec<Walpost> = wires.iter().map(by).collect();
+        let all_shards: Vec<_> = [kinds.shard]
+            .into_iter()
+            .chain(kinds.other_shards())
+            .collect();
+        let mut walposts = Vec::new();
+        for shard in &all_shards {
+            walposts.extend(wires.iter().map(|wires| by(wires, *shard)));
+        }
         let publish = |name: &str, what: &str| {
             scene.sql.run(&format!(
                 "CREATE PUBLICATION {name} FOR {what} WITH (publish = 'insert', publish_via_partition_root = true)"
@@ -160,12 +169,19 @@ impl World {
         if kinds.all_tables {
             publish(&scene.tag, "ALL TABLES");
         }
-        walposts[0].init();
+        for walpost in walposts.iter().step_by(publishers) {
+            walpost.init();
+        }
         if kinds.all_tables {
             publish(&observed_publication(&scene, kinds), "TABLE public.outbox");
         }
         note_transactions(&scene);
-        scene.observe();
+        for shard in all_shards {
+            let slot = shards::slot(&scene, shard);
+            let create =
+                format!("SELECT pg_create_logical_replication_slot('{slot}_seen', 'pgoutput')");
+            scene.sql.run(&create);
+        }
         World {
             described: format!(
                 "{:?}{}, {described}, {rows} rows and {bytes} in flight, {client}, receive timeout {silence}, clean-up: {cleanup}",
@@ -204,7 +220,7 @@ impl World {
 /// The observer takes each row with an event id for an event, so it must not receive dead letters.
 pub fn observed_publication(scene: &Scene, kinds: Kinds) -> String {
     let suffix = if kinds.all_tables { "_seen" } else { "" };
-    format!("{}{suffix}", scene.tag)
+    format!("{}{suffix}", shards::slot(scene, kinds.shard))
 }
 
 /// The verdict needs to know which transaction wrote a row, also of one that is removed, and when a letter was committed.
