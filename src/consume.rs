@@ -4,7 +4,7 @@
 //!
 //! [`driver`] is a member of the group in Kafka. Each partition that it is given has an [`owner`], who takes it over in the
 //! database, reads from the position there, and applies its records over one of the connections of the [`pool`]. What is
-//! applied when is decided in [`mod@core`], and nowhere else.
+//! applied when is decided in [`mod@core`], and nowhere else. A RabbitMQ [`queue`] has a driver of its own, and one owner.
 
 pub mod attribute;
 pub mod check;
@@ -14,15 +14,17 @@ pub mod core;
 pub mod database;
 mod deadlocks;
 pub mod driver;
+pub mod feed;
 pub mod group;
 pub mod guard;
 pub mod launcher;
 mod owner;
 pub mod pool;
 pub mod progress;
+pub mod queue;
 pub mod rate_limit;
 pub mod receiver;
-mod records;
+pub mod records;
 pub mod roster;
 pub mod start;
 pub mod subscription;

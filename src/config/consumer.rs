@@ -20,8 +20,17 @@ pub struct Consumer {
     /// A regular expression for whole names of topics, also of those that are created later.
     #[serde(default)]
     pub topic_pattern: String,
-    /// Where it begins when it is started for the first time.
-    pub from: From,
+    /// Where it begins when it is started for the first time. Required with topics.
+    pub from: Option<From>,
+    /// A queue of `[rabbitmq]`, instead of topics. The next two keys are for it alone.
+    #[serde(default)]
+    pub queue: String,
+    /// Messages that are delivered and not acknowledged, at most.
+    #[serde(default = "prefetch")]
+    pub prefetch: u16,
+    /// The header or path with a message's key. Empty: the header that the publisher uses.
+    #[serde(default)]
+    pub key: String,
     /// The header, or a path such as `payload->id`, whose value is unique in the topic.
     #[serde(default = "event_id")]
     pub event_id: String,
@@ -129,6 +138,10 @@ fn batch_rows() -> usize {
     500
 }
 
+fn prefetch() -> u16 {
+    500
+}
+
 fn workers() -> usize {
     4
 }
@@ -147,6 +160,66 @@ impl Consumer {
     /// Whether it has more than `topic`.
     pub fn has_several_topics(&self) -> bool {
         !self.topics.is_empty() || !self.topic_pattern.is_empty()
+    }
+
+    /// Returns `queue` or `topic`, whichever is set. It is empty if neither is.
+    pub fn source(&self) -> &String {
+        if self.queue.is_empty() {
+            &self.topic
+        } else {
+            &self.queue
+        }
+    }
+
+    /// Refuses the keys of the broker that the file does not have.
+    pub fn check_source(&self, index: usize, is_rabbitmq: bool) -> Result<(), Problem> {
+        let refuse = |key: &str, message: &str| {
+            Err(Problem::new(format!("consumer.{index}.{key}"), message))
+        };
+        let of_kafka = [
+            ("topic", !self.topic.is_empty()),
+            ("topics", !self.topics.is_empty()),
+            ("topic_pattern", !self.topic_pattern.is_empty()),
+            ("from", self.from.is_some()),
+        ];
+        let of_rabbitmq = [
+            ("queue", !self.queue.is_empty()),
+            ("prefetch", self.prefetch != prefetch()),
+            ("key", !self.key.is_empty()),
+        ];
+        let (foreign, why) = if is_rabbitmq {
+            (
+                &of_kafka[..],
+                "is for Kafka, and the configuration has `[rabbitmq]`: leave it out, and name what to read with `queue`",
+            )
+        } else {
+            (
+                &of_rabbitmq[..],
+                "is for a RabbitMQ queue: add `[rabbitmq]`, or leave it out",
+            )
+        };
+        if let Some((key, _)) = foreign.iter().find(|(_, is_set)| *is_set) {
+            return refuse(key, why);
+        }
+        if !is_rabbitmq && self.from.is_none() {
+            return refuse(
+                "from",
+                "missing field `from`: write \"earliest\" or \"latest\", for where the first start begins",
+            );
+        }
+        if is_rabbitmq
+            && (!(1..=255).contains(&self.queue.len()) || self.queue.contains(char::is_control))
+        {
+            return refuse(
+                "queue",
+                "name the queue to read, with 1 to 255 bytes and no control characters",
+            );
+        }
+        // A quorum queue gives a consumer no more than that.
+        if !(1..=2000).contains(&self.prefetch) {
+            return refuse("prefetch", "1 to 2000 messages");
+        }
+        Ok(())
     }
 
     /// Compiles `topic_pattern`.
@@ -191,8 +264,13 @@ impl Consumer {
         )?;
         sound(
             "topic",
-            !self.topic.is_empty() || self.has_several_topics(),
+            !self.source().is_empty() || self.has_several_topics(),
             "name what to read with `topic`, `topics` or `topic_pattern`",
+        )?;
+        sound(
+            "queue",
+            self.queue.is_empty() || earlier.iter().all(|other| other.queue != self.queue),
+            "an earlier `[[consumer]]` reads this queue, and a message reaches only one: give each a queue of its own",
         )?;
         sound(
             "topic",
@@ -226,7 +304,7 @@ impl Consumer {
         }
         sound(
             "from",
-            self.topic_pattern.is_empty() || self.from == From::Earliest,
+            self.topic_pattern.is_empty() || self.from == Some(From::Earliest),
             "`topic_pattern` needs \"earliest\", or a new topic would lose its first events; to begin at the end, list the topics in `topics`",
         )?;
         sound(

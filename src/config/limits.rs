@@ -72,6 +72,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         "name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`",
     )?;
     for (index, one) in consumer.iter().enumerate() {
+        one.check_source(index, rabbitmq.is_some())?;
         one.check(index, &consumer[..index])?;
     }
     for (index, one) in outbox.iter().enumerate() {

@@ -17,6 +17,7 @@ use crate::{
     consume::{
         consumer::{Consumer, Handler, reader},
         group::LastFailure,
+        queue,
         start::{self, Topic, compare},
         subscription::Subscription,
     },
@@ -69,6 +70,10 @@ pub async fn check(
             let message = format!("consumer {name} runs and is not ready: {reason}");
             let fix = "repair that; after a change of the configuration, start the consumer again";
             findings.warn("consumer.ready", name, message, fix);
+        }
+        if let Some(source) = &consumer.queue {
+            queue::check::check(name, source, findings).await;
+            continue;
         }
         let found = topic(config, &consumer).await;
         let topic = &consumer.topic;

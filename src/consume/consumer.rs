@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    attribute::Attribute, core::Settings, database::statements, rate_limit::RateLimit,
-    receiver::Receiver,
+    attribute::Attribute, core::Settings, database::statements, queue::Queue,
+    rate_limit::RateLimit, receiver::Receiver,
 };
 use crate::{
     config::{
@@ -50,7 +50,10 @@ pub struct Consumer {
     pub name: String,
     /// `NAME`, which all topics of a `[[consumer]]` share.
     pub configured_name: String,
+    /// The name of the topic, or of the queue.
     pub topic: String,
+    /// `None`: it reads from Kafka.
+    pub queue: Option<Queue>,
     /// The handler gets the events of several topics, so each record gets a header with its topic.
     pub adds_topic_header: bool,
     pub from: From,
@@ -68,7 +71,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Returns the consumer of `one.topic`, which may be empty.
+    /// Returns the consumer of `one.queue` or `one.topic`, which may be empty.
     pub(super) fn new(config: &Config, one: &config::Consumer) -> Result<Consumer, Stop> {
         if config.outbox.is_empty() && !config.dead_letters.topic.is_empty() {
             return Err(stop!(
@@ -99,12 +102,21 @@ impl Consumer {
                 }
             }
         };
+        let broker = config.rabbitmq.as_ref().filter(|_| !one.queue.is_empty());
+        let queue = broker.map(|broker| Queue {
+            broker: broker.clone(),
+            name: one.queue.clone(),
+            prefetch: one.prefetch,
+            key: (!one.key.is_empty()).then(|| Attribute::new(&one.key)),
+        });
         Ok(Consumer {
             name: one.name.clone(),
             configured_name: one.name.clone(),
-            topic: one.topic.clone(),
+            topic: one.source().clone(),
+            queue,
             adds_topic_header: one.has_several_topics(),
-            from: one.from,
+            // A queue begins with the messages that it has.
+            from: one.from.unwrap_or(From::Earliest),
             event_id: Attribute::new(&one.event_id),
             event_type: Attribute::new(&one.event_type),
             version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),

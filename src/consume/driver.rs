@@ -22,6 +22,7 @@ use tracing::{Instrument as _, debug, info, warn};
 use self::comparison::Comparison;
 use super::{
     consumer::Consumer,
+    feed::Feed,
     group::{self, Change, Member},
     guard,
     owner::{News, Owner},
@@ -147,7 +148,7 @@ impl Driver<'_> {
                     copy_positions(&member, &run.driver.consumer, &run.driver.progress, CommitMode::Async);
                     bootstrap.tend(member.client(), Instant::now().into_std());
                     run.watches_join();
-                    run.counts_held()
+                    guard::count_held(&run.driver.progress, run.driver.max_held)
                 }
                 Some(Ok(stop)) = run.comparing.join_next() => Err(stop),
                 message = member.recv() => match message {
@@ -204,6 +205,7 @@ impl Run<'_> {
         let owner = Owner {
             partition,
             records: records
+                .map(Feed::Topic)
                 .ok_or_else(|| broken(&KafkaError::Subscription(consumer.topic.clone())))?,
             consumer,
             pool: self.pool.clone(),
@@ -362,18 +364,6 @@ impl Run<'_> {
             is_refused,
         };
         self.comparing.spawn(comparison.work().in_current_span());
-    }
-
-    fn counts_held(&self) -> Result<(), Stop> {
-        let held = self.driver.progress.lock().stuck;
-        let most = self.driver.max_held;
-        if held <= most {
-            return Ok(());
-        }
-        Err(stop!(
-            Exit::Policy,
-            "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: replay or ignore the dead letters that they wait for"
-        ))
     }
 
     /// Finishes what is in hand, and leaves the group.

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
-use super::{consumer::Consumer, core::Done, start::connect};
+use super::{consumer::Consumer, core::Done, progress::Progress, start::connect};
 use crate::{
     core::dead_letter::circuit_breaker::Guard,
     error::{Exit, Stop},
@@ -39,6 +39,18 @@ pub fn count(guard: &mut Guard, done: &Done) -> Result<(), Stop> {
         }
     }
     Ok(())
+}
+
+/// Ends the process if more than `most` events wait behind dead letters of their keys.
+pub fn count_held(progress: &Progress, most: u64) -> Result<(), Stop> {
+    let held = progress.lock().stuck;
+    if held <= most {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Policy,
+        "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: replay or ignore the dead letters that they wait for"
+    ))
 }
 
 /// Stores a stop that came from [`count`], and adds the way on to it. Returns any other as it is.

@@ -13,6 +13,7 @@ use tracing::{Instrument as _, Span, error, error_span, warn};
 
 use super::{
     consumer::{Consumer, reader},
+    queue,
     roster::Roster,
     subscription::Subscription,
     supervisor::Supervisor,
@@ -59,7 +60,18 @@ impl Launcher {
         for name in names {
             let subscription = Subscription::named(config, name)?;
             // A file that is missing at the start is a configuration error, not an outage.
-            reader(config, subscription.template())?;
+            match &subscription.template().queue {
+                None => drop(reader(config, subscription.template())?),
+                Some(_) if accept_gap => {
+                    return Err(stop!(
+                        Exit::Usage,
+                        "--accept-gap is for a topic, and a queue has no gaps: leave it out"
+                    )
+                    .into());
+                }
+                Some(queue) => queue::check_files(&queue.broker)
+                    .map_err(|error| stop!(Exit::Usage, "{error:#}"))?,
+            }
             if accept_gap {
                 consumers.push(Subscription::one_topic(config, name)?);
                 continue;

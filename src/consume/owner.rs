@@ -21,9 +21,10 @@ use super::{
     consumer::{Consumer, Handler},
     core::{Done, Owned, Record, Session as _, Window},
     database::Lost,
+    feed::Feed,
     pool::Pool,
     progress::{Progress, Source},
-    records::{Records, broken, is_final, is_gap},
+    records::{broken, is_final, is_gap},
     start::sorted,
 };
 use crate::{
@@ -55,7 +56,7 @@ pub enum News {
 
 pub struct Owner {
     pub partition: i32,
-    pub records: Records,
+    pub records: Feed,
     pub consumer: Arc<Consumer>,
     pub pool: Arc<Pool>,
     pub progress: Arc<Progress>,
@@ -230,6 +231,7 @@ impl Owner {
                     return Ok(());
                 }
                 Next::Again(done) => {
+                    self.records.acknowledge(work.position());
                     let applied = done.applied;
                     if done != Done::default() {
                         self.progress.works(Source::Handler(partition));
@@ -289,6 +291,7 @@ impl Owner {
             ) {
                 break;
             }
+            self.records.acknowledge(work.position());
             self.progress.moves(partition, work.position(), None);
         }
         Ok(())

@@ -54,6 +54,10 @@ pub enum Source {
     Comparison,
     /// A member of the group applies events elsewhere.
     OtherDatabase,
+    /// The session with the advisory lock of a queue.
+    Lock,
+    /// The subscription to a queue.
+    Queue,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -72,6 +76,8 @@ pub struct Seen {
     pub stuck: u64,
     /// Why events are not applied, and since when.
     failures: BTreeMap<Source, (String, Instant)>,
+    /// The source is a RabbitMQ queue.
+    pub is_queue: bool,
     /// The group has given it partitions, or none are left for it.
     pub has_joined: bool,
     /// The Kafka client's last error, until the group is joined or an event is settled.
@@ -116,6 +122,14 @@ impl Progress {
     pub fn sees_end(&self, partition: i32, end: i64) {
         if let Some(seen) = self.lock().partitions.get_mut(&partition) {
             seen.end = seen.end.max(Some(end));
+            seen.watch();
+        }
+    }
+
+    /// The same for a queue, which can also shrink.
+    pub fn sets_end(&self, partition: i32, end: Option<i64>) {
+        if let Some(seen) = self.lock().partitions.get_mut(&partition) {
+            seen.end = end;
             seen.watch();
         }
     }
@@ -210,6 +224,7 @@ impl Seen {
             let stood = partition.stands_since?.elapsed();
             let what = match partition.oldest {
                 Some(_) => "its position has not moved",
+                None if self.is_queue => "RabbitMQ has delivered none to this consumer",
                 None => "Kafka has delivered none",
             };
             let seconds = stood.as_secs();
@@ -223,7 +238,14 @@ impl Seen {
                 None => why,
             })
         });
-        let joins = || "waiting for partitions from the group".to_owned();
+        let joins = || {
+            let what = if self.is_queue {
+                "the subscription to the queue"
+            } else {
+                "partitions from the group"
+            };
+            format!("waiting for {what}")
+        };
         trouble
             .or(stands)
             .or_else(|| (!self.has_joined).then(joins))

@@ -138,7 +138,7 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
-fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
+pub fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
     let event_id = id.read(&record).filter(|id| id.len() <= LONGEST_ID);
     let fault = event_id.is_none().then(|| no_event_id(id));
     let place = || format!("{}/{}", record.partition, record.offset);

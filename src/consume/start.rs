@@ -13,6 +13,7 @@ use super::{
     group::{LastFailure, offsets},
     guard,
     progress::Progress,
+    queue,
 };
 use crate::{
     config::consumer::From,
@@ -176,7 +177,10 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         )
         .into());
     }
-    check_name(client, consumer).await?;
+    match consumer.queue {
+        Some(_) => queue::check_name(client, consumer).await?,
+        None => check_name(client, consumer).await?,
+    }
     guard::check(client, consumer).await?;
     let Handler::Sql { function, .. } = &consumer.handler else {
         return Ok(());

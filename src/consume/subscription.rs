@@ -32,7 +32,7 @@ pub struct Subscription {
 
 impl Subscription {
     pub fn new(config: &Config, one: &config::Consumer) -> Result<Self, Stop> {
-        let topics = [&one.topic].into_iter().chain(&one.topics);
+        let topics = [one.source()].into_iter().chain(&one.topics);
         Ok(Subscription {
             template: Consumer::new(config, one)?,
             listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
@@ -208,7 +208,7 @@ mod tests {
             assert!(problem.contains(expected), "{problem}");
         }
         let mut latest = config("topic_pattern = 'a'");
-        latest.consumer[0].from = config::consumer::From::Latest;
+        latest.consumer[0].from = Some(config::consumer::From::Latest);
         assert!(
             latest
                 .check()

@@ -17,6 +17,7 @@ use super::{
     driver::{Driver, Ended},
     guard::persist,
     progress::{Progress, Source},
+    queue,
     start::{self, agree, check, connect},
 };
 use crate::{
@@ -56,11 +57,13 @@ pub struct ConsumerHandle {
 
 impl Supervisor {
     pub fn new(config: Arc<Config>, info: ConnInfo, consumer: Consumer, accept_gap: bool) -> Self {
+        let progress = Arc::<Progress>::default();
+        progress.lock().is_queue = consumer.queue.is_some();
         Supervisor {
             config,
             info,
             consumer: Arc::new(consumer),
-            progress: Arc::default(),
+            progress,
             accept_gap,
         }
     }
@@ -80,11 +83,15 @@ impl Supervisor {
 
     /// Applies events until a signal or a fatal error.
     pub async fn run(mut self, shutdown: &Shutdown) -> anyhow::Result<()> {
+        let brokers = match &self.consumer.queue {
+            Some(queue) => queue.broker.address(),
+            None => self.config.kafka.brokers.as_str(),
+        };
         info!(
             version = env!("CARGO_PKG_VERSION"),
             consumer = self.consumer.name,
             topic = self.consumer.topic,
-            brokers = self.config.kafka.brokers,
+            brokers,
             "walpost consume starts"
         );
         let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
@@ -111,12 +118,26 @@ impl Supervisor {
             keep_letters: config.dead_letters.keep_resolved,
         };
         background.spawn(cleanup.work().in_current_span());
+        let guard = config.dead_letters.guard;
+        let mut guard = Guard::new(guard.count, guard.within);
+        if let Some(queue) = &consumer.queue {
+            let driver = queue::driver::Driver {
+                consumer,
+                queue,
+                info: &self.info,
+                progress: &self.progress,
+                max_held: config.dead_letters.max_held_rows,
+                stop_within: config.delivery.shutdown_grace,
+            };
+            return match driver.run(&mut guard, shutdown).await {
+                Ok(()) => Ok(()),
+                Err(stop) => Err(persist(stop, &self.info, consumer).await.into()),
+            };
+        }
         let files = Files::of(&config.kafka);
         let mut kafka = reader(config, consumer)?;
         let (renew, mut renewed) = channel(1);
         background.spawn(watch_files(config.clone(), consumer.clone(), files, renew));
-        let guard = config.dead_letters.guard;
-        let mut guard = Guard::new(guard.count, guard.within);
         loop {
             let session = kafka.settings.get("session.timeout.ms");
             let session = session.and_then(|ms| ms.parse().ok());
@@ -148,6 +169,11 @@ impl Retried for Supervisor {
         let verify = async {
             let client = connect(info, consumer).await?;
             check(&client, info, consumer).await?;
+            if let Some(source) = &consumer.queue {
+                // A standby does not subscribe, and must not be ready with a wrong login.
+                queue::depth(source).await?;
+                return queue::register(&client, consumer).await;
+            }
             let kafka = reader(&self.config, consumer)?;
             agree(&client, &kafka, consumer, self.accept_gap).await
         };

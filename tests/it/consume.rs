@@ -5,6 +5,8 @@ mod function;
 mod http;
 mod ids;
 mod pooler;
+#[cfg(feature = "rabbitmq")]
+mod queue;
 mod rate;
 mod reports;
 mod several;

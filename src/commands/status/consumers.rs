@@ -15,6 +15,7 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, reader},
+        queue::{self, Queue},
         start::{self, connect},
         subscription::Subscription,
     },
@@ -32,7 +33,10 @@ use crate::{
 #[derive(Debug, Serialize)]
 pub struct Seen {
     consumer: String,
+    /// For a queue, its name too.
     topic: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<String>,
     /// Empty before the first start.
     partitions: Vec<Partition>,
     dead_letters: DeadLetterCounts,
@@ -45,7 +49,7 @@ pub struct Seen {
 struct Partition {
     partition: i32,
     position: i64,
-    /// `null`: Kafka doesn't answer.
+    /// `null`: the broker doesn't answer.
     end: Option<i64>,
     lag: Option<i64>,
 }
@@ -104,8 +108,12 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     let client = connect(info, consumer).await?;
     let positions = positions(&client, &consumer.name).await?;
     let dead_letters = count_dead_letters(&client, &consumer.name).await?;
-    let ends = ends_of(config, consumer).await;
-    let ends = ends.inspect_err(|error| tracing::warn!("Kafka doesn't answer: {error:#}"));
+    let ends = match &consumer.queue {
+        Some(queue) => end_of_queue(queue, &positions).await,
+        None => ends_of(config, consumer).await,
+    };
+    let broker = config.broker_title();
+    let ends = ends.inspect_err(|error| tracing::warn!("{broker} doesn't answer: {error:#}"));
     let ends = ends.unwrap_or_default();
     let mut partitions = Vec::new();
     for (partition, position) in positions {
@@ -121,6 +129,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     Ok(Seen {
         consumer: consumer.name.clone(),
         topic: consumer.topic.clone(),
+        queue: consumer.queue.as_ref().map(|queue| queue.name.clone()),
         partitions,
         dead_letters,
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
@@ -146,6 +155,18 @@ async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMa
         .await???
         .partitions;
     Ok(ends.iter().map(|ends| (ends.partition, ends.end)).collect())
+}
+
+/// A queue ends its ready messages after the position.
+async fn end_of_queue(
+    queue: &Queue,
+    positions: &[(i32, i64)],
+) -> anyhow::Result<BTreeMap<i32, i64>> {
+    let depth = timeout(Duration::from_secs(10), queue::depth(queue)).await??;
+    let ends = positions
+        .iter()
+        .filter_map(|(partition, position)| Some((*partition, position + depth?.ready)));
+    Ok(ends.collect())
 }
 
 pub fn text(all: &[Seen]) -> String {
@@ -178,8 +199,13 @@ pub fn text(all: &[Seen]) -> String {
             dead,
             ..
         } = dead_letters;
+        let kind = if seen.queue.is_some() {
+            "queue"
+        } else {
+            "topic"
+        };
         texts.push(format!(
-            "consumer {consumer} of topic {topic}: {state}\n{}\ndead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
+            "consumer {consumer} of {kind} {topic}: {state}\n{}\ndead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
         ));
     }

@@ -44,7 +44,7 @@ pub enum Decision {
 /// What a letter waits for that was never tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// A letter of its key before it.
+    /// A letter of its key before it. If there is none, it is due at once.
     Held,
     /// An operator: whether its event was applied is forgotten.
     OlderThanInbox,
@@ -114,6 +114,7 @@ impl Known {
         }
         match rule::behind(record.key.as_deref(), |key| self.held.get(key)) {
             Some(_) => Decision::Keep(Wait::Held),
+            None if record.must_be_stored => Decision::Keep(Wait::Held),
             None => Decision::Call,
         }
     }

@@ -187,6 +187,16 @@ impl Lane {
         if self.has_answers() {
             return self.write(session).await;
         }
+        // These need no call, so they do not wait for a handler that is down.
+        let urgent = self
+            .queue
+            .iter()
+            .take_while(|entry| entry.record.must_be_stored);
+        let urgent = urgent.enumerate().filter(|(_, entry)| !entry.is_settled());
+        let urgent: Vec<_> = urgent.map(|(at, _)| at).collect();
+        if !urgent.is_empty() {
+            return self.look_up(session, &urgent, 0).await;
+        }
         let free = self.free(now);
         let records = match free {
             0 => Vec::new(),
@@ -201,12 +211,22 @@ impl Lane {
             }
         }
         self.after_letter = false;
+        self.look_up(session, &records, free).await
+    }
+
+    /// Reads what is known of the records at these places in the queue, and begins up to `free` calls.
+    async fn look_up<S: Lookup>(
+        &mut self,
+        session: &mut S,
+        records: &[usize],
+        free: usize,
+    ) -> Result<Step, S::Lost> {
         let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
         let Some(mut known) = session.look_up(&self.owned, &asked).await? else {
             return Ok(Step::Fenced);
         };
         known.versions = Versions::read(session, &asked).await?;
-        Ok(Step::Calls(self.decide(&records, known, free)))
+        Ok(Step::Calls(self.decide(records, known, free)))
     }
 
     /// The answer to a call. The handler may say how long it wants to be left alone.

@@ -19,6 +19,8 @@ pub struct Record {
     pub is_undated: bool,
     /// The publisher sends it from the table or from a dead letter, so it is expected to be old.
     pub is_replay: bool,
+    /// The broker may drop it soon, so it becomes a dead letter that is due at once.
+    pub must_be_stored: bool,
     pub headers: Vec<Header>,
     pub value: Option<Vec<u8>>,
     /// Why no handler can take it.

@@ -1,0 +1,130 @@
+//! A RabbitMQ queue as the source of a consumer.
+//!
+//! To the owner and the core, a queue is a topic with one partition, whose offsets are given to
+//! the messages as they arrive. A message that is delivered again gets another offset, and the
+//! inbox recognises it by its id.
+//!
+//! | rule | where |
+//! |---|---|
+//! | one process at a time subscribes, because AMQP does not tell a consumer whether it is the active one | `lock.rs` |
+//! | it subscribes only after a take-over, so a database that is down costs no delivery | `driver.rs` |
+//! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/reader.rs` |
+//! | after a lost channel, the messages in hand are settled before the next subscription | `amqp/reader.rs` |
+//! | a message that nears a quorum queue's delivery limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
+
+#[cfg(feature = "rabbitmq")]
+mod amqp;
+pub mod check;
+pub mod driver;
+mod lock;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio_postgres::{Client, types::Type};
+use tokio_util::sync::CancellationToken;
+
+pub use self::amqp::{arguments, check_files, depth, read};
+use super::{attribute::Attribute, consumer::Consumer, feed::Inlet, progress::Progress};
+use crate::{config::RabbitMq, error::Exit, postgres::client::error::explain, stop};
+
+/// The partition that stands for the queue in tables, status and metrics.
+pub const PARTITION: i32 = 0;
+
+/// A quorum queue drops a message that was returned more than 20 times, by default. Each restart
+/// during an outage of the handler returns all messages in hand.
+pub const STORE_AFTER_RETURNS: i64 = 5;
+
+/// Column `topic_id` of a queue's position.
+const TOPIC_ID: &str = "rabbitmq";
+
+#[derive(Clone)]
+pub struct Queue {
+    pub broker: RabbitMq,
+    pub name: String,
+    pub prefetch: u16,
+    /// `None`: the header that the publisher uses.
+    pub key: Option<Attribute>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Depth {
+    /// Messages that no consumer has been given.
+    pub ready: i64,
+    pub consumers: u32,
+}
+
+/// The arguments with which a queue was declared, and its `durable` and `auto_delete`, as text.
+pub type Arguments = BTreeMap<String, String>;
+
+/// What [`read`] works with.
+pub struct Reading {
+    pub consumer: Arc<Consumer>,
+    pub queue: Queue,
+    pub progress: Arc<Progress>,
+    pub inlet: Inlet,
+    /// The offset of the first message.
+    pub position: i64,
+    /// Acknowledge what is committed, and disconnect.
+    pub stop: CancellationToken,
+}
+
+/// Writes the consumer's position at its first start.
+pub async fn register(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let text = "INSERT INTO walpost.consumer_position (consumer, partition, topic, topic_id, next_offset, token)
+        VALUES ($1, $2, $3, $4, 0, 0) ON CONFLICT DO NOTHING";
+    let values = [
+        (&consumer.name as _, Type::TEXT),
+        (&PARTITION as _, Type::INT4),
+        (&consumer.topic as _, Type::TEXT),
+        (&TOPIC_ID as _, Type::TEXT),
+    ];
+    client.query_typed(text, &values).await.map_err(explain)?;
+    Ok(())
+}
+
+/// Fails if the consumer's name belongs to a topic or to another queue. Of two queues with one
+/// name only one would be read.
+pub async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let text = "SELECT CASE WHEN topic_id = $3 THEN 'queue ' ELSE 'topic ' END || topic FROM walpost.consumer_position
+        WHERE consumer = $1 AND (topic <> $2 OR topic_id IS DISTINCT FROM $3) LIMIT 1";
+    let (name, queue) = (&consumer.name, &consumer.topic);
+    let values = [
+        (name as _, Type::TEXT),
+        (queue as _, Type::TEXT),
+        (&TOPIC_ID as _, Type::TEXT),
+    ];
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
+    let Some(row) = rows.first() else {
+        return Ok(());
+    };
+    let other: &str = row.try_get(0)?;
+    Err(stop!(
+        Exit::Usage,
+        "consumer {name} belongs to {other}: give the one of queue {queue} another name"
+    )
+    .into())
+}
+
+/// The configuration of such a build has no queue, so nothing calls these.
+#[cfg(not(feature = "rabbitmq"))]
+mod amqp {
+    use super::{Arguments, Depth, Queue, Reading};
+
+    const ABSENT: &str = "this build lacks the feature `rabbitmq`";
+
+    pub fn check_files(_: &super::RabbitMq) -> anyhow::Result<()> {
+        anyhow::bail!(ABSENT)
+    }
+
+    pub async fn depth(_: &Queue) -> anyhow::Result<Option<Depth>> {
+        anyhow::bail!(ABSENT)
+    }
+
+    pub async fn arguments(_: &Queue) -> anyhow::Result<Arguments> {
+        anyhow::bail!(ABSENT)
+    }
+
+    pub async fn read(_: Reading) {
+        unreachable!("{ABSENT}")
+    }
+}

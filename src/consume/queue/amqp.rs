@@ -1,0 +1,74 @@
+//! All that a queue's consumer asks of the AMQP client.
+
+mod arguments;
+mod message;
+mod reader;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use lapin::{Connection, options::QueueDeclareOptions, types::FieldTable};
+use tokio::time::timeout;
+
+pub use self::{arguments::arguments, reader::read};
+use super::{Depth, Queue};
+pub use crate::sink::rabbitmq::connect::check_files;
+use crate::sink::rabbitmq::connect::{Client, connect, describe, reply_code};
+
+/// How long the broker may take to answer a request.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+const ACCESS_REFUSED: u16 = 403;
+const NOT_FOUND: u16 = 404;
+
+async fn open(queue: &Queue, name: &str, first_host: usize) -> anyhow::Result<Client> {
+    let client = connect(&queue.broker, name, first_host).await;
+    client.with_context(|| format!("no connection to RabbitMQ at {}", queue.broker.address()))
+}
+
+/// Counts the queue's messages over a connection of its own. `None`: this login may not.
+pub async fn depth(queue: &Queue) -> anyhow::Result<Option<Depth>> {
+    let client = open(queue, "walpost:queue", 0).await?;
+    let depth = ask(queue, count(client.connection(), queue)).await;
+    client.close().await;
+    depth
+}
+
+/// Uses a channel of its own, because a refusal closes it.
+async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<Depth>> {
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let channel = connection.create_channel().await?;
+    let declared =
+        channel.queue_declare(queue.name.as_str().into(), passive, FieldTable::default());
+    match declared.await {
+        Ok(found) => Ok(Some(Depth {
+            ready: found.message_count().into(),
+            consumers: found.consumer_count(),
+        })),
+        Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Bounds the wait for an answer, and explains a refusal.
+async fn ask<T>(
+    queue: &Queue,
+    request: impl Future<Output = lapin::Result<T>>,
+) -> anyhow::Result<T> {
+    let answer = timeout(PATIENCE, request).await.ok();
+    let answer =
+        answer.with_context(|| format!("queue {}: RabbitMQ does not answer", queue.name))?;
+    answer.map_err(|error| explain(queue, &error))
+}
+
+fn explain(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+    let fix = match reply_code(error) {
+        Some(NOT_FOUND) => "; create and bind it as `walpost docs consume-rabbitmq` shows",
+        Some(ACCESS_REFUSED) => "; give this user the permission `read` on it",
+        _ => "",
+    };
+    anyhow!("queue {}: {}{fix}", queue.name, describe(error))
+}
