@@ -1,12 +1,15 @@
 -- Version 4 of schema walpost: shards. Each has only a part of a table's rows, so clean-up needs all of them.
 
 CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
-LANGUAGE sql IMMUTABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
   SELECT coalesce(min(m[1]::integer), 1), coalesce(min(m[2]::integer), 1)
   FROM regexp_match(shard.slot, '_shard_([1-9][0-9]?)_of_([1-9][0-9]?)$') m
   WHERE m[1]::integer <= m[2]::integer AND m[2]::integer <= 64
+    -- A slot without a shard may have such a name too. While the fingerprint is replaced by a fault, the name decides: that keeps more rows.
+    AND NOT EXISTS (SELECT FROM walpost.slot s WHERE s.slot = shard.slot
+      AND (s.publication IS NULL OR jsonb_path_exists(s.publication, '$.**.table') AND strpos(s.publication::text, 'hash_array(') = 0))
 $$;
-COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name; 1 of 1 without shards';
+COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
 REVOKE ALL ON FUNCTION walpost.shard FROM PUBLIC;
 
 -- As in version 2, with a row without a position for each shard that has no slot.

@@ -12,7 +12,7 @@ use crate::{
         client::quote::table,
         slot::{
             facts::{Names, SlotFacts},
-            shards::{Peer, Peers, hashed_type},
+            shards::{Peer, Peers, hashed_type, own_shard},
         },
     },
     stop,
@@ -75,7 +75,7 @@ async fn check_slots(client: &Client, names: &Names, facts: &SlotFacts, findings
     for (outbox, found) in names.tables.iter().zip(&facts.tables) {
         let Some(found) = &found.table else { continue };
         let name = table(&outbox.table);
-        match Peers::query(client, &names.slot, found.oid).await {
+        match Peers::query(client, names, found.oid).await {
             Ok(peers) => {
                 let mut judge = Judge {
                     table: &name,
@@ -84,7 +84,7 @@ async fn check_slots(client: &Client, names: &Names, facts: &SlotFacts, findings
                     findings: &mut *findings,
                 };
                 judge.layouts(&names.slot);
-                if let Some(own) = Shard::of_slot(&names.slot) {
+                if let Some(own) = own_shard(names) {
                     judge.shards(own);
                 }
             }

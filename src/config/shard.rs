@@ -1,7 +1,8 @@
 //! Key `postgres.shard`: this publisher has the rows whose key hashes to one of several parts.
 //!
 //! A shard is an ordinary slot with a row filter. The name of its slot says which shard it is, also
-//! to SQL: `walpost.shard` reads the same suffix as [`Shard::of_slot`].
+//! to SQL: `walpost.shard` reads the same suffix as [`Shard::of_slot`]. A slot without a shard may
+//! have such a name too, so the name counts only together with the filter.
 
 use std::fmt;
 
@@ -42,7 +43,7 @@ impl Shard {
         is_valid.then_some(Shard { number, count })
     }
 
-    /// Returns the shard that a slot of this name publishes.
+    /// Returns the shard that a slot of this name publishes, if it has a shard's filter.
     pub fn of_slot(slot: &str) -> Option<Shard> {
         let (number, count) = slot.rsplit_once("_shard_")?.1.split_once("_of_")?;
         let shard = Shard::new(number.parse().ok()?, count.parse().ok()?)?;
@@ -87,6 +88,11 @@ impl Shard {
     /// Whether a condition begins with the result of [`Shard::condition`].
     pub fn is_in(condition: &str) -> bool {
         condition.starts_with(HASH)
+    }
+
+    /// The same for a row filter as the server prints it.
+    pub fn is_in_printed(filter: &str) -> bool {
+        filter.contains("hash_array(")
     }
 
     /// Returns what all shards must have in common of a row filter as the server prints it.
@@ -137,13 +143,6 @@ fn parse(text: &str) -> Result<Option<Shard>, String> {
 /// divided.
 pub(super) fn apply(config: &mut Config) -> Result<(), Problem> {
     let postgres = &mut config.postgres;
-    if let Some(shard) = Shard::of_slot(&postgres.slot) {
-        let why = format!(
-            "walpost adds {} to the name of a shard's slot: remove it, and set `postgres.shard = \"{shard}\"`",
-            shard.suffix()
-        );
-        return Err(Problem::new("postgres.slot", why));
-    }
     let Some(shard) = postgres.shard else {
         return Ok(());
     };

@@ -108,7 +108,7 @@ pub async fn find_event(
         (letter.outbox, letter.topic) = (found.outbox, found.topic);
         (letter.key, letter.body, letter.failed) = (found.key, found.body, found.failed);
     } else {
-        letter.body = Body::Broken(trouble.unwrap_or_else(|| nowhere(letter, slot)));
+        letter.body = Body::Broken(trouble.unwrap_or_else(|| nowhere(letter, sources, slot)));
     }
     Ok(())
 }
@@ -123,9 +123,10 @@ fn is_of_class(error: &Error, class: &str) -> bool {
     error.code().is_some_and(|c| c.code().starts_with(class))
 }
 
-fn nowhere(letter: &DeadLetter, slot: &str) -> String {
+fn nowhere(letter: &DeadLetter, sources: &[Source], slot: &str) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
-    if let Some(shard) = Shard::of_slot(slot) {
+    let is_divided = |source: &Source| source.condition.as_deref().is_some_and(Shard::is_in);
+    if let Some(shard) = Shard::of_slot(slot).filter(|_| sources.iter().any(is_divided)) {
         return format!(
             "event {event:?} is neither a dead letter nor a row of shard {shard}; it may belong to another shard"
         );

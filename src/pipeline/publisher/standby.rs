@@ -7,7 +7,6 @@ use tracing::warn;
 
 use super::slot::Slot;
 use crate::{
-    config::Shard,
     error::Failure,
     observe::snapshot::Role,
     postgres::{
@@ -78,11 +77,11 @@ async fn try_tables(
     let names = slot.names();
     let (mut taken, mut reason) = (Vec::new(), None);
     for &oid in table_oids {
-        let lock = TableLock::new(oid, Shard::of_slot(&names.slot));
+        let lock = TableLock::new(oid, shards::own_shard(names));
         reason = match lock.try_take(session).await? {
             Ok(()) => {
                 taken.push(lock);
-                shards::obstacle(session, &names.slot, oid).await?
+                shards::obstacle(session, names, oid).await?
             }
             Err(holder) => Some(format!(
                 "table {} is published by another walpost with another slot ({holder})",

@@ -16,9 +16,15 @@ use crate::{
     postgres::{
         client::{error::explain, quote::literal},
         replication::session::ReplicationSession,
-        slot::letter_status::OPEN,
+        slot::{facts::Names, letter_status::OPEN},
     },
 };
+
+/// Returns the shard that is configured.
+pub fn own_shard(names: &Names) -> Option<Shard> {
+    let condition = names.tables.first()?.condition()?;
+    Shard::of_slot(&names.slot).filter(|_| Shard::is_in(condition))
+}
 
 /// A slot that `init` has recorded for the table.
 #[derive(Clone, Debug, Deserialize)]
@@ -37,7 +43,8 @@ pub struct Peer {
 
 impl Peer {
     pub fn shard(&self) -> Option<Shard> {
-        Shard::of_slot(&self.slot)
+        let filter = self.filter.as_deref()?;
+        Shard::of_slot(&self.slot).filter(|_| Shard::is_in_printed(filter))
     }
 }
 
@@ -49,14 +56,14 @@ pub struct Peers {
 
 impl Peers {
     /// Needs schema `walpost`.
-    pub async fn query(client: &Client, slot: &str, table: u32) -> anyhow::Result<Peers> {
+    pub async fn query(client: &Client, names: &Names, table: u32) -> anyhow::Result<Peers> {
         let row = client.query_typed_one(&query(table), &[]).await;
-        Peers::parse(slot, row.map_err(explain)?.try_get(0)?)
+        Peers::parse(names, row.map_err(explain)?.try_get(0)?)
     }
 
-    fn parse(slot: &str, json: &str) -> anyhow::Result<Peers> {
+    fn parse(names: &Names, json: &str) -> anyhow::Result<Peers> {
         Ok(Peers {
-            own: Shard::of_slot(slot),
+            own: own_shard(names),
             all: serde_json::from_str(json)?,
         })
     }
@@ -118,15 +125,15 @@ fn count(shard: Option<Shard>) -> u8 {
     shard.map_or(1, Shard::count)
 }
 
-/// Returns why the publisher of `slot` must not begin yet: events of an older layout of the table
+/// Returns why the publisher of `names` must not begin yet: events of an older layout of the table
 /// would be overtaken. The answer holds while the session has the table's locks.
 pub async fn obstacle(
     session: &mut ReplicationSession,
-    slot: &str,
+    names: &Names,
     table: u32,
 ) -> Result<Option<String>, Failure> {
     let json = value(session, &query(table)).await?.unwrap_or_default();
-    let peers = Peers::parse(slot, &json).map_err(Failure::Passing)?;
+    let peers = Peers::parse(names, &json).map_err(Failure::Passing)?;
     if let Some(gap) = peers.gap() {
         return Ok(Some(gap));
     }
@@ -190,7 +197,7 @@ mod tests {
     fn gap(own: &str, slots: &[(&str, u64, u64)]) -> Option<String> {
         let peer = |&(slot, begins, confirmed): &(&str, u64, u64)| Peer {
             slot: slot.into(),
-            filter: None,
+            filter: Some("hash_array(ARRAY[key])".into()),
             begins: Some(Lsn::new(begins)),
             confirmed: Some(Lsn::new(confirmed)),
             is_lost: false,

@@ -199,6 +199,26 @@ fn clean_up_waits_for_every_shard_and_keeps_what_a_late_one_never_had() {
 }
 
 #[test]
+fn a_slot_that_is_only_named_like_a_shard_has_all_rows_and_cleans_up() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = scene.walpost();
+    walpost
+        .set("postgres.slot", format!("{}_shard_2_of_4", scene.tag))
+        .set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "");
+    walpost.init();
+    write(&scene);
+    publish(&scene, std::slice::from_ref(&walpost));
+    judged(&scene);
+    assert!(findings(&walpost).is_empty());
+    walpost.command(&["cleanup"]).expect(0, &[]);
+    assert_eq!(scene.sql.number("SELECT count(*) FROM outbox"), 0);
+}
+
+#[test]
 fn keys_of_common_types_are_divided_and_others_refused_on_every_version() {
     let scene = Scene::new();
     let Some(mut base) = base(&scene) else { return };
