@@ -1,5 +1,8 @@
 //! The one judgement of a run: what the database committed against what is in Kafka. No I/O.
 //!
+//! The tests call [`judge`]. `audit` and `shadow` cannot hold all records in memory, and apply the same rules, which are
+//! in [`content`] and [`order`].
+//!
 //! What a publisher may do after a fault is repeat a *suffix* of a key's stream: 1,2,3,2,3,4. So
 //! going back is allowed, going on again must be step by step, and the last word on a key must be
 //! its newest event. Everything else is a fault and has a name here.
@@ -7,7 +10,9 @@
 //! Rows that were read from the table, after a slot was lost, are no exception: nothing is streamed
 //! meanwhile. What an operator asks for once more comes at any place, and is not to be given here.
 
+pub mod content;
 mod key;
+pub mod order;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +21,7 @@ use std::{
     fmt,
 };
 
+use self::content::{Content, Part};
 use crate::core::wal::position::Position;
 
 /// An event whose transaction committed.
@@ -121,8 +127,16 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
             event,
             number,
         };
-        if record.key != event.key || record.value != event.value {
-            verdict.add(Fault::Altered, || sight.difference());
+        let [ours, theirs] =
+            [(&event.key, &event.value), (&record.key, &record.value)].map(|(key, value)| {
+                Content {
+                    key,
+                    value,
+                    headers: (),
+                }
+            });
+        if let Some(part) = ours.differences(&theirs).next() {
+            verdict.add(Fault::Altered, || sight.difference(part));
         }
         match first[number] {
             None => first[number] = Some(record),
@@ -185,9 +199,9 @@ impl Sight<'_> {
         self.record.position.is_none()
     }
 
-    fn difference(&self) -> String {
+    fn difference(&self, part: Part) -> String {
         let (record, event) = (self.record, self.event);
-        let what = if record.key != event.key {
+        let what = if part == Part::Key {
             ("key", &event.key, &record.key)
         } else {
             ("value", &event.value, &record.value)

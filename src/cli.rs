@@ -1,5 +1,6 @@
 //! The command line: commands and flags, nothing of what they do.
 
+mod audit;
 pub mod dead_letters;
 mod import_debezium;
 mod page;
@@ -15,6 +16,7 @@ use clap::{
 use clap_complete::Shell;
 use jiff::Timestamp;
 
+pub use audit::{Audit, Find};
 pub use import_debezium::ImportDebezium;
 pub use replay::Replay;
 pub use shadow::{Ignored, Shadow};
@@ -28,7 +30,7 @@ use crate::{
 
 /// Publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.
 ///
-/// Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check or shadow found failures, 4 the slot or
+/// Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check, find, audit or shadow found failures, 4 the slot or
 /// publication needs the operator, 5 stopped at an event that cannot be published, 6 a timeout expired.
 #[derive(Debug, Parser)]
 #[command(name = "walpost", version, arg_required_else_help = true)]
@@ -171,6 +173,19 @@ pub enum Command {
     Resume(Resume),
     /// Show the slot, its lag and the publisher
     Status(Status),
+    /// Tell where one event is: waiting, published, a dead letter, ignored, missing or unknown
+    ///
+    /// Looks at its row, the dead letters, the slot, its topic, and the consumers of the configuration. Changes nothing.
+    ///
+    /// Exits with 3 if the event is missing or unknown.
+    Find(Find),
+    /// Compare the rows of the outbox tables with the topics, and name each missing event
+    ///
+    /// The publisher can run meanwhile. It reads the tables, the topics and a temporary copy of the slot, for which the
+    /// server keeps its WAL until the audit ends. Changes nothing.
+    ///
+    /// Exits with 3 if it finds a fault, and with 6 if it is interrupted. Repeats and records without a row are no faults.
+    Audit(Box<Audit>),
     /// Wait until all committed events are published; pause the application's writes first
     Drain(Drain),
     /// List, show, replay, ignore or resend events that could not be published

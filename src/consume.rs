@@ -30,3 +30,4 @@ pub mod start;
 pub mod subscription;
 pub mod supervisor;
 pub mod topic_reader;
+pub mod topic_scan;

@@ -40,6 +40,7 @@ pages! {
     Operations "operations",
     Page "page",
     Kubernetes "kubernetes",
+    Find "find",
     Incidents "incidents",
     Recovery "recovery",
     Failover "failover",

@@ -41,6 +41,7 @@ fn main() -> ExitCode {
             | Command::Replay(_)
             | Command::Cleanup(_)
             | Command::Shadow(_)
+            | Command::Audit(_)
     );
     logging::start(cli.log_format, cli.log_level, reader);
     let outcome = tokio::runtime::Builder::new_multi_thread()

@@ -6,6 +6,7 @@ import sys
 import time
 from pathlib import Path
 
+import audit
 import backfill
 import cleanup
 import consume
@@ -47,7 +48,7 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["audit", "backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
@@ -61,6 +62,7 @@ def options():
     parser.add_argument("--stall", type=above_zero, default=60)
     parser.add_argument("--transactions", type=above_zero, default=200_000)
     parser.add_argument("--old", type=above_zero, default=2_000_000)
+    parser.add_argument("--audited", type=above_zero, default=5_000_000)
     parser.add_argument("--json")
     parser.add_argument("--plot")
     given = parser.parse_args()
@@ -108,6 +110,7 @@ class Bench:
 def main():
     bench = Bench(options())
     run, table = {
+        "audit": (audit.run, audit.table),
         "backfill": (backfill.run, backfill.table),
         "cleanup": (cleanup.run, cleanup.table),
         "consume": (consume.run, consume.table),

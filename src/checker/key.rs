@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{Fault, Sight, Stream, Verdict, excerpt};
+use super::{Fault, Sight, Stream, Verdict, excerpt, order::Course};
 
 /// This many runs tell how a violation came about.
 const RUNS: usize = 12;
@@ -28,11 +28,12 @@ fn judge_stream(verdict: &mut Verdict, of: impl Fn() -> String, sights: &[Sight]
     order.dedup_by_key(|s| s.number);
     let rank = |sight: &Sight| order.partition_point(|s| place(s) <= place(sight));
 
-    let (mut seen, mut highest) = (vec![false; order.len() + 1], 0);
-    let (mut last, mut before) = (0, &sights[0]);
+    let mut seen = vec![false; order.len() + 1];
+    let (mut so_far, mut before) = (Course::default(), &sights[0]);
     for (i, sight) in sights.iter().enumerate() {
         let n = rank(sight);
-        if !std::mem::replace(&mut seen[n], true) && n < highest {
+        let fault = so_far.arrive(n, !std::mem::replace(&mut seen[n], true));
+        if fault == Some(Fault::OutOfOrder) {
             let is_ahead = |s: &&Sight| rank(s) > n;
             let ahead = sights.iter().find(is_ahead).unwrap_or(sight);
             verdict.add(Fault::OutOfOrder, || {
@@ -42,7 +43,7 @@ fn judge_stream(verdict: &mut Verdict, of: impl Fn() -> String, sights: &[Sight]
                     course(&sights[..=i])
                 )
             });
-        } else if n > last + 1 && n <= highest + 1 {
+        } else if fault == Some(Fault::NoSuffix) {
             verdict.add(Fault::NoSuffix, || {
                 format!(
                     "{}after going back {before}, then {sight}{}",
@@ -51,10 +52,10 @@ fn judge_stream(verdict: &mut Verdict, of: impl Fn() -> String, sights: &[Sight]
                 )
             });
         }
-        (highest, last, before) = (highest.max(n), n, sight);
+        before = sight;
     }
     if let Some(newest) = order.last()
-        && newest.event.id != before.event.id
+        && so_far.is_stale()
     {
         verdict.add(Fault::Stale, || {
             format!(

@@ -1,10 +1,12 @@
 //! One file per command.
 
+mod audit;
 pub mod check;
 pub mod cleanup;
 pub mod consume;
 mod dead_letters;
 pub mod drain;
+mod find;
 mod generate;
 mod import_debezium;
 pub mod init;
@@ -19,13 +21,13 @@ mod setup;
 mod shadow;
 mod shards;
 pub mod skip;
-mod slot_copy;
 pub mod status;
 pub mod uninstall;
 
 pub use output::is_closed_pipe;
 
 use crate::{
+    audit::slot_copy,
     cli::{Cli, Command},
     config, docs,
     env::Env,
@@ -65,6 +67,8 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Consume(options) => consume::consume(&config, &env, &options).await,
         Command::Resume(options) => resume::resume(&config, &env, &options).await,
         Command::Status(options) => status::status(&config, &env, &options).await,
+        Command::Find(options) => find::find(&config, &env, &options).await,
+        Command::Audit(options) => audit::audit(&config, &env, &options).await,
         Command::Drain(options) => drain::drain(&config, &env, &options).await,
         Command::DeadLetters(options) => dead_letters::dead_letters(&config, &env, &options).await,
         Command::Replay(options) => replay::replay(&config, &env, &options).await,

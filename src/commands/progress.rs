@@ -1,4 +1,4 @@
-//! How far the rows of a table are published: a bar on a terminal, a line every few seconds elsewhere.
+//! How far a long piece of work is: a bar on a terminal, a line every few seconds elsewhere.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -24,19 +24,28 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 pub struct Progress {
     bar: Option<ProgressBar>,
     total: u64,
+    unit: &'static str,
+    doing: &'static str,
     reported_at: Instant,
 }
 
 impl Progress {
     pub fn new(total: u64) -> anyhow::Result<Progress> {
-        let style = "{bar:40} {human_pos}/{human_len} rows, {per_sec}, {eta} left";
-        let style = ProgressStyle::with_template(style).context("progress bar")?;
+        Progress::of(total, "rows", "publishing rows of the table")
+    }
+
+    pub fn of(total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<Progress> {
+        let style =
+            format!("{{bar:40}} {{human_pos}}/{{human_len}} {unit}, {{per_sec}}, {{eta}} left");
+        let style = ProgressStyle::with_template(&style).context("progress bar")?;
         let bar = io::stderr()
             .is_terminal()
             .then(|| ProgressBar::new(total).with_style(style));
         Ok(Progress {
             bar,
             total,
+            unit,
+            doing,
             reported_at: Instant::now(),
         })
     }
@@ -46,7 +55,10 @@ impl Progress {
             Some(bar) => bar.set_position(rows),
             None if self.reported_at.elapsed() >= REPORT_EVERY => {
                 self.reported_at = Instant::now();
-                info!(rows, of = self.total, "publishing rows of the table");
+                match self.unit {
+                    "rows" => info!(rows, of = self.total, "{}", self.doing),
+                    _ => info!(records = rows, of = self.total, "{}", self.doing),
+                }
             }
             None => {}
         }

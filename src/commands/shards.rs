@@ -32,6 +32,7 @@ pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
         }
         Command::Recover(_)
         | Command::Preview(_)
+        | Command::Audit(_)
         | Command::Drain(_)
         | Command::DeadLetters(_)
         | Command::Replay(_)

@@ -63,7 +63,8 @@ impl Shard {
         (1..=self.count).map(move |number| Shard { number, ..self })
     }
 
-    fn suffix(self) -> String {
+    /// Returns what the names of its slot and its publication end with.
+    pub fn suffix(self) -> String {
         format!("_shard_{}_of_{}", self.number, self.count)
     }
 

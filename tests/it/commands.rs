@@ -1,8 +1,10 @@
 //! One module for each command.
 
+pub mod audit;
 pub mod check;
 pub mod cleanup;
 pub mod cli;
+pub mod find;
 pub mod from_slot;
 pub mod generated;
 pub mod init;

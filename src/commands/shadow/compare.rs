@@ -4,12 +4,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
+    checker::content::{CONNECTOR_HEADERS, Content, Part},
     cli::Ignored,
     consume::topic_reader::{Header, Record},
 };
-
-/// Debezium names its connector, task and run in headers with this prefix.
-const CONTEXT: &[u8] = b"__debezium.context.";
 
 /// So many bytes are shown of each side, and so many of them before the first that differs.
 const SHOWN: usize = 200;
@@ -86,21 +84,30 @@ impl Rules {
             let [a, b] = [partition, theirs.partition].map(|p| number(p.map(i64::from)));
             add(Class::Partition, (a, b));
         }
-        if ours.key != theirs.key {
-            let keys = excerpts(ours.key.as_deref(), theirs.key.as_deref());
-            add(Class::Key, keys);
-        }
-        if ours.value != theirs.value {
-            let (a, b) = (ours.value.as_deref(), theirs.value.as_deref());
-            let class = match is_same_json(a, b) {
-                true => Class::JsonEqual,
-                false => Class::Value,
-            };
-            add(class, excerpts(a, b));
-        }
-        if !self.headers(ours).eq(self.headers(theirs)) {
-            let (a, b) = (self.listed(ours), self.listed(theirs));
-            add(Class::Headers, excerpts(Some(&a), Some(&b)));
+        let [our_content, their_content] = [ours, theirs].map(|record| Content {
+            key: &record.key,
+            value: &record.value,
+            headers: self.headers(record).collect::<Vec<_>>(),
+        });
+        for part in our_content.differences(&their_content) {
+            match part {
+                Part::Key => {
+                    let keys = excerpts(ours.key.as_deref(), theirs.key.as_deref());
+                    add(Class::Key, keys);
+                }
+                Part::Value => {
+                    let (a, b) = (ours.value.as_deref(), theirs.value.as_deref());
+                    let class = match is_same_json(a, b) {
+                        true => Class::JsonEqual,
+                        false => Class::Value,
+                    };
+                    add(class, excerpts(a, b));
+                }
+                Part::Headers => {
+                    let (a, b) = (self.listed(ours), self.listed(theirs));
+                    add(Class::Headers, excerpts(Some(&a), Some(&b)));
+                }
+            }
         }
         let has_time = ours.timestamp.is_some() && !self.ignores_timestamp;
         if has_time && ours.timestamp != theirs.timestamp {
@@ -116,7 +123,9 @@ impl Rules {
 
     fn headers<'a>(&'a self, record: &'a Record) -> impl Iterator<Item = &'a Header> {
         let all = record.headers.iter();
-        all.filter(|(name, _)| !name.starts_with(CONTEXT) && !self.ignored_headers.contains(name))
+        all.filter(|(name, _)| {
+            !name.starts_with(CONNECTOR_HEADERS) && !self.ignored_headers.contains(name)
+        })
     }
 
     fn listed(&self, record: &Record) -> Vec<u8> {

@@ -6,6 +6,7 @@ use std::{
     time::Instant,
 };
 
+use crate::checker::{Fault, order::Course};
 use crate::consume::topic_reader::Record;
 use crate::core::wal::position::Position;
 
@@ -27,8 +28,9 @@ pub struct Event {
 #[derive(Default)]
 struct Key {
     waiting: usize,
-    /// The last of its events whose record was seen, and that record's partition.
-    seen: Option<(u64, Option<i32>)>,
+    /// Where its last record was seen. No order exists between partitions.
+    partition: Option<i32>,
+    course: Course,
 }
 
 #[derive(Default)]
@@ -129,9 +131,11 @@ impl Waiting {
         let has_key = ours.key.is_some();
         let hash = self.key(ours);
         let key = self.keys.get_mut(&hash)?;
-        let is_later = |(seen, partition)| seen > number && partition == record.partition;
-        let is_overtaken = has_key && key.seen.is_some_and(is_later);
-        key.seen = key.seen.max(Some((number, record.partition)));
+        if std::mem::replace(&mut key.partition, record.partition) != record.partition {
+            key.course = Course::default();
+        }
+        let fault = key.course.arrive(number as usize, true);
+        let is_overtaken = has_key && fault == Some(Fault::OutOfOrder);
         Some((self.remove(number)?, is_overtaken))
     }
 

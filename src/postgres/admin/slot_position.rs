@@ -28,6 +28,13 @@ pub async fn flushed_wal_end(client: &Client) -> anyhow::Result<Lsn> {
     Ok(row.try_get::<_, &str>(0)?.parse()?)
 }
 
+/// Returns whether WAL was written beyond this position, be it on disk or not.
+pub async fn has_wal_beyond(client: &Client, position: Lsn) -> anyhow::Result<bool> {
+    let text = format!("SELECT pg_catalog.pg_current_wal_insert_lsn() > '{position}'");
+    let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
+    Ok(row.try_get(0)?)
+}
+
 /// Returns a position after every transaction that has committed.
 ///
 /// With `synchronous_commit = off` a commit may not be on disk yet, so a message is committed

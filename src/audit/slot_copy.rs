@@ -29,7 +29,7 @@ use crate::{
         outbox::{columns::known_tables, table::known_types},
         replication::{
             connect,
-            stream::{Event, Stream},
+            stream::{Event, Replication, Stream},
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -72,22 +72,57 @@ struct Open {
     committed_at: PgTime,
 }
 
-impl<'a> SlotCopy<'a> {
+/// A temporary copy that keeps its WAL, and needs no attention until it is read.
+pub struct Unread {
+    connection: Replication<Socket>,
+    name: String,
+    /// The slot had confirmed this position when it was copied.
+    pub position: Lsn,
+}
+
+impl Unread {
     /// Of the slot in `names`, whatever its plugin. `application`: such as `walpost:preview`.
+    pub async fn copy(
+        info: &ConnInfo,
+        (names, facts): (&Names, &SlotFacts),
+        application: &str,
+    ) -> anyhow::Result<Unread> {
+        not_waited_for(facts, application)?;
+        let mut connection = connect::connect(info, application).await?;
+        let name = format!("{}_{}", application.replace(':', "_"), connection.pid());
+        let copied = slot_position::copy(&mut connection, &names.slot, &name, true, PGOUTPUT);
+        let position = copied.await?;
+        Ok(Unread {
+            connection,
+            name,
+            position,
+        })
+    }
+}
+
+impl<'a> SlotCopy<'a> {
+    /// Copies the slot, and starts to read the copy.
     pub async fn open(
         config: &Config,
         (info, client): (&ConnInfo, &'a Client),
         (names, facts): (&Names, &SlotFacts),
         application: &str,
     ) -> anyhow::Result<SlotCopy<'a>> {
-        not_waited_for(facts, application)?;
+        let copy = Unread::copy(info, (names, facts), application).await?;
+        SlotCopy::start(copy, config, client, (names, facts)).await
+    }
+
+    pub async fn start(
+        copy: Unread,
+        config: &Config,
+        client: &'a Client,
+        (names, facts): (&Names, &SlotFacts),
+    ) -> anyhow::Result<SlotCopy<'a>> {
         let mut relations = Relations::new(mappings(config)?);
         let tables = known_tables(client, facts).await?;
         relations.restart(tables, known_types(client).await?);
-        let mut connection = connect::connect(info, application).await?;
-        let name = format!("{}_{}", application.replace(':', "_"), connection.pid());
-        slot_position::copy(&mut connection, &names.slot, &name, true, PGOUTPUT).await?;
-        let started = connection.start_replication(&name, &names.publication);
+        let mut connection = copy.connection;
+        let started = connection.start_replication(&copy.name, &names.publication);
         started.await?;
         Ok(SlotCopy {
             client,

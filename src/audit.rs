@@ -1,0 +1,21 @@
+//! Where events are: [`find`] follows one, and [`table`] compares a table with its topics. Both only read.
+//!
+//! Both call an event missing only with a proof, and take their evidence in this order:
+//!
+//! 1. A temporary copy of the slot, at position C ([`slot_proof`]).
+//! 2. The dead letters. What the publisher had confirmed at C has one, or is in its topic by now.
+//! 3. The topics, up to their present ends.
+//!
+//! A row that has neither a dead letter nor a record waits if it comes out of the copy. Otherwise it was confirmed, and is
+//! missing unless Kafka may have removed its record. Nothing is decided by waiting.
+
+pub mod book;
+pub mod find;
+mod identity;
+pub mod report;
+mod scope;
+pub mod slot_copy;
+mod slot_proof;
+pub mod table;
+mod topics;
+mod values;

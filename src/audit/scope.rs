@@ -1,0 +1,19 @@
+//! What a configuration lets `find` and `audit` compare.
+
+use crate::{config::Config, core::record::mapping::Mapping};
+
+/// Returns why the published events cannot be read back.
+pub fn unreadable(config: &Config) -> Option<&'static str> {
+    let why = "a queue of RabbitMQ cannot be read without consuming it";
+    config.rabbitmq.as_ref().map(|_| why)
+}
+
+/// A record's key is not what the mapper returns as the row's key, so it tells neither the row nor the partition.
+pub fn has_encoded_keys(_: &Mapping) -> bool {
+    false
+}
+
+/// Returns why today's record of a row may differ from a correct one of the past.
+pub fn incomparable(_: &Mapping) -> Option<&'static str> {
+    None
+}

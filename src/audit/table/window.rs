@@ -1,0 +1,62 @@
+//! Which rows of a table are audited.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::{
+    audit::report::{Bound, Window},
+    error::{Exit, Stop},
+    postgres::outbox::{audited::is_numbered, selection::Selection},
+    stop,
+};
+
+/// Of a table whose rows have a time, unless another window is asked for.
+const USUAL: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Asked {
+    Usual,
+    Times(Option<Timestamp>, Option<Timestamp>),
+    Numbers(Option<i64>, Option<i64>),
+}
+
+/// Narrows the selection. Returns the window, and the column that it is of.
+pub fn restrict(selection: &mut Selection, asked: Asked) -> Result<(Window, Option<String>), Stop> {
+    let table = selection.reader().table();
+    let (name, time_column, order_by) = (
+        table.quoted(),
+        table.time_column.clone(),
+        table.order_by.name.clone(),
+    );
+    let (from, to) = match asked {
+        Asked::Numbers(..) if !is_numbered(selection.reader()) => {
+            return Err(stop!(
+                Exit::Usage,
+                "rows of {name} cannot be selected by number: set `outbox.order_by` to a column of whole numbers, or use --from and --to"
+            ));
+        }
+        Asked::Numbers(from, to) => {
+            selection.only_numbers(from, to);
+            let (from, to) = (from.map(Bound::Number), to.map(Bound::Number));
+            return Ok((Window { from, to }, Some(order_by)));
+        }
+        Asked::Times(from, to) => (from, to),
+        Asked::Usual => (Some(Timestamp::now() - USUAL), None),
+    };
+    let limited = match &time_column {
+        Some(column) => selection.only_times(column, from, to),
+        None => Err("no column has role occurred_at".to_owned()),
+    };
+    match (limited, asked) {
+        (Ok(()), _) => {
+            let (from, to) = (from.map(Bound::Time), to.map(Bound::Time));
+            Ok((Window { from, to }, time_column))
+        }
+        (Err(_), Asked::Usual) => Ok((Window::default(), None)),
+        (Err(why), _) => Err(stop!(
+            Exit::Usage,
+            "rows of {name} cannot be selected by time, {why}: use --from-seq and --to-seq, or no window for all rows"
+        )),
+    }
+}

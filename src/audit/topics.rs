@@ -1,0 +1,305 @@
+//! The topics of one audited table, and how their records get into a [`Book`]. Its calls block.
+
+use std::{collections::HashMap, ops::Range};
+
+use anyhow::Context as _;
+use jiff::Timestamp;
+
+use super::{
+    book::{Arrival, Book, Partition, Place, Topic, digest},
+    identity::unquoted,
+    report::OfTopic,
+    values::Values,
+};
+use crate::{
+    consume::topic_scan::{Next, Ranges, Record, Scan},
+    core::{
+        record::mapping::{WAL_POSITION, WALPOST_REPLAY},
+        wal::position::{Lsn, Position},
+    },
+};
+
+/// How records are read.
+pub struct Rules {
+    pub id_header: &'static str,
+    /// The timestamps of the window, in milliseconds since 1970.
+    pub window: Range<i64>,
+    /// Reading begins at this timestamp; `None`: with the oldest record.
+    pub since: Option<i64>,
+    pub values: Option<Values>,
+}
+
+/// One topic over all passes.
+#[derive(Default)]
+struct Known {
+    name: String,
+    /// What the first pass read. Only that is counted, as later passes see more records.
+    counted: Option<Ranges>,
+    records: u64,
+    in_window: u64,
+    with_row: u64,
+    oldest: Option<i64>,
+    /// What this pass reads first, and what it leaves out.
+    main: Ranges,
+    earlier: Ranges,
+}
+
+pub struct Topics {
+    rules: Rules,
+    known: Vec<Known>,
+    numbers: HashMap<String, u16>,
+    /// Of this pass.
+    facts: Vec<Topic>,
+    /// Positions of this generation of the slot. Others cannot be compared with them.
+    positions: Range<Lsn>,
+    failure: Option<String>,
+    /// No broker answered, so the other topics are not asked for.
+    is_down: bool,
+}
+
+impl Topics {
+    pub fn new(rules: Rules) -> Topics {
+        Topics {
+            rules,
+            known: Vec::new(),
+            numbers: HashMap::new(),
+            facts: Vec::new(),
+            positions: Lsn::ZERO..Lsn::ZERO,
+            failure: None,
+            is_down: false,
+        }
+    }
+
+    pub fn add(&mut self, name: &str) -> anyhow::Result<u16> {
+        if let Some(number) = self.number(name) {
+            return Ok(number);
+        }
+        let number = u16::try_from(self.known.len()).ok();
+        let number = number.context("the rows have more than 65,536 topics: narrow the window")?;
+        self.numbers.insert(name.to_owned(), number);
+        self.known.push(Known {
+            name: name.to_owned(),
+            ..Known::default()
+        });
+        Ok(number)
+    }
+
+    pub fn number(&self, name: &str) -> Option<u16> {
+        self.numbers.get(name).copied()
+    }
+
+    pub fn name(&self, number: u16) -> &str {
+        &self.known[usize::from(number)].name
+    }
+
+    pub fn facts(&self) -> &[Topic] {
+        &self.facts
+    }
+
+    /// Why a topic could not be read.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Begins a pass: notes where the topics end now. Returns how many records it will read.
+    pub fn begin(&mut self, scan: &mut Scan, positions: Range<Lsn>) -> u64 {
+        self.positions = positions;
+        self.facts = vec![Topic::default(); self.known.len()];
+        for at in 0..self.known.len() {
+            (self.known[at].main, self.known[at].earlier) = Default::default();
+            if !self.is_down
+                && let Err(error) = self.plan(scan, at)
+            {
+                self.is_down = !scan.answers();
+                self.fail(at, &error);
+            }
+        }
+        let ranges = self.known.iter().flat_map(|known| known.main.values());
+        ranges
+            .map(|range| (range.end - range.start).max(0).cast_unsigned())
+            .sum()
+    }
+
+    fn plan(&mut self, scan: &mut Scan, at: usize) -> anyhow::Result<()> {
+        let (known, facts) = (&mut self.known[at], &mut self.facts[at]);
+        // Rows that give no valid topic have no record.
+        let extents = match known.name.is_empty() {
+            true => Ranges::new(),
+            false => scan.extents(&known.name)?,
+        };
+        if known.counted.is_none() {
+            known.oldest = scan
+                .oldest(&known.name, &extents, None)?
+                .into_values()
+                .min();
+        }
+        known.main = match self.rules.since {
+            Some(since) => scan.since(&known.name, &extents, since)?,
+            None => extents.clone(),
+        };
+        let before = |((partition, all), main): ((&i32, &Range<i64>), &Range<i64>)| {
+            (*partition, all.start..main.start)
+        };
+        known.earlier = extents
+            .iter()
+            .zip(known.main.values())
+            .map(before)
+            .collect();
+        facts.is_compacted = match extents.is_empty() {
+            true => Some(false),
+            false => scan.is_compacted(&known.name),
+        };
+        facts.is_complete = true;
+        Ok(())
+    }
+
+    /// Reads each topic from the beginning of the window on. `report` is told how many records were read.
+    pub fn read(&mut self, scan: &mut Scan, book: &mut Book, mut report: impl FnMut(u64)) {
+        let mut total = 0;
+        for at in 0..self.known.len() {
+            let ranges = self.known[at].main.clone();
+            let is_first = self.facts[at].is_complete && self.known[at].counted.is_none();
+            if is_first {
+                self.known[at].counted = Some(ranges.clone());
+            }
+            let counted = self.known[at].counted.clone().unwrap_or_default();
+            let (mut records, mut in_window, mut with_row) = (0, 0, 0);
+            let window = self.rules.window.clone();
+            self.read_ranges(scan, at, &ranges, book, |book, record, has_row| {
+                let is_counted = window.contains(&record.timestamp())
+                    && counted
+                        .get(&record.partition())
+                        .is_some_and(|range| range.contains(&record.offset()));
+                records += 1;
+                in_window += u64::from(is_counted);
+                with_row += u64::from(is_counted && has_row);
+                if !has_row && let Some(key) = record.key() {
+                    book.pass_over(at as u16, digest(key));
+                }
+                if records % 4096 == 0 {
+                    report(total + records);
+                }
+            });
+            total += records;
+            let known = &mut self.known[at];
+            known.with_row += with_row;
+            if is_first {
+                (known.records, known.in_window) = (records, in_window);
+            }
+        }
+    }
+
+    /// Reads what a topic has from before the window: a record has the time of its commit if its row's is later.
+    pub fn read_earlier(&mut self, scan: &mut Scan, number: u16, book: &mut Book) {
+        let at = usize::from(number);
+        let ranges = self.known[at].earlier.clone();
+        self.read_ranges(scan, at, &ranges, book, |_, _, _| {});
+    }
+
+    fn read_ranges(
+        &mut self,
+        scan: &mut Scan,
+        at: usize,
+        ranges: &Ranges,
+        book: &mut Book,
+        mut on_record: impl FnMut(&mut Book, &Record<'_>, bool),
+    ) {
+        if !self.facts[at].is_complete {
+            return;
+        }
+        let name = &self.known[at].name;
+        let read = scan.read(name, ranges, None, |record| {
+            let arrival = self.arrival(at as u16, record);
+            let content = || Some(self.rules.values?.of(record.value(), record.headers()));
+            let has_row = arrival.is_some_and(|arrival| book.arrive(&arrival, content));
+            on_record(book, record, has_row);
+            Next::Record
+        });
+        match read {
+            Ok(read) if read.is_complete => self.facts[at].has_gaps |= read.has_gaps,
+            Ok(_) => {
+                let error = anyhow::anyhow!(
+                    "topic {name} cannot be read to its end while another producer's transaction is open"
+                );
+                self.fail(at, &error);
+            }
+            Err(error) => self.fail(at, &error),
+        }
+    }
+
+    fn arrival(&self, topic: u16, record: &Record<'_>) -> Option<Arrival> {
+        let (mut id, mut position, mut is_irregular) = (None, None, false);
+        for (name, value) in record.headers() {
+            if name == self.rules.id_header.as_bytes() {
+                id = id.or(value);
+            } else if name == WAL_POSITION.as_bytes() {
+                position =
+                    value.and_then(|text| std::str::from_utf8(text).ok()?.parse::<Position>().ok());
+            } else if name == WALPOST_REPLAY.as_bytes() {
+                is_irregular = true;
+            }
+        }
+        Some(Arrival {
+            id: digest(unquoted(id?)),
+            key: record.key().map_or(0, digest),
+            place: Place {
+                topic,
+                partition: record.partition(),
+                offset: record.offset(),
+                position,
+            },
+            is_irregular: is_irregular
+                || position.is_some_and(|position| !self.positions.contains(&position.commit)),
+        })
+    }
+
+    /// Ends the reading of a pass. Kafka may have removed records meanwhile, so it is asked only now where they begin.
+    pub fn end(&mut self, scan: &mut Scan) {
+        for at in 0..self.known.len() {
+            let known = &self.known[at];
+            if !self.facts[at].is_complete || known.main.is_empty() {
+                continue;
+            }
+            match scan.extents(&known.name) {
+                Ok(extents) => {
+                    let partition = |(number, extent): (&i32, &Range<i64>)| Partition {
+                        is_cut: extent.start > 0
+                            && known
+                                .main
+                                .get(number)
+                                .is_none_or(|main| main.start <= extent.start),
+                    };
+                    self.facts[at].partitions = extents.iter().map(partition).collect();
+                }
+                Err(error) => self.fail(at, &error),
+            }
+        }
+    }
+
+    fn fail(&mut self, at: usize, error: &anyhow::Error) {
+        self.facts[at].is_complete = false;
+        self.failure.get_or_insert_with(|| format!("{error:#}"));
+    }
+
+    /// Counts the records of the window that are of none of its rows.
+    pub fn not_in_table(&self) -> u64 {
+        let topics = self.known.iter();
+        topics
+            .map(|known| known.in_window.saturating_sub(known.with_row))
+            .sum()
+    }
+
+    pub fn into_report(self) -> impl Iterator<Item = OfTopic> {
+        let named = self
+            .known
+            .into_iter()
+            .filter(|known| !known.name.is_empty());
+        named.map(|known| OfTopic {
+            topic: known.name,
+            records: known.records,
+            oldest_at: known
+                .oldest
+                .and_then(|millis| Timestamp::from_millisecond(millis).ok()),
+        })
+    }
+}

@@ -1,0 +1,79 @@
+//! The flags of `walpost find` and `walpost audit`.
+
+use std::{path::PathBuf, time::Duration};
+
+use bytesize::ByteSize;
+use clap::Args;
+use jiff::Timestamp;
+
+use super::timeout;
+use crate::{table_name::TableName, time::parse_time};
+
+#[derive(Clone, Debug, Args)]
+pub struct Find {
+    /// The value of the column with role event_id
+    #[arg(value_name = "EVENT_ID", allow_negative_numbers = true)]
+    pub event_id: String,
+
+    /// For an event without a row, search all records of the topics and not only the newest 500,000
+    #[arg(long)]
+    pub all: bool,
+
+    /// How long to search
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = timeout)]
+    pub timeout: Duration,
+
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct Audit {
+    /// The outbox table, as in the configuration [default: all]
+    #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
+    pub table: Option<TableName>,
+
+    /// Rows of this time or later: an age such as 2h, a day, or "2026-01-02 03:04" (UTC unless it has an offset) [default: 24h, or all rows of a table without a time]
+    #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
+    pub from: Option<Timestamp>,
+
+    /// Rows before this time
+    #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
+    pub to: Option<Timestamp>,
+
+    /// Rows from this number on, by column order_by
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub from_seq: Option<i64>,
+
+    /// Rows up to and including this number
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub to_seq: Option<i64>,
+
+    /// Also compare key, value and headers with what today's configuration makes of the row
+    #[arg(long)]
+    pub values: bool,
+
+    /// How many faults to show for each table
+    #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u16).range(..=1000))]
+    pub examples: u16,
+
+    /// Write every fault to this file, as one line of JSON each
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+
+    /// Memory for the ids, at about 100 bytes a row; more rows are compared in several passes
+    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = memory)]
+    pub memory: u64,
+
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+fn memory(text: &str) -> Result<u64, String> {
+    match text.trim().parse::<ByteSize>() {
+        Ok(size) if size >= ByteSize::kib(4) => Ok(size.as_u64()),
+        _ => Err("write a size of at least 4KiB, such as 64MiB".into()),
+    }
+}

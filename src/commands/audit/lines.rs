@@ -1,0 +1,115 @@
+//! The result of an audit for people.
+
+use indicatif::HumanCount;
+use tracing::warn;
+
+use crate::{
+    audit::report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
+    cli,
+    commands::output::{self, quantity},
+    time::in_utc,
+};
+
+/// With `--json` only the warnings, which go to the log.
+pub fn print(report: &Report, flags: &cli::Audit) -> anyhow::Result<()> {
+    for outbox in &report.outboxes {
+        if !flags.json {
+            output::print(&lines(outbox, flags).join("\n"))?;
+        }
+        for note in &outbox.notes {
+            warn!("{}: {note}", outbox.outbox);
+        }
+    }
+    Ok(())
+}
+
+fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
+    let mut lines = vec![format!(
+        "{}, {}: {}",
+        outbox.outbox,
+        window(outbox.window),
+        quantity(outbox.rows, "row")
+    )];
+    let repeats = format!(
+        "more than once, with {} too many",
+        quantity(outbox.duplicates.records, "record")
+    );
+    let counts = [
+        (outbox.found, "found in their topics"),
+        (outbox.pending, "pending: the slot has not confirmed them"),
+        (outbox.with_letter, "with an open or ignored dead letter"),
+        (
+            outbox.expired,
+            "expired: Kafka may have removed their records",
+        ),
+        (outbox.undecided, "undecided"),
+        (outbox.duplicates.events, &format!("arrived {repeats}")),
+        (outbox.not_in_table, "records of other events"),
+    ];
+    let names = FAULTS.map(|(_, name)| name.replace('_', " "));
+    let faults = outbox
+        .faults
+        .0
+        .into_iter()
+        .zip(names.iter().map(String::as_str));
+    for (count, what) in counts
+        .into_iter()
+        .chain(faults)
+        .filter(|(count, _)| *count > 0)
+    {
+        lines.push(format!("{:>12} {what}", HumanCount(count).to_string()));
+    }
+    if outbox.order != "checked" {
+        lines.push("the order is unknown: the records have no position, and no aggregate_version orders their keys".into());
+    }
+    let (faults, missing) = (outbox.faults.0.iter().sum::<u64>(), outbox.faults.0[0]);
+    lines.extend(outbox.examples.iter().map(example));
+    match (faults - outbox.examples.len() as u64, &flags.out) {
+        _ if faults == 0 && outbox.undecided > 0 => {
+            lines.push("no fault among the decided rows".into())
+        }
+        _ if faults == 0 => lines.push("no fault".into()),
+        (0, _) => {}
+        (more, Some(path)) => lines.push(format!("{more} more in {}", path.display())),
+        (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
+    }
+    if missing > 0 {
+        lines.push("rows that were inserted after walpost.quiet(), or published under another configuration, also look missing".into());
+    }
+    if let Some(replay) = outbox.replay.as_ref().filter(|_| missing > 1) {
+        lines.push(format!(
+            "to publish all rows from the first missing one to the last again: {replay}"
+        ));
+    }
+    lines
+}
+
+fn window(window: Window) -> String {
+    let bound = |bound, of_time: &str, of_number: &str| match bound {
+        Bound::Time(time) => format!("{of_time} {}", in_utc(time)),
+        Bound::Number(number) => format!("{of_number} {number}"),
+    };
+    let from = window.from.map(|from| bound(from, "since", "from number"));
+    let to = window.to.map(|to| bound(to, "before", "up to number"));
+    let bounds: Vec<_> = from.into_iter().chain(to).collect();
+    match bounds.is_empty() {
+        true => "whole table".into(),
+        false => bounds.join(" and "),
+    }
+}
+
+fn example(example: &Example) -> String {
+    let key = example.key.as_ref().map(|key| format!(", key {key:?}"));
+    let place = example.partition.zip(example.offset);
+    let place =
+        place.map(|(partition, offset)| format!(", partition {partition}, offset {offset}"));
+    format!(
+        "{}: event {}{}, topic {}{}: {}",
+        example.fault.replace('_', " "),
+        example.event_id.as_deref().unwrap_or("without a row"),
+        key.unwrap_or_default(),
+        example.topic,
+        place.unwrap_or_default(),
+        example.text
+    )
+}

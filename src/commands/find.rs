@@ -1,0 +1,33 @@
+//! `walpost find`: where one event is.
+
+use crate::{
+    audit::find::{Limits, NEWEST_RECORDS, find_with},
+    cli,
+    commands::output::{Out, print},
+    config::Config,
+    env::Env,
+    error::Exit,
+    postgres::client::conninfo::ConnInfo,
+};
+
+pub async fn find(config: &Config, env: &Env, options: &cli::Find) -> anyhow::Result<Exit> {
+    let info = ConnInfo::resolve(&config.postgres, env)?;
+    let limits = Limits {
+        within: options.timeout,
+        records: if options.all {
+            i64::MAX
+        } else {
+            NEWEST_RECORDS
+        },
+    };
+    let answer = find_with(config, &info, &options.event_id, limits).await?;
+    match options.json {
+        true => Out::new(true).object(&answer)?,
+        false => print(&answer.to_string())?,
+    }
+    Ok(if answer.is_fault() {
+        Exit::Findings
+    } else {
+        Exit::Done
+    })
+}

@@ -1,0 +1,230 @@
+//! The rows that `find` and `audit` look at, each with what the server knows of its age.
+
+use anyhow::Context as _;
+use tokio_postgres::{error::SqlState, types::Type};
+
+use super::{copy::Rows, reader::Reader, selection::Selection, table::Order};
+use crate::{
+    core::{
+        record::{
+            column_types::{INT2, INT4, INT8},
+            mapping::Role,
+            path::column_of,
+        },
+        wal::pgoutput::{Tuple, Value},
+    },
+    postgres::{
+        client::{
+            error::{OUR_ROLE, explain, unless_denied},
+            quote::{ident, literal},
+        },
+        slot::{condition, horizon::writer},
+    },
+};
+
+/// What follows the mapped columns in each tuple.
+#[derive(Clone, Copy, Debug)]
+pub struct RowFacts {
+    /// The transaction that wrote the row.
+    pub xid: u64,
+    /// Rises roughly with the order of the commits: the row's number, else its time, else its transaction.
+    pub age: Option<i64>,
+    /// The row may have been there before the slot, which then never had it.
+    pub is_before_slot: bool,
+}
+
+impl RowFacts {
+    pub fn of(reader: &Reader, tuple: &[u8]) -> anyhow::Result<RowFacts> {
+        let values = Tuple::from_bytes(tuple).values();
+        let mut texts = values.skip(reader.shape().columns.len()).map(text);
+        let mut next = || texts.next().flatten();
+        let xid: i64 = next().context("a row has no transaction")?.parse()?;
+        Ok(RowFacts {
+            // A frozen row may seem older than the server's first transaction.
+            xid: xid.max(0).cast_unsigned(),
+            age: next().and_then(|text| text.parse().ok()),
+            is_before_slot: next() == Some("t"),
+        })
+    }
+}
+
+fn text(value: Value<'_>) -> Option<&str> {
+    match value {
+        Value::Text(text) => std::str::from_utf8(text).ok(),
+        _ => None,
+    }
+}
+
+/// Column `order_by` holds whole numbers, which are then the rows' ages.
+pub fn is_numbered(reader: &Reader) -> bool {
+    [INT2, INT4, INT8].contains(&reader.order_by().type_oid)
+}
+
+/// Reads the selected rows in any order, in the open transaction. Without `has_payload` a payload that nothing else
+/// depends on is left empty, which spares the server its large values.
+pub async fn rows(selection: &Selection, slot: &str, has_payload: bool) -> anyhow::Result<Rows> {
+    let reader = selection.reader();
+    let select = select(reader, slot, has_payload).await?;
+    reader
+        .copy(&format!("{select} WHERE {}", selection.condition()))
+        .await
+}
+
+/// Returns the row of an event, by one of the spellings of its id; of several rows one that has the first spelling.
+pub async fn row_of(
+    reader: &Reader,
+    slot: &str,
+    spellings: &[String],
+) -> anyhow::Result<Option<Vec<u8>>> {
+    let table = reader.table();
+    let select = select(reader, slot, false).await?;
+    by_id(
+        reader,
+        &select,
+        table.shape.mapping.condition.as_deref(),
+        spellings,
+    )
+    .await
+}
+
+/// Returns the index of the first SQL condition that the row of an event meets, whichever shard has it.
+pub async fn first_met(
+    reader: &Reader,
+    spellings: &[String],
+    conditions: &[String],
+) -> anyhow::Result<Option<usize>> {
+    let table = reader.table();
+    let cases = conditions
+        .iter()
+        .enumerate()
+        .map(|(index, condition)| format!("WHEN {condition} THEN {index}"));
+    let select = format!(
+        "SELECT CASE {} END FROM {}",
+        cases.collect::<Vec<_>>().join(" "),
+        table.source()
+    );
+    let tuple = by_id(
+        reader,
+        &select,
+        table.shape.mapping.table_condition.as_deref(),
+        spellings,
+    )
+    .await?;
+    Ok(tuple.and_then(|tuple| {
+        text(Tuple::from_bytes(&tuple).values().next()?)?
+            .parse()
+            .ok()
+    }))
+}
+
+async fn by_id(
+    reader: &Reader,
+    select: &str,
+    events: Option<&str>,
+    spellings: &[String],
+) -> anyhow::Result<Option<Vec<u8>>> {
+    let table = reader.table();
+    let Some(column) = table.shape.mapping.column(Role::EventId) else {
+        return Ok(None);
+    };
+    let id = table.value("", column);
+    // Constants without a type take the column's, so an index serves.
+    let ids: Vec<_> = spellings.iter().map(|text| literal(text)).collect();
+    let has_id = condition::and(&format!("{id} IN ({})", ids.join(", ")), events);
+    let first = ids.first().context("no event id")?;
+    let select = format!("{select} WHERE {has_id} ORDER BY {id} = {first} DESC LIMIT 1");
+    reader.begin().await?;
+    let read = async {
+        let mut rows = Rows::of(reader.client(), &select).await?;
+        let tuple = rows.tuple().await?;
+        while rows.tuple().await?.is_some() {}
+        anyhow::Ok(tuple)
+    };
+    let read = read.await;
+    reader.end().await?;
+    let error = match read.map_err(anyhow::Error::downcast::<tokio_postgres::Error>) {
+        Ok(tuple) => return Ok(tuple),
+        Err(error) => error?,
+    };
+    let name = table.quoted();
+    match error.code() {
+        // No value of the column's type is written like this.
+        Some(code) if code.code().starts_with("22") && table.base_type(column).is_some() => Ok(None),
+        Some(&SqlState::QUERY_CANCELED) => Err(explain(error).context(format!(
+            "searching table {name} took too long: raise --timeout, or let its owner run `CREATE INDEX CONCURRENTLY ON {name} ({id})`"
+        ))),
+        _ => Err(explain(error).context(format!("cannot search table {name}"))),
+    }
+}
+
+async fn select(reader: &Reader, slot: &str, has_payload: bool) -> anyhow::Result<String> {
+    let table = reader.table();
+    let (shape, mapping) = (&table.shape, &table.shape.mapping);
+    let is_unused = |column: &str| {
+        let exists = |name: &str| shape.columns.iter().any(|one| one == name);
+        let uses = mapping
+            .all_columns()
+            .filter(|name| column_of(name, exists) == column);
+        mapping.column(Role::Payload) == Some(column)
+            && uses.count() == 1
+            && !mapping.tombstone_on_empty
+    };
+    let columns = shape
+        .columns
+        .iter()
+        .map(|column| match !has_payload && is_unused(column) {
+            true => format!("CASE WHEN {} IS NOT NULL THEN '' END", ident(column)),
+            false => ident(column),
+        });
+    let time = table
+        .time_column
+        .as_deref()
+        .and_then(|column| table.time(column).ok());
+    let age = match time {
+        _ if is_numbered(reader) => table.order_by.quoted(),
+        Some(time) => format!("pg_catalog.floor(extract(epoch FROM {time}) * 1000)"),
+        None => writer("xmin"),
+    };
+    let facts = [writer("xmin"), age, before_slot(reader, slot).await?];
+    let list: Vec<_> = columns.chain(facts).collect();
+    Ok(format!(
+        "SELECT {} FROM {}",
+        list.join(", "),
+        table.source()
+    ))
+}
+
+/// As SQL. An UPDATE gives such a row a later transaction, but not another number.
+async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
+    let text = "SELECT since_xid::text::bigint, above, pg_catalog.to_jsonb(c) ->> 'order_by' FROM walpost.covered c
+        WHERE slot = $1 AND outbox = $2 AND since_xid <> '0' AND above IS DISTINCT FROM ''";
+    let outbox = reader.table().name.to_string();
+    let values = [(&slot as _, Type::TEXT), (&outbox as _, Type::TEXT)];
+    let rows = reader
+        .client()
+        .query_typed(text, &values)
+        .await
+        .map_err(|error| {
+            unless_denied(error, "read walpost.covered", || {
+                format!(
+                    "let its owner run `GRANT SELECT ON ALL TABLES IN SCHEMA walpost TO {OUR_ROLE}`"
+                )
+            })
+        })?;
+    let Some(row) = rows.first() else {
+        return Ok("false".into());
+    };
+    let is_older = format!("{} < {}", writer("xmin"), row.try_get::<_, i64>(0)?);
+    let (above, column): (Option<&str>, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+    let order_by = reader.order_by();
+    Ok(match above {
+        Some(above) if order_by.order != Order::None && column == Some(order_by.name.as_str()) => {
+            format!(
+                "({is_older} OR {} <= {})",
+                order_by.quoted(),
+                literal(above)
+            )
+        }
+        _ => format!("({is_older})"),
+    })
+}

@@ -1,0 +1,225 @@
+//! `walpost find`: each state of an event, with and without its row and its topic.
+
+use std::net::TcpListener;
+
+use serde_json::{Value, json};
+
+use crate::{
+    commands::from_slot::advance,
+    harness::{Scene, Walpost, services, sql::quote, until, uuid},
+};
+
+#[track_caller]
+fn find(walpost: &Walpost, id: &str, code: i32) -> Value {
+    walpost
+        .command(&["find", id, "--json"])
+        .expect(code, &[])
+        .json()
+}
+
+fn fields(answer: &Value, names: &[&str]) -> Value {
+    names.iter().map(|name| answer[name].clone()).collect()
+}
+
+pub fn publish(scene: &Scene, walpost: &Walpost) {
+    let mut run = scene.started(walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+}
+
+#[track_caller]
+fn assert_at_its_record(scene: &Scene, walpost: &Walpost, typed: &str, id: &str) {
+    let records = scene.records();
+    let has_id = |name| {
+        records
+            .iter()
+            .find(|record| record.header(name) == Some(id))
+    };
+    let record = has_id("event_id").or(has_id("id")).expect("its record");
+    assert_eq!(
+        fields(
+            &find(walpost, typed, 0),
+            &["state", "event_id", "topic", "partition", "offset"]
+        ),
+        json!([
+            "published",
+            id,
+            record.topic,
+            record.partition,
+            record.offset
+        ])
+    );
+}
+
+#[test]
+fn each_state_of_an_event_is_told() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(2);
+    walpost.set("outbox.messages", true);
+    let published = scene.insert("a", 3).remove(1);
+    let keyless = scene.insert_row(&[("aggregate_id", "NULL")]);
+    let ahead = scene.insert_row(&[("occurred_at", "now() + interval '3 days'")]);
+    let removed = scene.insert("r", 1).remove(0);
+    let refused = scene.insert_row(&[("aggregate_type", "'no topic'")]);
+    publish(&scene, &walpost);
+    scene.sql.run(&format!(
+        "DELETE FROM public.outbox WHERE event_id = '{removed}'"
+    ));
+    scene.kafka.grow(&scene.topic("order"), 7);
+    assert_at_its_record(
+        &scene,
+        &walpost,
+        &format!(" \"{}\"\n", published.to_uppercase()),
+        &published,
+    );
+    for id in [&keyless, &ahead, &removed] {
+        assert_at_its_record(&scene, &walpost, id, id);
+    }
+
+    let letter = scene.sql.number("SELECT id FROM walpost.dead_letter");
+    let state = |id: &str, code| fields(&find(&walpost, id, code), &["state", "dead_letter"]);
+    assert_eq!(state(&refused, 0), json!(["dead_letter", letter]));
+    scene
+        .sql
+        .run(&format!("SELECT walpost.ignore({letter}, 'test')"));
+    assert_eq!(state(&refused, 0), json!(["ignored", letter]));
+    assert_eq!(state("no'uuid", 3), json!(["unknown", null]));
+    walpost.command(&["find", " '' "]).expect(2, &["event id"]);
+
+    let (lost, gone) = (
+        scene.insert("c", 1).remove(0),
+        scene.insert("d", 1).remove(0),
+    );
+    scene.sql.run(&format!(
+        "DELETE FROM public.outbox WHERE event_id = '{gone}'"
+    ));
+    for id in [&lost, &gone] {
+        assert_eq!(state(id, 0), json!(["waiting", null]));
+    }
+    advance(&scene, &scene.tag);
+    let resend = format!("walpost dead-letters resend --event-id {lost}");
+    walpost
+        .command(&["find", &lost])
+        .expect(3, &["missing:", &resend]);
+}
+
+#[test]
+fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    let ids = scene.insert("a", 3);
+    publish(&scene, &walpost);
+    let waiting = scene.insert("a", 1).remove(0);
+    let by_slot = |walpost: &Walpost, id: &str, why: &str| {
+        let found = walpost
+            .command(&["find", id, "--json", "--timeout", "4s"])
+            .expect(0, &[why]);
+        assert_eq!(
+            fields(&found.json(), &["state", "proof", "offset"]),
+            json!(["published", "slot", null])
+        );
+    };
+    scene.kafka.delete_records(&scene.topic("order"), 1);
+    by_slot(&walpost, &ids[0], "older than the oldest record");
+
+    let mut denied = walpost.twin();
+    scene.kafka.allow_to_see("alice", &scene.topic("order"));
+    denied
+        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
+        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
+        .set("kafka.properties.sasl.mechanism", "PLAIN")
+        .set("kafka.properties.sasl.username", "alice")
+        .set("kafka.properties.sasl.password", "alice-secret");
+    by_slot(&denied, &ids[1], "--operation Read");
+    assert_eq!(find(&denied, &waiting, 0)["state"], "waiting");
+    denied
+        .command(&["audit"])
+        .expect(1, &["--operation Read", "3 undecided", "1 pending"]);
+
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    walpost.set(
+        "kafka.brokers",
+        silent.local_addr().expect("its address").to_string(),
+    );
+    by_slot(&walpost, &ids[1], "cannot reach Kafka");
+}
+
+#[test]
+fn a_table_without_times_is_searched_and_consumers_are_asked() {
+    let scene = Scene::new();
+    scene.create_topic("order", 2, &[]);
+    let (name, topic) = (&scene.tag, scene.topic("order"));
+    let consumer = format!(
+        "[[consumer]]\nname = '{name}'\ntopic = '{topic}'\nfrom = 'earliest'\nevent_id = 'id'\nfunction = 'public.on_event'\n"
+    );
+    let mut walpost = scene.walpost();
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.other'\ntopic = '{topic}'\n\
+         [[outbox]]\ntable = 'public.outbox'\npreset = 'debezium'\ntopic = '{topic}'\n{consumer}"
+    ));
+    walpost.init();
+    let id = uuid();
+    scene.sql.run(&format!(
+        "INSERT INTO public.outbox (id, aggregatetype, aggregateid, type, payload) VALUES ({}, 'order', 'a', 'T', '{{}}');
+         CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'",
+        quote(Some(&id))
+    ));
+    publish(&scene, &walpost);
+    assert_at_its_record(&scene, &walpost, &id, &id);
+    let audit = walpost
+        .command(&["audit", "--json", "--values"])
+        .expect(0, &[])
+        .json();
+    assert_eq!(
+        fields(&audit["outboxes"][1], &["rows", "found", "order"]),
+        json!([1, 1, "unknown"])
+    );
+
+    walpost.outbox(consumer);
+    let states = || {
+        let answer = find(&walpost, &id, 0);
+        json!([
+            answer["state"],
+            answer["consumers"][0]["consumer"],
+            answer["consumers"][0]["state"]
+        ])
+    };
+    assert_eq!(states(), json!(["published", name, "waiting"]));
+    let mut run = walpost.spawn(&["consume"]);
+    until("the event is applied", 60, || {
+        run.assert_alive();
+        (scene.sql.number("SELECT count(*) FROM walpost.inbox") == 1).then_some(())
+    });
+    assert_eq!(states(), json!(["published", name, "applied"]));
+}
+
+#[test]
+fn an_event_of_another_shard_is_followed_in_its_own_slot() {
+    let scene = Scene::new();
+    if scene.sql.number("SHOW server_version_num") < 150_000 {
+        return;
+    }
+    scene.create_topic("order", 1, &[]);
+    let [first, second] = ["1/2", "2/2"].map(|shard| {
+        let mut walpost = scene.walpost();
+        walpost.set("postgres.shard", shard).init();
+        walpost
+    });
+    let id = scene.insert("a", 1).remove(0);
+    let answers = [&first, &second].map(|walpost| find(walpost, &id, 0));
+    assert!(
+        answers.iter().all(|answer| answer["state"] == "waiting"),
+        "{answers:?}"
+    );
+    let is_other = |answer: &&Value| {
+        answer["command"]
+            .to_string()
+            .contains("WALPOST_POSTGRES__SHARD=")
+    };
+    assert_eq!(answers.iter().filter(is_other).count(), 1, "{answers:?}");
+    let pending = [&first, &second].map(|walpost| {
+        let audit = walpost.command(&["audit", "--json"]).expect(0, &[]).json();
+        audit["outboxes"][0]["pending"].as_u64().expect("a count")
+    });
+    assert_eq!(pending[0] + pending[1], 1);
+}
