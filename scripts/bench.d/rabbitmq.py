@@ -56,7 +56,7 @@ class RabbitMq:
 
 
 def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) -> Figures:
-    """By its own clock, which leaves out the start of its JVM and the wait for its last confirms."""
+    """By its own clock, which leaves out the start of its JVM."""
     watch, before = Stopwatch(bench.broker()), os.times()
     done = subprocess.run(
         ["java", "-Xmx1g", "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", "com.rabbitmq.perf.PerfTest",
@@ -67,11 +67,11 @@ def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) ->
         env={"PATH": os.environ["PATH"], "URI": broker.url}, capture_output=True, text=True, timeout=1800)
     figures: Figures = watch.figures()
     after = os.times()
-    rate = re.search(r"sending rate avg: (\d+) msg/s", done.stdout)
+    rate = re.search(r"sending rate avg: ([\d.]+) msg/s", done.stdout)
     if done.returncode or not rate:
         raise SystemExit(f"bench: PerfTest failed: {done.stdout[-2000:]}{done.stderr[-2000:]}")
     client = after.children_user + after.children_system - before.children_user - before.children_system
-    return figures | {"seconds": rows / int(rate[1]), "process_seconds": figures["seconds"], "client_cpu": client, "walsender_cpu": 0}
+    return figures | {"seconds": rows / float(rate[1]), "process_seconds": figures["seconds"], "client_cpu": client, "walsender_cpu": 0}
 
 
 def run(bench: Any) -> None:

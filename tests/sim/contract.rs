@@ -50,6 +50,9 @@ pub trait Model: Sized {
     /// Announces the next message.
     fn add(&mut self, message: Message);
 
+    /// The sink has accepted a record.
+    fn accepted(&mut self, _: &Record<'_>, _: Seq) {}
+
     fn execute(&mut self, command: <Self::Sink as Sink>::Command);
 
     /// Does some of the pending work. `clock` is the time since the start.
@@ -83,8 +86,16 @@ pub fn check<M: Model>() {
     }
 }
 
+/// Fails unless some run breaks this rule first.
+#[track_caller]
+pub fn assert_breaks<M: Model>(rule: &str, tamper: fn(&mut Vec<Report>)) {
+    let fault = (0..1000).find_map(|seed| run::<M>(seed, tamper).err());
+    let fault = fault.expect("a broken rule");
+    assert!(fault.starts_with(rule), "{fault}");
+}
+
 /// Returns the first rule that is broken. `tamper` changes the sink's reports, to test the suite.
-pub fn run<M: Model>(seed: u64, tamper: fn(&mut Vec<Report>)) -> Result<(), String> {
+fn run<M: Model>(seed: u64, tamper: fn(&mut Vec<Report>)) -> Result<(), String> {
     let mut run = Run::<M>::new(seed, tamper);
     for _ in 0..STEPS {
         let mut pause = Duration::from_millis(20);
@@ -310,6 +321,7 @@ impl<M: Model> Run<M> {
                 Offer::Accepted => {
                     entry.state = State::InSink;
                     self.in_flight.insert(entry.seq);
+                    self.model.accepted(&record, entry.seq);
                 }
                 Offer::LaneBusy => may_offer[destination] = false,
                 Offer::SinkFull => break,

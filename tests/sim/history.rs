@@ -23,6 +23,7 @@ use crate::{
     kafka::{Kafka, TOPICS},
     postgres::{Change, Postgres, Server},
     process::{HOLDS_LOCKS, Hint, Outside, Phase, Process},
+    rabbitmq::RabbitMq,
 };
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -101,7 +102,29 @@ pub enum What {
     Drain,
     /// Time stands still, and each question of a publisher is answered at once.
     Rest,
+    /// RabbitMQ reads nothing from publishers for a while.
+    Alarm,
+    /// A queue of RabbitMQ rejects its next messages.
+    Nack,
+    /// A publisher gives up its connection to RabbitMQ, which reads on.
+    Abandon,
 }
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Broker {
+    #[default]
+    Kafka,
+    RabbitMq,
+}
+
+/// Faults that only Kafka has, and those that take their places with RabbitMQ.
+const OF_RABBITMQ: [(What, What); 5] = [
+    (What::FailProducer, What::Alarm),
+    (What::AddPartition, What::Abandon),
+    (What::Recreate, What::Topic),
+    (What::Transient, What::Nack),
+    (What::Forget, What::Abandon),
+];
 
 const USUAL: [(What, u32); 4] = [
     (What::Insert, 100),
@@ -182,11 +205,17 @@ pub struct Setup {
     /// The limit on bytes in flight is that of a few rows.
     #[serde(default)]
     pub has_few_bytes: bool,
+    #[serde(default)]
+    pub broker: Broker,
+    /// An event that RabbitMQ cannot route is a dead letter at once, and its topic stays open.
+    #[serde(default)]
+    pub routes_by_header: bool,
 }
 
 impl Setup {
-    fn of(dice: &mut Dice) -> Self {
+    fn of(broker: Broker, dice: &mut Dice) -> Self {
         Setup {
+            broker,
             publishers: 1 + dice.below(3),
             in_flight_rows: dice.pick(&[4, 10, 50]),
             max_held_rows: dice.pick(&[3, 20, 1000]),
@@ -199,6 +228,7 @@ impl Setup {
             commands_take_steps: !dice.one_in(4),
             between_invalidations: dice.pick(&[5, 30, 1000]),
             has_few_bytes: dice.one_in(5),
+            routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
         }
     }
 
@@ -221,11 +251,15 @@ pub struct History {
 }
 
 impl History {
-    pub fn of(seed: u64) -> Self {
+    pub fn of(broker: Broker, seed: u64) -> Self {
         let mut dice = Dice::new(seed);
-        let setup = Setup::of(&mut dice);
+        let setup = Setup::of(broker, &mut dice);
         let faults = FAULTS.iter().filter(|_| dice.one_in(2)).copied();
         let mut kinds: Vec<(What, u32)> = faults.collect();
+        for (what, _) in kinds.iter_mut().filter(|_| broker == Broker::RabbitMq) {
+            let instead = OF_RABBITMQ.iter().find(|(of_kafka, _)| of_kafka == what);
+            *what = instead.map_or(*what, |(_, instead)| *instead);
+        }
         // A storm: few kinds of faults, each so often that it meets what the last one began.
         if dice.one_in(4) {
             kinds.retain(|(what, _)| dice.one_in(if STORMY.contains(what) { 1 } else { 8 }));
@@ -273,6 +307,8 @@ pub struct World {
     pub dice: Dice,
     pub postgres: Postgres,
     pub kafka: Rc<RefCell<Kafka>>,
+    /// Takes the place of Kafka's brokers and producers.
+    rabbitmq: Option<Rc<RefCell<RabbitMq>>>,
     pub trace: Trace,
     pub commands: Commands,
     processes: Vec<Process>,
@@ -329,12 +365,16 @@ impl World {
     fn new(history: &History, traced: bool) -> Self {
         let mut kafka = Kafka::new();
         kafka.told = traced.then(Vec::new);
+        let kafka = Rc::new(RefCell::new(kafka));
+        let rabbitmq = (history.setup.broker == Broker::RabbitMq)
+            .then(|| Rc::new(RefCell::new(RabbitMq::new(kafka.clone()))));
         World {
             setup: history.setup.clone(),
             clock: Duration::ZERO,
             dice: Dice::new(0),
             postgres: Postgres::new(history.setup.timeout(), history.setup.between_invalidations),
-            kafka: Rc::new(RefCell::new(kafka)),
+            kafka,
+            rabbitmq,
             trace: Trace(traced.then(Vec::new)),
             commands: Commands::default(),
             processes: (0..history.setup.publishers).map(Process::new).collect(),
@@ -366,7 +406,7 @@ impl World {
         let mut kafka = self.kafka.borrow_mut();
         if let Some(told) = &mut kafka.told {
             for text in told.drain(..) {
-                self.trace.say(self.clock, "kafka", || text);
+                self.trace.say(self.clock, "broker", || text);
             }
         }
         if kafka.fault.is_some() && self.fault.is_none() {
@@ -381,6 +421,7 @@ impl World {
             setup: &self.setup,
             postgres: &mut self.postgres,
             kafka: &self.kafka,
+            rabbitmq: self.rabbitmq.as_ref(),
             dice: &mut self.dice,
             trace: &mut self.trace,
             fault: &mut self.fault,
@@ -450,7 +491,20 @@ impl World {
         let one = self.dice.below(self.processes.len());
         let one = streams.filter(|_| !self.dice.one_in(5)).unwrap_or(one);
         let clock = self.clock;
+        if let Some(broker) = &self.rabbitmq {
+            let (mut broker, dice) = (broker.borrow_mut(), &mut self.dice);
+            match what {
+                What::Send => return broker.moves(one, dice),
+                What::Disconnect => return broker.disconnect(one, false, dice),
+                What::Abandon => return broker.disconnect(one, true, dice),
+                What::Login => return broker.lock_out(dice),
+                What::Alarm => return broker.raise_alarm(dice),
+                What::Nack => return broker.reject(dice),
+                _ => {}
+            }
+        }
         match what {
+            What::Abandon | What::Alarm | What::Nack => unreachable!("{what:?} with Kafka"),
             What::Insert => self.insert(),
             What::Move => {
                 self.with(one, Process::moves);
@@ -503,7 +557,7 @@ impl World {
                 let topic = self.dice.below(TOPICS.len());
                 let partition = self.dice.below(2);
                 let has = self.kafka.borrow_mut().change_leader(topic, partition);
-                self.trace.say(clock, "kafka", || {
+                self.trace.say(clock, "broker", || {
                     let topic = TOPICS[topic];
                     format!("partition {partition} of {topic} has a leader: {has}")
                 });
@@ -519,7 +573,7 @@ impl World {
                     0 => TopicState::Open,
                     _ => closed[self.dice.below(3)],
                 };
-                self.trace.say(clock, "kafka", || {
+                self.trace.say(clock, "broker", || {
                     format!("topic {} is {state:?}", TOPICS[topic])
                 });
                 self.kafka.borrow_mut().topics[topic].state = state;
@@ -647,6 +701,9 @@ impl World {
         }
         self.kafka.borrow_mut().reset_limits();
         self.kafka.borrow_mut().outage.until = Duration::ZERO;
+        if let Some(broker) = &self.rabbitmq {
+            broker.borrow_mut().heal();
+        }
         self.postgres.stalls_until = Duration::ZERO;
         self.commands.are_spared = true;
         self.setup.loses_answers = false;
@@ -661,7 +718,10 @@ impl World {
         let end = self.clock + 3600 * SECOND;
         let mut turns = 0;
         while self.clock < end {
-            let mut moved = self.kafka.borrow_mut().finish();
+            let mut moved = match &self.rabbitmq {
+                Some(broker) => broker.borrow_mut().finish(&mut self.dice),
+                None => self.kafka.borrow_mut().finish(),
+            };
             for number in 0..self.processes.len() {
                 moved |= self.with(number, Process::finish);
             }

@@ -1,6 +1,7 @@
 //! Brokers, and producers as librdkafka behaves: a queue and up to five requests for each partition,
 //! reports in the order of a partition, a fatal end after the first refusal where the order counts.
 
+mod arrivals;
 mod contract;
 mod login;
 mod retries;
@@ -23,6 +24,7 @@ use walpost::core::{
     wal::position::Position,
 };
 
+pub use self::arrivals::{Sent, number_in};
 use self::{
     login::Outage,
     retries::Transient,
@@ -67,7 +69,7 @@ pub struct Arrival {
     pub partition: usize,
     pub position: Option<Position>,
     pub is_altered: bool,
-    /// Another publisher took over since it was sent: it may repeat, late.
+    /// Another publisher took over since it was sent, or its connection was given up: it may repeat, late.
     pub is_late: bool,
 }
 
@@ -83,18 +85,6 @@ pub struct Topic {
     limit: usize,
     /// The number of partitions that each publisher's core was last told.
     described: [usize; 3],
-}
-
-struct Sent {
-    seq: Seq,
-    event: usize,
-    size: usize,
-    position: Option<Position>,
-    is_altered: bool,
-    is_resent: bool,
-    term: usize,
-    /// The broker has it, though its answer was lost.
-    is_there: bool,
 }
 
 /// What a broker answers to a batch.
@@ -257,7 +247,7 @@ impl Kafka {
         }
     }
 
-    fn tell(&mut self, text: impl FnOnce() -> String) {
+    pub fn tell(&mut self, text: impl FnOnce() -> String) {
         if let Some(told) = &mut self.told {
             told.push(text());
         }
@@ -270,13 +260,8 @@ impl Kafka {
     }
 
     fn enqueue(&mut self, number: usize, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
-        let payload = record.payload.unwrap_or_default();
-        let event = payload
-            .iter()
-            .fold(0, |n, digit| 10 * n + usize::from(digit - b'0'));
-        let expected = self.events[event];
-        let key = expected.key.map(|key| KEYS[key].as_bytes());
-        let (topic, owner, term) = (expected.topic, self.owner, self.term);
+        let event = number_in(record.payload.unwrap_or_default());
+        let topic = self.events[event].topic;
         let (count, clock) = (self.topics[topic].partitions, self.clock);
         let count = self.producer(number).partitions(topic, count, clock);
         let partition = self.partition(number, event, record, count);
@@ -290,39 +275,14 @@ impl Kafka {
         if producer.queued >= producer.room {
             return Err(Code::QueueFull);
         }
-        let (mut position, mut is_resent) = (None, false);
-        for header in record.headers.iter() {
-            match header {
-                (b"wal_position", Some(text)) => {
-                    position = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-                }
-                (b"walpost_replay", Some(b"resend")) => is_resent = true,
-                _ => {}
-            }
-        }
-        let sent = Sent {
-            seq,
-            event,
-            size: record.size(),
-            position,
-            is_altered: record.key != key || record.topic != TOPICS[topic],
-            is_resent,
-            term,
-            is_there: false,
-        };
         let process = producer.process;
         producer.queued += 1;
-        self.last_size = sent.size;
+        let sent = self.accept(process, record, seq);
         if self.topics[topic].has_moved_keys {
             self.notice_move(event, partition);
         }
         let lane = self.producer(number).lane(topic, partition);
         lane.queue.push_back(sent);
-        self.tell(|| format!("publisher {process} enqueues event {event}"));
-        if owner != Some(process) {
-            let text = format!("superseded: publisher {process} sends event {event}");
-            self.fault.get_or_insert(text);
-        }
         Ok(())
     }
 
@@ -452,7 +412,7 @@ impl Kafka {
         let Some(request) = next.filter(|_| topic.leaders[lane.partition]) else {
             return false;
         };
-        let events = &mut self.events;
+        let events = &self.events;
         let mut records = request.records.iter();
         let refusal = match topic.state {
             TopicState::Missing => Some(Code::UnknownPartition),
@@ -494,41 +454,11 @@ impl Kafka {
                 );
             }
         }
-        let is_owner = self.owner == Some(process);
+        let mut new = Vec::new();
         for sent in &mut request.records {
-            if std::mem::replace(&mut sent.is_there, true) {
-                continue;
+            if !std::mem::replace(&mut sent.is_there, true) {
+                new.push(*sent);
             }
-            let event = &mut events[sent.event];
-            // A publisher that took over again may still have records of its earlier term.
-            let is_late = sent.term != self.term;
-            if !is_owner && !self.excused.contains(&process) {
-                let text = format!(
-                    "late: event {} of superseded publisher {process} arrives",
-                    sent.event
-                );
-                self.fault.get_or_insert(text);
-            }
-            if sent.is_resent {
-                self.resent.push(sent.event);
-                continue;
-            }
-            if event.is_ignored
-                && !is_late
-                && sent.event >= self.before_failover
-                && !self.requested_again.contains(&sent.event)
-            {
-                let text = format!("ignored event {} arrives", sent.event);
-                self.fault.get_or_insert(text);
-            }
-            event.has_arrived = true;
-            self.arrivals.push(Arrival {
-                event: sent.event,
-                partition: lane.partition,
-                position: sent.position,
-                is_altered: sent.is_altered,
-                is_late,
-            });
         }
         request.reply = Some(match transient {
             Some(_) => Reply::Retry,
@@ -537,6 +467,11 @@ impl Kafka {
         if let Some(told) = &mut self.told {
             let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
             told.push(format!("has events {events:?} of publisher {process}"));
+        }
+        let partition = lane.partition;
+        for sent in &new {
+            self.check_owner(process, sent.event);
+            self.append(sent, partition, false);
         }
         true
     }

@@ -13,6 +13,7 @@ mod letters;
 mod people;
 mod postgres;
 mod process;
+mod rabbitmq;
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use history::{Failed, History, run};
+use history::{Broker, Failed, History, run};
 
 /// A history spends a quarter of its time in the system's allocator.
 #[cfg(feature = "jemalloc")]
@@ -68,8 +69,8 @@ fn shorten(history: &History, kind: &str) -> History {
     history
 }
 
-fn tell(seed: u64, failed: &Failed) -> String {
-    let history = shorten(&History::of(seed), failed.kind());
+fn tell(broker: Broker, seed: u64, failed: &Failed) -> String {
+    let history = shorten(&History::of(broker, seed), failed.kind());
     let shortest = run(&history, true).expect_err("it failed before");
     let lines = &shortest.trace;
     let (head, tail) = lines.split_at(lines.len().min(SCREEN / 2));
@@ -79,8 +80,12 @@ fn tell(seed: u64, failed: &Failed) -> String {
         std::fs::write(file, text).expect("a file that can be written");
     }
     let steps = number("SIMULATE_STEPS").map_or(String::new(), |steps| format!(" --steps {steps}"));
+    let option = match broker {
+        Broker::Kafka => "",
+        Broker::RabbitMq => " --rabbitmq",
+    };
     format!(
-        "{}\n{}\nseed {seed}, {} steps; again: scripts/simulate --seed {seed}{steps}",
+        "{}\n{}\nseed {seed}, {} steps; again: scripts/simulate{option} --seed {seed}{steps}",
         shown.join("\n"),
         shortest.fault,
         history.steps.len()
@@ -102,12 +107,21 @@ fn kept_histories_end_well() {
     }
 }
 
-/// New seeds for some seconds, or what the script asks for.
 #[test]
 fn histories_end_well() {
+    explore(Broker::Kafka);
+}
+
+#[test]
+fn histories_with_rabbitmq_end_well() {
+    explore(Broker::RabbitMq);
+}
+
+/// New seeds for some seconds, or what the script asks for.
+fn explore(broker: Broker) {
     std::panic::set_hook(Box::new(|_| {}));
     if let (Some(seed), Ok(_)) = (number("SIMULATE_SEED"), env::var("SIMULATE_TRACE")) {
-        history::show(&History::of(seed));
+        history::show(&History::of(broker, seed));
     }
     let (one, count) = (number("SIMULATE_SEED"), number("SIMULATE_HISTORIES"));
     let seconds = number("SIMULATE_SECONDS").unwrap_or(5);
@@ -130,7 +144,7 @@ fn histories_end_well() {
                 return;
             }
             let seed = first.wrapping_add(number);
-            match run(&History::of(seed), false) {
+            match run(&History::of(broker, seed), false) {
                 Ok(count) => {
                     events.fetch_add(count as u64, Ordering::Relaxed);
                 }
@@ -161,7 +175,7 @@ fn histories_end_well() {
     eprintln!("{histories} histories from seed {first} on, {events} events, {seconds:.1} s");
     let failed = failed.into_inner().expect("no panic");
     for (times, seed, fault) in failed.values() {
-        eprintln!("\n{}\n{times} times", tell(*seed, fault));
+        eprintln!("\n{}\n{times} times", tell(broker, *seed, fault));
     }
     drop(std::panic::take_hook());
     assert!(failed.is_empty(), "histories went wrong");

@@ -1,5 +1,6 @@
-//! A publisher: the real engine and Kafka sink, and around them what `src/pipeline` does, without tasks.
+//! A publisher: the real engine and sink, and around them what `src/pipeline` does, without tasks.
 
+mod sink;
 mod table;
 
 use std::{
@@ -23,8 +24,7 @@ use walpost::{
         ledger::Seq,
         record::{GIANT, column_types::Types, giant::Conversion, mapping::Mapping, today::Today},
         sink::kafka::{
-            self as sink, ClientReport, Enqueue, KafkaSink, Settled, Source, TopicQuestion,
-            TopicState,
+            self, ClientReport, KafkaSink, Settled, Source, TopicQuestion, TopicState,
             partitioner::Partitioner,
             topic_settings::{Limit, TopicSettings},
         },
@@ -34,12 +34,16 @@ use walpost::{
     stop,
 };
 
-use self::table::Table;
+use self::{
+    sink::{AnyCommand, AnyEvent, AnySink},
+    table::Table,
+};
 use crate::{
     dice::Dice,
     history::{Setup, Trace},
     kafka::{Handle, Kafka, make},
     postgres::{Link, Postgres, Row, Server, TABLE},
+    rabbitmq::{self, RabbitMq},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -77,6 +81,7 @@ pub struct Outside<'a> {
     pub setup: &'a Setup,
     pub postgres: &'a mut Postgres,
     pub kafka: &'a Rc<RefCell<Kafka>>,
+    pub rabbitmq: Option<&'a Rc<RefCell<RabbitMq>>>,
     pub dice: &'a mut Dice,
     pub trace: &'a mut Trace,
     pub fault: &'a mut Option<String>,
@@ -140,8 +145,8 @@ pub enum Hint {
 pub struct Process {
     number: usize,
     pub phase: Phase,
-    engine: Option<Engine<KafkaSink<Handle>>>,
-    commands: Vec<Command<sink::Command<Handle>>>,
+    engine: Option<Engine<AnySink>>,
+    commands: Vec<Command<AnyCommand>>,
     reports: Vec<Settled>,
     /// Its loop stands still until then, and since when.
     pub asleep: Option<(Duration, Duration)>,
@@ -265,7 +270,7 @@ impl Process {
             in_flight_rows: setup.in_flight_rows,
             in_flight_bytes: setup.in_flight_bytes(),
         };
-        let kafka = sink::Settings {
+        let kafka = kafka::Settings {
             brokers: "kafka".into(),
             batch_size: 1 << 20,
             partitioner: Partitioner::configured("murmur2_random", |name| {
@@ -273,11 +278,20 @@ impl Process {
             }),
         };
         let now = self.now(outside.clock);
-        let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
-        let (main, probe) = (make(Source::Main), make(Source::Probe));
         let mapping = MAPPINGS[usize::from(setup.stops_at_poison)].clone();
         let seed = outside.dice.number();
-        let sink = KafkaSink::new(now, kafka, main, probe, seed);
+        let sink = match outside.rabbitmq {
+            Some(broker) => AnySink::RabbitMq {
+                sink: Box::new(rabbitmq::sink(now, setup.routes_by_header, seed)),
+                broker: broker.clone(),
+                process: self.number,
+            },
+            None => {
+                let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
+                let (main, probe) = (make(Source::Main), make(Source::Probe));
+                AnySink::Kafka(Box::new(KafkaSink::new(now, kafka, main, probe, seed)))
+            }
+        };
         let dead_letters = DeadLetters::new(now, dead_letters, !seed);
         *self = Process {
             engine: Some(Engine::new(
@@ -302,7 +316,10 @@ impl Process {
             {
                 let _ = carry_out(outside, &owner, &mut request);
             }
-            outside.kafka.borrow_mut().kill(self.number, outside.dice);
+            match outside.rabbitmq {
+                Some(broker) => broker.borrow_mut().kill(self.number, outside.dice),
+                None => outside.kafka.borrow_mut().kill(self.number, outside.dice),
+            }
             self.close(outside);
         }
         (self.phase, self.asleep) = (Phase::Down(until), None);
@@ -333,10 +350,7 @@ impl Process {
         }
         // As `Driver::drop_unsent`, by a timer: what was on its way comes back into the queue when its connection breaks.
         if matches!(self.phase, Phase::Pause(_) | Phase::Starting(_)) {
-            self.engine()
-                .sink()
-                .producers()
-                .for_each(Handle::purge_queue);
+            self.engine().sink().suspend();
         }
         match self.phase {
             Phase::Down(until) if clock >= until => self.begin(outside),
@@ -519,7 +533,7 @@ impl Process {
         true
     }
 
-    fn engine(&mut self) -> &mut Engine<KafkaSink<Handle>> {
+    fn engine(&mut self) -> &mut Engine<AnySink> {
         self.engine.as_mut().expect("a process that runs")
     }
 
@@ -739,8 +753,8 @@ impl Process {
                 (question.lane, Some(answer).filter(|_| !is_lost))
             };
             events.push(match topics.is_empty() {
-                true => sink::Event::Reached(!is_lost),
-                false => sink::Event::Topics(topics.into_iter().map(answer).collect()),
+                true => kafka::Event::Reached(!is_lost),
+                false => kafka::Event::Topics(topics.into_iter().map(answer).collect()),
             });
         }
         if let Some(limits) = self.limits.take() {
@@ -758,19 +772,19 @@ impl Process {
                     },
                 )
             };
-            events.push(sink::Event::Limits(
+            events.push(kafka::Event::Limits(
                 limits.into_iter().map(answer).collect(),
             ));
         }
-        if outside.kafka.borrow_mut().has_new_files(self.number) {
+        if outside.rabbitmq.is_none() && outside.kafka.borrow_mut().has_new_files(self.number) {
             outside.say(self.number, || "finds a new password".into());
-            events.push(sink::Event::Credentials);
+            events.push(kafka::Event::Credentials);
         }
         let is_due = |(_, at, _): &mut (Source, Duration, _)| outside.clock >= *at;
         for (source, _, batch_size) in self.makes.extract_if(.., is_due) {
             let room = outside.setup.in_flight_rows;
             let made = make(outside.kafka, self.number, source, room).with_batches(batch_size);
-            events.push(sink::Event::Producer(source, Box::new(Ok(made))));
+            events.push(kafka::Event::Producer(source, Box::new(Ok(made))));
         }
         let conversion = self.conversions.pop();
         let moved = !events.is_empty() || conversion.is_some();
@@ -790,6 +804,17 @@ impl Process {
         if !self.is_awake() || !self.streams() {
             return false;
         }
+        if let Some(broker) = outside.rabbitmq {
+            let events = broker.borrow_mut().events(self.number, outside.dice);
+            let moved = !events.is_empty();
+            for event in events {
+                self.handle_any(outside, AnyEvent::RabbitMq(event));
+            }
+            if moved {
+                self.turn(outside);
+            }
+            return moved;
+        }
         let mut reports = std::mem::take(&mut self.reports);
         let failed = outside
             .kafka
@@ -797,13 +822,13 @@ impl Process {
             .reports(self.number, &mut reports);
         let complaints = outside.kafka.borrow_mut().complaints(self.number);
         let moved = !reports.is_empty() || !failed.is_empty() || !complaints.is_empty();
-        self.handle_sink(outside, reports.drain(..).map(sink::Event::Delivery));
+        self.handle_sink(outside, reports.drain(..).map(kafka::Event::Delivery));
         self.reports = reports;
         let news = failed
             .into_iter()
             .map(ClientReport::Error)
             .chain(complaints);
-        self.handle_sink(outside, news.map(sink::Event::Client));
+        self.handle_sink(outside, news.map(kafka::Event::Client));
         if moved {
             self.turn(outside);
         }
@@ -813,12 +838,16 @@ impl Process {
     fn handle_sink(
         &mut self,
         outside: &Outside,
-        events: impl IntoIterator<Item = sink::Event<Handle>>,
+        events: impl IntoIterator<Item = kafka::Event<Handle>>,
     ) {
         for event in events {
-            let now = self.now(outside.clock);
-            self.engine().handle_sink(now, event, |_, _| {});
+            self.handle_any(outside, AnyEvent::Kafka(event));
         }
+    }
+
+    fn handle_any(&mut self, outside: &Outside, event: AnyEvent) {
+        let now = self.now(outside.clock);
+        self.engine().handle_sink(now, event, |_, _| {});
     }
 
     fn handle(&mut self, outside: &mut Outside, event: Event) {
@@ -893,7 +922,7 @@ impl Process {
         }
     }
 
-    fn carry_out(&mut self, outside: &mut Outside, command: Command<sink::Command<Handle>>) {
+    fn carry_out(&mut self, outside: &mut Outside, command: Command<AnyCommand>) {
         let clock = outside.clock;
         match command {
             Command::Confirm(update) if self.cut_off.is_none() => {
@@ -910,17 +939,21 @@ impl Process {
                 self.request = Some((owner, request, clock));
             }
             Command::Convert(seq, conversion) => self.conversions.push((seq, conversion)),
-            Command::Sink(command) => match command {
-                sink::Command::MakeProducer {
+            Command::Sink(AnyCommand::RabbitMq(command)) => {
+                let broker = outside.rabbitmq.expect("a history with RabbitMQ");
+                broker.borrow_mut().execute(self.number, command);
+            }
+            Command::Sink(AnyCommand::Kafka(command)) => match command {
+                kafka::Command::MakeProducer {
                     source,
                     after,
                     batch_size,
                 } => self.makes.push((source, clock + after, batch_size)),
-                sink::Command::EndProducer(_, producer) => {
+                kafka::Command::EndProducer(_, producer) => {
                     outside.kafka.borrow_mut().end(&producer)
                 }
-                sink::Command::AskTopics(topics) => self.topics = Some(topics),
-                sink::Command::AskLimits(topics) => self.limits = Some(topics),
+                kafka::Command::AskTopics(topics) => self.topics = Some(topics),
+                kafka::Command::AskLimits(topics) => self.limits = Some(topics),
             },
         }
     }
@@ -930,7 +963,7 @@ impl Process {
         outside.say(self.number, || format!("{failure}"));
         let engine = self.engine();
         let end = engine.end();
-        engine.sink().producers().for_each(Handle::purge_queue);
+        engine.sink().suspend();
         if self.table.take().is_none() && self.streams() {
             self.left = Some((self.taken.0, end.confirmed.max(self.began_at)));
         }

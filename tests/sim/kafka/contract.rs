@@ -9,7 +9,7 @@ use walpost::core::{
 };
 
 use super::*;
-use crate::contract::{self, Message, Model};
+use crate::contract::{self, Message, Model, assert_breaks};
 
 /// Records that a producer's queue takes.
 const ROOM: usize = 20;
@@ -172,13 +172,6 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
 #[test]
 fn kafka_keeps_the_contract() {
     contract::check::<Cluster<false>>();
-}
-
-#[track_caller]
-fn assert_breaks<M: Model>(rule: &str, tamper: fn(&mut Vec<Report>)) {
-    let fault = (0..1000).find_map(|seed| contract::run::<M>(seed, tamper).err());
-    let fault = fault.expect("a broken rule");
-    assert!(fault.starts_with(rule), "{fault}");
 }
 
 #[test]

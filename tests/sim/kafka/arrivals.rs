@@ -1,0 +1,103 @@
+//! What is known of a record when a client takes it, and what is checked when it arrives. The same for both brokers.
+
+use super::*;
+
+/// A record that a client has taken.
+#[derive(Clone, Copy)]
+pub struct Sent {
+    pub seq: Seq,
+    pub event: usize,
+    pub is_altered: bool,
+    pub(super) size: usize,
+    position: Option<Position>,
+    is_resent: bool,
+    term: usize,
+    /// The broker has it, though its answer was lost.
+    pub(super) is_there: bool,
+}
+
+/// A payload is the number of its event.
+pub fn number_in(payload: &[u8]) -> usize {
+    let digits = payload.iter().map(|digit| usize::from(digit - b'0'));
+    digits.fold(0, |n, digit| 10 * n + digit)
+}
+
+impl Kafka {
+    /// A publisher's client takes a record.
+    pub fn accept(&mut self, process: usize, record: &Record<'_>, seq: Seq) -> Sent {
+        let event = number_in(record.payload.unwrap_or_default());
+        let (mut position, mut is_resent) = (None, false);
+        for header in record.headers.iter() {
+            match header {
+                (b"wal_position", Some(text)) => {
+                    position = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+                }
+                (b"walpost_replay", Some(b"resend")) => is_resent = true,
+                _ => {}
+            }
+        }
+        self.last_size = record.size();
+        self.tell(|| format!("publisher {process} enqueues event {event}"));
+        if self.owner != Some(process) {
+            let text = format!("superseded: publisher {process} sends event {event}");
+            self.fault.get_or_insert(text);
+        }
+        let expected = self.events[event];
+        let key = expected.key.map(|key| KEYS[key].as_bytes());
+        Sent {
+            seq,
+            event,
+            is_altered: record.key != key || record.topic != TOPICS[expected.topic],
+            size: self.last_size,
+            position,
+            is_resent,
+            term: self.term,
+            is_there: false,
+        }
+    }
+
+    /// A record leaves a publisher's client.
+    pub fn check_owner(&mut self, process: usize, event: usize) {
+        if self.owner != Some(process) && !self.excused.contains(&process) {
+            let text = format!("late: event {event} of superseded publisher {process} arrives");
+            self.fault.get_or_insert(text);
+        }
+    }
+
+    pub fn is_too_large(&self, sent: &Sent) -> bool {
+        let event = self.events[sent.event];
+        event.harm == Harm::TooLarge || sent.size > self.topics[event.topic].limit
+    }
+
+    /// A queue stores a message. `is_stray`: its client has given up the connection.
+    pub fn store(&mut self, sent: &Sent, is_stray: bool) {
+        let how = if is_stray { ", late" } else { "" };
+        self.tell(|| format!("has event {}{how}", sent.event));
+        self.append(sent, 0, is_stray);
+    }
+
+    pub(super) fn append(&mut self, sent: &Sent, partition: usize, is_stray: bool) {
+        if sent.is_resent {
+            return self.resent.push(sent.event);
+        }
+        // A publisher that took over again may still have records of its earlier term.
+        let is_late = is_stray || sent.term != self.term;
+        let event = &mut self.events[sent.event];
+        if event.is_ignored
+            && !is_late
+            && sent.event >= self.before_failover
+            && !self.requested_again.contains(&sent.event)
+        {
+            let text = format!("ignored event {} arrives", sent.event);
+            self.fault.get_or_insert(text);
+        }
+        event.has_arrived = true;
+        self.arrivals.push(Arrival {
+            event: sent.event,
+            partition,
+            position: sent.position,
+            is_altered: sent.is_altered,
+            is_late,
+        });
+    }
+}
