@@ -164,7 +164,7 @@ pub enum Command {
     /// When only an operator can help (exit codes 4 and 5), it stays alive, not ready, and goes on once the cause is
     /// repaired.
     Run(Run),
-    /// Apply the events of a topic, each once, until SIGTERM or SIGINT
+    /// Apply the events of a topic or a queue, each once, until SIGTERM or SIGINT
     ///
     /// Calls a function in PostgreSQL, or your service over HTTP, for each event of a `[[consumer]]`. Several processes share its
     /// partitions.

@@ -48,6 +48,7 @@ pages! {
     Consume "consume",
     ConsumeFailures "consume-failures",
     ConsumeSeveral "consume-several",
+    ConsumeRabbitmq "consume-rabbitmq",
     Projections "projections",
     Cleanup "cleanup",
     Metrics "metrics",
