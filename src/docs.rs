@@ -32,6 +32,7 @@ pages! {
     AnyTable "any-table",
     Libraries "libraries",
     Records "records",
+    Rabbitmq "rabbitmq",
     Requests "requests",
     Configuration "configuration",
     Platforms "platforms",

@@ -1,4 +1,4 @@
-//! walpost publishes a PostgreSQL outbox table to Kafka from the write-ahead log.
+//! walpost publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.
 //!
 //! This crate is no library: its modules are public only for `main.rs` and the tests, and change
 //! without notice. `docs/architecture.md` follows a row through them, and has a glossary.

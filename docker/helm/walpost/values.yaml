@@ -19,7 +19,7 @@ publishers: []
 #     password_file = "/run/secrets/orders-db/password"
 #     [[outbox]]
 #     table = "public.outbox"
-#     [kafka]
+#     [kafka]                 # or [rabbitmq]
 #     brokers = "kafka1.example.com:9092"
 
 # One entry for each consumer, with the same keys. Its config has one [[consumer]].

@@ -11,7 +11,13 @@ use crate::{
             relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
         },
-        sink::Fault,
+        sink::{
+            Fault,
+            rabbitmq::{
+                Message, Routing,
+                message::{FRAME_MAX, Limits},
+            },
+        },
         wal::{
             pgoutput::Tuple,
             position::{PgTime, Position},
@@ -25,6 +31,8 @@ pub struct Lines {
     sink: &'static Profile,
     /// Larger records are refused by the client itself.
     max_bytes: usize,
+    /// Set for RabbitMQ.
+    routing: Option<Routing>,
 }
 
 /// Why a record would not be published.
@@ -40,6 +48,7 @@ impl Lines {
             mapper: Mapper::default(),
             sink,
             max_bytes: (sink.size_limit)(config),
+            routing: config.rabbitmq.as_ref().and_then(|one| one.routing().ok()),
         }
     }
 
@@ -67,7 +76,10 @@ impl Lines {
         };
         let fault = match self.mapper.record(&row, origin, position, committed_at) {
             Ok(record) => {
-                let poison = too_large(&record, self.sink, self.max_bytes);
+                let poison = match &self.routing {
+                    Some(routing) => route(&mut line, &record, routing, self.max_bytes),
+                    None => too_large(&record, self.sink, self.max_bytes),
+                };
                 return whole(line, &record, poison);
             }
             Err(fault) => fault,
@@ -163,6 +175,24 @@ fn headers(to: &mut Vec<u8>, headers: &Headers) {
     to.push(b']');
 }
 
+/// Adds the record's exchange and routing key, and returns why it can be no AMQP message.
+fn route(
+    line: &mut Object<'_>,
+    record: &Record<'_>,
+    routing: &Routing,
+    body: usize,
+) -> Option<Poison> {
+    let mut names = Default::default();
+    let message = routing.render(record, &mut names).and_then(|route| {
+        json::text(line.key("exchange"), route.0);
+        json::text(line.key("routing_key"), route.1);
+        let frame_max = FRAME_MAX as usize;
+        Message::new(route, record, None, Limits { frame_max, body })
+    });
+    let Fault { code, text, .. } = message.err()?;
+    Some(Poison { code, text })
+}
+
 fn too_large(record: &Record<'_>, sink: &Profile, max_bytes: usize) -> Option<Poison> {
     let size = record.size();
     let Fault { code, text, .. } = (size > max_bytes).then(|| (sink.too_large)(size, max_bytes))?;
@@ -223,6 +253,7 @@ mod tests {
             mapper: Mapper::default(),
             sink: Profile::of(&Config::default()),
             max_bytes,
+            routing: None,
         };
         let mut to = Vec::new();
         lines.row(

@@ -157,10 +157,7 @@ impl RabbitMqSink {
     }
 
     fn message(&mut self, record: &Record<'_>, ticket: Ticket<'_>) -> Result<Message, Fault> {
-        let (exchange, routing_key) = &mut self.route;
-        self.routing.exchange.render(record, exchange)?;
-        self.routing.routing_key.render(record, routing_key)?;
-        let route = (exchange.as_str(), routing_key.as_str());
+        let route = self.routing.render(record, &mut self.route)?;
         Message::new(route, record, ticket.giant_payload, self.limits)
     }
 

@@ -154,15 +154,17 @@ impl Routes<'_> {
             let message = format!("exchanges {name}: not checked, as each event chooses its own");
             findings.warn("rabbitmq.exchange", &name, message, fix);
         } else {
-            for (topic, seen) in sample.topics() {
-                let is_certain = !seen.is_guessed;
-                self.check_topic(topic, seen.waiting, is_certain, findings)
-                    .await?;
-            }
             // An exchange that all topics share is needed whatever rows will come.
-            let is_certain = !exchange.uses_topic() && !exchange.show("").is_empty();
-            for unknown in sample.unknown() {
-                self.check_topic(&unknown.topic, 0, is_certain, findings)
+            let is_shared = !exchange.uses_topic() && !exchange.show("").is_empty();
+            let known = sample.topics().iter();
+            let known = known.map(|(topic, seen)| (&**topic, seen.waiting, !seen.is_guessed));
+            let examples = sample.unknown().iter().map(|one| (&*one.topic, 0, false));
+            let mut topics: Vec<_> = known.chain(examples).collect();
+            if topics.is_empty() && is_shared {
+                topics.push(("TOPIC", 0, true));
+            }
+            for (topic, waiting, is_certain) in topics {
+                self.check_topic(topic, waiting, is_certain || is_shared, findings)
                     .await?;
             }
         }
@@ -197,7 +199,10 @@ impl Routes<'_> {
         let Some((kind, text)) = self.obstacle_of(topic).await? else {
             let message = format!("{route}: the exchange exists and may be written to");
             findings.pass("rabbitmq.exchange", topic, message);
-            let bind = fix(ClosureKind::Unbound);
+            let bind = format!(
+                "{}, with the queue of its consumers",
+                fix(ClosureKind::Unbound)
+            );
             if waiting > 0 {
                 let message =
                     format!("{route}: {waiting} events wait, as no queue is bound for it");

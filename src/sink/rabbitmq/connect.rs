@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::{
     config::{RabbitMq, rabbitmq::url::Host},
+    core::sink::rabbitmq::message::FRAME_MAX,
     text_file,
 };
 
@@ -32,9 +33,6 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 
 /// A broker that blocks publishers does not answer a request to close.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-
-/// The client's buffers are 64 times the frame size, so a broker without a limit must not choose it.
-const FRAME_MAX: u32 = 128 << 10;
 
 /// Reply codes of `connection.close` for a wrong login, and for a vhost that is missing or forbidden.
 const REFUSALS: [u16; 2] = [403, 530];
@@ -309,7 +307,8 @@ fn login_error(config: &RabbitMq, error: &lapin::Error, hint: Option<&str>) -> C
     if reply_code(error).is_some_and(|code| REFUSALS.contains(&code)) {
         let hint = hint.map(|hint| format!("; the password {hint}"));
         return ConnectError::refusal(format!(
-            "{text}; check user, password and vhost of rabbitmq.url, and the user's permissions{}",
+            "{}; check user, password and vhost of rabbitmq.url, and the user's permissions{}",
+            text.trim_end_matches('.'),
             hint.unwrap_or_default()
         ));
     }

@@ -35,10 +35,9 @@ impl Tools {
             ClosureKind::Missing => Some(self.declare_exchange(&exchange)),
             ClosureKind::Denied => Some(self.permit(&exchange)),
             ClosureKind::Unbound if exchange.is_empty() => Some(self.declare_queue(&routing_key)),
+            // A command that made up a queue would send the events where no consumer reads.
             ClosureKind::Unbound => Some(format!(
-                "{} && {} binding --source {} --destination-type queue --destination {topic} \
-                 --routing-key {}",
-                self.declare_queue(topic),
+                "{} binding --source {} --routing-key {} --destination-type queue --destination QUEUE",
                 self.declare(),
                 quote(&exchange),
                 quote(&routing_key),
@@ -66,7 +65,9 @@ impl Tools {
             "" => "amq.default",
             name => name,
         };
-        let pattern = quote(&format!("^{}$", regex::escape(name)));
+        // The log would double a backslash.
+        let escaped = regex::escape(name).replace(r"\.", "[.]");
+        let pattern = quote(&format!("^{}$", escaped.replace(r"\-", "-")));
         format!(
             "rabbitmqctl set_permissions -p {} {} '^$' {pattern} '^$'  # replaces the user's \
              permissions: keep the patterns that it needs",

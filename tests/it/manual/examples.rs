@@ -294,7 +294,9 @@ fn emits(scene: &Scene) {
 
 #[test]
 fn every_example_configuration_works() {
-    let examples = blocks("toml");
+    let mut examples = blocks("toml");
+    // The tests of that sink load its examples.
+    examples.retain(|example| !example.contains("[rabbitmq]"));
     assert_eq!(examples.len(), 17);
     for example in examples {
         match example.contains("[[consumer]]") {

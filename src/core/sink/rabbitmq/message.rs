@@ -17,6 +17,10 @@ pub const TIMESTAMP: &str = "walpost_timestamp";
 /// The record's header that becomes property `content_type`.
 pub const CONTENT_TYPE: &str = "content-type";
 
+/// The largest frame that walpost agrees to, in bytes, which is also RabbitMQ's default. The client's
+/// buffers take 64 frames, so a broker without a limit must not choose the size.
+pub const FRAME_MAX: u32 = 128 << 10;
+
 /// The headers that give property `message_id` and property `type`: the first that exists.
 const ID_HEADERS: [&str; 2] = ["event_id", "id"];
 const TYPE_HEADERS: [&str; 2] = ["event_type", "ce_type"];

@@ -91,7 +91,7 @@ impl RouteTemplate {
     }
 
     /// Replaces the content of `to` with the record's value.
-    pub fn render(&self, record: &Record<'_>, to: &mut String) -> Result<(), Fault> {
+    fn render(&self, record: &Record<'_>, to: &mut String) -> Result<(), Fault> {
         to.clear();
         for piece in &self.pieces {
             let (name, value) = match piece {
@@ -135,6 +135,17 @@ impl Routing {
             exchange: RouteTemplate::parse("exchange", exchange)?,
             routing_key: RouteTemplate::parse("routing_key", routing_key)?,
         })
+    }
+
+    /// Replaces the content of `to` with the record's exchange and routing key, and returns them.
+    pub fn render<'a>(
+        &self,
+        record: &Record<'_>,
+        to: &'a mut (String, String),
+    ) -> Result<(&'a str, &'a str), Fault> {
+        self.exchange.render(record, &mut to.0)?;
+        self.routing_key.render(record, &mut to.1)?;
+        Ok((&to.0, &to.1))
     }
 
     /// Returns whether the records of one topic can take different routes.
