@@ -9,6 +9,7 @@ use std::sync::Arc;
 use self::{
     http::{
         consumer::ConsumerApi,
+        find,
         history::{self, ConsumerSampler, PublisherSampler},
         publisher::PublisherApi,
     },
@@ -26,10 +27,12 @@ pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Resu
     let config = Arc::new(config);
     let pipeline = Pipeline::new(config.clone(), env)?;
     let handle = pipeline.handle();
+    let info = handle.operator.info().clone();
     let routes = |guard| {
         let sampler = PublisherSampler::new(handle.state.clone(), handle.metrics.clone());
         let api = PublisherApi::new(handle, guard, config.clone());
-        api.routes().merge(history::routes(sampler))
+        let find = find::routes(api.clone(), config.clone(), info);
+        api.routes().merge(find).merge(history::routes(sampler))
     };
     let process = Process::start(&config.http, routes).await?;
     let result = pipeline.run(process.shutdown(), on_stop).await;
@@ -46,10 +49,12 @@ pub async fn consume(
 ) -> anyhow::Result<()> {
     let launcher = Launcher::new(config, env, names, accept_gap)?;
     let roster = launcher.roster();
+    let info = launcher.info().clone();
     let routes = |guard| {
         let sampler = ConsumerSampler::new(roster.clone());
         let api = ConsumerApi::new(roster, guard, config);
-        api.routes().merge(history::routes(sampler))
+        let find = find::routes(api.clone(), Arc::new(config.clone()), info);
+        api.routes().merge(find).merge(history::routes(sampler))
     };
     let process = Process::start(&config.http, routes).await?;
     let result = launcher.run(process.shutdown()).await;

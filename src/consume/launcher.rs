@@ -97,6 +97,10 @@ impl Launcher {
         Ok(launcher)
     }
 
+    pub fn info(&self) -> &ConnInfo {
+        &self.info
+    }
+
     pub fn roster(&self) -> Arc<Roster> {
         self.roster.clone()
     }

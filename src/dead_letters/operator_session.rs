@@ -116,6 +116,10 @@ impl OperatorSession {
         Ok(counted)
     }
 
+    pub fn info(&self) -> &ConnInfo {
+        &self.info
+    }
+
     pub fn book(&self) -> &Book {
         &self.book
     }

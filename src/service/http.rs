@@ -5,6 +5,7 @@ mod bulk;
 mod connections;
 pub mod consumer;
 mod dead_letters;
+pub mod find;
 mod guard;
 pub mod history;
 pub mod page;

@@ -195,14 +195,14 @@ test("of two tabs that replay at once, the second is told who was first", async 
     tabs.push(tab);
   }
   await Promise.all(tabs.map((tab) => tab.button("Replay").click()));
-  await Promise.all(tabs.map((tab) => tab.shows("#result", /is published|Nothing was done/)));
+  const results = await Promise.all(tabs.map((tab) => tab.page.locator("#result", { hasText: /is published|Nothing was done/ }).innerText()));
   const first = await scene.sql(`SELECT detail->>'by' FROM walpost.audit_log WHERE dead_letter_id = ${id}`);
   assert.match(first, /^(ada|grace)$/, "one entry");
-  const [winner, loser] = first === "ada" ? tabs : tabs.toReversed();
-  await winner.shows("#result", "is published");
-  await loser.shows("#result", new RegExp(`after replay by ${first} from 127.0.0.1 at \\d\\d:\\d\\d:\\d\\d`));
-  await winner.close();
-  await loser.close(CONFLICT);
+  const [winner, loser] = first === "ada" ? [0, 1] : [1, 0];
+  assert.match(results[winner], /is published/);
+  assert.match(results[loser], new RegExp(`after replay by ${first} from 127.0.0.1 at \\d\\d:\\d\\d:\\d\\d`));
+  await tabs[winner].close();
+  await tabs[loser].close(CONFLICT);
 });
 
 test("a selection stays through refreshes, and is refused once more dead letters match", async () => {

@@ -143,5 +143,6 @@ test(`${letters} dead letters in 500 topics are quick, and a tab costs little`, 
   await tab.shows("#result", /dead letters ignored\. [\d,]+ left/);
   context.diagnostic(await tab.page.locator("#result p").innerText());
   await tab.close();
-  assert.ok(paint < 1000 && listed < 500 && cpu < 1 && memory <= 4);
+  const kept = { paint: paint < 1000, list: listed < 500, cpu: cpu < 1, memory: memory <= 4 };
+  assert.deepEqual(kept, { paint: true, list: true, cpu: true, memory: true });
 });

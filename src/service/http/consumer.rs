@@ -72,14 +72,18 @@ impl ConsumerApi {
             json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
         });
         let reason = shown(seen.trouble(self.not_ready_after), shows_errors);
-        json!({
+        let mut status = json!({
             "consumer": handle.consumer.name,
             "topic": handle.consumer.topic,
             "ready": reason.is_none(),
             "reason": reason,
             "partitions": partitions.collect::<Vec<_>>(),
             "dead_letters": seen.letters,
-        })
+        });
+        if let Some(queue) = &handle.consumer.queue {
+            status["queue"] = queue.name.as_str().into();
+        }
+        status
     }
 }
 

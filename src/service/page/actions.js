@@ -25,7 +25,7 @@ export const ALLOWS = {
 };
 
 /** How long the outcome of a replay is awaited, in steps of half a second. */
-const POLLS = 30;
+const POLLS = 60;
 
 const dialog = byId("confirm", HTMLDialogElement);
 const reason = byId("confirm-reason", HTMLInputElement);
@@ -184,6 +184,6 @@ function outcome(verb, { done, refused, left }) {
     const [{ id, status, acted_by: by, acted_at: at }] = refused;
     sentences.push(`${count(refused.length)} refused: ${id} is ${status ?? "deleted"}${at ? `, by ${by} at ${clock(at)}` : ""}.`);
   }
-  if (left) sentences.push(`${count(left)} left, as one request takes at most 1,000: select them again.`);
+  if (left) sentences.push(`${count(left)} left, as one request ends after 1,000 or after 6 s. Select them again.`);
   return sentences.join(" ");
 }

@@ -1,0 +1,95 @@
+//! `GET /api/find`: what `walpost find` answers.
+
+use std::sync::Arc;
+
+use axum::{
+    Extension, Json, Router,
+    extract::{Query, State, rejection::QueryRejection},
+    http::{HeaderMap, StatusCode},
+    routing::get,
+};
+use serde::Deserialize;
+use tokio::sync::Semaphore;
+
+use super::{
+    Client,
+    dead_letters::{Refused, refused},
+    probes::Probed,
+};
+use crate::{
+    audit::find::{Answer, WITHIN, find},
+    config::Config,
+    error::Exit,
+    postgres::client::conninfo::ConnInfo,
+};
+
+#[derive(Clone)]
+struct Finder {
+    config: Arc<Config>,
+    info: Arc<ConnInfo>,
+    /// One search at a time: each has connections of its own, and may take a replication slot.
+    turn: Arc<Semaphore>,
+}
+
+pub fn routes<P: Probed>(process: P, config: Arc<Config>, info: ConnInfo) -> Router {
+    let finder = Finder {
+        config,
+        info: Arc::new(info),
+        turn: Arc::new(Semaphore::new(1)),
+    };
+    Router::new()
+        .route("/api/find", get(search::<P>))
+        .route_layer(Extension(finder))
+        .with_state(process)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Wanted {
+    event_id: String,
+}
+
+async fn search<P: Probed>(
+    State(process): State<P>,
+    Extension(Finder { config, info, turn }): Extension<Finder>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+    wanted: Result<Query<Wanted>, QueryRejection>,
+) -> Result<Json<Answer>, Refused> {
+    let why = "name the event, and nothing else: /api/find?event_id=ID";
+    let Query(wanted) = wanted.map_err(|_| refused(StatusCode::BAD_REQUEST, why))?;
+    let Ok(turn) = turn.try_acquire_owned() else {
+        let why = "another search is running: try again in a few seconds, or use `walpost find`";
+        return Err(refused(StatusCode::TOO_MANY_REQUESTS, why));
+    };
+    // The task keeps the turn: a client that hangs up cannot end the broker's calls at once.
+    let search = tokio::spawn(async move {
+        let _turn = turn;
+        find(&config, &info, &wanted.event_id, WITHIN).await
+    });
+    let found = search.await.unwrap_or_else(|error| Err(error.into()));
+    let is_operator = process.is_operator(&headers, &client);
+    let shows_errors = is_operator || client.is_here;
+    let mut answer = found.map_err(|error| refusal(&error, shows_errors))?;
+    if !is_operator {
+        answer.key = None;
+        if let Some(row) = &mut answer.row {
+            row.event_type = None;
+        }
+    }
+    if !shows_errors && !answer.notes.is_empty() {
+        answer.notes = vec!["the notes of this search need the token".into()];
+    }
+    Ok(Json(answer))
+}
+
+fn refusal(error: &anyhow::Error, shows_errors: bool) -> Refused {
+    let code = match Exit::of(error) {
+        Exit::Usage => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    if shows_errors {
+        return refused(code, format!("{error:#}"));
+    }
+    refused(code, "its reason needs the token; `walpost find` prints it")
+}
