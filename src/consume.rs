@@ -13,6 +13,7 @@ pub mod consumer;
 pub mod core;
 pub mod database;
 mod deadlocks;
+pub mod decoder;
 pub mod driver;
 pub mod feed;
 pub mod group;

@@ -9,11 +9,12 @@ pub fn unreadable(config: &Config) -> Option<&'static str> {
 }
 
 /// A record's key is not what the mapper returns as the row's key, so it tells neither the row nor the partition.
-pub fn has_encoded_keys(_: &Mapping) -> bool {
-    false
+pub fn has_encoded_keys(mapping: &Mapping) -> bool {
+    mapping.encodes_key()
 }
 
 /// Returns why today's record of a row may differ from a correct one of the past.
-pub fn incomparable(_: &Mapping) -> Option<&'static str> {
-    None
+pub fn incomparable(mapping: &Mapping) -> Option<&'static str> {
+    let why = "its events may have been published with other versions of their schemas";
+    mapping.schemas.as_ref().map(|_| why)
 }

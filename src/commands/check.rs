@@ -11,6 +11,7 @@ mod propose;
 pub(super) mod report;
 mod rights;
 mod rows;
+mod schemas;
 mod server;
 mod slot;
 mod table;
@@ -59,12 +60,14 @@ pub async fn check(
     let mut findings = Findings::default();
     origins::report(config, env, settings, &info, &mut findings)?;
     exposure::check(config, settings, &info, &mut findings);
+    let mut sample = Sample::default();
     let client = if config.outbox.is_empty() {
         findings.set_then(Then::Consume);
         log_in(&info, &mut findings).await
     } else {
-        publisher(config, &info, options, &mut findings).await?
+        publisher(config, &info, options, &mut sample, &mut findings).await?
     };
+    schemas::check(config, &sample, &mut findings).await?;
     let running = async |name: &str| status::consumers::ask_process(config, name).await;
     consume::check::check(config, &info, client.as_ref(), running, &mut findings).await?;
     print(&findings, Profile::of(config), options)?;
@@ -101,10 +104,10 @@ async fn publisher(
     config: &Config,
     info: &ConnInfo,
     options: &cli::Check,
+    sample: &mut Sample,
     findings: &mut Findings,
 ) -> anyhow::Result<Option<Client>> {
     let names = Names::of(config)?;
-    let mut sample = Sample::default();
     for mapping in mappings(config)? {
         match mapping.route.flaw() {
             None => sample.expect(&mapping),
@@ -120,15 +123,15 @@ async fn publisher(
     if let Some(client) = &client {
         let facts = slot::check(client, info, &names, findings).await;
         if let Some(facts) = facts {
-            waiting(config, &names, &facts, &mut sample).await;
-            dead_letters::check(client, &names.slot, &facts, &mut sample, findings).await;
+            waiting(config, &names, &facts, sample).await;
+            dead_letters::check(client, &names.slot, &facts, sample, findings).await;
             shards::check(client, config, (&names, &facts), findings).await;
             let what = (info, &names, &facts);
-            table::check(client, config, what, &mut sample, findings).await?;
+            table::check(client, config, what, sample, findings).await?;
         }
     }
     announce(Profile::of(config).title, options);
-    with_sink!(config, Io => Io::check(config, &sample, findings).await);
+    with_sink!(config, Io => Io::check(config, sample, findings).await);
     Ok(client)
 }
 

@@ -11,6 +11,7 @@ mod keys;
 mod outbox;
 mod patterns;
 mod postgres;
+mod registry;
 mod remaining;
 mod syntax;
 mod tables;
@@ -68,6 +69,9 @@ fn translate(mut keys: Keys) -> Import {
     for outbox in &outboxes {
         sections.extend(outbox.sections(&converters, &mut keys));
     }
+    let is_covered = |outbox| registry::covers(outbox, &converters);
+    let has_schemas = outboxes.iter().any(is_covered);
+    sections.push(registry::translate(&converters, has_schemas, &mut keys));
     let has_open_topics = outboxes.iter().any(|one| one.topic.depends_on_row());
     sections.extend(kafka::translate(&mut keys, has_open_topics));
     remaining::judge(&mut keys, &converters);

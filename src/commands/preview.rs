@@ -145,7 +145,12 @@ impl Preview<'_> {
 
     /// `true`: the server got further.
     async fn on_event(&mut self, event: Event) -> anyhow::Result<bool> {
+        let mut loaded = Ok(());
         let print = |row: Row<'_>| {
+            loaded = self.lines.load_schemas(row.shape, row.tuple);
+            if loaded.is_err() {
+                return;
+            }
             self.left -= 1;
             self.is_empty = false;
             let (to, place) = (self.printer.line(), (Origin::Stream, row.position));
@@ -153,6 +158,7 @@ impl Preview<'_> {
                 .row(row.shape, row.tuple, place, row.committed_at, to);
             to.push(b'\n');
         };
-        self.copy.on_event(event, print).await
+        let has_moved = self.copy.on_event(event, print).await?;
+        loaded.map(|()| has_moved)
     }
 }

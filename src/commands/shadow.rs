@@ -48,6 +48,7 @@ use crate::{
             tables::check_table,
         },
     },
+    registry::Source,
     shutdown::Shutdown,
     stop,
 };
@@ -64,6 +65,15 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const SEARCHES: u32 = 10;
 
 pub async fn shadow(config: &Config, env: &Env, options: &cli::Shadow) -> anyhow::Result<Exit> {
+    if let Some(one) = config.outbox.iter().find(|one| one.format.is_registered()) {
+        return Err(stop!(
+            Exit::Usage,
+            "`walpost shadow` cannot compare the records of table {}, as a connector infers a schema for each payload and walpost \
+             uses the registered one: try the rows with `walpost check`, and see their records with `walpost preview`",
+            one.table
+        )
+        .into());
+    }
     let shutdown = Shutdown::on_signals()?;
     let mut names = Names::of(config)?;
     names.slot = options.slot.clone().unwrap_or(names.slot);
@@ -85,6 +95,7 @@ pub async fn shadow(config: &Config, env: &Env, options: &cli::Shadow) -> anyhow
             rules: Rules::new(&options.ignore),
             copy: Some(copy),
             mapper: Mapper::default(),
+            schemas: Source::new(config),
             max_bytes: largest_record(&config.kafka) as usize,
             left: options.limit.unwrap_or(u64::MAX),
             is_behind: false,
@@ -153,6 +164,7 @@ struct Shadow<'a> {
     /// `None` once no more events are taken.
     copy: Option<SlotCopy<'a>>,
     mapper: Mapper,
+    schemas: Source,
     /// Larger records are refused by the client itself.
     max_bytes: usize,
     /// How many more events are wanted.
@@ -217,7 +229,7 @@ impl Shadow<'_> {
         let (end, mut written) = (copy.end_of_wal().await?, Ok(()));
         let on_row = |row: Row<'_>| {
             self.left -= 1;
-            match event(&mut self.mapper, &row, self.max_bytes) {
+            match event(&mut self.mapper, &self.schemas, &row, self.max_bytes) {
                 Ok(event) => self.waiting.push(event),
                 Err((id, why)) => {
                     let difference = Difference {
@@ -333,6 +345,7 @@ impl Shadow<'_> {
 /// The record of a row; or its event id, and why it becomes none.
 fn event(
     mapper: &mut Mapper,
+    schemas: &Source,
     source: &Row<'_>,
     max_bytes: usize,
 ) -> Result<Event, (Option<String>, String)> {
@@ -341,6 +354,8 @@ fn event(
         let id = row.event_id().map(|id| String::from_utf8_lossy(id).into());
         (id, why)
     };
+    let loaded = schemas.load(mapper, &row);
+    loaded.map_err(|error| refused(error.to_string()))?;
     let record = mapper.record(&row, Origin::Stream, source.position, source.committed_at);
     let record = record.map_err(|fault| refused(fault.text))?;
     if record.size() > max_bytes {

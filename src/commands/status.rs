@@ -12,10 +12,10 @@ use std::{
 use anyhow::Context;
 use bytesize::ByteSize;
 use comfy_table::{Table, presets};
+use hyper::{Request, header::HOST};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, lookup_host},
+    net::lookup_host,
     time::{sleep, timeout},
 };
 use tokio_postgres::Client;
@@ -29,6 +29,7 @@ use crate::{
     env::Env,
     error::{Exit, Stop},
     finding::split,
+    http_client,
     observe::{
         status::{PublisherPart, RoleName, StatusObject, object},
         wal::duration,
@@ -56,7 +57,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Longest answer that is read from whatever listens at `http.listen`.
-const LONGEST_ANSWER: u64 = 1 << 20;
+const LONGEST_ANSWER: usize = 1 << 20;
 
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     if options.live {
@@ -223,19 +224,12 @@ async fn ask<T: DeserializeOwned>(listen: &str) -> anyhow::Result<T> {
 /// The body of an answer with status 200.
 async fn get(listen: &str, path: &str) -> anyhow::Result<String> {
     let address = lookup_host(listen).await?.next().context("no address")?;
-    let mut stream = TcpStream::connect(reachable(address)).await?;
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {listen}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(LONGEST_ANSWER).read_to_end(&mut answer).await?;
-    let text = std::str::from_utf8(&answer)?;
-    let (head, body) = text.split_once("\r\n\r\n").context("no HTTP answer")?;
-    anyhow::ensure!(
-        head.split(' ').nth(1) == Some("200"),
-        "answered {:?}",
-        head.lines().next().unwrap_or("")
-    );
-    Ok(body.to_owned())
+    let request = Request::get(format!("http://{}{path}", reachable(address)));
+    let request = request.header(HOST, listen).body(Default::default())?;
+    let client = http_client::Client::new(None);
+    let answer = client.send(request, LONGEST_ANSWER).await?;
+    anyhow::ensure!(answer.status == 200, "answered {}", answer.status);
+    Ok(String::from_utf8(answer.body?.into())?)
 }
 
 /// A wildcard is an address to listen on, not one to connect to.
@@ -444,6 +438,9 @@ fn table(seen: &Seen) -> Table {
                 topic.since
             ),
         );
+    }
+    for error in &o.schema_errors {
+        row("schemas", error.clone());
     }
     if let Some(letters) = &o.dead_letters {
         row("dead letters", counts(letters));

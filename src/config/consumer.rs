@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{Problem, units};
+use super::{Problem, schemas::Decode, units};
 use crate::{core::record::topic_template::is_valid_topic, table_name::TableName};
 
 #[derive(Clone, Debug, Deserialize)]
@@ -39,6 +39,9 @@ pub struct Consumer {
     /// The header or path with the version of the key's aggregate. Empty: no version guard.
     #[serde(default)]
     pub version: String,
+    /// Applies if there is a registry.
+    #[serde(default)]
+    pub decode: Decode,
     #[serde(default)]
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.

@@ -30,10 +30,11 @@ const TWO_BROKERS: &str = "[rabbitmq] is set too, and one process has one broker
     section, and its WALPOST_KAFKA__ or WALPOST_RABBITMQ__ variables";
 
 /// The tables that come once.
-const SECTIONS: [&str; 8] = [
+const SECTIONS: [&str; 9] = [
     "postgres",
     "kafka",
     "rabbitmq",
+    "registry",
     "delivery",
     "dead_letters",
     "wal",

@@ -37,6 +37,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         consumer,
         kafka,
         rabbitmq,
+        registry,
         delivery,
         dead_letters,
         wal: _,
@@ -115,6 +116,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         (1..=most * 1024).contains(&delivery.in_flight_bytes),
         "must be 1 byte to 2 TiB",
     )?;
+    registry.check(outbox, consumer)?;
     dead_letters.check()?;
     cleanup.check(outbox)?;
     let port = |address: &str| {

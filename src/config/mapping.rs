@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Config, Outbox, Problem, outbox::Fields};
+use super::{Config, Outbox, Problem, outbox::Fields, schemas};
 use crate::{
     core::record::{
         cloudevents::RESERVED,
@@ -99,6 +99,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         source,
         additional: outbox.additional.iter().map(named).collect(),
         names_content_type: false,
+        schemas: schemas::rules(outbox, &path)?,
     };
     check(&mapping, outbox, &path)?;
     Ok(mapping)
@@ -158,6 +159,10 @@ fn check(mapping: &Mapping, outbox: &Outbox, path: &str) -> Result<(), Problem> 
         }
     }
     let prunes = mapping.drop_nulls || mapping.drop_empty_arrays;
+    if mapping.expand_json && mapping.format.is_registered() && !prunes {
+        let why = "has no effect, as the payload is read as JSON anyway: remove it";
+        return problem("expand_json", why);
+    }
     if mapping.expand_json && mapping.format == Format::Raw && !prunes {
         let why = "has no effect in format raw, which sends text unchanged: remove it, or set json_nulls or json_empty_arrays to \
             \"drop\"";
@@ -257,6 +262,9 @@ fn check_additional(mapping: &Mapping, number: usize, one: &Additional) -> Resul
         Placement::Partition => Ok(()),
         Placement::Envelope if mapping.format == Format::Raw => Err(format!(
             "format raw has no envelope for column {column}: set `format`, or `placement = \"header\"`"
+        )),
+        Placement::Envelope if mapping.format.is_registered() => Err(format!(
+            "the value is the payload alone, with no envelope for column {column}: set `placement = \"header\"`"
         )),
         Placement::Envelope
             if earlier

@@ -13,6 +13,8 @@ mod origins;
 pub mod outbox;
 mod paths;
 pub mod rabbitmq;
+mod registry;
+pub mod schemas;
 mod shard;
 mod spelling;
 mod token;
@@ -36,6 +38,7 @@ pub use limits::Problem;
 pub use mapping::{mapping, mappings};
 pub use outbox::Outbox;
 pub use rabbitmq::RabbitMq;
+pub use registry::Registry;
 pub use shard::Shard;
 pub use token::Token;
 
@@ -56,6 +59,7 @@ pub struct Config {
     pub kafka: Kafka,
     /// If the section exists, RabbitMQ is the broker and `kafka` is not used.
     pub rabbitmq: Option<RabbitMq>,
+    pub registry: Registry,
     pub delivery: Delivery,
     pub dead_letters: DeadLetters,
     pub wal: Wal,
@@ -65,7 +69,7 @@ pub struct Config {
 
 /// Whether the value of this key is always a secret. That of `postgres.url` is one only with a password.
 pub fn holds_secret(key: &str) -> bool {
-    kafka::holds_secret(key)
+    kafka::holds_secret(key) || matches!(key, "registry.password" | "registry.token")
 }
 
 /// Whether a host is this machine. Traffic to it cannot be intercepted.
@@ -91,6 +95,8 @@ impl Config {
             .flat_map(|one| one.header_files.values());
         let files = headers
             .chain(&self.postgres.password_file)
+            .chain(&self.registry.password_file)
+            .chain(&self.registry.token_file)
             .chain(&self.http.admin_token_file);
         files
             .map(PathBuf::as_path)

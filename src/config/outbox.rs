@@ -8,7 +8,11 @@ use serde::{
     de::{Error, Visitor},
 };
 
-use super::{Shard, units};
+use super::{
+    Shard,
+    schemas::{self, KeyFormat, UnknownFields},
+    units,
+};
 use crate::{
     core::record::{
         mapping::{Additional, ColumnText, Encoding, Format, OnPoison, Preset},
@@ -38,6 +42,19 @@ pub struct Outbox {
     /// The column that becomes the record's key.
     pub key: String,
     pub format: Format,
+    /// Template of the subject in the registry; `{topic}` is the record's topic.
+    pub subject: String,
+    /// `latest`, a number, or `{column}`.
+    pub subject_version: String,
+    /// Fields of a payload that its schema lacks.
+    pub unknown_fields: UnknownFields,
+    /// Instead of the first message of the schema.
+    pub protobuf_message: String,
+    pub key_format: KeyFormat,
+    pub key_subject: String,
+    pub key_subject_version: String,
+    /// A folder with a JSON Schema file for each event type and schema version.
+    pub schemas: String,
     pub key_encoding: Encoding,
     pub value_encoding: Encoding,
     /// Template of the name that the value's schema has.
@@ -172,6 +189,22 @@ struct Written {
     key: Option<String>,
     #[serde(default)]
     format: Format,
+    #[serde(default)]
+    subject: String,
+    #[serde(default, deserialize_with = "schemas::version")]
+    subject_version: String,
+    #[serde(default)]
+    unknown_fields: UnknownFields,
+    #[serde(default)]
+    protobuf_message: String,
+    #[serde(default)]
+    key_format: KeyFormat,
+    #[serde(default)]
+    key_subject: String,
+    #[serde(default, deserialize_with = "schemas::version")]
+    key_subject_version: String,
+    #[serde(default)]
+    schemas: String,
     #[serde(default)]
     key_encoding: Encoding,
     #[serde(default)]
@@ -319,6 +352,14 @@ impl TryFrom<Written> for Outbox {
                 .key
                 .unwrap_or_else(|| columns.aggregate_id.clone().unwrap_or_default()),
             format: written.format,
+            subject: written.subject,
+            subject_version: written.subject_version,
+            unknown_fields: written.unknown_fields,
+            protobuf_message: written.protobuf_message,
+            key_format: written.key_format,
+            key_subject: written.key_subject,
+            key_subject_version: written.key_subject_version,
+            schemas: written.schemas,
             key_encoding: written.key_encoding,
             value_encoding: written.value_encoding,
             value_schema_name: written.value_schema_name,

@@ -7,7 +7,8 @@ use toml::de::{DeTable, DeValue};
 use crate::text_file::locate;
 
 /// Resolves each relative path among the file's values. A key holds a path if it ends in `_file`,
-/// is in a table that ends in `_files`, is `token.file`, or is a Kafka property that names a file.
+/// is in a table that ends in `_files`, is `token.file` or `outbox.schemas`,
+/// or is a Kafka property that names a file.
 pub fn resolve(table: &mut DeTable, name: &str, folder: &Path) {
     for (key, value) in table.iter_mut() {
         let key = key.get_ref().as_ref();
@@ -31,6 +32,7 @@ pub fn resolve(table: &mut DeTable, name: &str, folder: &Path) {
 fn is_path(table: &str, key: &str, value: &str) -> bool {
     match table {
         "headers" => false,
+        "outbox" => key == "schemas",
         "token" => key == "file",
         // `probe` means the system's authorities, and the dynamic linker searches for an engine.
         "properties" if value == "probe" || key == "ssl.engine.location" => false,

@@ -35,7 +35,7 @@ impl Token {
     }
 }
 
-pub(super) fn at_most_one(keys: [(&str, bool); 3]) -> Result<(), Problem> {
+pub(super) fn at_most_one<const N: usize>(keys: [(&str, bool); N]) -> Result<(), Problem> {
     let mut set = keys.iter().filter(|(_, is_set)| *is_set);
     match (set.next(), set.next()) {
         (Some((first, _)), Some((second, _))) => {

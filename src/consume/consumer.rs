@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    attribute::Attribute, core::Settings, database::statements, queue::Queue,
+    attribute::Attribute, core::Settings, database::statements, decoder::Decoder, queue::Queue,
     rate_limit::RateLimit, receiver::Receiver,
 };
 use crate::{
@@ -61,6 +61,8 @@ pub struct Consumer {
     pub event_type: Attribute,
     /// `None`: no version guard.
     pub version: Option<Attribute>,
+    /// `None`: records pass as they are.
+    pub decoder: Option<Decoder>,
     pub handler: Handler,
     /// Of one statement.
     pub timeout: Duration,
@@ -120,6 +122,7 @@ impl Consumer {
             event_id: Attribute::new(&one.event_id),
             event_type: Attribute::new(&one.event_type),
             version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),
+            decoder: Decoder::new(config, one),
             handler,
             timeout: one.timeout,
             workers: one.workers,

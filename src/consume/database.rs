@@ -198,10 +198,10 @@ impl Connection {
     }
 
     /// A row with the columns that a call needs of a dead letter.
-    fn dead_letter(&self, row: &Row) -> Result<DeadLetter, Lost> {
+    async fn dead_letter(&self, row: &Row) -> Result<DeadLetter, Lost> {
         let headers: Value = row.try_get("headers")?;
         let attempts: i32 = row.try_get("attempts")?;
-        let record = Record {
+        let mut record = Record {
             partition: self.open.unwrap_or_default(),
             offset: row.try_get("offset")?,
             event_id: row.try_get("event_id")?,
@@ -212,7 +212,13 @@ impl Connection {
             value: row.try_get("value")?,
             ..Record::default()
         };
-        let record = reread(record, &self.consumer.event_id, &self.consumer.event_type);
+        let mut fault = None;
+        if let Some(decoder) = &self.consumer.decoder {
+            let decoded = decoder.decode_again(&mut record).await;
+            fault = decoded.map_err(|failure| Lost(failure.into()))?;
+        }
+        let mut record = reread(record, &self.consumer.event_id, &self.consumer.event_type);
+        record.fault = fault.or(record.fault);
         Ok(DeadLetter {
             id: row.try_get("id")?,
             attempts: attempts.unsigned_abs(),
@@ -246,9 +252,15 @@ impl Connection {
                 after = row.try_get(0)?;
                 let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
                 let value: Option<&[u8]> = row.try_get(3)?;
-                let today = header
-                    .map(Cow::Borrowed)
-                    .or_else(|| attribute.in_payload(value?));
+                let mut json = None;
+                if let Some(decoder) = &consumer.decoder {
+                    // An outage must not keep the partition's other events from being applied.
+                    json = decoder.value(value).await.ok().flatten();
+                }
+                let today = header.map(Cow::Borrowed).or_else(|| match &json {
+                    Some(Ok(json)) => Some(Cow::Owned(attribute.in_payload(json)?.into_owned())),
+                    _ => attribute.in_payload(value?),
+                });
                 let today =
                     today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
                 changed.extend(today.map(|event_id| (after, event_id)));
@@ -537,7 +549,10 @@ impl Session for Connection {
             (&except, Type::INT8_ARRAY),
         ];
         let row = self.query(statements::letter(), &values).await?.pop();
-        row.map(|row| self.dead_letter(&row)).transpose()
+        match row {
+            Some(row) => self.dead_letter(&row).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     async fn followers(
@@ -555,7 +570,11 @@ impl Session for Connection {
             (&FOLLOWER_BYTES, Type::INT8),
         ];
         let rows = self.query(statements::followers(), &values).await?;
-        rows.iter().map(|row| self.dead_letter(row)).collect()
+        let mut letters = Vec::new();
+        for row in &rows {
+            letters.push(self.dead_letter(row).await?);
+        }
+        Ok(letters)
     }
 
     async fn resolve(&mut self, followers: &[DeadLetter]) -> Result<(), Lost> {

@@ -24,7 +24,7 @@ use super::{
     feed::Feed,
     pool::Pool,
     progress::{Progress, Source},
-    records::{broken, is_final, is_gap},
+    records::{broken, decoded, is_final, is_gap},
     start::sorted,
 };
 use crate::{
@@ -171,6 +171,15 @@ impl Owner {
         match next {
             // After a rebalance the client may return the last one again.
             Ok(record) if record.offset < waits.next => {}
+            Ok(record)
+                if self
+                    .consumer
+                    .decoder
+                    .as_ref()
+                    .is_some_and(|it| it.concerns(&record)) =>
+            {
+                waits.encoded = Some(record);
+            }
             Ok(record) => {
                 waits.push(&record);
                 work.push(record);
@@ -184,20 +193,53 @@ impl Owner {
         Ok(())
     }
 
+    /// Takes the records that are there, as far as there is room and they can be decoded.
+    async fn take_ready(&self, work: &mut Work, waits: &mut Waiting) -> Result<(), Failure> {
+        loop {
+            if waits.encoded.is_some() {
+                until(&self.stop, self.decode(work, waits)).await;
+            }
+            match waits.has_room(work).then(|| self.records.ready()).flatten() {
+                Some(next) => self.takes(next, work, waits)?,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// Passes the encoded record on, unless the registry is down. Cancel-safe.
+    async fn decode(&self, work: &mut Work, waits: &mut Waiting) {
+        let (Some(decoder), Some(record)) = (&self.consumer.decoder, &mut waits.encoded) else {
+            return;
+        };
+        let source = Source::Registry(self.partition);
+        match decoder.decode(record).await {
+            Ok(fault) => {
+                let record = decoded(std::mem::take(record), &self.consumer, fault);
+                waits.encoded = None;
+                waits.push(&record);
+                work.push(record);
+                self.progress.works(source);
+            }
+            Err(failure) => {
+                if self.progress.fails(source, failure.text.clone()) {
+                    warn!("{failure}; trying again");
+                }
+            }
+        }
+    }
+
     /// Until the partition isn't as it was left.
     async fn apply(&self, owned: Owned, backoff: &mut Backoff) -> Result<(), Failure> {
         let partition = self.partition;
         self.progress.moves(partition, owned.position, None);
         self.begin(owned.position).await;
+        // Another owner may have got past the record that waited.
+        self.progress.works(Source::Registry(partition));
         let mut waits = Waiting::new(owned.position);
         let mut work = Work::new(owned, &self.consumer);
         while !self.stop.is_cancelled() {
             waits.window.keep(work.waiting());
-            while waits.has_room(&work)
-                && let Some(next) = self.records.ready()
-            {
-                self.takes(next, &mut work, &mut waits)?;
-            }
+            self.take_ready(&mut work, &mut waits).await?;
             if waits.refused.is_some() {
                 break;
             }
@@ -257,10 +299,11 @@ impl Owner {
                     } else {
                         LOOK_AGAIN
                     };
+                    let has_none = work.waiting() == 0 && waits.encoded.is_none();
                     tokio::select! {
                         () = self.stop.cancelled() => {}
                         () = sleep(look) => {
-                            let read_to = self.records.position().filter(|_| work.waiting() == 0);
+                            let read_to = self.records.position().filter(|_| has_none);
                             if let Some(to) = read_to.filter(|to| *to > work.position()) {
                                 let mut session = self.pool.borrow().await?;
                                 // If the partition was lost, the next step says so.
@@ -305,6 +348,8 @@ struct Waiting {
     next: i64,
     /// Kafka does not have what comes next.
     refused: Option<KafkaError>,
+    /// The next record, until it is decoded. No later one is read meanwhile.
+    encoded: Option<Record>,
 }
 
 impl Waiting {
@@ -313,6 +358,7 @@ impl Waiting {
             window: Window::default(),
             next: position,
             refused: None,
+            encoded: None,
         }
     }
 
@@ -322,6 +368,6 @@ impl Waiting {
     }
 
     fn has_room(&self, work: &Work) -> bool {
-        !self.window.is_full(work.failures_of_first())
+        self.encoded.is_none() && !self.window.is_full(work.failures_of_first())
     }
 }

@@ -46,6 +46,8 @@ pub enum Source {
     /// For this partition.
     Database(i32),
     Handler(i32),
+    /// The schema registry.
+    Registry(i32),
     /// The wait for partitions.
     Group,
     /// The connections to the brokers.
@@ -165,7 +167,9 @@ impl Progress {
         let mut seen = self.lock();
         seen.partitions.retain(|partition, _| is_kept(partition));
         seen.failures.retain(|source, _| match source {
-            Source::Database(partition) | Source::Handler(partition) => is_kept(partition),
+            Source::Database(partition)
+            | Source::Handler(partition)
+            | Source::Registry(partition) => is_kept(partition),
             _ => true,
         });
     }

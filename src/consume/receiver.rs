@@ -4,26 +4,15 @@ mod request;
 mod target;
 mod throttle;
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use axum::http::{
-    HeaderMap, HeaderValue, Request, StatusCode, Uri,
+    HeaderMap, HeaderValue, StatusCode, Uri,
     header::{LOCATION, RETRY_AFTER},
 };
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{
-    body::Bytes,
-    client::conn::http1::{SendRequest, handshake},
-};
-use hyper_util::rt::TokioIo;
 use jiff::{Timestamp, fmt::rfc2822};
-use openssl::ssl::{SslConnector, SslMethod};
-use tokio::{net::TcpStream, time::timeout};
-use tokio_openssl::SslStream;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -38,6 +27,7 @@ use super::{
 use crate::{
     config,
     core::dead_letter::messages::{Class, Fault},
+    http_client::Client,
     shutdown::until,
 };
 
@@ -51,8 +41,6 @@ const LONGEST_TEXT: usize = 1000;
 /// have another owner by now.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-type Connection = SendRequest<Full<Bytes>>;
-
 pub struct Receiver {
     url: Uri,
     timeout: Duration,
@@ -61,7 +49,7 @@ pub struct Receiver {
     done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
-    idle: Mutex<Vec<Connection>>,
+    client: Client,
 }
 
 /// What became of a call.
@@ -94,7 +82,7 @@ impl Receiver {
             timeout: one.timeout,
             throttle: Throttle::default(),
             rate_limit: RateLimit::new(one.rate_limit),
-            idle: Mutex::default(),
+            client: Client::new(None),
         })
     }
 
@@ -115,9 +103,9 @@ impl Receiver {
 
     /// Whether something listens there.
     pub async fn reach(&self) -> anyhow::Result<()> {
-        let reached = timeout(self.timeout, self.connect()).await;
+        let reached = timeout(self.timeout, self.client.reach(&self.url)).await;
         let error = match reached {
-            Ok(Ok(_)) => return Ok(()),
+            Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => format!("{error:#}"),
             Err(_) => "no answer".into(),
         };
@@ -177,85 +165,17 @@ impl Receiver {
     }
 
     async fn ask(&self, record: &Record, target: &str) -> anyhow::Result<Response> {
-        let request = self.requests.of(record, target)?;
-        // The receiver may be closing a kept connection at this moment. The one more try is on a
-        // new connection: an event that ends each connection must not use up all kept ones.
-        if let Some(connection) = self.kept().await
-            && let Ok(response) = self.ask_over(connection, request.clone()).await
-        {
-            return Ok(response);
-        }
-        let connection = self.connect().await?;
-        self.ask_over(connection, request).await
-    }
-
-    /// An idle connection that is not known to be closed.
-    async fn kept(&self) -> Option<Connection> {
-        let pop = || {
-            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-            idle.pop()
-        };
-        loop {
-            let mut connection = pop()?;
-            if connection.ready().await.is_ok() {
-                return Some(connection);
-            }
-        }
-    }
-
-    async fn connect(&self) -> anyhow::Result<Connection> {
-        let host = self.url.host().context("no host in the URL")?;
-        let is_tls = self.url.scheme_str() == Some("https");
-        let port = self.url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let name = host.trim_matches(['[', ']']);
-        let stream = TcpStream::connect((name, port)).await;
-        let stream = stream.with_context(|| format!("connect to {host}:{port}"))?;
-        stream.set_nodelay(true)?;
-        if !is_tls {
-            return open(stream).await;
-        }
-        let settings = SslConnector::builder(SslMethod::tls_client())?.build();
-        let ssl = settings.configure()?.into_ssl(name)?;
-        let mut stream = SslStream::new(ssl, stream)?;
-        let shaken = std::pin::Pin::new(&mut stream).connect().await;
-        shaken.with_context(|| format!("TLS with {host}:{port}"))?;
-        open(stream).await
-    }
-
-    async fn ask_over(
-        &self,
-        mut to: Connection,
-        request: Request<Full<Bytes>>,
-    ) -> anyhow::Result<Response> {
-        let (head, body) = to.send_request(request).await?.into_parts();
-        let body = Limited::new(body, LONGEST_ANSWER).collect().await;
-        // What is left of a longer one would be taken for the next answer.
-        let text = match body {
-            Ok(body) => {
-                self.idle
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(to);
-                String::from_utf8_lossy(&body.to_bytes()).into_owned()
-            }
-            Err(_) => String::new(),
-        };
+        let mut request = self.requests.of(record, target)?;
+        let mut url = self.url.clone().into_parts();
+        url.path_and_query = request.uri().path_and_query().cloned();
+        *request.uri_mut() = Uri::from_parts(url)?;
+        let response = self.client.send(request, LONGEST_ANSWER).await?;
         Ok(Response {
-            status: head.status,
-            headers: head.headers,
-            text,
+            status: response.status,
+            headers: response.headers,
+            text: String::from_utf8_lossy(&response.body.unwrap_or_default()).into_owned(),
         })
     }
-}
-
-async fn open<S>(stream: S) -> anyhow::Result<Connection>
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // It ends with the last request, or when the receiver closes it.
-    tokio::spawn(connection);
-    Ok(sender)
 }
 
 impl Response {

@@ -156,6 +156,22 @@ pub fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -
     }
 }
 
+/// Reads the attributes again after the record was decoded. `fault`: why a part of it was not.
+pub fn decoded(mut record: Record, consumer: &Consumer, fault: Option<Fault>) -> Record {
+    let key = consumer.queue.as_ref().and_then(|queue| queue.key.as_ref());
+    if let Some(key) = key.filter(|key| key.is_in_payload()) {
+        record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
+    }
+    let known_as = std::mem::take(&mut record.event_id);
+    let mut record = read_attributes(record, &consumer.event_id, &consumer.event_type);
+    // A queue's reader has made the place of a record without an id unique.
+    if record.fault.is_some() {
+        record.event_id = known_as;
+    }
+    record.fault = fault.or(record.fault);
+    read_version(record, consumer.version.as_ref())
+}
+
 /// Reads the record of a dead letter by today's configuration. Its id was brought up to date when
 /// the partition was taken over. Where today's attributes are missing, id and type stay as they were.
 pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record {

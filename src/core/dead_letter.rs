@@ -84,6 +84,7 @@ use crate::{
             mapper::Mapper,
             mapping::OnPoison,
             relation::{Relations, Shape},
+            schemas::cache,
             stored::LogPosition,
         },
         sink::{Class, DEFERRED_FOR, Fault},
@@ -97,6 +98,9 @@ use crate::{
 
 /// Spreads the retries of dead letters that an outage deferred, so that they are not all due at once.
 const DEFERRAL_JITTER: Duration = Duration::from_secs(5);
+
+/// The shortest pause of a dead letter that lacks its schema. The schema's arrival makes it due too.
+const SCHEMA_PAUSE: Duration = Duration::from_secs(60);
 
 /// The number of keys that the stop at `max_held_rows` names.
 const REPORTED_KEYS: usize = 3;
@@ -304,6 +308,8 @@ impl DeadLetters {
         match (&row.letter, &row.content) {
             (Some(_), _) if self.held.is_behind_failure(row) => Hold::Behind,
             (None, Content::Tuple { shape, .. }) if !fault!(PassHeld) => {
+                let plain = shape.mapping.encodes_key().then(|| row::plain_key(row));
+                let key = plain.as_ref().map_or(key, Option::as_deref);
                 let cause = self.cause_before(row, self.held.group_of(shape), lane, key);
                 cause.map_or(Hold::Free, |_| Hold::Held)
             }
@@ -446,8 +452,11 @@ impl DeadLetters {
         let Some(letter) = &row.letter else { return };
         self.failures.push((fault.class.name(), fault.code.clone()));
         // An outage spends no attempt.
-        let spends = fault.class != Class::Transient;
-        let retry_after = if !spends {
+        let lacks_schema = cache::is_of_setup(&fault.code);
+        let spends = fault.class != Class::Transient && !lacks_schema;
+        let retry_after = if lacks_schema {
+            Some(SCHEMA_PAUSE + self.random.up_to(SCHEMA_PAUSE))
+        } else if !spends {
             Some(DEFERRED_FOR + self.random.up_to(DEFERRAL_JITTER))
         } else if letter.resend {
             None

@@ -3,7 +3,7 @@
 //!
 //! A cursor passes over the ledger once, in commit order. Each row that it reaches goes into the
 //! sink, becomes a dead letter, or waits in its lane. Each turn first offers the rows at the heads
-//! of the lanes, and then moves the cursor.
+//! of the lanes, and then moves the cursor. A row that lacks its schema waits in its lane too.
 //!
 //! # Invariants
 //!
@@ -25,9 +25,19 @@ use crate::{
         dead_letter::{Context, DeadLetters, Dispatched, Hold, Stopped, row},
         lane::{Lane, LaneId, Lanes},
         ledger::{RowState, Seq},
-        record::giant::Conversion,
+        record::{
+            giant::Conversion,
+            mapping::OnPoison,
+            row::Unmappable,
+            schemas::{
+                MISMATCH,
+                cache::{self, Kind, Verdict},
+            },
+        },
         settings::Settings,
-        sink::{Backlog, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket},
+        sink::{
+            Backlog, Class, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket,
+        },
         wal::position::PgTime,
     },
     fault,
@@ -206,10 +216,7 @@ impl Dispatcher {
         };
         let mut record = match row::map(cx.mapper, row) {
             Ok(record) => record,
-            Err(unmappable) => {
-                let fault = Fault::event(unmappable.code, unmappable.text);
-                return dead_letters.on_refused(cx, seq, fault, None).into();
-            }
+            Err(why) => return on_unmappable(cx, dead_letters, seq, is_first, why),
         };
         let lane = cx.lanes.id(record.topic);
         self.announce_lanes(cx.lanes, sink);
@@ -351,6 +358,7 @@ impl Dispatcher {
         self.apply_reports(cx, dead_letters, |_, _| {});
         cx.lanes.update_timers(cx.now);
         let waiting = cx.lanes.waiting_closed();
+        cx.lanes.clear_schema_waits();
         if waiting == 0 {
             return;
         }
@@ -359,6 +367,13 @@ impl Dispatcher {
         let is_overflowing = !has_stream
             || 2 * waiting >= self.in_flight_rows
             || 2 * cx.ledger.bytes() >= self.in_flight_bytes;
+        // Rows wait for a registry that is down as for a broker, until other topics need the room.
+        let limit = |kind| match (kind, is_overflowing) {
+            (Kind::Unavailable, false) => Duration::MAX,
+            (_, false) => self.setup_retry_for,
+            (_, true) => self.setup_retry_for.min(OVERFLOW_AFTER),
+        };
+        cx.mapper.schemas_mut().give_up(cx.now, limit);
         let overdue = |lane: &Lane| {
             let waited = cx.now.since(lane.waiting_since()?.instant);
             let closed = cx.now.since(lane.closed_since()?.instant);
@@ -393,7 +408,8 @@ impl Dispatcher {
         }
         let (topic, key, partition) = row::address(cx.mapper, row);
         let lane = cx.lanes.id(&topic);
-        Some(match sink.locate(lane, key.as_deref(), partition) {
+        let part = sink.locate(lane, key.as_deref(), partition);
+        Some(match part.filter(|_| !row::encodes_key(row)) {
             Some(part) => format!("{event} waits for {part} of topic {topic}"),
             None => format!("{event} waits for topic {topic}"),
         })
@@ -427,6 +443,53 @@ fn queue(cx: &mut Context<'_>, lane: LaneId, seq: Seq) {
     } else {
         cx.lanes[lane].push(seq, cx.now);
     }
+}
+
+/// Stores a row of which no record can be made, or lets it wait for its schema.
+#[cold]
+fn on_unmappable(
+    cx: &mut Context<'_>,
+    dead_letters: &mut DeadLetters,
+    seq: Seq,
+    is_first: bool,
+    why: Unmappable,
+) -> Attempt {
+    let mut fault = Fault::event(why.code, why.text);
+    let Some(row) = cx.ledger.row(seq).filter(|_| cache::is_of_schema(why.code)) else {
+        return dead_letters.on_refused(cx, seq, fault, None).into();
+    };
+    let (topic, key, _) = row::address(cx.mapper, row);
+    let lane = cx.lanes.id(&topic);
+    let hold = dead_letters.check(row, lane, key.as_deref());
+    let is_redelivery = row.letter.is_some();
+    // An outage must neither stop the publisher nor change the order of a key.
+    let may_store =
+        why.code != Kind::Unavailable.code() || row::on_poison(row) == OnPoison::HoldKey;
+    cx.ledger.set_lane(seq, lane);
+    // Rows are judged in their order, so that no dead letter stands before an earlier row of its key.
+    let has_turn = is_first || cx.lanes[lane].waiting().is_empty();
+    let verdict = cx.mapper.schemas_mut().judge(cx.now, seq.0, is_redelivery);
+    let has_room = is_redelivery || (may_store && dead_letters.room(cx.lanes, lane) > 0);
+    let trouble = cx.mapper.schemas().trouble();
+    fault.class = match verdict {
+        Verdict::Refuse if has_turn && hold == Hold::Free => Class::Event,
+        Verdict::Defer if has_turn && hold == Hold::Free => Class::Transient,
+        Verdict::Store if has_turn && has_room && hold != Hold::Behind => Class::Setup,
+        Verdict::Store | Verdict::Blocked if !is_redelivery => {
+            if let Some((reason, since)) = trouble.filter(|_| has_turn) {
+                cx.lanes.wait_for_schema(lane, reason, since);
+            }
+            if !has_room {
+                return Attempt::LaneBusy(lane);
+            }
+            return store_or_wait(cx, dead_letters, seq, lane, hold, false);
+        }
+        _ => return store_or_wait(cx, dead_letters, seq, lane, hold, is_redelivery),
+    };
+    if let Some((reason, _)) = trouble.filter(|_| why.code == MISMATCH) {
+        fault.text = format!("{}. That schema may be outdated: {reason}", fault.text);
+    }
+    dead_letters.on_refused(cx, seq, fault, None).into()
 }
 
 /// Decides whether a row that is not in the sink becomes a dead letter or waits in its lane.

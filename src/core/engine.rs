@@ -24,9 +24,13 @@
 //!    the publication is intact.
 //! 4. `turn` returns [`Command::Confirm`] with 0/500.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
+use tracing::{info, warn};
 
 use crate::{
     core::{
@@ -43,6 +47,7 @@ use crate::{
             giant::{Conversion, Converted},
             mapper::Mapper,
             relation::Mapping,
+            schemas::cache::{Answer, Cache, Lookup, News},
         },
         session::{
             Obstacles, Session, Start,
@@ -82,6 +87,8 @@ pub enum Event {
     Letters(Box<Result<Reply, RequestError>>),
     /// The result of [`Command::Convert`].
     Converted(Seq, Box<Converted>),
+    /// The result of one of [`Engine::schema_lookups`].
+    Schema(Box<Answer>),
     /// A signal requests a stop.
     Stop,
     /// Arrives each [`TICK`](crate::core::clock::TICK). `heard`: when the stream last delivered any
@@ -271,6 +278,7 @@ impl<S: Sink> Engine<S> {
             }
             Event::Letters(reply) => self.on_dead_letter_reply(now, *reply),
             Event::Converted(seq, converted) => self.rows.ledger.set_converted(seq, *converted),
+            Event::Schema(answer) => self.on_schema(now, *answer),
             Event::Stop => self.session.request_stop(now),
             Event::Tick { heard, is_sent } => return self.on_tick(now, heard, is_sent),
         }
@@ -327,6 +335,14 @@ impl<S: Sink> Engine<S> {
         let update = self.session.next_status_update(now, ledger, may.write);
         commands.extend(update.map(Command::Confirm));
         self.poll_end(now)
+    }
+
+    /// Returns the lookups of schemas that are to start now. Called after each turn, if a table has
+    /// schemas. `refresh`: the interval at which a cached one is looked up again.
+    pub fn schema_lookups(&mut self, now: Now, refresh: Duration) -> Vec<Lookup> {
+        let next_row = self.rows.ledger.next_seq().0;
+        let schemas = self.rows.mapper.schemas_mut();
+        schemas.lookups(now, next_row, refresh)
     }
 
     /// Returns whether the next message of the stream, or row of the table, may be handled now.
@@ -416,6 +432,10 @@ impl<S: Sink> Engine<S> {
         &self.dead_letters
     }
 
+    pub fn schemas(&self) -> &Cache {
+        self.rows.mapper.schemas()
+    }
+
     pub fn sink(&self) -> &S {
         &self.sink
     }
@@ -428,6 +448,23 @@ impl<S: Sink> Engine<S> {
             FollowUp::SendStatus => self.session.request_status_update(),
         }
         Ok(())
+    }
+
+    #[cold]
+    fn on_schema(&mut self, now: Now, answer: Answer) {
+        match self.rows.mapper.schemas_mut().on_answer(now, answer) {
+            Some(News::Found {
+                title,
+                ends_failure,
+            }) => {
+                info!("using {title}");
+                if ends_failure {
+                    self.rows.lanes.on_schema_found();
+                }
+            }
+            Some(News::Failed(text)) => warn!("{text}"),
+            None => {}
+        }
     }
 
     fn on_table_row(&mut self, now: Now, row: TableRow) {

@@ -195,6 +195,14 @@ impl Lane {
     }
 }
 
+/// A lane whose first row waits for a schema that cannot be looked up.
+#[derive(Debug)]
+pub struct SchemaWait {
+    pub lane: LaneId,
+    pub reason: String,
+    pub since: Now,
+}
+
 /// The lanes of all destinations that rows or dead letters have named.
 #[derive(Debug, Default)]
 pub struct Lanes {
@@ -202,6 +210,8 @@ pub struct Lanes {
     ids: HashMap<Box<str>, LaneId>,
     /// Destinations with dead letters that take records again.
     opened: Vec<Box<str>>,
+    /// Emptied at each tick. The next turn finds those that last.
+    schema_waits: Vec<SchemaWait>,
 }
 
 impl Lanes {
@@ -236,10 +246,43 @@ impl Lanes {
         (0..).map(LaneId::new).zip(&self.lanes)
     }
 
-    /// Counts the rows that wait in closed lanes.
+    /// Counts the rows that wait in blocked lanes.
     pub fn waiting_closed(&self) -> usize {
-        let closed = self.lanes.iter().filter(|lane| lane.is_closed());
-        closed.map(|lane| lane.waiting.len()).sum()
+        let blocked = self.iter().filter(|(id, _)| self.is_blocked(*id));
+        blocked.map(|(_, lane)| lane.waiting.len()).sum()
+    }
+
+    /// Returns whether the lane is closed, or lacks a schema.
+    pub fn is_blocked(&self, id: LaneId) -> bool {
+        self[id].is_closed() || self.schema_waits.iter().any(|wait| wait.lane == id)
+    }
+
+    pub fn schema_waits(&self) -> &[SchemaWait] {
+        &self.schema_waits
+    }
+
+    pub(super) fn wait_for_schema(&mut self, lane: LaneId, reason: &str, since: Now) {
+        if !self.is_blocked(lane) {
+            self.schema_waits.push(SchemaWait {
+                lane,
+                reason: reason.into(),
+                since,
+            });
+        }
+    }
+
+    pub(super) fn clear_schema_waits(&mut self) {
+        self.schema_waits.clear();
+    }
+
+    /// Makes the dead letters due that open lanes have stored for lack of a schema.
+    pub fn on_schema_found(&mut self) {
+        self.schema_waits.clear();
+        for id in (0..self.len()).map(LaneId::new) {
+            if self[id].state == LaneState::Open {
+                self.set_state(id, LaneState::Open);
+            }
+        }
     }
 
     /// Applies the state that the sink reports.

@@ -21,6 +21,7 @@ mod payload;
 pub mod relation;
 pub mod routing;
 pub mod row;
+pub mod schemas;
 pub mod stored;
 pub mod today;
 pub mod topic_template;

@@ -474,6 +474,11 @@ fn gauges(state: &Snapshot, slot: &str, not_ready_after: Duration) -> Registry {
         waiting,
     );
     all.number(
+        "schema_errors",
+        "Different reasons why schemas cannot be looked up, at most 20",
+        stream.map(|stream| stream.schema_errors.len() as u64),
+    );
+    all.number(
         "in_flight_rows",
         "Rows read, but not yet published or stored as dead letters",
         stream.map(|stream| stream.in_flight_rows as u64),

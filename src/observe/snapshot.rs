@@ -101,6 +101,8 @@ pub struct Streaming {
     /// Why its topic acknowledges no records.
     pub cause: Option<String>,
     pub waiting_topics: Vec<WaitingTopic>,
+    /// Why schemas cannot be looked up, each with its fix. Rows may have a cached one.
+    pub schema_errors: Vec<String>,
     /// As last counted; `None` before that.
     pub dead_letters: Option<DeadLetterCounts>,
     /// Keys whose later rows wait behind a letter.
@@ -135,6 +137,7 @@ impl Streaming {
             waits: None,
             cause: None,
             waiting_topics: Vec::new(),
+            schema_errors: Vec::new(),
             dead_letters: None,
             held_keys: 0,
             dead_letter_error: None,

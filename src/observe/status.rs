@@ -36,6 +36,9 @@ pub struct StatusObject {
     pub drain_eta_seconds: Option<f64>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
+    /// Why schemas cannot be looked up, each with its fix.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schema_errors: Vec<String>,
     pub dead_letters: Option<DeadLetterCounts>,
     pub held_keys: Option<u64>,
     /// Rows of a table that are published before the stream; `null` without any.
@@ -139,6 +142,7 @@ pub struct PublisherPart {
     pub drain_eta_seconds: Option<f64>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
+    pub schema_errors: Vec<String>,
     pub last_error: Option<String>,
     /// Why it is not ready.
     pub not_ready: Option<String>,
@@ -177,6 +181,7 @@ impl PublisherPart {
                 bytes: stream.in_flight_bytes,
             }),
             waiting_topics: stream.map(topics),
+            schema_errors: stream.map_or(Vec::new(), |it| it.schema_errors.clone()),
             last_error: last_error.as_ref().map(|(text, _)| text.clone()),
             not_ready: state.not_ready(not_ready_after),
             version: Some(env!("CARGO_PKG_VERSION").into()),
@@ -202,6 +207,7 @@ impl PublisherPart {
             drain_eta_seconds: answer.drain_eta_seconds,
             in_flight: answer.in_flight,
             waiting_topics: answer.waiting_topics,
+            schema_errors: answer.schema_errors,
             last_error: answer.last_error,
             not_ready: match answer.ready {
                 Some(true) => None,
@@ -262,6 +268,7 @@ pub fn object(
         drain_eta_seconds: publisher.and_then(|p| p.drain_eta_seconds),
         in_flight: publisher.and_then(|p| p.in_flight.clone()),
         waiting_topics: publisher.and_then(|p| p.waiting_topics.clone()),
+        schema_errors: publisher.map_or(Vec::new(), |p| p.schema_errors.clone()),
         dead_letters: letters.map(|counted| counted.letters),
         held_keys: letters.map(|counted| counted.held_keys),
         backfill: facts.and_then(SlotFacts::to_publish).map(Backfill::of),

@@ -38,6 +38,7 @@ use crate::{
         client::server_error::ServerError,
         slot::{monitor::Monitor, publication::Missed},
     },
+    registry::Source,
     shutdown::Shutdown,
     sink::{self, SinkIo},
 };
@@ -53,8 +54,10 @@ pub struct Driver<Io: SinkIo> {
     writer: Writer,
     observer: Observer,
     ticks: Interval,
-    /// Conversions of giant payloads: one of this stream, and any that earlier streams left.
-    conversions: JoinSet<Event>,
+    /// `None`: no table has schemas.
+    schemas: Option<Source>,
+    /// Lookups of schemas and conversions of giant payloads, also those that earlier streams left.
+    tasks: JoinSet<Event>,
     /// The task that waits for the first reply of a broker. It is never removed from the set.
     contact: JoinSet<()>,
     /// The highest position that the last stream may have confirmed.
@@ -79,13 +82,15 @@ impl<Io: SinkIo> Driver<Io> {
         let (sink_name, not_ready_after) = (Io::Sink::NAME, config.http.not_ready_after);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let has_schemas = mappings.iter().any(|mapping| mapping.schemas.is_some());
         Ok(Driver {
+            schemas: has_schemas.then(|| Source::new(&config)),
             engine: Engine::new(clock(), settings(&config), mappings, sink, dead_letters),
             observer: Observer::new(state, metrics, sink_name, io.fixes(), not_ready_after),
             io,
             writer,
             ticks,
-            conversions: JoinSet::new(),
+            tasks: JoinSet::new(),
             contact: JoinSet::new(),
             confirmed: Lsn::ZERO,
             undecodable: None,
@@ -159,6 +164,7 @@ impl<Io: SinkIo> Driver<Io> {
             for command in commands.drain(..) {
                 self.execute(command, source, &mut monitor);
             }
+            self.look_up_schemas(now);
             self.observer.turn(&mut self.engine, now);
             if let Some(confirmed) = done? {
                 return Ok(confirmed);
@@ -171,7 +177,7 @@ impl<Io: SinkIo> Driver<Io> {
                 () = shutdown.requested.cancelled(), if !is_stop_requested => self.handle(Event::Stop)?,
                 event = self.io.next_event() => self.on_sink_events(event),
                 reply = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(reply)))?,
-                Some(done) = self.conversions.join_next() => self.handle(done.expect("a conversion does not panic"))?,
+                Some(done) = self.tasks.join_next() => self.handle(done.expect("a task does not panic"))?,
                 _ = self.ticks.tick() => self.on_tick(source)?,
                 event = slot_event(&mut monitor) => self.handle(event)?,
                 input = source.next(reading), if has_stream => self.on_inputs(source, input)?,
@@ -200,10 +206,20 @@ impl<Io: SinkIo> Driver<Io> {
             Command::Letters(owner, request) => self.writer.request(owner, request),
             Command::Convert(seq, conversion) => {
                 let run = move || Event::Converted(seq, Box::new(conversion.run(memory::buffer)));
-                self.conversions.spawn_blocking(run);
+                self.tasks.spawn_blocking(run);
             }
             Command::Copy(copy) => self.io.copy(copy),
             Command::Sink(command) => self.io.execute(self.engine.sink(), command),
+        }
+    }
+
+    fn look_up_schemas(&mut self, now: Now) {
+        let Some(source) = &self.schemas else { return };
+        let refresh = self.config.registry.refresh;
+        for lookup in self.engine.schema_lookups(now, refresh) {
+            let source = source.clone();
+            let answer = async move { Event::Schema(Box::new(source.look_up(lookup).await)) };
+            self.tasks.spawn(answer);
         }
     }
 

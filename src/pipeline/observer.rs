@@ -8,6 +8,7 @@ mod rate;
 mod stalls;
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -36,6 +37,9 @@ use crate::{
 
 /// The shortest time between two log lines about published dead letters.
 const REDELIVERY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Subjects that are made of columns may be without number.
+const REPORTED_SCHEMA_ERRORS: usize = 20;
 
 pub struct Observer {
     state: Arc<State>,
@@ -270,6 +274,9 @@ impl Observer {
             stream.events_per_second = self.record_rate.per_second();
             stream.confirmed_bytes_per_second = self.wal_rate.per_second();
             stream.server_warning = self.notices.repeated().map(str::to_owned);
+            let errors: BTreeSet<_> = engine.schemas().troubles().collect();
+            let errors = errors.into_iter().take(REPORTED_SCHEMA_ERRORS);
+            stream.schema_errors = errors.map(str::to_owned).collect();
         }
         self.report_standstill(engine, now);
         self.report_redelivered(now.instant);

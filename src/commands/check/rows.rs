@@ -9,13 +9,14 @@ use crate::core::{
         mapper::Mapper,
         relation::Shape,
         row::{Origin, OutboxRow},
+        schemas::cache::is_of_schema,
     },
     wal::{
         pgoutput::Tuple,
         position::{Lsn, PgTime, Position},
     },
 };
-use crate::sink::sample::Sample;
+use crate::{registry::Source, sink::sample::Sample};
 
 /// Maps sampled rows of one table, and collects what is wrong with them.
 #[derive(Default)]
@@ -44,6 +45,13 @@ pub struct Fault {
 impl Trial {
     pub fn finish(self) -> Outcome {
         self.outcome
+    }
+
+    /// Fetches the schemas that the row needs. [`Trial::row`] reports a failure.
+    pub fn load_schemas(&mut self, source: &Source, shape: &Shape, tuple: Tuple<'_>) {
+        if let Ok(row) = OutboxRow::new(shape, tuple) {
+            let _ = source.load(&mut self.mapper, &row);
+        }
     }
 
     /// Maps a row; without a time of its own it has that of `now`.
@@ -85,6 +93,12 @@ impl Trial {
                     event,
                 });
                 known.rows += 1;
+                // The topic must exist by the time that the schema does.
+                if let Some(row) = row.as_ref().ok().filter(|_| is_of_schema(fault.code))
+                    && let Ok(topic) = self.mapper.topic(row)
+                {
+                    sample.waits(topic, sample.topics().get(topic).map_or(0, |it| it.waiting));
+                }
             }
         }
     }

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     commands::check::misfits::misfits,
     config::{Config, Mode, Outbox, mappings},
+    core::record::schemas::cache::is_of_setup,
     core::{
         record::{
             column_types::Form,
@@ -45,6 +46,7 @@ use crate::{
             tables::is_table,
         },
     },
+    registry::Source,
     sink::sample::Sample,
 };
 
@@ -443,7 +445,7 @@ impl One<'_> {
     /// How many were tried.
     async fn rows(&self, reader: &Reader, sample: &mut Sample, findings: &mut Findings) -> u64 {
         let name = &self.name;
-        let tried = match within(self.read(reader, sample)).await {
+        let tried = match self.read(reader, sample).await {
             Ok(tried) => tried,
             Err(error) => {
                 let message = format!("table {name}: rows could not be read in time: {error:#}");
@@ -479,6 +481,10 @@ impl One<'_> {
                 fault.rows, fault.text, fault.event
             );
             match is_of_route(code) {
+                _ if is_of_setup(code) => {
+                    let fix = "set `subject` to a registered one, or repair the schema or its registry; until then these rows wait";
+                    findings.fail("table.rows", name, message, fix);
+                }
                 true => {
                     let fix = "make sure that the columns of `topic` and of the partition are valid in every row (NOT NULL, CHECK), or map other \
                                columns";
@@ -496,9 +502,13 @@ impl One<'_> {
     async fn read(&self, reader: &Reader, sample: &mut Sample) -> anyhow::Result<Outcome> {
         let now = PgTime::from(jiff::Timestamp::now());
         let mut trial = Trial::default();
-        let mut rows = reader.some_rows(ROWS, READ_WITHIN).await?;
-        while let Some(tuple) = rows.next().await? {
-            trial.row(reader.shape(), Tuple::from_bytes(&tuple), now, sample);
+        let source = Source::new(self.config);
+        let mut rows = within(reader.some_rows(ROWS, READ_WITHIN)).await?;
+        // Not one limit for all rows, which the time of a slow registry would use up.
+        while let Some(tuple) = within(rows.next()).await? {
+            let tuple = Tuple::from_bytes(&tuple);
+            trial.load_schemas(&source, reader.shape(), tuple);
+            trial.row(reader.shape(), tuple, now, sample);
         }
         Ok(trial.finish())
     }

@@ -1,6 +1,9 @@
 //! Kafka Connect's converters and Debezium Server's formats, which turn key, value and headers into bytes.
 
-use super::keys::{Keys, WORKER};
+use super::{
+    keys::{Keys, WORKER},
+    registry,
+};
 
 const SHADOW: &str = "`walpost shadow` shows whether records differ";
 
@@ -16,6 +19,8 @@ pub enum Converter {
     BytesOrJson {
         has_schema: bool,
     },
+    /// Confluent's converter for this `format`.
+    Registered(&'static str),
     /// The worker's, whose file is missing; or one that has a finding of failure.
     Unknown,
 }
@@ -40,6 +45,8 @@ pub struct Side {
     pub converter: Converter,
     /// The key that chooses it.
     pub name: String,
+    /// What the keys of its options begin with.
+    pub prefix: String,
 }
 
 pub struct Converters {
@@ -132,11 +139,21 @@ fn side(part: &str, keys: &mut Keys) -> Side {
             Converter::Unknown
         }
     };
-    Side { converter, name }
+    Side {
+        converter,
+        name,
+        prefix,
+    }
 }
 
 /// Judges the class at key `name`, and its options under `prefix`.
 fn converter(part: &str, name: &str, prefix: &str, class: &str, keys: &mut Keys) -> Converter {
+    // Debezium Server takes Apicurio's converter, with another wire format, unless it has this URL.
+    let is_confluents = !keys.is_server() || keys.has(&format!("{prefix}.schema.registry.url"));
+    if let Some(format) = registry::format(class).filter(|_| is_confluents) {
+        keys.mapped(name, "a format with a schema");
+        return Converter::Registered(format);
+    }
     let ours = format!("{part}_encoding");
     keys.mapped(name, &ours);
     let converter = match short_name(class).trim_end_matches("Converter") {
@@ -176,7 +193,7 @@ fn converter(part: &str, name: &str, prefix: &str, class: &str, keys: &mut Keys)
                 }
             };
             let message = format!(
-                "walpost cannot write what {class} writes: it has text, bytes and JSON, and no schema registry"
+                "walpost cannot write what {class} writes: it has text, bytes, JSON, and Avro and Protobuf as Confluent's converters write them"
             );
             keys.fail("import.converter", name, &message, fix);
             Converter::Unknown

@@ -5,6 +5,7 @@ use super::{
     document::{CHANGE_ME, Section, quoted},
     fields::{self, Field},
     keys::{Keys, nearest},
+    registry,
     topic::{Topic, literal},
 };
 use crate::{core::record::mapping::Placement, postgres::client::quote::ident};
@@ -191,12 +192,18 @@ impl Outbox {
     fn write_key(&self, converters: &Converters, section: &mut Section, keys: &mut Keys) {
         let side = &converters.key;
         write_encoding("key", side.converter, &side.name, section, keys);
+        registry::write_key(side, registry::covers(self, converters), section, keys);
         self.judge_schema_changes(true, side.converter, keys);
     }
 
     fn write_value(&self, converters: &Converters, section: &mut Section, keys: &mut Keys) {
         let side = &converters.value;
         let (placement, expand) = (self.name(PLACEMENT), self.name(EXPAND));
+        let is_covered = registry::covers(self, converters);
+        registry::write_value(side, is_covered, section, keys);
+        if is_covered {
+            return self.write_omissions(section, keys);
+        }
         let is_struct = self.has_envelope || self.expands;
         let mut converter = match side.converter {
             Converter::BytesOrJson { has_schema } if is_struct || self.messages.is_some() => {
@@ -243,6 +250,18 @@ impl Outbox {
                 "needs a value_encoding of JSON",
                 "set that and `expand_json = true`",
             );
+        }
+    }
+
+    /// Leaves out of an encoded payload what the router left out of the schemas that it inferred.
+    fn write_omissions(&self, section: &mut Section, keys: &mut Keys) {
+        keys.mapped(&self.name(EXPAND), "format");
+        for (option, ours) in [(NULLS, "json_nulls"), (EMPTY_ARRAYS, "json_empty_arrays")] {
+            let name = self.name(option);
+            keys.mapped(&name, ours);
+            if matches!(keys.word(&name).as_str(), "" | "ignore") {
+                section.string(ours, "drop", &keys.source(&name));
+            }
         }
     }
 

@@ -290,6 +290,36 @@ fn converters_are_the_connectors_or_else_the_workers() {
     );
 }
 
+#[cfg(feature = "schemas")]
+#[test]
+fn confluents_converters_become_formats_if_the_payload_is_expanded() {
+    let avro = format!(
+        "key.converter=io.confluent.connect.avro.AvroConverter
+        key.converter.schema.registry.url=https://me:{SECRET}@registry:8081
+        value.converter=io.confluent.connect.protobuf.ProtobufConverter
+        value.converter.schema.registry.url=https://registry:8081
+        value.converter.basic.auth.user.info=me:{SECRET}
+        value.converter.auto.register.schemas=true"
+    );
+    assert_eq!(with(&avro).failures(), ["key.converter", "value.converter"]);
+    let expanded = format!("{avro}\nR.table.expand.json.payload=true");
+    let import = with(&expanded);
+    assert_eq!(import.failures(), [""; 0]);
+    let outbox = import.outbox();
+    assert_eq!(
+        json!([outbox["format"], outbox["key_format"], outbox["json_nulls"]]),
+        json!(["protobuf", "avro", "drop"])
+    );
+    assert_eq!(
+        import.toml()["registry"],
+        json!({"url": "https://registry:8081"})
+    );
+    import.assert_says("value.converter", Level::Warn, "registers none");
+    let strategy = "value.converter.value.subject.name.strategy";
+    let named = with(&format!("{expanded}\n{strategy}=a.RecordNameStrategy"));
+    assert_eq!(named.failures(), [strategy]);
+}
+
 #[test]
 fn expansion_and_the_envelope_need_json() {
     let more = "R.table.expand.json.payload=true

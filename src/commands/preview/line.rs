@@ -3,6 +3,7 @@
 use crate::{
     config::Config,
     core::{
+        codec::schema_id,
         record::{
             event_time::own_time,
             headers::Headers,
@@ -10,6 +11,7 @@ use crate::{
             mapper::{Mapper, Record},
             relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
+            schemas::cache::is_of_setup,
         },
         sink::{
             Fault,
@@ -23,11 +25,13 @@ use crate::{
             position::{PgTime, Position},
         },
     },
+    registry::Source,
     sink::profile::Profile,
 };
 
 pub struct Lines {
     mapper: Mapper,
+    schemas: Source,
     sink: &'static Profile,
     /// Larger records are refused by the client itself.
     max_bytes: usize,
@@ -46,9 +50,18 @@ impl Lines {
         let sink = Profile::of(config);
         Lines {
             mapper: Mapper::default(),
+            schemas: Source::new(config),
             sink,
             max_bytes: (sink.size_limit)(config),
             routing: config.rabbitmq.as_ref().and_then(|one| one.routing().ok()),
+        }
+    }
+
+    /// Fetches the schemas that the row needs. Fails if the registry is down.
+    pub fn load_schemas(&mut self, shape: &Shape, tuple: Tuple<'_>) -> anyhow::Result<()> {
+        match OutboxRow::new(shape, tuple) {
+            Ok(row) => self.schemas.load(&mut self.mapper, &row),
+            Err(_) => Ok(()),
         }
     }
 
@@ -80,6 +93,9 @@ impl Lines {
                     Some(routing) => route(&mut line, &record, routing, self.max_bytes),
                     None => too_large(&record, self.sink, self.max_bytes),
                 };
+                if shape.mapping.format.is_registered() {
+                    return encoded(line, record, poison, shape, &self.schemas);
+                }
                 return whole(line, &record, poison);
             }
             Err(fault) => fault,
@@ -105,6 +121,34 @@ fn whole(mut line: Object<'_>, record: &Record<'_>, poison: Option<Poison>) {
             .extend(partition.to_string().into_bytes()),
     }
     describe(line, poison);
+}
+
+/// Shows key and value as a consumer decodes them. Their bytes are under `encoded`.
+fn encoded(
+    mut line: Object<'_>,
+    record: Record<'_>,
+    poison: Option<Poison>,
+    shape: &Shape,
+    schemas: &Source,
+) {
+    let key = record.key.filter(|_| shape.mapping.encodes_key());
+    let mut object = Object::new(line.key("encoded"));
+    let [key, value] = [("key", key), ("value", record.payload)].map(|(name, bytes)| {
+        let (bytes, id) = bytes.zip(bytes.and_then(schema_id))?;
+        let mut part = Object::new(object.key(name));
+        part.key("schema_id").extend(id.to_string().into_bytes());
+        json::base64(part.key("base64"), bytes);
+        part.end();
+        // Without JSON the bytes are shown.
+        schemas.to_json(bytes).ok()?
+    });
+    object.end();
+    let decoded = Record {
+        key: key.as_deref().or(record.key),
+        payload: value.as_deref().or(record.payload),
+        ..record
+    };
+    whole(line, &decoded, poison);
 }
 
 fn broken(
@@ -134,7 +178,8 @@ fn describe(mut line: Object<'_>, poison: Option<Poison>) {
         None => to.extend(b"null"),
         Some(Poison { code, text }) => {
             let mut object = Object::new(to);
-            json::text(object.key("class"), "event");
+            let class = if is_of_setup(&code) { "setup" } else { "event" };
+            json::text(object.key("class"), class);
             json::text(object.key("code"), &code);
             json::text(object.key("text"), &text);
             object.end();
@@ -251,6 +296,7 @@ mod tests {
         };
         let mut lines = Lines {
             mapper: Mapper::default(),
+            schemas: Source::new(&Config::default()),
             sink: Profile::of(&Config::default()),
             max_bytes,
             routing: None,

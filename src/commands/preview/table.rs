@@ -71,6 +71,7 @@ pub async fn from_table(
         for tuple in rows.iter().rev() {
             let (mut line, tuple) = (Vec::new(), Tuple::from_bytes(tuple));
             let now = PgTime::from(jiff::Timestamp::now());
+            lines.load_schemas(reader.shape(), tuple)?;
             lines.row(reader.shape(), tuple, (origin, nowhere), now, &mut line);
             print(std::str::from_utf8(&line)?)?;
         }

@@ -73,7 +73,7 @@ fn instead(name: &str) -> Option<&'static str> {
             "use.latest.",
         ]) =>
         {
-            "leave it out: walpost uses no schema registry, it sends the payload as it is stored"
+            "leave it out: walpost takes a schema registry from [registry], and `format` selects the encoding"
         }
         _ if starts(&["producer.", "consumer.", "admin.", "spring."]) => {
             "write its name without the prefix, as in \"linger.ms\""
@@ -135,7 +135,7 @@ mod tests {
             ("ssl.truststore.password", "leave it out"),
             ("max.request.size", "message.max.bytes"),
             ("key.serializer", "leave it out"),
-            ("basic.auth.user.info", "no schema registry"),
+            ("basic.auth.user.info", "[registry]"),
             ("producer.override.linger.ms", "without the prefix"),
         ] {
             let said = said(name, "hunter2");

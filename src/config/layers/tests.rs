@@ -109,6 +109,7 @@ fn the_manual_lists_every_key_with_its_default() {
         "outbox.columns",
         "kafka",
         "kafka.token",
+        "registry",
         "delivery",
         "dead_letters",
         "cleanup",

@@ -15,6 +15,7 @@ use rdkafka::{
     message::{BorrowedMessage, Headers as _},
     types::RDKafkaErrorCode as Code,
 };
+use tokio::runtime::Handle;
 
 use super::{Findings, ask};
 use crate::{
@@ -22,6 +23,7 @@ use crate::{
     consume::{
         attribute::Attribute,
         consumer::Consumer,
+        decoder::Decoder,
         group::LastFailure,
         start::{Ends, Topic},
     },
@@ -51,8 +53,12 @@ pub async fn check(
     partitions.truncate(PARTITIONS);
     let (name, topic) = (&consumer.name, consumer.topic.clone());
     let event_id = consumer.event_id.clone();
+    let decoder = consumer
+        .decoder
+        .clone()
+        .filter(|_| event_id.is_in_payload());
     let sample = ask(config, consumer, move |kafka| {
-        read(kafka, &topic, &partitions, &event_id)
+        read(kafka, &topic, &partitions, &event_id, decoder.as_ref())
     })
     .await?;
     let topic = &consumer.topic;
@@ -79,6 +85,7 @@ fn read(
     topic: &str,
     partitions: &[Ends],
     event_id: &Attribute,
+    decoder: Option<&Decoder>,
 ) -> KafkaResult<Vec<Headers>> {
     let mut list = TopicPartitionList::new();
     for ends in partitions {
@@ -92,9 +99,15 @@ fn read(
         match client.poll(Duration::from_millis(100)) {
             Some(Ok(message)) => {
                 let mut names = headers(&message);
-                let found = message
-                    .payload()
-                    .and_then(|value| event_id.in_payload(value));
+                let decoded =
+                    decoder.map(|it| Handle::current().block_on(it.value(message.payload())));
+                let json = match decoded.transpose() {
+                    Ok(json) => json.flatten().and_then(Result::ok),
+                    // The registry's own finding says that it is down.
+                    Err(_) => continue,
+                };
+                let value = json.as_deref().or(message.payload());
+                let found = value.and_then(|value| event_id.in_payload(value));
                 names.extend(found.map(|_| event_id.name().to_owned()));
                 sample.push(names);
             }

@@ -164,7 +164,8 @@ impl Redelivery {
         };
         // Reading must not wait for a long queue of writes. In a closed lane the batch fails, so the
         // key stays held anyway.
-        let is_final = turn.is_last && !writes.is_longer_than(self.batch) && !lane.is_closed();
+        let is_blocked = cx.lanes.is_blocked(key.lane);
+        let is_final = turn.is_last && !writes.is_longer_than(self.batch) && !is_blocked;
         if is_final {
             // Nor must it wait for a sink that is down.
             if !dispatched.is_sink_ready {

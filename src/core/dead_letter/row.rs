@@ -48,6 +48,17 @@ pub fn address(mapper: &mut Mapper, row: &Row) -> (String, Option<Vec<u8>>, Opti
     (topic, key, mapper::partition(&row).ok().flatten())
 }
 
+pub fn encodes_key(row: &Row) -> bool {
+    matches!(&row.content, Content::Tuple { shape, .. } if shape.mapping.encodes_key())
+}
+
+/// Returns the row's key as it is before a schema encodes it.
+#[cold]
+pub(super) fn plain_key(row: &Row) -> Option<Vec<u8>> {
+    let mut mapper = Mapper::default();
+    Some(mapper.key(&columns(row)?).ok()??.to_vec())
+}
+
 /// Returns the event's id, also for a row that cannot be mapped.
 pub fn event_id(row: &Row) -> Option<String> {
     if let Some(letter) = &row.letter {
@@ -75,7 +86,7 @@ pub(super) fn order_by(row: &Row) -> Option<String> {
     Some(String::from_utf8_lossy(columns(row)?.order_by()?).into_owned())
 }
 
-pub(super) fn on_poison(row: &Row) -> OnPoison {
+pub fn on_poison(row: &Row) -> OnPoison {
     match &row.content {
         Content::Tuple { shape, .. } => shape.mapping.on_poison,
         Content::StoredRecord(_) => OnPoison::Skip,
@@ -94,7 +105,8 @@ fn columns(row: &Row) -> Option<OutboxRow<'_>> {
     }
 }
 
-/// What a dead letter stores of a row: its record, or its columns if it cannot be mapped.
+/// What a dead letter stores of a row: its record, or its columns if it cannot be mapped or has
+/// a schema. Columns can be stored while the registry is down, and read by people.
 pub(super) struct StoredRow {
     pub topic: String,
     pub key: Option<Vec<u8>>,
@@ -109,7 +121,8 @@ impl StoredRow {
         let record = match &row.content {
             // Mapping would add the header that marks a replay.
             Content::StoredRecord(stored) => Ok(StoredRecord::clone(stored)),
-            Content::Tuple { .. } => owned_record(mapper, row),
+            Content::Tuple { shape, .. } if shape.mapping.schemas.is_some() => Err(None),
+            Content::Tuple { .. } => owned_record(mapper, row).map_err(Some),
         };
         mapper.shrink();
         match record {
@@ -127,7 +140,7 @@ impl StoredRow {
                     key,
                     record: None,
                     raw: raw(row),
-                    fault: Some(Fault::event(unmappable.code, unmappable.text)),
+                    fault: unmappable.map(|why| Fault::event(why.code, why.text)),
                 }
             }
         }
@@ -175,7 +188,7 @@ fn raw(row: &Row) -> Option<Raw> {
         return None;
     };
     let whole = match row.converted() {
-        None => tuple.clone().into(),
+        None | Some(Converted::Unused) => tuple.clone().into(),
         Some(Converted::Unmappable(whole, _)) => whole.clone(),
         Some(_) => unreachable!("the conversion has mapped this row"),
     };

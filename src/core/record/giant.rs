@@ -107,7 +107,7 @@ impl Conversion {
         let Some(field) = field.filter(|_| !self.payload.is_empty()) else {
             let (origin, position, committed_at) = self.read;
             let row = OutboxRow::new(&self.shape, Tuple::from_bytes(&self.tuple))?;
-            Mapper::default().record(&row, origin, position, committed_at)?;
+            Mapper::without_schemas().record(&row, origin, position, committed_at)?;
             return Ok(Converted::Unused);
         };
         let (mapping, text) = (&self.shape.mapping, &self.tuple[self.payload.clone()]);

@@ -13,14 +13,14 @@ use super::{
     giant::Converted,
     headers::Headers,
     mapping::{ColumnText, Encoding, Mapping, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY},
-    payload::{Content, Payload, bytes, payload},
+    payload::{Content, Payload, Tools, bytes, payload},
     relation::{Field, Role, Slot},
     row::{Origin, OutboxRow, Reread, Unmappable},
+    schemas::{Schemas, cache::Cache},
     tracing_context,
 };
 use crate::core::record::{
     event_time::{EventTimes, millis},
-    json_expansion::Pruner,
     topic_template::{TOPIC_NAMES, is_valid_topic},
 };
 use crate::core::{
@@ -86,13 +86,28 @@ pub struct Mapper {
     key: Vec<u8>,
     payload: Vec<u8>,
     value: Vec<u8>,
-    pruner: Pruner,
+    tools: Tools,
     cloudevents: CloudEvents,
     converter: Converter,
     dropped_headers: u64,
 }
 
 impl Mapper {
+    /// Returns a mapper that neither checks nor encodes payloads and keys.
+    pub(super) fn without_schemas() -> Self {
+        let mut mapper = Mapper::default();
+        mapper.tools.schemas = Schemas::off();
+        mapper
+    }
+
+    pub fn schemas(&self) -> &Cache {
+        self.tools.schemas.cache()
+    }
+
+    pub fn schemas_mut(&mut self) -> &mut Cache {
+        self.tools.schemas.cache_mut()
+    }
+
     /// The record of a row; one of the stream stands at `position`, one of the table has none.
     pub fn record<'a>(
         &'a mut self,
@@ -101,8 +116,8 @@ impl Mapper {
         position: Position,
         committed_at: PgTime,
     ) -> Result<Record<'a>, Unmappable> {
-        self.make(row, origin, position, committed_at, |buffer, pruner| {
-            payload(row, buffer, pruner)
+        self.make(row, origin, position, committed_at, |buffer, tools| {
+            payload(row, buffer, tools)
         })
     }
 
@@ -145,7 +160,7 @@ impl Mapper {
         origin: Origin,
         position: Position,
         committed_at: PgTime,
-        payload: impl FnOnce(&'a mut Vec<u8>, &mut Pruner) -> Result<Option<Payload<'a>>, Unmappable>,
+        payload: impl FnOnce(&'a mut Vec<u8>, &mut Tools) -> Result<Option<Payload<'a>>, Unmappable>,
     ) -> Result<Record<'a>, Unmappable> {
         let (shape, mapping) = (row.shape, &row.shape.mapping);
         if let Some(fault) = &shape.fault {
@@ -169,7 +184,7 @@ impl Mapper {
         }
         let timestamp = millis(timestamp, committed_at);
         let key = key(row, &mut self.key, &mut self.converter)?;
-        let payload = payload(&mut self.payload, &mut self.pruner)?;
+        let payload = payload(&mut self.payload, &mut self.tools)?;
         let headers = &mut self.headers;
         if mapping.names_content_type {
             name_content_type(mapping, payload.as_ref(), headers);
@@ -191,6 +206,19 @@ impl Mapper {
                 self.converter
                     .value(row, payload.as_ref(), &mut self.value)?;
                 Some(&self.value[..])
+            }
+            (Format::Avro | Format::Protobuf | Format::JsonSchema, payload) => {
+                let (topic, plain) = (&self.topic, (key, payload.map(|it| it.bytes)));
+                let schemas = &mut self.tools.schemas;
+                let (key, payload) = schemas.encode(row, topic, plain, &mut self.value)?;
+                return Ok(Record {
+                    topic,
+                    key,
+                    headers: &mut self.headers,
+                    timestamp,
+                    partition,
+                    payload,
+                });
             }
             (Format::Envelope, _) if !has_value => None,
             (Format::Envelope, payload) => {
@@ -250,7 +278,7 @@ impl Mapper {
         }
     }
 
-    /// The row's key, also of one that no record can be made of.
+    /// The row's key before a schema encodes it, also of a row that no record can be made of.
     pub fn key<'a>(&'a mut self, row: &OutboxRow<'a>) -> Result<Option<&'a [u8]>, Unmappable> {
         key(row, &mut self.key, &mut self.converter)
     }
@@ -407,6 +435,7 @@ fn name_content_type(mapping: &Mapping, payload: Option<&Payload<'_>>, headers: 
     let content = match (mapping.format, mapping.value_encoding) {
         _ if mapping.is_cloudevents() || headers.get(CONTENT_TYPE).is_some() => None,
         (Format::Raw, Encoding::Text) => payload.map(|payload| payload.content),
+        (format, _) if format.is_registered() => payload.map(|_| Content::Bytes),
         _ => Some(Content::Json),
     };
     if let Some(content) = content {

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use crate::{
     core::record::{
         column_types::Form, own_messages::is_reserved, path::column_of, relation::Field,
-        routing::Route, topic_template::Template,
+        routing::Route, schemas::rule::Rules, topic_template::Template,
     },
     table_name::TableName,
 };
@@ -99,6 +99,17 @@ pub enum Format {
     CloudeventsStructured,
     /// What Debezium's outbox event router makes of columns with placement `envelope`.
     DebeziumEnvelope,
+    /// The payload, encoded with a registry's schema, in Confluent's wire format. So are the next two.
+    Avro,
+    Protobuf,
+    JsonSchema,
+}
+
+impl Format {
+    /// Returns whether the value is encoded with a schema from the registry.
+    pub fn is_registered(self) -> bool {
+        matches!(self, Format::Avro | Format::Protobuf | Format::JsonSchema)
+    }
 }
 
 /// How a key or value is written: as one of Kafka Connect's converters would.
@@ -234,9 +245,17 @@ pub struct Mapping {
     pub additional: Vec<Additional>,
     /// Each record with a value has header `content-type`, because the broker has a place for it.
     pub names_content_type: bool,
+    /// `None`: payloads have no schema.
+    pub schemas: Option<Rules>,
 }
 
 impl Mapping {
+    /// Records' keys are encoded with a schema. Dead letters and held keys have the plain key, which
+    /// needs no registry and does not change with the schema's version.
+    pub fn encodes_key(&self) -> bool {
+        self.schemas.as_ref().is_some_and(|it| it.key.is_some())
+    }
+
     /// A column gives the record's partition.
     pub fn chooses_partition(&self) -> bool {
         let mut additional = self.additional.iter();
@@ -289,6 +308,7 @@ impl Mapping {
             .chain(self.tracing.as_deref())
             .chain(source.into_iter().flatten())
             .chain(self.schema_name.iter().flat_map(Template::columns))
+            .chain(self.schemas.iter().flat_map(Rules::columns))
             .chain(
                 additional
                     .filter(|a| a.missing == Missing::Error)

@@ -10,6 +10,7 @@ use super::{
     mapping::Encoding,
     relation::{Field, Mapping, Role},
     row::{OutboxRow, Unmappable},
+    schemas::Schemas,
 };
 use crate::core::record::{column_types::Form, json_expansion::Pruner};
 
@@ -28,6 +29,13 @@ impl Content {
             && (mapping.drop_nulls || mapping.drop_empty_arrays)
             && mapping.value_encoding == Encoding::Text
     }
+}
+
+/// What is needed to change or check a payload.
+#[derive(Default)]
+pub struct Tools {
+    pub pruner: Pruner,
+    pub schemas: Schemas,
 }
 
 pub struct Payload<'a> {
@@ -65,14 +73,14 @@ impl Payload<'_> {
 pub fn payload<'a>(
     row: &OutboxRow<'a>,
     buffer: &'a mut Vec<u8>,
-    pruner: &mut Pruner,
+    tools: &mut Tools,
 ) -> Result<Option<Payload<'a>>, Unmappable> {
     let mapping = &row.shape.mapping;
     let Some(field) = row.shape.role(Role::Payload) else {
         return Ok(None);
     };
     if row.shape.reworks_payload {
-        return reworked(row, field, buffer, pruner);
+        return reworked(row, field, buffer, tools);
     }
     let Some(text) = row.stored_of_any_length(field.index)? else {
         return Ok(None);
@@ -89,6 +97,7 @@ pub fn payload<'a>(
     if is_pruned {
         buffer.clear();
         buffer.reserve(text.len());
+        let pruner = &mut tools.pruner;
         pruner.prune(text, mapping.drop_nulls, mapping.drop_empty_arrays, buffer);
     }
     let bytes = match is_decoded || is_pruned {
@@ -98,13 +107,13 @@ pub fn payload<'a>(
     Ok(Some(Payload { bytes, content }))
 }
 
-/// The same for a path, base64 or one of Connect's encodings: always in `buffer`.
+/// The same for a path, base64, a schema or one of Connect's encodings: always in `buffer`.
 #[cold]
 fn reworked<'a>(
     row: &OutboxRow<'_>,
     field: Field,
     buffer: &'a mut Vec<u8>,
-    pruner: &mut Pruner,
+    Tools { pruner, schemas }: &mut Tools,
 ) -> Result<Option<Payload<'a>>, Unmappable> {
     let mapping = &row.shape.mapping;
     let Some(text) = row.reworked(field.index)? else {
@@ -132,9 +141,12 @@ fn reworked<'a>(
         }
         content
     };
-    let is_tombstone = mapping.tombstone_on_empty && is_blank(buffer, content);
+    if mapping.tombstone_on_empty && is_blank(buffer, content) {
+        return Ok(None);
+    }
     let bytes = &buffer[..];
-    Ok((!is_tombstone).then_some(Payload { bytes, content }))
+    schemas.validate(row, bytes)?;
+    Ok(Some(Payload { bytes, content }))
 }
 
 /// With or without padding and line breaks, which PostgreSQL's `encode` writes, and in either alphabet.

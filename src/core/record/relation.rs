@@ -51,6 +51,8 @@ pub struct Shape {
     pub topic: Vec<Slot>,
     pub source: Vec<Slot>,
     pub schema_name: Vec<Slot>,
+    /// The columns that select a schema.
+    schema_fields: Vec<(String, Field)>,
     pub key: Option<Field>,
     pub timestamp: Option<Field>,
     pub tracing: Option<Field>,
@@ -155,7 +157,10 @@ impl Shape {
             }));
         }
         let additional = mapping.additional.iter();
+        let schema_fields = mapping.schemas.iter().flat_map(|rules| rules.columns());
+        let schema_fields = schema_fields.filter_map(|name| Some((name.to_owned(), field(name)?)));
         Shape {
+            schema_fields: schema_fields.collect(),
             columns: relation.columns.iter().map(|c| c.name.clone()).collect(),
             roles: Role::ALL.map(|role| field(mapping.column(role)?)),
             topic: slots(&mapping.route.template),
@@ -176,7 +181,8 @@ impl Shape {
                 || mapping.column_text == ColumnText::Connect,
             reworks_payload: is_path(mapping.column(Role::Payload))
                 || mapping.value_encoding != Encoding::Text
-                || mapping.decode_base64,
+                || mapping.decode_base64
+                || mapping.schemas.is_some(),
             connect,
             paths,
             mapping: mapping.clone(),
@@ -259,6 +265,11 @@ impl Shape {
         self.json_columns()
             .chain(payload)
             .any(|field| field.index == index)
+    }
+
+    pub(super) fn schema_field(&self, name: &str) -> Option<Field> {
+        let found = self.schema_fields.iter().find(|(known, _)| known == name);
+        found.map(|(_, field)| *field)
     }
 
     pub fn role(&self, role: Role) -> Option<Field> {

@@ -132,7 +132,7 @@ impl<'a> OutboxRow<'a> {
             Some(text) if text.len() > REWORKED => {
                 let (name, length) = (self.shape.describe(index), text.len());
                 let text = format!(
-                    "{name} has {length} bytes, but paths, decode_base64 and value_encoding take at most {REWORKED}"
+                    "{name} has {length} bytes, but schemas, paths, decode_base64 and value_encoding take at most {REWORKED}"
                 );
                 Err(Unmappable::new("column_too_long", text))
             }

@@ -80,6 +80,19 @@ impl ClosedLanes {
                 holds_slot: !lane.waiting().is_empty(),
             });
         }
+        // The cache of schemas logs its failures itself.
+        for wait in lanes.schema_waits() {
+            let lane = &lanes[wait.lane];
+            if !lane.waiting().is_empty() && !lane.is_closed() {
+                waiting.push(WaitingTopic {
+                    topic: lane.name().to_owned(),
+                    reason: wait.reason.clone(),
+                    rows: lane.waiting().len() + dead_letters(lane) as usize,
+                    since: wait.since.time,
+                    holds_slot: true,
+                });
+            }
+        }
         self.warnings.retain(|warning| {
             let lane = &lanes[warning.lane];
             match lane.state() {

@@ -63,7 +63,7 @@ fn unknown_and_bad_settings_are_named_with_their_place_and_the_nearest() {
         ),
         ("outbox.on_poison", "maybe".into(), &["on_poison", "stop"]),
         ("outbox.preset", "nothing".into(), &["preset", "walpost"]),
-        ("outbox.format", "avro".into(), &["format", "raw"]),
+        ("outbox.format", "xml".into(), &["format", "raw"]),
         (
             "delivery.in_flight_bytes",
             "64 apples".into(),

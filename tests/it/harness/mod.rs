@@ -15,6 +15,7 @@ pub mod proxy;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 pub mod records;
+pub mod registry;
 pub mod run;
 pub mod scene;
 pub mod services;

@@ -17,7 +17,7 @@ use walpost::{
 
 use crate::{
     consume::{producer, send},
-    harness::{Scene, Walpost, block_on, free_port, records::Record, until},
+    harness::{Scene, Walpost, block_on, free_port, records::Record, registry::Registry, until},
 };
 
 /// Its examples name servers that no test can reach.
@@ -119,6 +119,9 @@ fn table(name: &'static str, example: &str) -> Table {
                     assert_eq!(record.header("ce_source"), Some(source.as_str()));
                     assert_eq!(record.header("ce_sequence"), Some("3"));
                 },
+                false if example.contains("format = \"avro\"") => {
+                    |record, _| assert_eq!(record.value, Some(vec![0, 0, 0, 0, 1, 2]))
+                }
                 false => |record, _| assert_eq!(text(record), "{\"n\": 1}"),
             },
         },
@@ -211,7 +214,14 @@ fn run(example: &str) {
             .run(&format!("SET ROLE {role}; {}; RESET ROLE", table.ddl));
         scene.kafka.create(&tagged(table.topic), 1, &[]);
     }
-    let walpost = configured(&scene, example);
+    let mut walpost = configured(&scene, example);
+    let registry = example.contains("format = \"avro\"").then(Registry::start);
+    if let Some(registry) = &registry {
+        let schema = r#"{"type": "record", "name": "R", "fields": [{"name": "n", "type": "int"}]}"#;
+        let subject = tagged("outbox.event.{tag}-value");
+        registry.register(&subject, serde_json::json!({ "schema": schema }));
+        walpost.environment("WALPOST_REGISTRY__URL", &registry.url);
+    }
     walpost.command(&["init"]).expect(0, &[]);
     let ids: Vec<_> = tables
         .iter()
@@ -297,7 +307,7 @@ fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
     examples.retain(|example| !example.contains("[rabbitmq]"));
-    assert_eq!(examples.len(), 17);
+    assert_eq!(examples.len(), 18);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),

@@ -345,7 +345,7 @@ fn what_would_come_to_nothing_is_refused_by_name() {
             "write the column's name",
         ),
         ("columns = { event_id = \"\" }".into(), "cannot be empty"),
-        ("format = \"avro\"".into(), "unknown variant `avro`"),
+        ("format = \"xml\"".into(), "unknown variant `xml`"),
         (
             "expand_json = true".into(),
             "outbox.0.expand_json: has no effect in format raw",

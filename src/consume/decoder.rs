@@ -1,0 +1,104 @@
+//! Turns a record in Confluent's wire format into JSON before a handler gets it. Any other record
+//! passes unchanged, so a topic may change its format while it is read.
+
+use super::core::Record;
+use crate::{
+    config::{self, Config, schemas::Decode},
+    core::{
+        codec::schema_id,
+        dead_letter::messages::Fault,
+        record::schemas::cache::{Failure, Kind},
+    },
+    registry::Source,
+};
+
+const UNDECODABLE: &str = "schema_undecodable";
+
+#[derive(Clone)]
+pub struct Decoder {
+    source: Source,
+    decodes_keys: bool,
+}
+
+/// The JSON, or why the record becomes a dead letter.
+type Decoded = Result<Vec<u8>, Fault>;
+
+impl Decoder {
+    /// Returns `None` if this consumer decodes nothing.
+    pub fn new(config: &Config, one: &config::Consumer) -> Option<Decoder> {
+        let decodes = config.registry.is_set() && one.decode != Decode::None;
+        decodes.then(|| Decoder {
+            source: Source::new(config),
+            decodes_keys: one.decode == Decode::KeyAndValue,
+        })
+    }
+
+    /// Returns whether the record has a part to decode.
+    pub fn concerns(&self, record: &Record) -> bool {
+        let value = record.value.as_deref();
+        self.has_encoded_key(record) || value.and_then(schema_id).is_some()
+    }
+
+    fn has_encoded_key(&self, record: &Record) -> bool {
+        self.decodes_keys && record.key.as_deref().and_then(schema_id).is_some()
+    }
+
+    /// Decodes key and value, and returns the fault of a part that has to stay as it is. Fails only
+    /// while the registry is down. Then, and if it is cancelled, the record is unchanged.
+    pub async fn decode(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        let key = record.key.as_deref().filter(|_| self.decodes_keys);
+        let key = self.part(key, true).await?;
+        let value = self.value(record.value.as_deref()).await?;
+        let of_key = replace(&mut record.key, key);
+        Ok(replace_value(record, value).or(of_key))
+    }
+
+    /// The same for a dead letter. Its key stays as it is stored, as others wait behind that key.
+    pub async fn decode_again(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        let value = self.value(record.value.as_deref()).await?;
+        let of_key = self.has_encoded_key(record).then(|| {
+            let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
+            Fault::event(UNDECODABLE, text.into())
+        });
+        Ok(replace_value(record, value).or(of_key))
+    }
+
+    /// Returns `None` for a value that is not in the wire format.
+    pub async fn value(&self, value: Option<&[u8]>) -> Result<Option<Decoded>, Failure> {
+        self.part(value, false).await
+    }
+
+    async fn part(&self, bytes: Option<&[u8]>, is_key: bool) -> Result<Option<Decoded>, Failure> {
+        let Some((bytes, id)) = bytes.zip(bytes.and_then(schema_id)) else {
+            return Ok(None);
+        };
+        let schema = match self.source.by_id(id).await {
+            Ok(schema) => schema,
+            Err(failure) if failure.kind == Kind::Unavailable => return Err(failure),
+            Err(Failure { text, .. }) => return Ok(Some(Err(Fault::event(UNDECODABLE, text)))),
+        };
+        let mut json = Vec::new();
+        let (part, decoded) = if is_key {
+            ("key", schema.decode_key(bytes, &mut json))
+        } else {
+            ("value", schema.decode(bytes, &mut json))
+        };
+        Ok(Some(decoded.map(|()| json).map_err(|why| {
+            let text = format!("the {part} does not fit the schema with id {id}: {why}");
+            Fault::event(UNDECODABLE, text)
+        })))
+    }
+}
+
+/// Also drops the encoded value's media type, which handler `http` would pass on.
+fn replace_value(record: &mut Record, decoded: Option<Decoded>) -> Option<Fault> {
+    if matches!(decoded, Some(Ok(_))) {
+        let headers = &mut record.headers;
+        headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+    }
+    replace(&mut record.value, decoded)
+}
+
+fn replace(part: &mut Option<Vec<u8>>, decoded: Option<Decoded>) -> Option<Fault> {
+    decoded?.map(|json| *part = Some(json)).err()
+}

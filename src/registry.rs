@@ -1,0 +1,171 @@
+//! The I/O half of schemas: it runs the lookups of `core::record::schemas` against a registry or a
+//! folder, and finds the schemas of records by their ids. It registers nothing, and must not import
+//! `postgres`, `sink` or `pipeline`.
+
+mod api;
+mod by_id;
+pub mod folder;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::bail;
+use jiff::Timestamp;
+use tokio::{
+    runtime::Handle,
+    task::{block_in_place, spawn_blocking},
+};
+
+use self::{api::Api, by_id::ById};
+use crate::{
+    config::Config,
+    core::{
+        Now,
+        codec::{self, Schema},
+        record::{
+            mapper::Mapper,
+            row::{Origin as ReadFrom, OutboxRow},
+            schemas::{
+                PENDING,
+                cache::{Answer, Failure, Kind, Loaded, Lookup},
+                rule::Origin,
+            },
+        },
+        wal::position::{Lsn, PgTime, Position},
+    },
+};
+
+/// Where schemas come from. Clones share connections and the schemas that were found by id.
+#[derive(Clone)]
+pub struct Source {
+    api: Arc<Api>,
+    by_id: Arc<ById>,
+}
+
+impl Source {
+    /// Opens no connection.
+    pub fn new(config: &Config) -> Self {
+        Source {
+            api: Arc::new(Api::new(config.registry.clone())),
+            by_id: Arc::default(),
+        }
+    }
+
+    /// Returns the registry's URL, which has no secret.
+    pub fn url(&self) -> &str {
+        self.api.url()
+    }
+
+    /// Verifies the registry's address and the login.
+    pub async fn reach(&self) -> Result<(), Failure> {
+        self.api.reach().await
+    }
+
+    pub async fn look_up(&self, lookup: Lookup) -> Answer {
+        let result = match &lookup.rule.origin {
+            Origin::Registry { format, options } => self.fetch(&lookup, *format, options).await,
+            Origin::Folder(path) => {
+                let (path, name) = (path.clone(), folder::name(&lookup.subject, &lookup.version));
+                compiling(move || folder::load(&path, &name).map(Arc::new)).await
+            }
+        };
+        Answer { lookup, result }
+    }
+
+    async fn fetch(
+        &self,
+        lookup: &Lookup,
+        format: codec::Format,
+        options: &codec::Options,
+    ) -> Result<Arc<Loaded>, Failure> {
+        let found = self.api.version(&lookup.subject, &lookup.version).await?;
+        let (id, version, subject) = (found.id, found.version, &lookup.subject);
+        let title = format!("version {version} of subject {subject} (id {id})");
+        if let Some(known) = lookup.known.as_ref().filter(|known| known.title == title) {
+            return Ok(known.clone());
+        }
+        let schema = self.api.compile(found.text, &title).await?;
+        if schema.format() != format {
+            let (actual, key) = (schema.format(), &lookup.rule.key);
+            return Err(Kind::Invalid.because(format!(
+                "{title} is {actual}, not {format}: correct the format, or `{key}`"
+            )));
+        }
+        let encoder = codec::Encoder::new(&schema, id, options).map_err(|why| {
+            Kind::Invalid.because(format!(
+                "{title} cannot be used: {why}; correct the [[outbox]], or register another version"
+            ))
+        })?;
+        Ok(Arc::new(Loaded {
+            title,
+            schema,
+            encoder: Some(encoder),
+        }))
+    }
+
+    /// Returns the schema with this id, from memory if it was found before. Cancel-safe.
+    pub async fn by_id(&self, id: u32) -> Result<Schema, Failure> {
+        self.by_id.get(&self.api, id).await
+    }
+
+    /// Gives a command's mapper the schemas of this row. Blocks if it has to fetch them, and fails
+    /// if the registry or the folder cannot be read. The mapper reports any other failure.
+    pub fn load(&self, mapper: &mut Mapper, row: &OutboxRow<'_>) -> anyhow::Result<()> {
+        if row.shape.mapping.schemas.is_none() {
+            return Ok(());
+        }
+        let nowhere = Position {
+            commit: Lsn::ZERO,
+            ordinal: 0,
+        };
+        loop {
+            let mapped = mapper.record(row, ReadFrom::Stream, nowhere, PgTime::new(0));
+            match mapped.err() {
+                Some(why) if why.code == Kind::Unavailable.code() => bail!("{why}"),
+                Some(why) if why.code == PENDING => {}
+                _ => return Ok(()),
+            }
+            // Each round gets an answer for the key's schema or the value's, or makes room for it.
+            let schemas = mapper.schemas_mut();
+            for lookup in schemas.lookups(now(), 0, Duration::MAX) {
+                let answer = wait(self.look_up(lookup));
+                schemas.on_answer(now(), answer);
+            }
+        }
+    }
+
+    /// Returns the JSON of a value in the wire format, or `None` if it is none or cannot be decoded.
+    /// Blocks, and fails if the registry is down.
+    pub fn to_json(&self, value: &[u8]) -> anyhow::Result<Option<Vec<u8>>> {
+        let Some(id) = codec::schema_id(value) else {
+            return Ok(None);
+        };
+        let mut json = Vec::new();
+        match wait(self.by_id(id)) {
+            Ok(schema) => Ok(schema.decode(value, &mut json).ok().map(|()| json)),
+            Err(failure) if failure.kind == Kind::Unavailable => Err(failure.into()),
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+fn now() -> Now {
+    Now {
+        instant: Instant::now(),
+        time: Timestamp::now(),
+    }
+}
+
+fn wait<T>(work: impl Future<Output = T>) -> T {
+    block_in_place(|| Handle::current().block_on(work))
+}
+
+/// Runs work on a schema off the runtime's threads. A panic of a parser is that schema's failure.
+async fn compiling<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let failed = |error| Err(Kind::Invalid.because(format!("a schema cannot be read: {error}")));
+    spawn_blocking(work).await.unwrap_or_else(failed)
+}

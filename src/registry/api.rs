@@ -1,0 +1,281 @@
+//! The reading calls of Confluent's schema registry, and what their failures mean.
+//! <https://docs.confluent.io/platform/current/schema-registry/develop/api.html>
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hyper::{
+    Request,
+    header::{ACCEPT, AUTHORIZATION, HeaderValue},
+};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, de::DeserializeOwned};
+use tokio::time::timeout;
+
+use super::compiling;
+use crate::{
+    config::Registry,
+    core::{
+        codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Reference, Schema},
+        record::schemas::cache::{Failure, Kind},
+    },
+    env::Secret,
+    http_client::{Client, Response},
+    text_file,
+};
+
+/// All but the unreserved characters of RFC 3986.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+/// In bytes. A schema is longer as a JSON string.
+const LONGEST_ANSWER: usize = 4 * MAX_SCHEMA_BYTES;
+
+/// Of the registry's own message, in characters.
+const LONGEST_MESSAGE: usize = 200;
+
+/// The registry's codes for an unknown subject, version and schema, and for an invalid version.
+const NOT_FOUND: [u32; 4] = [40401, 40402, 40403, 42202];
+
+pub struct Api {
+    settings: Registry,
+    client: Client,
+}
+
+#[derive(Deserialize)]
+pub struct Version {
+    pub id: u32,
+    pub version: u32,
+    #[serde(flatten)]
+    pub text: Text,
+}
+
+/// A schema as it is registered.
+#[derive(Deserialize)]
+pub struct Text {
+    schema: String,
+    #[serde(rename = "schemaType")]
+    schema_type: Option<String>,
+    references: Option<Vec<Link>>,
+}
+
+impl Text {
+    /// A missing type means Avro, but some registries leave out every type.
+    fn format(&self) -> Option<Format> {
+        if self.schema_type.is_some() {
+            return Format::from_schema_type(self.schema_type.as_deref());
+        }
+        Some(
+            match serde_json::from_str::<serde_json::Value>(&self.schema) {
+                Ok(json) if json.get("$schema").is_some() => Format::JsonSchema,
+                Err(_) if !self.schema.trim_start().starts_with(['{', '[']) => Format::Protobuf,
+                _ => Format::Avro,
+            },
+        )
+    }
+}
+
+#[derive(Deserialize)]
+struct Link {
+    name: String,
+    subject: String,
+    /// -1 is the latest.
+    version: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Refusal {
+    error_code: u32,
+    message: String,
+}
+
+impl Api {
+    pub fn new(settings: Registry) -> Self {
+        let client = Client::new(settings.ca_file.clone());
+        Api { settings, client }
+    }
+
+    pub fn url(&self) -> &str {
+        self.settings.url.trim_end_matches('/')
+    }
+
+    pub async fn reach(&self) -> Result<(), Failure> {
+        // The answer is short, and needs no right on any subject.
+        let types = self.get::<Vec<String>>("schemas/types").await?;
+        let not_found = || self.unavailable("it has no /schemas/types", "correct `registry.url`");
+        types.map(drop).ok_or_else(not_found)
+    }
+
+    /// An empty `version` is the latest.
+    pub async fn version(&self, subject: &str, version: &str) -> Result<Version, Failure> {
+        let name = utf8_percent_encode(subject, RESERVED);
+        let number = if version.is_empty() {
+            "latest"
+        } else {
+            version
+        };
+        let found = self
+            .get(&format!("subjects/{name}/versions/{number}"))
+            .await?;
+        found.ok_or_else(|| {
+            let what = match version {
+                "" => format!("subject {subject}"),
+                _ => format!("version {version} of subject {subject}"),
+            };
+            let text = format!("registry {} has no {what}: register it", self.url());
+            Kind::Missing.because(text)
+        })
+    }
+
+    pub async fn schema(&self, id: u32) -> Result<Schema, Failure> {
+        let Some(text) = self.get(&format!("schemas/ids/{id}")).await? else {
+            return Err(Kind::Missing.because(format!(
+                "registry {} has no schema with id {id}: set `registry.url` to the producer's registry",
+                self.url()
+            )));
+        };
+        self.compile(text, &format!("the schema with id {id}"))
+            .await
+    }
+
+    /// Fetches all that the schema refers to, and compiles it. `title` names it in messages.
+    pub async fn compile(&self, text: Text, title: &str) -> Result<Schema, Failure> {
+        let title = title.to_owned();
+        let invalid = move |why: &str| {
+            let text = format!("{title} cannot be used: {why}; register another version");
+            Kind::Invalid.because(text)
+        };
+        let format = text.format();
+        let format = format.ok_or_else(|| invalid("it is not Avro, Protobuf or JSON Schema"))?;
+        let (mut links, schema) = (text.references.unwrap_or_default(), text.schema);
+        let (mut references, mut bytes) = (Vec::<Reference>::new(), schema.len());
+        // Nearer references come first, so they win if two have the same name.
+        while !links.is_empty() {
+            for link in std::mem::take(&mut links) {
+                if references.iter().any(|known| known.name == link.name) {
+                    continue;
+                }
+                if references.len() >= MAX_REFERENCES || bytes > MAX_SCHEMA_BYTES {
+                    return Err(invalid(&format!(
+                        "it has more than {MAX_REFERENCES} references or {MAX_SCHEMA_BYTES} bytes"
+                    )));
+                }
+                let version = (link.version > 0).then(|| link.version.to_string());
+                let found = match self
+                    .version(&link.subject, &version.unwrap_or_default())
+                    .await
+                {
+                    Err(failure) if failure.kind == Kind::Missing => {
+                        let (name, subject) = (&link.name, &link.subject);
+                        let why = format!("its reference {name} to subject {subject} is missing");
+                        return Err(invalid(&why));
+                    }
+                    found => found?.text,
+                };
+                bytes += found.schema.len();
+                links.extend(found.references.unwrap_or_default());
+                references.push(Reference {
+                    name: link.name,
+                    text: found.schema,
+                });
+            }
+        }
+        compiling(move || {
+            Schema::compile(format, &schema, &references).map_err(|why| invalid(&why.to_string()))
+        })
+        .await
+    }
+
+    /// Returns `None` only if the registry itself says that it has no such thing. Any other 404 is
+    /// that of a wrong path or of a proxy.
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+        const LOGIN: &str = "correct the login in [registry], or let it read the subject";
+        const ADDRESS: &str = "correct `registry.url`, with the path of Confluent's API";
+        let response = self.send(path).await?;
+        let status = response.status;
+        let body = response.body.map_err(|why| {
+            let why =
+                format!("its answer broke off, or has more than {LONGEST_ANSWER} bytes ({why})");
+            self.unavailable(&why, "see its log")
+        })?;
+        if status.is_success() {
+            let foreign = |_| self.unavailable("its answer is not that of a registry", ADDRESS);
+            return serde_json::from_slice(&body).map(Some).map_err(foreign);
+        }
+        let refusal: Refusal = serde_json::from_slice(&body).unwrap_or_default();
+        if status.is_client_error() && NOT_FOUND.contains(&refusal.error_code) {
+            return Ok(None);
+        }
+        let message = refusal.message.chars().filter(|c| !c.is_control());
+        let why = match message.take(LONGEST_MESSAGE).collect::<String>().as_str() {
+            "" => format!("it answers {status}"),
+            message => format!("it answers {status} ({message})"),
+        };
+        let fix = match status.as_u16() {
+            401 | 403 => LOGIN,
+            429 | 500.. => "see its log",
+            _ => ADDRESS,
+        };
+        Err(self.unavailable(&why, fix))
+    }
+
+    async fn send(&self, path: &str) -> Result<Response, Failure> {
+        const FIX: &str = "start it, or correct `registry.url` or `registry.ca_file`";
+        let failed = |why: anyhow::Error, fix| self.unavailable(&format!("{why:#}"), fix);
+        let mut request = Request::get(format!("{}/{path}", self.url())).header(
+            ACCEPT,
+            "application/vnd.schemaregistry.v1+json, application/json",
+        );
+        let login = self.login();
+        if let Some(login) = login.map_err(|why| failed(why, "correct the login in [registry]"))? {
+            request = request.header(AUTHORIZATION, login);
+        }
+        let request = request.body(Default::default());
+        let request = request.map_err(|why| failed(why.into(), FIX))?;
+        let limit = self.settings.timeout;
+        match timeout(limit, self.client.send(request, LONGEST_ANSWER)).await {
+            Ok(response) => response.map_err(|why| failed(why, FIX)),
+            Err(_) => {
+                let why = format!("no answer within {} s", limit.as_secs_f64());
+                Err(self.unavailable(&why, FIX))
+            }
+        }
+    }
+
+    fn login(&self) -> anyhow::Result<Option<HeaderValue>> {
+        let it = &self.settings;
+        let text = if let Some(token) = secret(&it.token, &it.token_file)? {
+            format!("Bearer {token}")
+        } else if let Some(password) = secret(&it.password, &it.password_file)? {
+            let pair = format!("{}:{password}", it.username);
+            format!("Basic {}", STANDARD.encode(pair))
+        } else {
+            return Ok(None);
+        };
+        let value = HeaderValue::from_str(&text);
+        let mut value = value.context("the token has a control character")?;
+        value.set_sensitive(true);
+        Ok(Some(value))
+    }
+
+    fn unavailable(&self, why: &str, fix: &str) -> Failure {
+        Kind::Unavailable.because(format!("cannot read registry {}: {why}; {fix}", self.url()))
+    }
+}
+
+/// Reads a file each time, so that a secret can be replaced while walpost runs.
+fn secret(value: &Option<Secret>, file: &Option<PathBuf>) -> anyhow::Result<Option<String>> {
+    let read = |file: &Path| {
+        let text = text_file::read(file).with_context(|| format!("read {}", file.display()))?;
+        anyhow::Ok(text_file::first_line(&text).to_owned())
+    };
+    match value {
+        Some(value) => Ok(Some(value.reveal().to_owned())),
+        None => file.as_deref().map(read).transpose(),
+    }
+}

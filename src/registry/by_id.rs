@@ -1,0 +1,46 @@
+//! The schemas that records name by their ids. An id never changes its schema.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use super::api::Api;
+use crate::core::{
+    codec::Schema,
+    record::schemas::cache::{Failure, MAX_ENTRIES},
+};
+
+/// A failure is the answer for this long, so that a topic's records do not each cause a request.
+const FAILURE_LASTS: Duration = Duration::from_secs(1);
+
+type Entries = HashMap<u32, (Result<Schema, Failure>, Instant)>;
+
+/// With more than [`MAX_ENTRIES`], the one that was fetched first is dropped, failures before schemas.
+#[derive(Default)]
+pub struct ById(Mutex<Entries>);
+
+impl ById {
+    pub async fn get(&self, api: &Api, id: u32) -> Result<Schema, Failure> {
+        if let Some((known, at)) = self.lock().get(&id)
+            && (known.is_ok() || at.elapsed() < FAILURE_LASTS)
+        {
+            return known.clone();
+        }
+        let found = api.schema(id).await;
+        let mut entries = self.lock();
+        if entries.len() >= MAX_ENTRIES && !entries.contains_key(&id) {
+            let first = entries.iter().min_by_key(|(_, (it, at))| (it.is_ok(), *at));
+            if let Some(first) = first.map(|(id, _)| *id) {
+                entries.remove(&first);
+            }
+        }
+        entries.insert(id, (found.clone(), Instant::now()));
+        found
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
