@@ -93,6 +93,18 @@ pub fn failure(error: &lapin::Error) -> Outcome {
     }
 }
 
+/// Returns the outcome of the messages whose channel could not be opened.
+///
+/// lapin remembers the error with which the broker closed a channel, and answers with it once that
+/// channel's number is used again. A missing exchange uses up all numbers within two hours. The old
+/// error says nothing about these messages, and only a new connection ends it.
+fn failure_to_open(error: &lapin::Error) -> Outcome {
+    match error.kind() {
+        ErrorKind::ChannelsLimitReached => failure(error),
+        _ => Outcome::Lost,
+    }
+}
+
 struct Pending {
     seq: Seq,
     message: Message,
@@ -160,7 +172,7 @@ impl<'c> ConfirmChannel<'c> {
             self.opening = None;
             match opened {
                 Ok(channel) => self.channel = Some(Arc::new(channel)),
-                Err(error) => return self.give_up(failure(&error), events),
+                Err(error) => return self.give_up(failure_to_open(&error), events),
             }
         }
         if let Some(channel) = &self.channel {

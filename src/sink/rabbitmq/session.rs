@@ -135,7 +135,11 @@ impl Session {
                 cause = Some(error).filter(|error| !error.is_amqp_soft_error());
             }
         }
-        let cause = cause.as_ref().map_or_else(|| "closed".into(), describe);
+        let cause = match &cause {
+            Some(error) => describe(error),
+            None if connection.status().connected() => "its channel numbers are used up".into(),
+            None => "closed".into(),
+        };
         let mut events = vec![Event::Disconnected {
             reason: format!("the connection to {} was lost: {cause}", client.host()),
             is_refused: false,

@@ -1,5 +1,11 @@
 //! Routes that lead nowhere: their rows wait and are named, others flow, and the fix is enough.
 
+use std::{
+    io::{self, Read, Write},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
+    thread,
+};
+
 use super::wait_letters;
 use crate::harness::{Scene, Walpost, rabbitmq::EXCHANGE, until};
 
@@ -117,5 +123,64 @@ fn an_unbound_event_type_holds_only_its_key() {
     replay.expect(0, &[]);
     scene.wait_records(7);
     scene.judge_once(7);
+    run.stop(0);
+}
+
+/// Returns the address of a relay to `broker` that offers each connection a single channel number.
+fn with_one_channel(broker: SocketAddr) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let server = TcpStream::connect(broker).expect("the broker");
+            let mut from_client = client.try_clone().expect("a socket");
+            let mut to_server = server.try_clone().expect("a socket");
+            thread::spawn(move || {
+                let _ = io::copy(&mut from_client, &mut to_server);
+                let _ = to_server.shutdown(Shutdown::Both);
+            });
+            thread::spawn(move || {
+                let _ = lower_channel_max(&server, &client);
+                let _ = client.shutdown(Shutdown::Both);
+            });
+        }
+    });
+    address
+}
+
+/// Copies the broker's frames, with a `channel_max` of 1 in `connection.tune`.
+fn lower_channel_max(mut server: &TcpStream, mut client: &TcpStream) -> io::Result<()> {
+    const TUNE: [u8; 4] = [0, 10, 0, 30];
+    loop {
+        // Type, channel and size; then the payload and an end byte.
+        let mut frame = vec![0_u8; 7];
+        server.read_exact(&mut frame)?;
+        let size = u32::from_be_bytes([frame[3], frame[4], frame[5], frame[6]]);
+        frame.resize(size as usize + 8, 0);
+        server.read_exact(&mut frame[7..])?;
+        if frame[0] == 1 && frame[7..].starts_with(&TUNE) {
+            frame[11..13].copy_from_slice(&1_u16.to_be_bytes());
+        }
+        client.write_all(&frame)?;
+    }
+}
+
+/// Each trial of a missing exchange costs a channel number, which lapin cannot use again.
+#[test]
+fn a_topic_goes_on_after_its_trials_have_used_up_the_channel_numbers() {
+    let scene = Scene::rabbitmq();
+    let (vhost, topic) = (scene.vhost(), scene.topic("order"));
+    let mut walpost = scene.ready(1);
+    let relay = with_one_channel(vhost.broker.address());
+    walpost.set("rabbitmq.url", vhost.url_at(&relay));
+    let mut run = scene.started(&walpost);
+    vhost.delete_exchange(EXCHANGE);
+    scene.insert("a", 2);
+    waits(&walpost, &topic, "does not exist");
+
+    vhost.exchange(EXCHANGE, "topic");
+    vhost.bind(EXCHANGE, &topic, &topic);
+    scene.judge_once(2);
+    assert!(run.says("channel numbers are used up"), "{}", run.log());
     run.stop(0);
 }
