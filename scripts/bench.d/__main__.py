@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import audit
+import avro
 import backfill
 import cleanup
 import consume
@@ -48,7 +49,7 @@ def pair(text):
 
 def options():
     parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["audit", "backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
+    parser.add_argument("what", nargs="?", default="drain", choices=["audit", "avro", "backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
     parser.add_argument("--rows", type=above_zero, default=300_000)
     parser.add_argument("--payload", type=above_zero, default=320)
     parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
@@ -111,6 +112,7 @@ def main():
     bench = Bench(options())
     run, table = {
         "audit": (audit.run, audit.table),
+        "avro": (avro.run, avro.table),
         "backfill": (backfill.run, backfill.table),
         "cleanup": (cleanup.run, cleanup.table),
         "consume": (consume.run, consume.table),

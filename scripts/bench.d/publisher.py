@@ -19,7 +19,7 @@ def free_port():
 
 
 class Walpost:
-    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more="", sink=None):
+    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more="", sink=None, outbox=""):
         self.postgres, self.slot, self.port, self.process = postgres, slot, free_port(), None
         self.binary = os.environ["BENCH_WALPOST"]
         self.config, self.log = Path(work) / f"{slot}.toml", Path(work) / f"{slot}.log"
@@ -35,6 +35,7 @@ publication = "{publication}"
 table = "public.{table}"
 topic = "{topic}"
 {"messages = true" if messages else ""}
+{outbox}
 
 {sink}
 [http]
