@@ -2,6 +2,7 @@
 
 import argparse
 import random
+import signal
 import sys
 import time
 
@@ -23,6 +24,8 @@ def main() -> int:
     given = parser.parse_args()
     if given.events < 1 or not set(given.proofs) <= set(PROOFS):
         parser.error(f"--events is at least 1, and the proofs are {', '.join(PROOFS)}")
+    # So that slots and topics are dropped on shared servers, too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     print(f"seed {given.seed}", flush=True)
     failures = 0
     for proof in given.proofs or PROOFS:
