@@ -285,7 +285,7 @@ fn errors_of_the_file_name_line_column_and_the_nearest_key() {
         ),
         (
             "\n[delivry]\nin_flight_rows = 5\n",
-            "walpost.toml:2:2: delivry: unknown field `delivry`, expected one of `postgres`, `outbox`, `consumer`, `kafka`, `delivery`, `dead_letters`, `wal`, `cleanup`, `http`; did you mean `delivery`?".into(),
+            "walpost.toml:2:2: delivry: unknown field `delivry`, expected one of `postgres`, `outbox`, `consumer`, `kafka`, `rabbitmq`, `registry`, `delivery`, `dead_letters`, `wal`, `cleanup`, `http`; did you mean `delivery`?".into(),
         ),
         (
             "[postgres]\njudge = true\n",
@@ -502,12 +502,12 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_KAFAK__BROKERS",
             "5",
-            "kafak: unknown field `kafak`, expected one of `postgres`, `outbox`, `consumer`, `kafka`, `delivery`, `dead_letters`, `wal`, `cleanup`, `http`; did you mean `WALPOST_KAFKA__BROKERS`?",
+            "kafak: unknown field `kafak`, expected one of `postgres`, `outbox`, `consumer`, `kafka`, `rabbitmq`, `registry`, `delivery`, `dead_letters`, `wal`, `cleanup`, `http`; did you mean `WALPOST_KAFKA__BROKERS`?",
         ),
         (
             "WALPOST_OUTBOX__0__TABEL",
             "x",
-            "outbox.0.tabel: unknown field `tabel`, expected one of `table`, `preset`, `where`, `topic`, `topic_column`, `topic_regex`, `topic_replacement`, `key`, `format`, `key_encoding`, `value_encoding`, `value_schema_name`, `column_text`, `decode_base64`, `on_poison`, `order_by`, `keep`, `messages`, `message_prefixes`, `timestamp_column`, `tracing_column`, `tombstone_on_empty`, `expand_json`, `json_nulls`, `json_empty_arrays`, `cloudevents_source`, `additional`, `columns`; did you mean `WALPOST_OUTBOX__0__TABLE`?",
+            "outbox.0.tabel: unknown field `tabel`, expected one of `table`, `preset`, `where`, `topic`, `topic_column`, `topic_regex`, `topic_replacement`, `key`, `format`, `subject`, `subject_version`, `unknown_fields`, `protobuf_message`, `key_format`, `key_subject`, `key_subject_version`, `schemas`, `key_encoding`, `value_encoding`, `value_schema_name`, `column_text`, `decode_base64`, `on_poison`, `order_by`, `keep`, `messages`, `message_prefixes`, `timestamp_column`, `tracing_column`, `tombstone_on_empty`, `expand_json`, `json_nulls`, `json_empty_arrays`, `cloudevents_source`, `additional`, `columns`; did you mean `WALPOST_OUTBOX__0__TABLE`?",
         ),
         (
             "WALPOST_OUTBOX__2__TABLE",

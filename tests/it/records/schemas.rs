@@ -92,10 +92,8 @@ fn wait_letters(scene: &Scene, expected: &[&str]) {
     });
 }
 
-fn replay_pending(scene: &Scene) {
-    let replay = "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE status = 'pending'";
-    scene.sql.run(replay);
-}
+const REPLAY_PENDING: &str =
+    "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE status = 'pending'";
 
 #[test]
 fn a_new_version_is_used_at_once_and_a_misfit_is_replayed_in_order() {
@@ -134,7 +132,7 @@ fn a_new_version_is_used_at_once_and_a_misfit_is_replayed_in_order() {
         serde_json::from_str(avro(&["a", "b", "c"])["schema"].as_str().unwrap()).unwrap();
     third["fields"][2]["default"] = 0.into();
     let third = shop.register("order", json!({"schema": third.to_string()}));
-    replay_pending(&shop.scene);
+    shop.scene.sql.run(REPLAY_PENDING);
     let expected = [
         encoded(second, &[6, 6]),
         encoded(third, &[4, 4, 4]),
@@ -185,11 +183,11 @@ fn a_version_that_stays_missing_blocks_only_its_keys_and_spends_no_attempt() {
     assert_eq!(shop.values("order", 1), [encoded(first, &[3])]);
     let letters = ["k pending 0 schema_missing", "k held 0"];
     wait_letters(&shop.scene, &letters);
-    replay_pending(&shop.scene);
+    shop.scene.sql.run(REPLAY_PENDING);
     wait_letters(&shop.scene, &letters);
 
     let second = shop.register("order", avro(&["b"]));
-    replay_pending(&shop.scene);
+    shop.scene.sql.run(REPLAY_PENDING);
     let expected = [encoded(second, &[1]), encoded(first, &[2])];
     assert_eq!(shop.values("order", 3)[1..], expected);
 }
@@ -223,10 +221,43 @@ fn a_folder_has_a_file_for_each_type_and_version() {
     ];
     wait_letters(&scene, &letters);
     write("T.v2.json", "{}");
-    replay_pending(&scene);
+    scene.sql.run(REPLAY_PENDING);
     let values = scene
         .wait_records(2)
         .into_iter()
         .map(|it| it.value.unwrap());
     assert_eq!(values.collect::<Vec<_>>(), [&br#"{"a": 1}"#[..], b"{}"]);
+}
+
+#[test]
+fn an_outage_that_fills_the_memory_makes_dead_letters_that_are_due_when_it_ends() {
+    let mut shop = Shop::new();
+    shop.walpost
+        .set("delivery.in_flight_rows", 2)
+        .set("delivery.setup_retry_for", "1ms");
+    let id = shop.register("order", avro(&["a"]));
+    shop.registry.set_down(true);
+    // A giant value that no record needs is taken out of its row by a mapper without schemas.
+    shop.scene
+        .sql
+        .run("ALTER TABLE outbox ADD COLUMN note text");
+    shop.insert("k", r#"{"a": 1}"#, &[("note", "repeat('x', 2000000)")]);
+    shop.insert("k", r#"{"a": 2}"#, &[]);
+    shop.insert("k", r#"{"a": 3}"#, &[]);
+    let _run = shop.scene.started(&shop.walpost);
+    shop.scene.wait_confirmed(30);
+    let stored = "SELECT count(*) FROM walpost.dead_letter WHERE attempts = 0";
+    assert_eq!(shop.scene.sql.number(stored), 3);
+
+    shop.registry.set_down(false);
+    let late = "SELECT count(*) FROM walpost.dead_letter WHERE next_retry_at > now() + interval '1 minute'";
+    until("the dead letters are due", 30, || {
+        (shop.scene.sql.number(late) == 0).then_some(())
+    });
+    // Saves the rest of that minute.
+    let _ = shop.scene.sql.try_rows(REPLAY_PENDING);
+    assert_eq!(
+        shop.values("order", 3),
+        [1, 2, 3].map(|a| encoded(id, &[a]))
+    );
 }

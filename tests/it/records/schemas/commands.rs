@@ -5,7 +5,10 @@ use std::fs;
 use serde_json::json;
 
 use super::{Shop, avro, encoded};
-use crate::harness::{Walpost, certificates::issue, registry::Registry, until};
+use crate::{
+    consume::{producer, send},
+    harness::{Walpost, block_on, certificates::issue, registry::Registry, until},
+};
 
 #[test]
 fn check_and_preview_log_in_and_follow_references() {
@@ -93,6 +96,28 @@ fn replay_encodes_and_a_consumer_decodes_once_the_registry_answers() {
     assert_eq!(effect, r#"7 k {"a": 7}"#);
     let letters = "SELECT count(*) FROM walpost.consumer_dead_letter";
     assert_eq!(shop.scene.sql.number(letters), 0);
+
+    let unknown = "\0\0\0\0\x03\x10";
+    block_on(send(&producer(&shop.scene), &topic, "e", "other", unknown));
+    let code = until("the record is a dead letter", 30, || {
+        let code = "SELECT error_code FROM walpost.consumer_dead_letter";
+        shop.scene.sql.column(code).pop()
+    });
+    assert_eq!(code, "schema_undecodable");
+    assert_eq!(shop.register("order", avro(&["a"])), 3);
+    run.stop(0);
+    // A new process gives its dead letters the ids that their decoded values have.
+    let _run = shop.walpost.spawn(&["consume"]);
+    let replayed = shop
+        .walpost
+        .command(&["dead-letters", "replay", "1", "--consumer", name]);
+    replayed.expect(0, &[]);
+    until("the dead letter is applied", 30, || {
+        let effects = shop.scene.sql.column("SELECT event FROM public.effect");
+        effects
+            .contains(&r#"8 other {"a": 8}"#.into())
+            .then_some(())
+    });
 }
 
 #[test]
