@@ -42,7 +42,10 @@ pub fn restrict(selection: &mut Selection, asked: Asked) -> Result<(Window, Opti
             return Ok((Window { from, to }, Some(order_by)));
         }
         Asked::Times(from, to) => (from, to),
-        Asked::Usual => (Some(Timestamp::now() - USUAL), None),
+        Asked::Usual => {
+            let from = Timestamp::now() - USUAL;
+            (Timestamp::from_second(from.as_second()).ok(), None)
+        }
     };
     let limited = match &time_column {
         Some(column) => selection.only_times(column, from, to),

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     commands::{find::publish, from_slot::advance},
     consume::producer,
-    harness::{Scene, Walpost, block_on, kafka::Kafka, postgres::Cluster, records::Record},
+    harness::{Scene, Walpost, block_on, kafka::Kafka, pass, postgres::Cluster, records::Record},
 };
 
 #[track_caller]
@@ -249,6 +249,33 @@ fn what_retention_and_compaction_removed_is_expired_and_a_later_loss_is_missing(
     walpost.set("outbox.topic", scene.topic("order"));
     let expected = json!({"rows": 6, "found": 3, "expired": 2, "missing": 1});
     assert_eq!(counts(&audit(&walpost, "", 3)), expected);
+}
+
+#[test]
+fn rows_that_arrive_during_an_audit_raise_no_alarm() {
+    let scene = Scene::new();
+    let walpost = scene.ready(2);
+    let _run = scene.started(&walpost);
+    scene.sql.run("SET synchronous_commit = off");
+    scene.insert("first", 1);
+    for flags in [
+        &["audit", "--json"][..],
+        &["audit", "--json", "--memory", "4KiB"],
+    ] {
+        let mut audit = walpost.spawn(flags);
+        // Few rows, so that the passes are few.
+        for key in (0..60).map(|number| format!("key {}", number % 7)) {
+            if !audit.alive() {
+                break;
+            }
+            scene.insert(&key, 1);
+            pass(10);
+        }
+        assert_eq!(audit.wait(60), Some(0), "{}{}", audit.out(), audit.log());
+        let report: Value = serde_json::from_str(&audit.out()).expect("a report");
+        let count = |name: &str| report["outboxes"][0][name].as_u64().expect("a count");
+        assert_eq!(count("found") + count("pending"), count("rows"), "{report}");
+    }
 }
 
 #[test]

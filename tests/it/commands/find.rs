@@ -60,6 +60,8 @@ fn each_state_of_an_event_is_told() {
     let keyless = scene.insert_row(&[("aggregate_id", "NULL")]);
     let ahead = scene.insert_row(&[("occurred_at", "now() + interval '3 days'")]);
     let removed = scene.insert("r", 1).remove(0);
+    let emit = "SELECT walpost.emit('order', 'e', 'T', '{}')";
+    let emitted = scene.sql.value(emit).expect("an event id");
     let refused = scene.insert_row(&[("aggregate_type", "'no topic'")]);
     publish(&scene, &walpost);
     scene.sql.run(&format!(
@@ -72,7 +74,7 @@ fn each_state_of_an_event_is_told() {
         &format!(" \"{}\"\n", published.to_uppercase()),
         &published,
     );
-    for id in [&keyless, &ahead, &removed] {
+    for id in [&keyless, &ahead, &removed, &emitted] {
         assert_at_its_record(&scene, &walpost, id, id);
     }
 
