@@ -11,21 +11,20 @@ use crate::harness::{
 #[test]
 fn usage() {
     let walpost = Walpost::new();
-    let help = walpost.command(&["--help"]).expect(
+    walpost.command(&["--help"]).expect(
         0,
         &[
             "init",
             "run",
             "status",
+            "find",
+            "audit",
             "dead-letters",
             "--config",
             "--log-format",
             "--log-level",
         ],
     );
-    let mut lines = help.out.lines();
-    let is_there = lines.any(|line| line.trim_start().starts_with("audit"));
-    assert!(!is_there, "audit is in --help and does not exist");
     let version = walpost.command(&["--version"]);
     let version = version.expect(0, &["features: ", "librdkafka 2.", "zlib 1."]);
     let first = concat!("walpost ", env!("CARGO_PKG_VERSION"), "\n");
