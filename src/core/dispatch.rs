@@ -408,6 +408,15 @@ impl Dispatcher {
         }
         let (topic, key, partition) = row::address(cx.mapper, row);
         let lane = cx.lanes.id(&topic);
+        // Only a row that was dispatched is known to have no giant value left.
+        let is_queued = row.lane.is_some() && cx.ledger.state(seq) == Some(RowState::Waiting);
+        if is_queued && row::lacks_schema(cx.mapper, row) {
+            let waits = format!("{event} of topic {topic} waits for its schema");
+            return Some(match cx.mapper.schemas().trouble() {
+                Some((reason, _)) => format!("{waits}: {reason}"),
+                None => waits,
+            });
+        }
         let part = sink.locate(lane, key.as_deref(), partition);
         Some(match part.filter(|_| !row::encodes_key(row)) {
             Some(part) => format!("{event} waits for {part} of topic {topic}"),

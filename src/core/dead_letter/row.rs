@@ -8,6 +8,7 @@ use crate::core::{
         mapper::{self, Mapper, Record},
         mapping::OnPoison,
         row::{Origin, OutboxRow, Unmappable},
+        schemas::cache::is_of_schema,
         stored::{LogPosition, Raw, StoredRecord},
     },
     sink::Fault,
@@ -50,6 +51,12 @@ pub fn address(mapper: &mut Mapper, row: &Row) -> (String, Option<Vec<u8>>, Opti
 
 pub fn encodes_key(row: &Row) -> bool {
     matches!(&row.content, Content::Tuple { shape, .. } if shape.mapping.encodes_key())
+}
+
+/// Maps a row that has a schema, and returns whether that fails because of the schema.
+pub fn lacks_schema(mapper: &mut Mapper, row: &Row) -> bool {
+    matches!(&row.content, Content::Tuple { shape, .. } if shape.mapping.schemas.is_some())
+        && map(mapper, row).is_err_and(|why| is_of_schema(why.code))
 }
 
 /// Returns the row's key as it is before a schema encodes it.

@@ -145,7 +145,9 @@ fn a_new_version_is_used_at_once_and_a_misfit_is_replayed_in_order() {
 fn a_registry_that_is_down_holds_up_only_the_topic_that_needs_it() {
     let mut shop = Shop::new();
     shop.scene.create_topic("invoice", 1, &[]);
-    shop.walpost.set("delivery.setup_retry_for", "1ms");
+    shop.walpost
+        .set("delivery.setup_retry_for", "1ms")
+        .set("http.not_ready_after", "2s");
     let order = shop.register("order", avro(&["a"]));
     let invoice = shop.register("invoice", avro(&["a"]));
     let mut run = shop.scene.started(&shop.walpost);
@@ -161,6 +163,7 @@ fn a_registry_that_is_down_holds_up_only_the_topic_that_needs_it() {
     shop.wait_status("/waiting_topics/0/reason", "correct `registry.url`");
     shop.wait_status("/schema_errors/0", "cannot read registry");
     assert_eq!(shop.walpost.metric("walpost_schema_errors", ""), Some(1.0));
+    run.wait_says("waits for its schema: cannot read registry", 30);
     shop.registry.set_down(false);
     let expected = [encoded(invoice, &[2]), encoded(invoice, &[3])];
     assert_eq!(shop.values("invoice", 2), expected);
