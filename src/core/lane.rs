@@ -281,6 +281,9 @@ impl Lanes {
         for id in (0..self.len()).map(LaneId::new) {
             if self[id].state == LaneState::Open {
                 self.set_state(id, LaneState::Open);
+                // No poll corrects the count from now on, and a full one would leave the next
+                // outage no room.
+                self[id].dead_letters = 0;
             }
         }
     }
@@ -371,6 +374,20 @@ mod tests {
                 assert_eq!(lanes.id(&format!("t{index}")), LaneId::new(index));
             }
         }
+    }
+
+    #[test]
+    fn the_dead_letters_of_a_past_outage_of_the_registry_take_no_room() {
+        let mut lanes = Lanes::default();
+        let (open, closed) = (lanes.id("open"), lanes.id("closed"));
+        for (id, state) in [(open, LaneState::Open), (closed, CLOSED)] {
+            lanes.set_state(id, state);
+            lanes[id].set_dead_letters(7);
+        }
+        lanes.on_schema_found();
+        assert_eq!(lanes[open].dead_letters(), 0);
+        assert_eq!(lanes[closed].dead_letters(), 7);
+        assert_eq!(lanes.take_opened().as_deref(), Some("open"));
     }
 
     #[test]
