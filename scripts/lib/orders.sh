@@ -94,7 +94,7 @@ send_old_events() {
   walpost replay --to-seq "$(sql "$url" -At -c "SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY seq) FROM $table")"
   late=$(sql "$url" -At -c "SELECT announce((id, article, 'Paid', 2)) FROM orders WHERE state = 'Shipped'" | wc -l)
   echo "a late job announces $late shipped orders as paid"
-  until_true 60 has_caught_up || die "walpost did not catch up within 60 s"
+  catch_up
 }
 
 compare_orders() {
@@ -110,6 +110,19 @@ compare_orders() {
   older=$(ask_valkey GET older)
   [ "${older:-0}" -ge "$late" ] || die "only ${older:-0} of the $late older versions reached the projection"
   echo "$(wc -l < "$work/ordered") orders: the same in the answers, the database and Valkey, which refused $older older versions"
+}
+
+show_orders() {
+  title "$orders orders by repeated requests, while shop, publisher, consumers, receiver and Valkey are killed"
+  prepare_orders
+  place_orders
+  catch_up
+  count_events
+  title "old events come once more, and old versions come late"
+  send_old_events
+  title "what the consumers made of it"
+  until_true 60 broker_is_consumed || die "the consumers did not catch up within 60 s; their logs are in $work"
+  compare_orders
 }
 
 stop_orders() {
