@@ -17,7 +17,7 @@ const CLOCKS_DIFFER: i64 = 60_000;
 /// Reads times. It remembers the last one: the rows of a transaction mostly have the same, its `now()`.
 #[derive(Default)]
 pub struct EventTimes {
-    text: String,
+    text: Vec<u8>,
     event_time: Option<Timestamp>,
     /// Rows whose time lay ahead of their commit, and the table of the last one.
     ahead: u64,
@@ -50,11 +50,11 @@ impl EventTimes {
         Some((std::mem::take(&mut self.ahead), table))
     }
 
-    fn parse(&mut self, text: &str) -> Option<Timestamp> {
+    fn parse(&mut self, text: &[u8]) -> Option<Timestamp> {
         if self.text != text {
             self.text.clear();
-            self.text.push_str(text);
-            self.event_time = parse(text);
+            self.text.extend_from_slice(text);
+            self.event_time = parse_bytes(text);
         }
         self.event_time
     }
@@ -64,17 +64,17 @@ fn event_time(
     row: &OutboxRow<'_>,
     field: Option<Field>,
     name: &str,
-    mut parse: impl FnMut(&str) -> Option<Timestamp>,
+    mut parse: impl FnMut(&[u8]) -> Option<Timestamp>,
 ) -> Result<Option<Timestamp>, Unmappable> {
     let Some(text) = row.field(field)? else {
         return Ok(None);
     };
-    let text = std::str::from_utf8(text).unwrap_or_default();
-    let from_millis = || Timestamp::from_millisecond(text.parse().ok()?).ok();
+    let number = || std::str::from_utf8(text).ok()?.parse::<i64>().ok();
+    let from_millis = || Timestamp::from_millisecond(number()?).ok();
     match field.map(|field| field.form) {
         Some(Form::Time | Form::LocalTime) => Ok(parse(text)),
         Some(Form::Integer) => Ok(from_millis()),
-        Some(Form::Path) if text.parse::<i64>().is_ok() => Ok(from_millis()),
+        Some(Form::Path) if number().is_some() => Ok(from_millis()),
         // A text may be a time.
         _ => parse(text).map(Some).ok_or_else(|| {
             let text = format!(
@@ -83,6 +83,10 @@ fn event_time(
             Unmappable::new("timestamp_invalid", text)
         }),
     }
+}
+
+fn parse_bytes(text: &[u8]) -> Option<Timestamp> {
+    parse(std::str::from_utf8(text).ok()?)
 }
 
 pub(super) fn parse(text: &str) -> Option<Timestamp> {
@@ -116,7 +120,7 @@ pub fn is_later(row: &OutboxRow<'_>, committed_at: PgTime) -> bool {
 
 fn configured_time(row: &OutboxRow<'_>) -> Option<(Form, i64)> {
     let field = time_field(row)?;
-    let event_time = event_time(row, Some(field), "the timestamp", parse).ok()??;
+    let event_time = event_time(row, Some(field), "the timestamp", parse_bytes).ok()??;
     Some((field.form, event_time.as_millisecond()))
 }
 
