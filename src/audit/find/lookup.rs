@@ -51,7 +51,9 @@ pub struct Located {
 /// Returns the id without what a copy from a log or from JSON brings along, and then its other spellings.
 pub fn spellings(text: &str) -> Result<Vec<String>, Stop> {
     let is_around = |c: char| c.is_whitespace() || "\"'`“”‘’\u{feff}\u{200b}".contains(c);
-    let id = text.trim_matches(is_around);
+    let id = text
+        .trim_start_matches(is_around)
+        .trim_end_matches(|c: char| is_around(c) || c == ',');
     if id.is_empty() || id.len() > LONGEST_ID || id.contains('\0') {
         return Err(stop!(
             Exit::Usage,

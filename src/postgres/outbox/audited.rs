@@ -119,7 +119,7 @@ pub async fn first_met(
 
 async fn by_id(
     reader: &Reader,
-    select: &str,
+    columns: &str,
     events: Option<&str>,
     spellings: &[String],
 ) -> anyhow::Result<Option<Vec<u8>>> {
@@ -132,7 +132,7 @@ async fn by_id(
     let ids: Vec<_> = spellings.iter().map(|text| literal(text)).collect();
     let has_id = condition::and(&format!("{id} IN ({})", ids.join(", ")), events);
     let first = ids.first().context("no event id")?;
-    let select = format!("{select} WHERE {has_id} ORDER BY {id} = {first} DESC LIMIT 1");
+    let select = format!("{columns} WHERE {has_id} ORDER BY {id} = {first} DESC LIMIT 1");
     reader.begin().await?;
     let read = async {
         let mut rows = Rows::of(reader.client(), &select).await?;
@@ -149,7 +149,11 @@ async fn by_id(
     let name = table.quoted();
     match error.code() {
         // No value of the column's type is written like this.
-        Some(code) if code.code().starts_with("22") && table.base_type(column).is_some() => Ok(None),
+        Some(code) if code.code().starts_with("22") && table.base_type(column).is_some() => match spellings {
+            // One spelling that does not fit, such as a uuid in quotes, fails the whole list.
+            [_, _, ..] => Box::pin(by_id(reader, columns, events, &spellings[..1])).await,
+            _ => Ok(None),
+        },
         Some(&SqlState::QUERY_CANCELED) => Err(explain(error).context(format!(
             "searching table {name} took too long: raise --timeout, or let its owner run `CREATE INDEX CONCURRENTLY ON {name} ({id})`"
         ))),

@@ -5,7 +5,7 @@
 use std::pin::Pin;
 
 use anyhow::ensure;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream::Fuse};
 use tokio_postgres::{Client, CopyOutStream, Error};
 
 use crate::{
@@ -19,13 +19,13 @@ const HEAD: [u8; 5] = *b"t\0\0\0\0";
 /// The server's limit for a SELECT.
 const MOST_COLUMNS: usize = 1664;
 
-/// Rows of a query, as they arrive.
-pub struct Rows(Pin<Box<CopyOutStream>>);
+/// Rows of a query, as they arrive. The library's stream fails if it is polled again after its end, so it is fused.
+pub struct Rows(Pin<Box<Fuse<CopyOutStream>>>);
 
 impl Rows {
     pub async fn of(client: &Client, select: &str) -> Result<Rows, Error> {
         let text = format!("COPY ({select}) TO STDOUT");
-        Ok(Rows(Box::pin(client.copy_out(&text).await?)))
+        Ok(Rows(Box::pin(client.copy_out(&text).await?.fuse())))
     }
 
     /// The next row's tuple; `None` behind the last one. Not cancel-safe.

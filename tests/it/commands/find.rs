@@ -86,6 +86,9 @@ fn each_state_of_an_event_is_told() {
         .run(&format!("SELECT walpost.ignore({letter}, 'test')"));
     assert_eq!(state(&refused, 0), json!(["ignored", letter]));
     assert_eq!(state("no'uuid", 3), json!(["unknown", null]));
+    assert_eq!(state(&uuid(), 3), json!(["unknown", null]));
+    let pasted = find(&walpost, &format!("\"{published}\","), 0);
+    assert!(pasted["row"].is_object(), "{pasted}");
     walpost.command(&["find", " '' "]).expect(2, &["event id"]);
 
     let (lost, gone) = (
