@@ -185,7 +185,7 @@ mod tests {
         ] {
             for _ in 0..2 {
                 assert_eq!(
-                    millis(event_times.parse(text), committed),
+                    millis(event_times.parse(text.as_bytes()), committed),
                     expected,
                     "{text}"
                 );
