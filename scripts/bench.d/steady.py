@@ -49,7 +49,7 @@ def wait_for(reader: Any, records: int) -> None:
 def publishing(bench: Any, who: str, topic: str) -> Iterator[int]:
     """Runs a publisher on slot `walpost` of an empty database, and gives its process id."""
     bench.postgres.fresh()
-    walpost = Walpost(bench.work, bench.postgres, bench.kafka, "walpost", topic, bench.properties)
+    walpost: Any = Walpost(bench.work, bench.postgres, bench.kafka, "walpost", topic, bench.properties)
     walpost.init()
     bench.kafka.make(topic)
     if who == "walpost":
