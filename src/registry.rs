@@ -58,6 +58,19 @@ impl Source {
         self.api.url()
     }
 
+    /// Returns a shell command that registers a file as the subject's next version. It has no login.
+    pub fn register_command(&self, subject: &str, format: codec::Format) -> String {
+        let (kind, file) = match format {
+            codec::Format::Avro => ("AVRO", "schema.avsc"),
+            codec::Format::Protobuf => ("PROTOBUF", "schema.proto"),
+            codec::Format::JsonSchema => ("JSON", "schema.json"),
+        };
+        let url = self.api.versions_url(subject).replace('\'', "%27");
+        format!(
+            "jq -Rs '{{schemaType: \"{kind}\", schema: .}}' {file} | curl -H 'Content-Type: application/json' -d @- '{url}'"
+        )
+    }
+
     /// Verifies the registry's address and the login.
     pub async fn reach(&self) -> Result<(), Failure> {
         self.api.reach().await

@@ -43,6 +43,9 @@ struct Import {
     /// The connector's slot, if the file names it.
     #[serde(skip)]
     slot: Option<String>,
+    /// `walpost shadow` refuses a format with a registry.
+    #[serde(skip)]
+    has_schemas: bool,
 }
 
 pub fn import_debezium(options: &cli::ImportDebezium) -> anyhow::Result<Exit> {
@@ -86,6 +89,7 @@ fn translate(mut keys: Keys) -> Import {
         config,
         findings: keys.into_findings(),
         slot,
+        has_schemas,
     }
 }
 
@@ -112,7 +116,12 @@ impl Import {
         findings.sort_by_key(|one| std::cmp::Reverse(one.level));
         let next = match self.count(Level::Fail) {
             0 => format!(
-                "`walpost check` and `walpost shadow`; then stop the connector, and run `walpost init --from-slot {}`",
+                "`walpost check` and `walpost {}`; then stop the connector, and run `walpost init --from-slot {}`",
+                if self.has_schemas {
+                    "preview --from-table"
+                } else {
+                    "shadow"
+                },
                 self.slot.as_deref().unwrap_or("SLOT")
             ),
             _ => "settle the failures; until then the records would differ from Debezium's".into(),

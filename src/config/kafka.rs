@@ -9,6 +9,7 @@ mod login;
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 use anyhow::Context as _;
@@ -34,9 +35,21 @@ pub fn largest_record(kafka: &Kafka) -> u64 {
     limit.unwrap_or(DEFAULT_MESSAGE_MAX_BYTES)
 }
 
-/// The user's properties for a producer by their canonical names, with our default compression. Warns
-/// of what is allowed but unwise, so call it once per process and keep the answer.
+/// The user's properties for a producer by their canonical names, with our default compression. The
+/// first call of a process warns of what is allowed but unwise.
 pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
+    static WARNED: Once = Once::new();
+    let settings = quiet_settings(kafka)?;
+    WARNED.call_once(|| {
+        for (_, warning) in unwise(kafka) {
+            warn!("{warning}");
+        }
+    });
+    Ok(settings)
+}
+
+/// The same without warnings, for `walpost check`, which reports them as findings.
+pub fn quiet_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     refuse(kafka).map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
     let all = Properties::of(kafka);
     let mut settings = client_settings(kafka, &all)?;
@@ -48,9 +61,6 @@ pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     };
     if all.get("compression.type").is_none() {
         settings.push(("compression.type".into(), compression.into()));
-    }
-    for (_, warning) in unwise(kafka) {
-        warn!("{warning}");
     }
     Ok(settings)
 }

@@ -35,7 +35,10 @@ use super::{
     start,
 };
 use crate::{
-    core::record::stored::{headers_from_json, headers_to_json},
+    core::{
+        codec::schema_id,
+        record::stored::{headers_from_json, headers_to_json},
+    },
     error::{Exit, Failure},
     postgres::client::{conninfo::ConnInfo, error::explain},
     stop,
@@ -535,6 +538,9 @@ impl Session for Connection {
         {
             let what = "the record's value cannot become the jsonb of (walpost.event).payload";
             fault.text = format!("{what}: {}", fault.text);
+            if record.value.as_deref().and_then(schema_id).is_some() {
+                fault.text += "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`";
+            }
         }
         self.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
             .await?;

@@ -111,6 +111,15 @@ impl Api {
         types.map(drop).ok_or_else(not_found)
     }
 
+    /// Returns where the subject's versions are registered.
+    pub fn versions_url(&self, subject: &str) -> String {
+        let name = utf8_percent_encode(subject, RESERVED);
+        format!(
+            "{}/subjects/{name}/versions",
+            self.url().trim_end_matches('/')
+        )
+    }
+
     /// An empty `version` is the latest.
     pub async fn version(&self, subject: &str, version: &str) -> Result<Version, Failure> {
         let name = utf8_percent_encode(subject, RESERVED);

@@ -6,6 +6,7 @@ pub mod mapping;
 pub mod messages;
 pub mod parity;
 pub mod random_rows;
+#[cfg(feature = "schemas")]
 mod schemas;
 pub mod table_changes;
 pub mod types;

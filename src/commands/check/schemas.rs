@@ -6,16 +6,16 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use hyper::Uri;
 
 use crate::{
-    config::{Config, is_local, mappings},
+    config::{Config, is_local, mappings, schemas::Decode},
     core::record::{
         mapping::Mapping,
         schemas::{
-            cache::Lookup,
+            cache::{Kind, Lookup},
             rule::{Origin, Rule, Version},
         },
         topic_template::Part,
     },
-    finding::Findings,
+    finding::{Findings, split},
     registry::{Source, folder},
     sink::sample::Sample,
 };
@@ -28,6 +28,13 @@ pub async fn check(
 ) -> anyhow::Result<()> {
     let source = Source::new(config);
     let is_up = config.registry.is_set() && registry(config, &source, findings).await;
+    let encodes = config.outbox.iter().any(|one| one.format.is_registered());
+    let decodes = config.consumer.iter().any(|one| one.decode != Decode::None);
+    if config.registry.is_set() && !encodes && !decodes {
+        let message = "[registry] is not used: no [[outbox]] encodes with its schemas, and no [[consumer]] decodes";
+        let fix = "set `format` in an `[[outbox]]` to avro, protobuf or json-schema, or remove `[registry]`";
+        findings.warn("registry.unused", source.url(), message, fix);
+    }
     let mappings = mappings(config)?;
     for mapping in &mappings {
         let Some(rules) = &mapping.schemas else {
@@ -98,10 +105,66 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
             known: None,
         };
         let found = source.look_up(lookup).await.result;
+        if let (Err(failure), Origin::Registry { format, .. }) = (&found, &rule.origin)
+            && failure.kind == Kind::Missing
+        {
+            let fix = format!(
+                "correct `{}`, or register the schema's file (give curl your login, if the registry needs one): `{}`",
+                rule.key,
+                source.register_command(&subject, *format)
+            );
+            findings.fail("registry.subject", &subject, split(&failure.text).0, &fix);
+            continue;
+        }
         findings.judge("registry.subject", &subject, found, |schema| {
             format!("{} is usable {}", schema.title, schema.schema.format())
         });
     }
+}
+
+/// Returns the rules of this table that ask the registry.
+fn registered(mapping: &Mapping) -> Vec<&Arc<Rule>> {
+    let rules = mapping.schemas.iter();
+    let rules = rules.flat_map(|rules| [&rules.value].into_iter().chain(&rules.key));
+    rules.filter(|rule| !rule.is_of_files()).collect()
+}
+
+/// Warns of the subjects whose names only a row can tell, for a table that has none.
+pub fn without_rows(table: &str, mapping: &Mapping, findings: &mut Findings) {
+    for rule in registered(mapping) {
+        let is_known = |name: &str| rule.means_topic(name) && mapping.route.only().is_some();
+        if rule.subject.columns().all(is_known) {
+            continue;
+        }
+        let parts = rule.subject.parts().iter().map(|part| match part {
+            Part::Literal(text) => text.as_str().to_owned(),
+            Part::Column(name) => format!("{{{name}}}"),
+        });
+        let subject: String = parts.collect();
+        let message =
+            format!("table {table}: has no event, so its subjects {subject} were not looked up");
+        let fix = "register each one before its first event, which otherwise waits; see `walpost docs schemas`";
+        findings.warn("table.rows", table, message, fix);
+    }
+}
+
+/// Returns the fix if a subject names the only column that the table lacks.
+pub fn misspelt(mapping: &Mapping, columns: &[String]) -> Option<String> {
+    let exists = |name: &str| columns.iter().any(|column| column == name);
+    let lacking: Vec<&str> = mapping.lacking(exists).collect();
+    let [name] = lacking[..] else {
+        return None;
+    };
+    let mut rules = registered(mapping).into_iter();
+    let rule = rules.find(|rule| rule.subject.columns().any(|column| column == name))?;
+    let alike = columns
+        .iter()
+        .map(|column| (strsim::jaro_winkler(name, column), column));
+    let nearest = alike.max_by(|(a, _), (b, _)| a.total_cmp(b));
+    Some(match nearest.filter(|(likeness, _)| *likeness > 0.8) {
+        Some((_, column)) => format!("correct `{}`: did you mean {{{column}}}?", rule.key),
+        None => format!("correct `{}`, or add the column", rule.key),
+    })
 }
 
 fn files(path: &Path, findings: &mut Findings) {

@@ -11,13 +11,14 @@ use super::{
     APPLICATION, cleanup,
     propose::{meant, propose},
     rows::{Outcome, Trial, is_of_route},
+    schemas,
     slot::is_to_be_made,
     within,
 };
 use crate::{
     commands::check::misfits::misfits,
     config::{Config, Mode, Outbox, mappings},
-    core::record::schemas::cache::is_of_setup,
+    core::record::schemas::cache::{Kind, is_of_setup},
     core::{
         record::{
             column_types::Form,
@@ -297,6 +298,14 @@ impl One<'_> {
         findings: &mut Findings,
     ) {
         let (id, name) = ("table.columns", &self.name);
+        if self.mapping.schemas.is_some() {
+            let columns = within(catalogue::columns(self.client, &self.mapping.table)).await;
+            let columns = columns.unwrap_or_default().into_iter();
+            let columns: Vec<String> = columns.map(|column| column.name).collect();
+            if let Some(fix) = schemas::misspelt(self.mapping, &columns) {
+                return findings.fail(id, name, split(&error.to_string()).0, &fix);
+            }
+        }
         // A proposal would drop what was meant as a path.
         let proposal = if self.is_new && !self.mapping.columns().any(is_malformed) {
             propose(self.info, self.outbox, reader, may_read).await
@@ -466,6 +475,9 @@ impl One<'_> {
             };
             findings.pass("table.rows", name, message);
         }
+        if rows == 0 {
+            schemas::without_rows(name, self.mapping, findings);
+        }
         tried.paths.judge(name, self.mapping, findings);
         if let Some((unit, column)) = &tried.unit {
             let message = format!(
@@ -482,7 +494,11 @@ impl One<'_> {
             );
             match is_of_route(code) {
                 _ if is_of_setup(code) => {
-                    let fix = "set `subject` to a registered one, or repair the schema or its registry; until then these rows wait";
+                    let fix = "register or repair the schema (`walpost docs schemas`), or correct `subject`, or `key_subject` for a key's; until then these rows wait";
+                    findings.fail("table.rows", name, message, fix);
+                }
+                _ if *code == Kind::NoFile.code() => {
+                    let fix = "add this file to the folder of `schemas`: an event with a schema version needs TYPE.vVERSION.json, any other TYPE.json";
                     findings.fail("table.rows", name, message, fix);
                 }
                 true => {

@@ -152,9 +152,7 @@ async fn report_fates(
     }
     for id in ids {
         let text = match (is_read, &operator.book) {
-            (true, Book::Slot(_)) => {
-                "replaying; the broker has not accepted it yet, see `walpost status`"
-            }
+            (true, Book::Slot(_)) => "replaying; it is not published yet, see `walpost status`",
             (true, Book::Consumer(_)) => "replaying; its function has not returned yet",
             (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",
             (false, Book::Consumer(_)) => "replaying, as soon as `walpost consume` is started",
@@ -173,6 +171,11 @@ fn failure(letter: &Fared) -> String {
         format!(
             "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `walpost dead-letters replay {id}`, or \
              withdraw it with `walpost dead-letters ignore {id} --reason mistake`"
+        )
+    } else if letter.is_mismatch {
+        format!(
+            "dead letter {id} failed again: {text}. Register a version of the schema that it fits, or correct the schema's file, and replay it again. \
+             Or correct the row in its table, run `walpost dead-letters resend {id}`, then `walpost dead-letters ignore {id} --reason resent`"
         )
     } else if letter.is_unmapped {
         format!(

@@ -188,6 +188,9 @@ fn converter(part: &str, name: &str, prefix: &str, class: &str, keys: &mut Keys)
                 true => {
                     "format = \"cloudevents-structured\" writes CloudEvents with other attributes; see `walpost docs records`"
                 }
+                false if other.to_ascii_lowercase().ends_with("avro") => {
+                    "if the consumers can read Confluent's wire format, set `format = \"avro\"` and `[registry]` by hand; see `walpost docs schemas`"
+                }
                 false => {
                     "let the application store the serialized bytes in a bytea column, which walpost sends unchanged"
                 }

@@ -35,7 +35,9 @@ pub fn write_key(side: &Side, is_covered: bool, section: &mut Section, keys: &mu
     };
     if is_covered {
         section.string("key_format", format, &keys.source(&side.name));
-        keys.mapped(&side.name, "key_format");
+        let message = "becomes key_format. walpost registers no schema, and encodes every key with the latest version of TOPIC-key";
+        let fix = "see that TOPIC-key is registered for each topic, also for a new one, or set `key_subject`";
+        keys.warn(ID, &side.name, message, fix);
     } else {
         let message = "walpost encodes a key with a schema only if the value has one too";
         let fix = "let the consumers take plain keys first; keys then go to other partitions";

@@ -315,6 +315,10 @@ fn confluents_converters_become_formats_if_the_payload_is_expanded() {
         json!({"url": "https://registry:8081"})
     );
     import.assert_says("value.converter", Level::Warn, "registers none");
+    import.assert_says("key.converter", Level::Warn, "TOPIC-key");
+    assert!(import.report().contains("and `walpost preview"));
+    let apicurio = with("value.converter=io.apicurio.registry.utils.converter.AvroConverter");
+    apicurio.assert_says("value.converter", Level::Fail, "`[registry]`");
     let strategy = "value.converter.value.subject.name.strategy";
     let named = with(&format!("{expanded}\n{strategy}=a.RecordNameStrategy"));
     assert_eq!(named.failures(), [strategy]);

@@ -22,11 +22,12 @@ use crate::{
     config::{Config, consumer::From},
     consume::{
         attribute::Attribute,
-        consumer::Consumer,
+        consumer::{Consumer, Handler},
         decoder::Decoder,
         group::LastFailure,
         start::{Ends, Topic},
     },
+    core::codec::schema_id,
     sink::kafka::tools::Tools,
 };
 
@@ -63,7 +64,18 @@ pub async fn check(
     .await?;
     let topic = &consumer.topic;
     match sample {
-        Ok(sample) => judge(consumer, &sample, findings),
+        Ok((sample, encoded)) => {
+            judge(consumer, &sample, findings);
+            let needs_json = matches!(consumer.handler, Handler::Sql { .. });
+            if encoded > 0 && needs_json && consumer.decoder.is_none() {
+                let message = format!(
+                    "consumer {name}: {encoded} of {} sampled records look like Confluent's wire format, and such records become dead letters",
+                    sample.len()
+                );
+                let fix = "add `[registry]`, and do not set `decode = \"none\"`; see `walpost docs schemas`";
+                findings.warn("consumer.decode", name, message, fix);
+            }
+        }
         Err(error) if is_denied(&error) => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on topic {topic}");
@@ -79,14 +91,14 @@ fn is_denied(error: &KafkaError) -> bool {
     error.rdkafka_error_code() == Some(Code::TopicAuthorizationFailed)
 }
 
-/// Reads the last records of these partitions. Blocks.
+/// Reads the last records of these partitions, and counts those in the wire format. Blocks.
 fn read(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
     partitions: &[Ends],
     event_id: &Attribute,
     decoder: Option<&Decoder>,
-) -> KafkaResult<Vec<Headers>> {
+) -> KafkaResult<(Vec<Headers>, usize)> {
     let mut list = TopicPartitionList::new();
     for ends in partitions {
         let first = ends.beginning.max(ends.end - RECORDS);
@@ -94,6 +106,7 @@ fn read(
     }
     client.assign(&list)?;
     let (mut sample, mut ended) = (Vec::new(), BTreeSet::new());
+    let mut encoded = 0;
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     while ended.len() < partitions.len() && sample.len() < most && Instant::now() < deadline {
         match client.poll(Duration::from_millis(100)) {
@@ -110,6 +123,7 @@ fn read(
                 let found = value.and_then(|value| event_id.in_payload(value));
                 names.extend(found.map(|_| event_id.name().to_owned()));
                 sample.push(names);
+                encoded += usize::from(message.payload().and_then(schema_id).is_some());
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => drop(ended.insert(partition)),
             Some(Err(error)) if is_denied(&error) => return Err(error),
@@ -117,7 +131,7 @@ fn read(
             Some(Err(_)) | None => {}
         }
     }
-    Ok(sample)
+    Ok((sample, encoded))
 }
 
 fn headers(message: &BorrowedMessage<'_>) -> Headers {

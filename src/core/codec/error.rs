@@ -134,6 +134,7 @@ impl std::error::Error for Mismatch {}
 
 pub const UNKNOWN_FIELD: &str = "the schema has no such field";
 pub const MISSING_FIELD: &str = "the field is missing, and the schema requires it";
+pub const CAST_TO_TEXT: &str = "; cast it to text where the payload is written";
 pub const REPEATED_FIELD: &str = "the field occurs twice";
 
 /// Cuts a text after `chars` characters.

@@ -22,6 +22,8 @@ pub struct Fared {
     pub is_unmapped: bool,
     /// An operator's `resend` created it.
     pub is_resend: bool,
+    /// Its event does not fit its schema.
+    pub is_mismatch: bool,
 }
 
 /// Those of the letters that are no longer being replayed.
@@ -30,7 +32,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
     // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
         "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL,
-          error_class IS NOT DISTINCT FROM 'resend'
+          error_class IS NOT DISTINCT FROM 'resend', error_code IS NOT DISTINCT FROM 'schema_mismatch'
         FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
     );
     let rows = client
@@ -44,6 +46,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
             is_outage: row.try_get::<_, Option<bool>>(3)?.unwrap_or(false),
             is_unmapped: row.try_get(4)?,
             is_resend: row.try_get(5)?,
+            is_mismatch: row.try_get(6)?,
         })
     });
     fared.collect()

@@ -14,7 +14,7 @@ use self::{keys::Compared, topic::Topic};
 use crate::{
     config::{
         Config,
-        kafka::{PARTITIONER, producer_settings, read_property_files, uses_oidc},
+        kafka::{PARTITIONER, quiet_settings, read_property_files, uses_oidc},
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     finding::{Findings, Then},
@@ -287,7 +287,7 @@ fn mechanism(config: &Config, findings: &mut Findings) {
 }
 
 fn properties(config: &Config) -> anyhow::Result<Vec<(String, String)>> {
-    let mut properties = producer_settings(&config.kafka)?;
+    let mut properties = quiet_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     Ok(properties)
 }

@@ -15,6 +15,7 @@ pub mod proxy;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 pub mod records;
+#[cfg_attr(not(feature = "schemas"), allow(dead_code))]
 pub mod registry;
 pub mod run;
 pub mod scene;

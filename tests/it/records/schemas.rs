@@ -214,7 +214,14 @@ fn a_folder_has_a_file_for_each_type_and_version() {
     insert(&scene, "path", "{}", &[("event_type", "'../outside'")]);
     insert(&scene, "new", "{}", &[("schema_version", "2")]);
     let checked = walpost.command(&["check", "--all"]);
-    checked.expect(0, &["all 2 schemas are usable", "T.v1.json: $.a"]);
+    checked.expect(
+        3,
+        &[
+            "all 2 schemas are usable",
+            "T.v1.json: $.a",
+            "add this file",
+        ],
+    );
 
     let _run = scene.started(&walpost);
     let letters = [

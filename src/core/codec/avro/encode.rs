@@ -10,9 +10,10 @@ use super::{
     types::{Field, Id, Names, Shape, Types},
 };
 use crate::core::codec::{
-    error::{MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
+    error::{CAST_TO_TEXT, MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
     json::{Kind, Value},
     limits::MAX_PAYLOAD_BYTES,
+    time::{self, Unit},
     wire::{write_long, write_sized},
 };
 
@@ -95,9 +96,28 @@ impl Walk<'_> {
     #[cold]
     fn wrong_type(&self, id: Id, value: Value<'_>) -> Mismatch {
         if self.mode.explain {
-            Mismatch::expected(self.types.describe(id), value)
+            let hint = self.hint(id, value);
+            Mismatch::expected(self.types.describe(id), format_args!("{value}{hint}"))
         } else {
             Mismatch::unexplained()
+        }
+    }
+
+    /// Returns advice for the usual mistakes of a payload that is built in SQL, or nothing.
+    fn hint(&self, id: Id, value: Value<'_>) -> &'static str {
+        let is_string = |id: &Id| matches!(self.types.node(*id).shape, Shape::String);
+        match (&self.types.node(id).shape, value.kind()) {
+            _ if self.mode.is_default => "",
+            (Shape::String, Kind::Number) => CAST_TO_TEXT,
+            (Shape::Union(branches), Kind::Number) if branches.iter().any(is_string) => {
+                CAST_TO_TEXT
+            }
+            (Shape::Timestamp(Unit::Millis, zone), Kind::String)
+                if time::timestamp(value.text(), Unit::Micros, *zone).is_some() =>
+            {
+                ", which has more digits; use timestamp-micros in the schema, or write date_trunc('milliseconds', ...)"
+            }
+            _ => "",
         }
     }
 

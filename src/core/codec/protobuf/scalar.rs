@@ -5,7 +5,7 @@ use prost::encoding::WireType;
 use prost_reflect::Kind;
 
 use crate::core::codec::{
-    error::{Mismatch, list},
+    error::{CAST_TO_TEXT, Mismatch, list},
     json::{self, Value},
     number::{float, integer, write_float, write_integer},
     text::{EXPECTED_BYTES, read_bytes, write_base64, write_boolean, write_string},
@@ -114,7 +114,12 @@ pub fn encode(kind: &Kind, value: Value<'_>, out: &mut Vec<u8>) -> Result<(), Mi
         (Kind::String | Kind::Bytes, _) => value.string().and_then(|s| encode_text(kind, s, out)),
         _ => value.numeral().and_then(|s| encode_text(kind, s, out)),
     };
-    encoded.ok_or_else(|| Mismatch::expected(describe(kind), value))
+    encoded.ok_or_else(|| match (kind, value.kind()) {
+        (Kind::String, json::Kind::Number) => {
+            Mismatch::expected(describe(kind), format_args!("{value}{CAST_TO_TEXT}"))
+        }
+        _ => Mismatch::expected(describe(kind), value),
+    })
 }
 
 /// Appends the value that a number, a string or the key of a map spells.

@@ -34,7 +34,10 @@ fn check_and_preview_log_in_and_follow_references() {
     shop.walpost
         .set("registry.username", "me")
         .set("registry.password_file", "password");
-    check(&shop, 3, "-value: register it");
+    check(&shop, 3, "-value/versions'");
+    shop.walpost.set("outbox.subject", "{topic}-{eventtype}");
+    check(&shop, 3, "did you mean {event_type}?");
+    shop.walpost.unset("outbox.subject");
 
     let order = json!({
         "schemaType": "PROTOBUF",
