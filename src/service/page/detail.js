@@ -59,7 +59,8 @@ function body(letter) {
     name,
     typeof value === "string" ? value || "(empty)" : value ? `base64 ${value.base64}` : "(null)",
   ]);
-  const none = content ? "None stored, or too long for this page." : "They need the token.";
+  const absent = letter.topic ? "None stored, or too long for this page." : "None stored.";
+  const none = content ? absent : "They need the token.";
   return [...error, make("h3", "", "Event"), event, make("h3", "", "Headers"), headers.length ? facts(headers) : make("p", "muted", none)];
 }
 

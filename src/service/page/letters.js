@@ -53,6 +53,12 @@ function filters() {
   return { status: parameter("status") || OPEN.join(","), ...Object.fromEntries(given) };
 }
 
+/** Without what a copy from a log or from JSON brings along, and a uuid as PostgreSQL writes it. @param {string} id */
+function tidied(id) {
+  const bare = id.replace(/^[\s"'`“”‘’]+|[\s"'`“”‘’,]+$/g, "");
+  return /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i.test(bare) ? bare.toLowerCase() : bare;
+}
+
 const pageNumber = () => Math.max(1, Number.parseInt(parameter("page")) || 1);
 const selected = () => rows.filter((row) => row.box.checked);
 
@@ -168,6 +174,12 @@ export async function refreshLetters(isAsked = false) {
     if (mine !== newestRequest) return;
     counts = found.counts;
     if (letters.length === 0 && pageNumber() > 1) return void navigate({});
+    // Only after the id as it was typed has failed: one of type text may really look like that.
+    const id = tidied(parameter("event_id"));
+    if (isAsked && letters.length === 0 && id && id !== parameter("event_id")) {
+      for (const input of inputs) if (input.name === "event_id") input.value = id;
+      return void navigate({ event_id: id });
+    }
     const isSame = String(found.dead_letters.map((letter) => letter.id)) === String(rows.map((row) => row.letter.id));
     const waits = isHeld() && !isSame;
     if (!waits && (!isSame || rows.length === 0)) replaceRows(found.dead_letters);
