@@ -45,6 +45,7 @@ use crate::{
             bookkeeping,
             facts::{Names, SlotFacts},
             health::{fit_to_run, is_complete, possible_failover, tables, unmoved},
+            shards::Peers,
             tables::check_table,
         },
     },
@@ -230,9 +231,18 @@ impl Init<'_> {
     /// committed while the server waited to make it.
     async fn count_left_out(&self) -> anyhow::Result<Option<i64>> {
         let mut total = None;
-        for outbox in &self.setup.names().tables {
-            let rows = read_only::count_events(self.setup.client(), outbox).await?;
-            if let Some(count @ 1..) = rows {
+        let (client, names) = (self.setup.client(), self.setup.names());
+        let facts = self.setup.facts().await?;
+        for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+            let rows = read_only::count_events(client, outbox).await?;
+            // In a change of the number of shards, the old slots publish these rows.
+            let is_published = match &found.table {
+                Some(found) => Peers::query(client, names, found.oid)
+                    .await
+                    .is_ok_and(|peers| peers.strangers().any(|peer| !peer.is_lost)),
+                None => false,
+            };
+            if !is_published && let Some(count @ 1..) = rows {
                 tracing::warn!(
                     "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
                     table(&outbox.table),

@@ -152,6 +152,10 @@ fn initialised(
         if let Some(server_settings) = server_settings {
             rights::check(facts, server_settings, &info.user, names, findings);
         }
+        if let Some((message, fix)) = health::forgotten_shard(facts, names) {
+            findings.fail("slot.initialised", &names.slot, message, &fix);
+            return;
+        }
         let message = match facts.record {
             None if facts.slot.is_some() && !is_connectors(facts) => format!(
                 "slot {0} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {0}` also keeps a \

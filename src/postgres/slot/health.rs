@@ -4,6 +4,7 @@ use bytesize::ByteSize;
 use serde_json::Value;
 
 use crate::{
+    config::Shard,
     error::{Exit, Stop},
     postgres::{
         client::quote::{literal, table},
@@ -54,6 +55,9 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
         schema_version::check(version, database)?;
     }
     let Some(record) = &facts.record else {
+        if let Some((what, fix)) = forgotten_shard(facts, names) {
+            return Err(stop!(Exit::Slot, "{what}: {fix}"));
+        }
         return Err(stop!(
             Exit::Slot,
             "slot {slot} was never initialised in database {database}: run `walpost init`"
@@ -70,6 +74,31 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
         )),
         _ => Ok(record),
     }
+}
+
+/// Returns finding and fix if the configuration names no shard, and its slot exists only as shards.
+pub fn forgotten_shard(facts: &SlotFacts, names: &Names) -> Option<(String, String)> {
+    if facts.record.is_some() || facts.schema_version.is_none() {
+        return None;
+    }
+    let mut shards: Vec<Shard> = Vec::new();
+    for other in &facts.other_slots {
+        let suffix = other.name.strip_prefix(names.slot.as_str());
+        let shard = Shard::of_slot(&other.name);
+        shards.extend(shard.filter(|shard| suffix == Some(shard.suffix().as_str())));
+    }
+    shards.sort_by_key(|shard| (shard.count(), shard.number()));
+    let shards: Vec<String> = shards.iter().map(Shard::to_string).collect();
+    let fix = format!(
+        "set `postgres.shard`, as with WALPOST_POSTGRES__SHARD={}. To do without shards, see `walpost docs shards`",
+        shards.first()?
+    );
+    let what = format!(
+        "slot {} exists only as shards {}",
+        names.slot,
+        shards.join(", ")
+    );
+    Some((what, fix))
 }
 
 /// `init` or `recover` has begun to create the slot, and has not finished.
