@@ -19,3 +19,5 @@ mod slot_proof;
 pub mod table;
 mod topics;
 mod values;
+
+pub use self::identity::RESEND_IS_LATE;

@@ -71,9 +71,6 @@ pub async fn find_with(
             let mut answer = trail.follow().await?;
             if let Some(shard) = other {
                 answer.notes.push(format!("it belongs to shard {shard}"));
-                answer.command = answer
-                    .command
-                    .map(|command| format!("WALPOST_POSTGRES__SHARD={shard} {command}"));
             }
             anyhow::Ok(answer)
         };

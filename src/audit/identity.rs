@@ -1,12 +1,15 @@
 //! What tells an event's record: the id and the place that its row gives it. No I/O.
 
-use crate::core::record::{
-    column_types::Form,
-    connect,
-    mapper::{self, Mapper},
-    mapping::{ColumnText, Mapping, Role},
-    relation::Shape,
-    row::OutboxRow,
+use crate::{
+    config::Shard,
+    core::record::{
+        column_types::Form,
+        connect,
+        mapper::{self, Mapper},
+        mapping::{ColumnText, Mapping, Role},
+        relation::Shape,
+        row::OutboxRow,
+    },
 };
 
 /// In milliseconds: how far a row's time may be ahead of its commit. The record then has the time of the commit.
@@ -93,16 +96,29 @@ pub fn zone_margin(shape: &Shape) -> i64 {
     if is_local { ZONES_DIFFER } else { 0 }
 }
 
+/// What to know before an event is published again.
+pub const RESEND_IS_LATE: &str =
+    "an event that is published again arrives behind the later events of its key";
+
+/// Returns a command that applies to this shard, whatever the shell has set.
+pub fn for_shard(shard: Option<Shard>, command: &str) -> String {
+    match shard {
+        Some(shard) => format!("WALPOST_POSTGRES__SHARD={shard} {command}"),
+        None => command.to_owned(),
+    }
+}
+
 /// Returns the command that publishes an event again. `table`: of a configuration that has several.
-pub fn resend(event_id: &str, table: Option<&str>) -> String {
+pub fn resend(event_id: &str, table: Option<&str>, shard: Option<Shard>) -> String {
     let table = table.map(|table| format!(" --table {}", shell_word(table)));
     // Without `=` a leading dash would begin a flag.
     let between = if event_id.starts_with('-') { '=' } else { ' ' };
-    format!(
+    let command = format!(
         "walpost dead-letters resend --event-id{between}{}{}",
         shell_word(event_id),
         table.unwrap_or_default()
-    )
+    );
+    for_shard(shard, &command)
 }
 
 pub fn shell_word(text: &str) -> String {

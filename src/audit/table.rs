@@ -16,7 +16,7 @@ use self::rows::{Maker, digests, has_versions};
 pub use self::window::Asked;
 use super::{
     book::{BYTES_PER_ROW, Book, Finding, Share, Standing, Tally},
-    identity::{CLOCKS_DIFFER, Namer, id_header, shell_word, zone_margin},
+    identity::{CLOCKS_DIFFER, Namer, for_shard, id_header, shell_word, zone_margin},
     report::{self, Bound, Example, FAULTS, OfOutbox, OfTopic},
     scope,
     slot_copy::Row,
@@ -140,7 +140,8 @@ impl<'a, O: Observer> Audit<'a, O> {
         reader.may_read(&info.user).await?;
         let margin = CLOCKS_DIFFER + zone_margin(reader.shape());
         let mut selection = Selection::all(reader);
-        let (window, column) = window::restrict(&mut selection, options.window)?;
+        let (window, column) =
+            window::restrict(&mut selection, options.window, config.outbox.len() > 1)?;
         let millis = |bound| match bound {
             Some(Bound::Time(time)) => Some(time.as_millisecond()),
             _ => None,
@@ -363,6 +364,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         self.observer
             .begin(rows, "rows", "reading the ids of the faults")?;
         let table = Some(self.source.outbox.as_str()).filter(|_| self.config.outbox.len() > 1);
+        let shard = self.config.postgres.shard;
         let (kept, most) = (&mut self.result.examples, self.options.examples);
         let mut counts =
             FAULTS.map(|(_, name)| (name, kept.iter().filter(|one| one.fault == name).count()));
@@ -400,7 +402,7 @@ impl<'a, O: Observer> Audit<'a, O> {
                     let row = Some((&named, row.event_id().unwrap_or_default()));
                     tell(
                         self.observer,
-                        examples::example(&findings[at], row, &self.topics, table),
+                        examples::example(&findings[at], row, &self.topics, (table, shard)),
                     )?;
                 }
             }
@@ -409,7 +411,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         for (finding, _) in findings.iter().zip(is_told).filter(|(_, is_told)| !is_told) {
             tell(
                 self.observer,
-                examples::example(finding, None, &self.topics, table),
+                examples::example(finding, None, &self.topics, (table, shard)),
             )?;
         }
         Ok(())
@@ -436,7 +438,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         );
         let notes = [
             (self.without_id, "they have no event id".to_owned()),
-            (doubts.before_slot, "they are older than the slot; `walpost init --include-existing` publishes such rows".into()),
+            (doubts.before_slot, "they are older than the slot; if they were never published, `walpost replay` publishes a range of rows, and `walpost dead-letters resend` one".into()),
             (doubts.unconfirmed, format!("the slot cannot tell whether they wait: {unproven}")),
         ];
         let notes = notes.into_iter().filter(|(rows, _)| *rows > 0);
@@ -454,9 +456,8 @@ impl<'a, O: Observer> Audit<'a, O> {
             .filter(|(from, _)| *from >= 0 && is_numbered(self.selection.reader()))
         {
             let table = shell_word(&result.outbox);
-            result.replay = Some(format!(
-                "walpost replay --table {table} --from-seq {from} --to-seq {to}"
-            ));
+            let replay = format!("walpost replay --table {table} --from-seq {from} --to-seq {to}");
+            result.replay = Some(for_shard(self.config.postgres.shard, &replay));
         }
     }
 }

@@ -5,7 +5,7 @@ use tokio_postgres::{Client, types::Type};
 use crate::{
     core::dead_letter::state::Status,
     postgres::{
-        client::error::{OUR_ROLE, unless_denied},
+        client::error::{OUR_ROLE, explain, unless_denied},
         slot::letter_status::{OPEN, quoted},
     },
 };
@@ -66,4 +66,25 @@ pub async fn of_event(
         error_code: row.try_get(8)?,
         held_behind: row.try_get(9)?,
     }))
+}
+
+/// Returns a slot that has a dead letter of the event, and whose name differs from `slot` only by its shard.
+pub async fn other_shard(
+    client: &Client,
+    slot: &str,
+    spellings: &[String],
+) -> anyhow::Result<Option<String>> {
+    let text = format!(
+        "SELECT slot FROM (SELECT * FROM walpost.dead_letter WHERE event_id = ANY ($2) OFFSET 0) d
+         WHERE slot <> $1 AND pg_catalog.regexp_replace(slot, $3, '') = pg_catalog.regexp_replace($1, $3, '')
+         ORDER BY {OPEN} DESC, id DESC LIMIT 1"
+    );
+    let suffix = "_shard_[0-9]+_of_[0-9]+$";
+    let values = [
+        (&slot as _, Type::TEXT),
+        (&spellings as _, Type::TEXT_ARRAY),
+        (&suffix as _, Type::TEXT),
+    ];
+    let rows = client.query_typed(&text, &values).await.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }

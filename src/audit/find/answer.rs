@@ -79,6 +79,9 @@ pub struct AtConsumer {
     pub offset: Option<i64>,
     pub dead_letter: Option<i64>,
     pub dead_letter_status: Option<&'static str>,
+    /// The inbox also has the events that the version guard passed over.
+    #[serde(skip)]
+    pub has_guard: bool,
 }
 
 impl Answer {
@@ -128,10 +131,13 @@ impl fmt::Display for AtConsumer {
         write!(f, "{}: ", self.consumer)?;
         let id = self.dead_letter.unwrap_or_default();
         match self.state {
-            ConsumerState::Applied => match self.applied_at {
-                Some(at) => write!(f, "applied at {}", in_utc(at)),
-                None => f.write_str("applied"),
-            },
+            ConsumerState::Applied => {
+                f.write_str(if self.has_guard { "applied or passed over as stale" } else { "applied" })?;
+                match self.applied_at {
+                    Some(at) => write!(f, " at {}", in_utc(at)),
+                    None => Ok(()),
+                }
+            }
             ConsumerState::DeadLetter => {
                 let status = self.dead_letter_status.unwrap_or_default();
                 write!(f, "dead letter {id} ({status})")

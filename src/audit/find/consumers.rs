@@ -20,6 +20,7 @@ pub struct Inbox {
     pub topic: String,
     /// The places that it stores are running numbers, and say nothing about a record.
     pub is_queue: bool,
+    pub has_guard: bool,
     pub taken: Option<Taken>,
 }
 
@@ -37,6 +38,7 @@ pub async fn look_up(
                 name: consumer.name.clone(),
                 topic: consumer.queue.clone(),
                 is_queue: true,
+                has_guard: !consumer.version.is_empty(),
                 taken: inbox::taken(client, &consumer.name, spellings).await?,
             });
             continue;
@@ -62,6 +64,7 @@ pub async fn look_up(
                 name,
                 topic,
                 is_queue: false,
+                has_guard: !consumer.version.is_empty(),
                 taken,
             });
         }
@@ -114,6 +117,7 @@ pub async fn states(
             offset: placed.map(|taken| taken.offset),
             dead_letter: letter.map(|(id, _)| id),
             dead_letter_status: letter.map(|(_, status)| status.name()),
+            has_guard: inbox.has_guard,
             consumer: inbox.name,
             topic: inbox.topic,
         }

@@ -16,15 +16,15 @@ use super::{
 };
 use crate::{
     audit::{
-        identity::{Namer, id_header, resend, shown},
+        identity::{Namer, RESEND_IS_LATE, for_shard, id_header, resend, shown},
         scope,
         slot_copy::Row,
         slot_proof::SlotProof,
     },
-    config::{Config, mappings},
+    config::{Config, Shard, mappings},
     consume::{attribute::Attribute, topic_scan::Scan},
     core::{dead_letter::state::Status, record::row::OutboxRow},
-    dead_letters::of_event::{OfEvent, of_event},
+    dead_letters::of_event::{OfEvent, of_event, other_shard},
     postgres::{
         client::conninfo::ConnInfo,
         outbox::reader::Reader,
@@ -197,6 +197,9 @@ impl<'a> Trail<'a> {
         match (at_slot, letter) {
             (_, Some(_)) if !is_absent => self.resolved(),
             (AtSlot::Undecided(why), None) => {
+                if self.look_at_former_shards().await? {
+                    return Ok(());
+                }
                 let text =
                     format!("unknown: the table has its row, but no record was found, and {why}");
                 self.conclude(State::Unknown, None, text);
@@ -255,6 +258,9 @@ impl<'a> Trail<'a> {
             ),
             Some((None, true)) | None => {}
         }
+        if has_outbox && self.look_at_former_shards().await? {
+            return Ok(());
+        }
         let text = "unknown: no row, dead letter or record with this id was found";
         self.conclude(State::Unknown, None, text.into());
         Ok(())
@@ -281,7 +287,36 @@ impl<'a> Trail<'a> {
 
     /// One that is open or ignored settles the state.
     async fn look_for_letter(&mut self) -> anyhow::Result<Option<OfEvent>> {
-        let (slot, outbox) = (&self.config.postgres.slot, self.answer.outbox.as_deref());
+        let config = self.config;
+        self.look_for_letter_of(&config.postgres.slot).await
+    }
+
+    /// `true`: a dead letter from before a change of the number of shards settles the state.
+    async fn look_at_former_shards(&mut self) -> anyhow::Result<bool> {
+        let Some(slot) =
+            other_shard(self.client, &self.config.postgres.slot, &self.spellings).await?
+        else {
+            return Ok(false);
+        };
+        let Some(letter) = self.look_for_letter_of(&slot).await? else {
+            return Ok(false);
+        };
+        self.note(format!("its dead letter belongs to slot {slot}"));
+        if letter.status == Status::Resolved {
+            self.resolved();
+        } else {
+            let shard =
+                Shard::of_slot(&slot).map_or_else(|| "1/1".to_owned(), |shard| shard.to_string());
+            let id = letter.id;
+            self.answer.command = Some(format!(
+                "WALPOST_POSTGRES__SHARD={shard} walpost dead-letters show {id}"
+            ));
+        }
+        Ok(true)
+    }
+
+    async fn look_for_letter_of(&mut self, slot: &str) -> anyhow::Result<Option<OfEvent>> {
+        let outbox = self.answer.outbox.as_deref();
         let Some(letter) = of_event(self.client, slot, outbox, &self.spellings).await? else {
             return Ok(None);
         };
@@ -309,7 +344,8 @@ impl<'a> Trail<'a> {
                 format!("dead letter {id}: {}{why}", status.name()),
             ),
         };
-        answer.command = Some(format!("walpost dead-letters show {id}"));
+        let show = format!("walpost dead-letters show {id}");
+        answer.command = Some(for_shard(self.config.postgres.shard, &show));
         self.conclude(state, Some(Proof::DeadLetter), text);
         Ok(Some(letter))
     }
@@ -409,10 +445,13 @@ impl<'a> Trail<'a> {
             }
         }
         Ok(match row {
-            Some((facts, _)) if facts.is_before_slot => {
-                AtSlot::Undecided("the row is older than the slot: `walpost init --include-existing` publishes such rows".into())
+            Some((facts, _)) if facts.is_before_slot => AtSlot::Undecided(format!(
+                "the row is older than the slot: if it was never published, run `{}`",
+                self.resend()
+            )),
+            Some(_) if is_moved && self.is_blind => {
+                AtSlot::Undecided("the slot was moved by another program".into())
             }
-            Some(_) if is_moved && self.is_blind => AtSlot::Undecided("the slot was moved by another program".into()),
             _ => AtSlot::Confirmed,
         })
     }
@@ -484,17 +523,22 @@ impl<'a> Trail<'a> {
     }
 
     fn waiting(&mut self, why: &str) {
-        self.answer.command = Some("walpost status".into());
+        self.answer.command = Some(for_shard(self.config.postgres.shard, "walpost status"));
         self.conclude(State::Waiting, Some(Proof::Slot), format!("waiting: {why}"));
     }
 
-    fn missing(&mut self) {
+    fn resend(&self) -> String {
         let table = self
             .answer
             .outbox
             .as_deref()
             .filter(|_| self.config.outbox.len() > 1);
-        self.answer.command = Some(resend(&self.spellings[0], table));
+        resend(&self.spellings[0], table, self.config.postgres.shard)
+    }
+
+    fn missing(&mut self) {
+        self.answer.command = Some(self.resend());
+        self.note(RESEND_IS_LATE.into());
         self.note("a row that was inserted after walpost.quiet(), or published under another configuration, looks the same".into());
         let text = "missing: the slot has passed its row, and it has neither a record nor an open dead letter";
         self.conclude(State::Missing, Some(Proof::Slot), text.into());

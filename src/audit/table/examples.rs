@@ -8,6 +8,7 @@ use crate::{
         topics::Topics,
     },
     checker::{Fault, content::Part},
+    config::Shard,
 };
 
 /// `row`: its name, and its id as the table has it; `None` if it was removed meanwhile. `table`: of a configuration that has
@@ -16,7 +17,7 @@ pub fn example(
     finding: &Finding,
     row: Option<(&Named<'_>, &[u8])>,
     topics: &Topics,
-    table: Option<&str>,
+    (table, shard): (Option<&str>, Option<Shard>),
 ) -> Example {
     let topic = topics.name(finding.event.1);
     let other = match finding.detail {
@@ -28,7 +29,7 @@ pub fn example(
         .is_some_and(|place| place.topic != finding.event.1);
     let text = match (finding.fault, finding.detail) {
         (Fault::Lost, _) => match row {
-            Some((_, id)) => format!("the slot has passed its row, and it has no record: {}", resend(&String::from_utf8_lossy(id), table)),
+            Some((_, id)) => format!("the slot has passed its row, and it has no record: {}", resend(&String::from_utf8_lossy(id), table, shard)),
             None => "the slot has passed its row, and it has no record; the row was removed during the audit".into(),
         },
         (_, Detail::Differs(Part::Key)) => "the record has another key than the row".into(),

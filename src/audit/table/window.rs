@@ -21,19 +21,39 @@ pub enum Asked {
     Numbers(Option<i64>, Option<i64>),
 }
 
-/// Narrows the selection. Returns the window, and the column that it is of.
-pub fn restrict(selection: &mut Selection, asked: Asked) -> Result<(Window, Option<String>), Stop> {
+/// Narrows the selection. Returns the window, and the column that it is of. `has_others`: the configuration has several tables.
+pub fn restrict(
+    selection: &mut Selection,
+    asked: Asked,
+    has_others: bool,
+) -> Result<(Window, Option<String>), Stop> {
     let table = selection.reader().table();
     let (name, time_column, order_by) = (
         table.quoted(),
         table.time_column.clone(),
         table.order_by.name.clone(),
     );
+    let has_numbers = is_numbered(selection.reader());
+    let has_times = time_column
+        .as_deref()
+        .is_some_and(|column| table.time(column).is_ok());
+    let advice = |is_possible: bool, flags: &str| {
+        let others = if has_others {
+            "; --table chooses one of the tables"
+        } else {
+            ""
+        };
+        match is_possible {
+            true => format!("use {flags}{others}"),
+            false => format!("leave the window out to audit all its rows{others}"),
+        }
+    };
     let (from, to) = match asked {
-        Asked::Numbers(..) if !is_numbered(selection.reader()) => {
+        Asked::Numbers(..) if !has_numbers => {
+            let advice = advice(has_times, "--from and --to");
             return Err(stop!(
                 Exit::Usage,
-                "rows of {name} cannot be selected by number: set `outbox.order_by` to a column of whole numbers, or use --from and --to"
+                "rows of {name} cannot be selected by number, as `outbox.order_by` names no column of whole numbers: {advice}"
             ));
         }
         Asked::Numbers(from, to) => {
@@ -57,9 +77,15 @@ pub fn restrict(selection: &mut Selection, asked: Asked) -> Result<(Window, Opti
             Ok((Window { from, to }, time_column))
         }
         (Err(_), Asked::Usual) => Ok((Window::default(), None)),
-        (Err(why), _) => Err(stop!(
-            Exit::Usage,
-            "rows of {name} cannot be selected by time, {why}: use --from-seq and --to-seq, or no window for all rows"
-        )),
+        (Err(why), _) => {
+            let advice = advice(
+                has_numbers,
+                "--from-seq and --to-seq, or no window for all rows",
+            );
+            Err(stop!(
+                Exit::Usage,
+                "rows of {name} cannot be selected by time, {why}: {advice}"
+            ))
+        }
     }
 }

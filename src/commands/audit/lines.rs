@@ -1,10 +1,14 @@
 //! The result of an audit for people.
 
 use indicatif::HumanCount;
+use jiff::Timestamp;
 use tracing::warn;
 
 use crate::{
-    audit::report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
+    audit::{
+        RESEND_IS_LATE,
+        report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
+    },
     cli,
     commands::output::{self, quantity},
     time::in_utc,
@@ -12,6 +16,12 @@ use crate::{
 
 /// With `--json` only the warnings, which go to the log.
 pub fn print(report: &Report, flags: &cli::Audit) -> anyhow::Result<()> {
+    if let Some(from) = flags.from.filter(|from| *from > Timestamp::now()) {
+        warn!(
+            "the window begins in the future, at {}: a time without an offset is UTC",
+            in_utc(from)
+        );
+    }
     for outbox in &report.outboxes {
         if !flags.json {
             output::print(&lines(outbox, flags).join("\n"))?;
@@ -34,6 +44,10 @@ fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
         "more than once, with {} too many",
         quantity(outbox.duplicates.records, "record")
     );
+    let others = match outbox.not_in_table {
+        1 => "record of another event",
+        _ => "records of other events",
+    };
     let counts = [
         (outbox.found, "found in their topics"),
         (outbox.pending, "pending: the slot has not confirmed them"),
@@ -44,7 +58,7 @@ fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
         ),
         (outbox.undecided, "undecided"),
         (outbox.duplicates.events, &format!("arrived {repeats}")),
-        (outbox.not_in_table, "records of other events"),
+        (outbox.not_in_table, others),
     ];
     let names = FAULTS.map(|(_, name)| name.replace('_', " "));
     let faults = outbox
@@ -74,6 +88,7 @@ fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
         (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
     }
     if missing > 0 {
+        lines.push(RESEND_IS_LATE.into());
         lines.push("rows that were inserted after walpost.quiet(), or published under another configuration, also look missing".into());
     }
     if let Some(replay) = outbox.replay.as_ref().filter(|_| missing > 1) {
@@ -86,7 +101,10 @@ fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
 
 fn window(window: Window) -> String {
     let bound = |bound, of_time: &str, of_number: &str| match bound {
-        Bound::Time(time) => format!("{of_time} {}", in_utc(time)),
+        Bound::Time(time) => {
+            let second = Timestamp::from_second(time.as_second()).unwrap_or(time);
+            format!("{of_time} {}", in_utc(second))
+        }
         Bound::Number(number) => format!("{of_number} {number}"),
     };
     let from = window.from.map(|from| bound(from, "since", "from number"));

@@ -105,7 +105,7 @@ fn each_state_of_an_event_is_told() {
     let resend = format!("walpost dead-letters resend --event-id {lost}");
     walpost
         .command(&["find", &lost])
-        .expect(3, &["missing:", &resend]);
+        .expect(3, &["missing:", &resend, "behind the later events"]);
 }
 
 #[test]
@@ -216,15 +216,20 @@ fn an_event_of_another_shard_is_followed_in_its_own_slot() {
         answers.iter().all(|answer| answer["state"] == "waiting"),
         "{answers:?}"
     );
-    let is_other = |answer: &&Value| {
-        answer["command"]
-            .to_string()
-            .contains("WALPOST_POSTGRES__SHARD=")
-    };
+    let command = answers[0]["command"].as_str().expect("a command");
+    assert!(command.starts_with("WALPOST_POSTGRES__SHARD="), "{command}");
+    assert_eq!(answers[1]["command"], command);
+    let is_other = |answer: &&Value| answer["notes"].to_string().contains("belongs to shard");
     assert_eq!(answers.iter().filter(is_other).count(), 1, "{answers:?}");
     let pending = [&first, &second].map(|walpost| {
         let audit = walpost.command(&["audit", "--json"]).expect(0, &[]).json();
         audit["outboxes"][0]["pending"].as_u64().expect("a count")
     });
     assert_eq!(pending[0] + pending[1], 1);
+    for (command, code) in [("audit", 4), ("check", 3)] {
+        scene
+            .walpost()
+            .command(&[command])
+            .expect(code, &["shards 1/2, 2/2", "set `postgres.shard`"]);
+    }
 }

@@ -81,8 +81,11 @@ fn new_shards_wait_until_they_can_overtake_nothing() {
     drain(&old);
     runs[0].stop(0);
     first.wait_says("has open dead letter", 60);
+    let state = || new[0].command(&["find", &poison, "--json"]).json()["state"].clone();
+    assert_eq!(state(), "dead_letter");
     let ignore = ["dead-letters", "ignore", "1", "--reason", "a test"];
     old[0].command(&ignore).expect(0, &[]);
+    assert_eq!(state(), "ignored");
     new[0].wait_ready();
     let _second = start(&new[1..]);
     write(&scene);
