@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use super::{consumer::Consumer, progress::Progress, start::connect};
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
+    core::sink::rabbitmq::message::SCOPES,
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
@@ -63,6 +64,7 @@ const FORGET: &str = r#"WITH mine AS MATERIALIZED (
     WHERE p.consumer = $1 AND p.partition = $2 AND newest.rows > 0 RETURNING newest.rows"#;
 
 /// The version of a key with an open letter stays, because a replay is compared with it.
+/// `$4`: the headers that can be the scope of a key, none for a topic.
 fn forget_versions() -> &'static str {
     statement!(
         "WITH old AS (
@@ -71,6 +73,9 @@ fn forget_versions() -> &'static str {
             WHERE v.consumer = $1 AND v.applied_at < pg_catalog.now() - $2 * interval '1 second'
               AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d
                 WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = v.key_sha256 AND d.{OPEN})
+              AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d, pg_catalog.jsonb_array_elements(d.headers) AS h (pair)
+                WHERE pg_catalog.cardinality($4) > 0 AND d.consumer = $1 AND d.{OPEN} AND pair ->> 0 = ANY ($4)
+                  AND pg_catalog.sha256(pg_catalog.convert_to(pair ->> 1, 'UTF8') || pg_catalog.decode('00', 'hex') || d.key) = v.key_sha256)
             ORDER BY v.applied_at LIMIT $3 FOR UPDATE SKIP LOCKED))
           RETURNING 1)
         SELECT pg_catalog.count(*) FROM old"
@@ -200,10 +205,15 @@ impl Cleanup {
 
     async fn forget_versions(&self, client: &Client) -> anyhow::Result<i64> {
         let keep = self.consumer.keep_versions.as_secs_f64();
+        let scopes: Vec<&str> = match self.consumer.queue {
+            Some(_) => SCOPES.to_vec(),
+            None => Vec::new(),
+        };
         let values = [
             (&self.consumer.name as _, Type::TEXT),
             (&keep as _, Type::FLOAT8),
             (&BATCH as _, Type::INT8),
+            (&scopes as _, Type::TEXT_ARRAY),
         ];
         let rows = ask(client, forget_versions(), &values).await?;
         Ok(rows.first().context("no answer")?.try_get(0)?)

@@ -31,7 +31,7 @@ use super::{
         Session, Token,
     },
     deadlocks::Deadlocks,
-    records::{LONGEST_ID, read_version, reread},
+    records::{LONGEST_ID, complete, reread},
     start,
 };
 use crate::{
@@ -225,7 +225,7 @@ impl Connection {
         Ok(DeadLetter {
             id: row.try_get("id")?,
             attempts: attempts.unsigned_abs(),
-            record: read_version(record, self.consumer.version.as_ref()),
+            record: complete(record, &self.consumer),
         })
     }
 

@@ -27,6 +27,7 @@ use super::{
 use crate::core::{
     dead_letter::messages::{Class, Fault},
     record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
+    sink::rabbitmq::message::SCOPES,
 };
 use crate::{
     error::{Exit, Stop},
@@ -134,7 +135,7 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         ..Record::default()
     };
     let record = read_attributes(record, &consumer.event_id, &consumer.event_type);
-    read_version(record, consumer.version.as_ref())
+    complete(record, consumer)
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
@@ -169,7 +170,7 @@ pub fn decoded(mut record: Record, consumer: &Consumer, fault: Option<Fault>) ->
         record.event_id = known_as;
     }
     record.fault = fault.or(record.fault);
-    read_version(record, consumer.version.as_ref())
+    complete(record, consumer)
 }
 
 /// Reads the record of a dead letter by today's configuration. Its id was brought up to date when
@@ -185,9 +186,34 @@ pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record 
     }
 }
 
+/// The last step for a record or a dead letter, after its id was read.
+pub fn complete(record: Record, consumer: &Consumer) -> Record {
+    let mut record = read_version(record, consumer.version.as_ref());
+    if consumer.queue.is_some() {
+        record.scoped_key = scoped_key(&record);
+        if let Some(fault) = &mut record.fault
+            && fault.code == "no_event_id"
+            && consumer.event_id.name() == "event_id"
+        {
+            fault
+                .text
+                .push_str(", and property message_id counts if that header is missing");
+        }
+    }
+    record
+}
+
+/// Returns the scope, a zero byte and the key. The clean-up of versions builds the same in SQL.
+fn scoped_key(record: &Record) -> Option<Box<[u8]>> {
+    let key = record.key.as_deref().filter(|_| record.version.is_some())?;
+    let scope = SCOPES.iter().find_map(|name| record.header(name))?;
+    let parts: [&[u8]; 3] = [scope.as_bytes(), &[0], key];
+    Some(parts.concat().into_boxed_slice())
+}
+
 /// Fills in the version of a record that has a key. Without one no handler may take the record: a
 /// misspelled name would otherwise switch the guard off unnoticed.
-pub fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
+fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
     let Some(version) = version.filter(|_| record.key.is_some() && record.fault.is_none()) else {
         return record;
     };

@@ -13,6 +13,8 @@ pub struct Record {
     pub key: Option<Vec<u8>>,
     /// The version of the key's aggregate, if the consumer guards versions.
     pub version: Option<i64>,
+    /// What the version belongs to, if not to the key alone: a queue can carry several topics.
+    pub scoped_key: Option<Box<[u8]>>,
     /// When the event occurred, in milliseconds since 1970.
     pub at: i64,
     /// `at` is only when it was sent again: the event may be of any age.
@@ -30,7 +32,9 @@ pub struct Record {
 impl Record {
     /// Returns both if the version guard applies to this record.
     pub fn key_and_version(&self) -> Option<(&[u8], i64)> {
-        self.key.as_deref().zip(self.version)
+        let version = self.version?;
+        let key = self.scoped_key.as_deref().or(self.key.as_deref())?;
+        Some((key, version))
     }
 
     /// Returns the text of a header. Of several with one name the last counts, as in Kafka's Java

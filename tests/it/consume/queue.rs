@@ -206,6 +206,43 @@ fn a_kill_at_the_commit_repeats_no_effect_and_keeps_the_version_guard() {
 }
 
 #[test]
+fn aggregates_with_equal_keys_have_versions_of_their_own() {
+    let depot = Depot::with(&format!("{FUNCTION}\nversion = \"v\""));
+    let (kind, topic) = ("aggregate_type", "walpost_topic");
+    for (id, scope, version, body) in [
+        ("1", (kind, "order"), "5", "{}"),
+        ("2", (kind, "refund"), "2", "{}"),
+        ("3", (kind, "order"), "4", "{}"),
+        ("4", (topic, "invoices"), "1", "{}"),
+        ("5", (kind, "refund"), "3", r#"{"fails": "P0001"}"#),
+        // These two wait as dead letters.
+        ("6", (kind, "refund"), "1", "{}"),
+        ("7", (kind, "refund"), "4", "{}"),
+    ] {
+        let headers = properties(&[
+            ("event_id", id),
+            ("walpost_key", "77"),
+            ("v", version),
+            scope,
+        ]);
+        depot
+            .scene
+            .vhost()
+            .publish("", QUEUE, body.as_bytes(), headers);
+    }
+    let mut run = depot.consume();
+    let sql = &depot.scene.sql;
+    until("three are dead letters", 60, || {
+        (sql.number("SELECT count(*) FROM walpost.consumer_dead_letter") == 3).then_some(())
+    });
+    sql.run("INSERT INTO mended VALUES ('5')");
+    let replay = ["dead-letters", "replay", "--event-id", "5"];
+    depot.walpost.command(&replay).expect(0, &[]);
+    depot.wait_effects(&["1", "2", "4", "5", "7"]);
+    run.stop(0);
+}
+
+#[test]
 fn a_failed_message_is_acknowledged_as_a_dead_letter_and_holds_its_key() {
     let depot = Depot::with(FUNCTION);
     depot.send("1", "a", r#"{"fails": "P0001"}"#);

@@ -11,7 +11,7 @@ use crate::{
         consumer::Consumer,
         core::Record,
         queue::{PARTITION, Queue, STORE_AFTER_RETURNS},
-        records::{read_attributes, read_version},
+        records::{complete, read_attributes},
     },
     core::{
         record::stored::Header,
@@ -66,7 +66,7 @@ pub fn record(
         // not be taken for a duplicate.
         record.event_id = format!("{}@{suffix:x}", record.event_id);
     }
-    read_version(record, consumer.version.as_ref())
+    complete(record, consumer)
 }
 
 /// Returns the message's headers, and its properties where it has no header of that name.

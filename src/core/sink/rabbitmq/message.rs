@@ -14,6 +14,9 @@ pub const KEY: &str = "walpost_key";
 pub const TOMBSTONE: &str = "walpost_tombstone";
 /// The header with the record's time in milliseconds. Property `timestamp` has whole seconds.
 pub const TIMESTAMP: &str = "walpost_timestamp";
+/// The headers that tell aggregates with equal keys apart in one queue: the first that exists.
+/// A record that has neither gets the second.
+pub const SCOPES: [&str; 2] = ["aggregate_type", "walpost_topic"];
 /// The record's header that becomes property `content_type`.
 pub const CONTENT_TYPE: &str = "content-type";
 
@@ -75,10 +78,13 @@ impl Message {
             (TOMBSTONE, record.payload.is_none().then_some(&b"true"[..])),
         ];
         let is_own = |name: &[u8]| own.iter().any(|(own, _)| own.as_bytes() == name);
+        let lacks_scope = SCOPES.iter().all(|name| record.headers.get(name).is_none());
+        let topic = lacks_scope.then_some((SCOPES[1].as_bytes(), Some(record.topic.as_bytes())));
         let headers = || {
             let own = own.iter().filter(|(_, value)| value.is_some());
             let others = record.headers.iter().filter(|(name, _)| !is_own(name));
-            others.chain(own.map(|(name, value)| (name.as_bytes(), *value)))
+            let own = own.map(|(name, value)| (name.as_bytes(), *value));
+            others.chain(own).chain(topic)
         };
         // On the wire a header has two lengths and a type.
         let size = headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len) + 6);
