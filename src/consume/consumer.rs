@@ -1,6 +1,10 @@
 //! One `[[consumer]]` with one of its topics, as all its parts need it.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use super::{
     attribute::Attribute, core::Settings, database::statements, decoder::Decoder, queue::Queue,
@@ -110,6 +114,7 @@ impl Consumer {
             name: one.queue.clone(),
             prefetch: one.prefetch,
             key: (!one.key.is_empty()).then(|| Attribute::new(&one.key)),
+            no_key: Arc::new(Once::new()),
         });
         Ok(Consumer {
             name: one.name.clone(),

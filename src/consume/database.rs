@@ -537,7 +537,15 @@ impl Session for Connection {
             && self.refuses_value(record).await?
         {
             let what = "the record's value cannot become the jsonb of (walpost.event).payload";
-            fault.text = format!("{what}: {}", fault.text);
+            let has_bom =
+                (record.value.as_deref()).is_some_and(|value| value.starts_with(b"\xef\xbb\xbf"));
+            fault.text = if has_bom {
+                format!(
+                    "{what}: it begins with a byte order mark (BOM), which its producer must leave out"
+                )
+            } else {
+                format!("{what}: {}", fault.text)
+            };
             if record.value.as_deref().and_then(schema_id).is_some() {
                 fault.text += "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`";
             }

@@ -18,13 +18,19 @@ pub mod check;
 pub mod driver;
 mod lock;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Once},
+};
 
 use tokio_postgres::{Client, types::Type};
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 pub use self::amqp::{arguments, check_files, depth, read};
-use super::{attribute::Attribute, consumer::Consumer, feed::Inlet, progress::Progress};
+use super::{
+    attribute::Attribute, consumer::Consumer, core::Record, feed::Inlet, progress::Progress,
+};
 use crate::{config::RabbitMq, error::Exit, postgres::client::error::explain, stop};
 
 /// The partition that stands for the queue in tables, status and metrics.
@@ -44,6 +50,27 @@ pub struct Queue {
     pub prefetch: u16,
     /// `None`: the header that the publisher uses.
     pub key: Option<Attribute>,
+    /// The warning that `key` finds nothing.
+    pub no_key: Arc<Once>,
+}
+
+impl Queue {
+    /// Sets the record's key, if `key` is configured.
+    pub fn read_key(&self, record: &mut Record) {
+        let Some(key) = &self.key else {
+            return;
+        };
+        record.key = key.read(record).map(|text| text.as_bytes().to_vec());
+        if record.key.is_none() {
+            self.no_key.call_once(|| {
+                warn!(
+                    "a message of queue {} has no {key}, which consumer.key names: such messages have no order \
+                    and pass the version guard. This is logged once",
+                    self.name
+                );
+            });
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

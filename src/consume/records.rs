@@ -159,9 +159,10 @@ pub fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -
 
 /// Reads the attributes again after the record was decoded. `fault`: why a part of it was not.
 pub fn decoded(mut record: Record, consumer: &Consumer, fault: Option<Fault>) -> Record {
-    let key = consumer.queue.as_ref().and_then(|queue| queue.key.as_ref());
-    if let Some(key) = key.filter(|key| key.is_in_payload()) {
-        record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
+    if let Some(queue) = &consumer.queue
+        && queue.key.as_ref().is_some_and(Attribute::is_in_payload)
+    {
+        queue.read_key(&mut record);
     }
     let known_as = std::mem::take(&mut record.event_id);
     let mut record = read_attributes(record, &consumer.event_id, &consumer.event_type);

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use anyhow::Context as _;
 use axum::http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Uri,
-    header::{CONTENT_LENGTH, CONTENT_TYPE, HOST},
+    header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST},
 };
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -171,6 +171,11 @@ fn add_aliases(name: &str, value: Option<&[u8]>, headers: &mut HeaderMap) -> any
         let alias: HeaderName = format!("walpost-header-{plain}").parse()?;
         headers.insert(alias, encoded(value.unwrap_or_default(), UNSAFE)?);
     }
+    if name == "amqp_content_encoding"
+        && let Some(coding) = value.and_then(content_coding)
+    {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
+    }
     // The HTTP binding forbids a header for the content type: `Content-Type` has it.
     if name.starts_with("ce_")
         && name != "ce_datacontenttype"
@@ -182,6 +187,14 @@ fn add_aliases(name: &str, value: Option<&[u8]>, headers: &mut HeaderMap) -> any
         );
     }
     Ok(())
+}
+
+/// Returns the compression that AMQP's `content_encoding` names. Many clients write a charset there,
+/// which a server would refuse, and Spring writes `gzip:UTF-8`.
+fn content_coding(value: &[u8]) -> Option<&'static str> {
+    let first = value.split(|byte| *byte == b':').next()?;
+    let mut codings = ["gzip", "deflate", "br", "zstd"].into_iter();
+    codings.find(|coding| first.eq_ignore_ascii_case(coding.as_bytes()))
 }
 
 fn encoded(bytes: &[u8], set: &'static AsciiSet) -> anyhow::Result<HeaderValue> {
@@ -260,6 +273,14 @@ mod tests {
             assert_eq!(headers[name], value, "{name}");
         }
         assert!(!headers.contains_key("ce-time") && !headers.contains_key("ce-datacontenttype"));
+    }
+
+    #[test]
+    fn a_compression_is_passed_on_and_a_charset_is_not() {
+        let of = |value| request(&[("amqp_content_encoding", Some(value))], Record::default());
+        assert_eq!(of("gzip")["content-encoding"], "gzip");
+        assert_eq!(of("GZIP:UTF-8")["content-encoding"], "gzip");
+        assert!(!of("utf-8").contains_key("content-encoding"));
     }
 
     #[test]

@@ -309,6 +309,7 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
         ("binary", AMQPValue::ByteArray(vec![0, 255].into())),
         ("number", AMQPValue::LongInt(-7)),
         ("none", AMQPValue::Void),
+        ("event_id", AMQPValue::Void),
         ("zero\0byte", AMQPValue::Void),
     ] {
         headers.insert(name.into(), value);
@@ -327,6 +328,12 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
     vhost.publish("", QUEUE, b"{}", BasicProperties::default());
     vhost.publish("", QUEUE, b"{}", BasicProperties::default());
     vhost.publish("", QUEUE, b"\xff", properties(&[("event_id", "bytes")]));
+    vhost.publish(
+        "",
+        QUEUE,
+        b"\xef\xbb\xbf{}",
+        properties(&[("event_id", "bom")]),
+    );
     vhost.publish("", QUEUE, br#"{"order": 7}"#, foreign);
     vhost.publish("", QUEUE, b"", properties(&tombstone));
     let mut run = depot.consume();
@@ -349,6 +356,7 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
     );
     let headers = json!({"event_id": "m2", "amqp_routing_key": QUEUE});
     assert_eq!(kept[1], json!(["m2", null, null, 1500, headers, true]));
+    assert_eq!(run.log().matches("which consumer.key names").count(), 1);
     run.stop(0);
 
     // Offsets are given again, as after a crash with calls that were settled out of order.
@@ -357,8 +365,21 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
     let mut run = depot.consume();
     until("each of the others is a dead letter", 60, || {
         let codes = sql.column("SELECT error_code FROM walpost.consumer_dead_letter ORDER BY id");
-        (codes == ["no_event_id", "no_event_id", "22021", "no_event_id"]).then_some(())
+        (codes
+            == [
+                "no_event_id",
+                "no_event_id",
+                "22021",
+                "22P02",
+                "no_event_id",
+            ])
+        .then_some(())
     });
+    let texts = sql.column("SELECT error_text FROM walpost.consumer_dead_letter ORDER BY id");
+    assert!(
+        texts[0].contains("message_id") && texts[3].contains("BOM"),
+        "{texts:?}"
+    );
     run.stop(0);
 }
 

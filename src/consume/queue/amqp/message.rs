@@ -57,8 +57,10 @@ pub fn record(
         value: Some(delivery.data).filter(|body| !(is_tombstone && body.is_empty())),
         ..Record::default()
     };
-    if let Some(key) = &queue.key {
-        record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
+    let is_encoded = (consumer.decoder.as_ref()).is_some_and(|decoder| decoder.concerns(&record));
+    // Otherwise the key is read once the value is decoded.
+    if !(is_encoded && queue.key.as_ref().is_some_and(|key| key.is_in_payload())) {
+        queue.read_key(&mut record);
     }
     let mut record = read_attributes(record, &consumer.event_id, &consumer.event_type);
     if record.fault.is_some() {
@@ -69,7 +71,7 @@ pub fn record(
     complete(record, consumer)
 }
 
-/// Returns the message's headers, and its properties where it has no header of that name.
+/// Returns the message's headers, and its properties where the header of that name is missing or empty.
 fn headers(delivery: &Delivery) -> Vec<Header> {
     let properties = &delivery.properties;
     // PostgreSQL stores no name with a zero byte.
@@ -95,8 +97,10 @@ fn headers(delivery: &Delivery) -> Vec<Header> {
         if let Some(text) = value
             .map(|text| text.as_str())
             .filter(|text| !text.is_empty())
-            && headers.iter().all(|(found, _)| found != name)
+            && (headers.iter())
+                .all(|(found, own)| found != name || own.as_ref().is_none_or(Vec::is_empty))
         {
+            headers.retain(|(found, _)| found != name);
             headers.push((name.to_owned(), Some(text.into())));
         }
     }
