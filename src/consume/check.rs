@@ -69,7 +69,12 @@ pub async fn check(
         {
             let message = format!("consumer {name} runs and is not ready: {reason}");
             let fix = "repair that; after a change of the configuration, start the consumer again";
-            findings.warn("consumer.ready", name, message, fix);
+            // RabbitMQ's words for a login or a permission that waiting does not repair.
+            if reason.contains("ACCESS_REFUSED") || reason.contains("NOT_ALLOWED") {
+                findings.fail("consumer.ready", name, message, fix);
+            } else {
+                findings.warn("consumer.ready", name, message, fix);
+            }
         }
         if let Some(source) = &consumer.queue {
             queue::check::check(name, source, findings).await;

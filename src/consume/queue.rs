@@ -27,7 +27,7 @@ use tokio_postgres::{Client, types::Type};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-pub use self::amqp::{arguments, check_files, depth, read};
+pub use self::amqp::{arguments, check_files, depth, is_stream, read};
 use super::{
     attribute::Attribute, consumer::Consumer, core::Record, feed::Inlet, progress::Progress,
 };
@@ -39,6 +39,10 @@ pub const PARTITION: i32 = 0;
 /// A quorum queue drops a message that was returned more than 20 times, by default. Each restart
 /// during an outage of the handler returns all messages in hand.
 pub const STORE_AFTER_RETURNS: i64 = 5;
+
+/// Follows the name of a queue that is refused.
+const IS_STREAM: &str =
+    "is a stream: walpost would miss the messages that arrive while it is not connected";
 
 /// Column `topic_id` of a queue's position.
 const TOPIC_ID: &str = "rabbitmq";
@@ -144,6 +148,10 @@ mod amqp {
     }
 
     pub async fn depth(_: &Queue) -> anyhow::Result<Option<Depth>> {
+        anyhow::bail!(ABSENT)
+    }
+
+    pub async fn is_stream(_: &Queue) -> anyhow::Result<bool> {
         anyhow::bail!(ABSENT)
     }
 

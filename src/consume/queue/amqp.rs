@@ -7,7 +7,11 @@ mod reader;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use lapin::{Connection, options::QueueDeclareOptions, types::FieldTable};
+use lapin::{
+    Connection,
+    options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions},
+    types::{AMQPValue, FieldTable},
+};
 use tokio::time::timeout;
 
 pub use self::{arguments::arguments, reader::read};
@@ -20,6 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
+const PRECONDITION_FAILED: u16 = 406;
 
 async fn open(queue: &Queue, name: &str, first_host: usize) -> anyhow::Result<Client> {
     let client = connect(&queue.broker, name, first_host).await;
@@ -49,6 +54,34 @@ async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<D
             consumers: found.consumer_count(),
         })),
         Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Fails if this login may not read the queue. Takes no message.
+pub async fn is_stream(queue: &Queue) -> anyhow::Result<bool> {
+    let client = open(queue, "walpost:queue", 0).await?;
+    let is_stream = ask(queue, probe(client.connection(), queue)).await;
+    client.close().await;
+    is_stream
+}
+
+/// Subscribes with an invalid argument. RabbitMQ tests the permission first, and its refusal of the
+/// argument names the type of a stream.
+async fn probe(connection: &Connection, queue: &Queue) -> lapin::Result<bool> {
+    let channel = connection.create_channel().await?;
+    channel.basic_qos(1, BasicQosOptions::default()).await?;
+    let mut invalid = FieldTable::default();
+    invalid.insert("x-priority".into(), AMQPValue::LongString("probe".into()));
+    let (name, options) = (queue.name.as_str().into(), BasicConsumeOptions::default());
+    match channel
+        .basic_consume(name, "walpost".into(), options, invalid)
+        .await
+    {
+        Ok(_) => Ok(false),
+        Err(error) if reply_code(&error) == Some(PRECONDITION_FAILED) => {
+            Ok(describe(&error).ends_with("rabbit_stream_queue"))
+        }
         Err(error) => Err(error),
     }
 }

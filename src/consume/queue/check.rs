@@ -1,6 +1,6 @@
 //! A queue's part of `walpost check`. It takes no message, because returning one counts as a delivery.
 
-use super::{Arguments, Depth, Queue, STORE_AFTER_RETURNS, arguments, depth};
+use super::{Arguments, Depth, IS_STREAM, Queue, STORE_AFTER_RETURNS, arguments, depth, is_stream};
 use crate::finding::Findings;
 
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
@@ -16,6 +16,20 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     let Some(depth) = findings.judge("consumer.queue", name, found, well) else {
         return;
     };
+    let probed = is_stream(queue).await.map_err(|error| format!("{error:#}"));
+    let may_read = |_: &bool| format!("{what} may be read");
+    match findings.judge("consumer.queue_read", name, probed, may_read) {
+        None => return,
+        Some(true) => {
+            return findings.fail(
+                "consumer.queue_type",
+                name,
+                format!("{what} {IS_STREAM}"),
+                CREATE,
+            );
+        }
+        Some(false) => {}
+    }
     if let Some(Depth {
         consumers: consumers @ 2..,
         ..
@@ -42,9 +56,7 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
 fn judge(name: &str, what: &str, arguments: &Arguments, findings: &mut Findings) {
     let has = |key: &str, value: &str| arguments.get(key).is_some_and(|found| found == value);
     if has("x-queue-type", "stream") {
-        let message = format!(
-            "{what} is a stream: walpost would miss the messages that arrive while it is not connected"
-        );
+        let message = format!("{what} {IS_STREAM}");
         return findings.fail("consumer.queue_type", name, message, CREATE);
     }
     if has("x-single-active-consumer", "true") {

@@ -14,7 +14,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, warn};
 
-use super::{PARTITION, Queue, Reading, lock::Lock, read};
+use super::{IS_STREAM, PARTITION, Queue, Reading, is_stream, lock::Lock, read};
 use crate::{
     consume::{
         consumer::Consumer,
@@ -63,6 +63,15 @@ struct Tasks {
 impl Driver<'_> {
     /// Applies events until a signal or a fatal error.
     pub async fn run(&self, guard: &mut Guard, shutdown: &Shutdown) -> Result<(), Stop> {
+        // The reader reports what keeps the broker from answering.
+        let probed = shutdown.until_requested(is_stream(self.queue)).await;
+        if matches!(probed, Some(Ok(true))) {
+            let name = &self.queue.name;
+            return Err(stop!(
+                Exit::Usage,
+                "queue {name} {IS_STREAM}; use a quorum queue"
+            ));
+        }
         let pool = Arc::new(Pool::new(self.info, self.consumer.clone()));
         loop {
             let mut lock = Lock::new(self.info, self.consumer, self.progress);

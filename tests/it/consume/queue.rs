@@ -494,6 +494,20 @@ fn restarts_while_the_receiver_is_down_move_messages_to_the_database() {
 }
 
 #[test]
+fn a_stream_is_not_consumed() {
+    let mut depot = Depot::with(FUNCTION);
+    depot
+        .scene
+        .vhost()
+        .queue_with("log", json!({"x-queue-type": "stream"}));
+    depot.configure("log", FUNCTION);
+    depot
+        .walpost
+        .command(&["consume"])
+        .expect(2, &["is a stream"]);
+}
+
+#[test]
 fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
     let mut depot = Depot::with(FUNCTION);
     let check = depot.walpost.command(&["check", "--all"]);
@@ -508,7 +522,7 @@ fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
         json!({"x-queue-type": "classic", "x-single-active-consumer": true}),
     );
     vhost.queue_with("log", json!({"x-queue-type": "stream"}));
-    let reader = vhost.user("", "", ".*");
+    let (reader, writer) = (vhost.user("", "", ".*"), vhost.user("", ".*", ""));
     for (queue, code, words) in [
         (
             "plain",
@@ -537,8 +551,14 @@ fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
         depot.walpost.command(&["consume"]).expect(2, &[words]);
     }
 
-    // The permission `read` is enough to consume.
     depot.configure(QUEUE, FUNCTION);
+    depot.walpost.set("rabbitmq.url", writer);
+    depot
+        .walpost
+        .command(&["check"])
+        .expect(3, &["permission `read`"]);
+
+    // The permission `read` is enough to consume.
     depot.walpost.set("rabbitmq.url", reader);
     depot
         .walpost
