@@ -103,8 +103,13 @@ pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::
         names.slot
     ))?;
     if let Some(count @ 1..) = seen.letters {
+        let are = if count == 1 {
+            "is a dead letter"
+        } else {
+            "are dead letters"
+        };
         out.print_line(&format!(
-            "{count} of its events are dead letters and not published: `walpost dead-letters list` shows them. They stay in walpost.dead_letter, \
+            "{count} of its events {are} and not published: see `walpost dead-letters list`. Dead letters stay in walpost.dead_letter, \
              also after `walpost uninstall`, an upgrade and `walpost init`"
         ))?;
     }

@@ -363,8 +363,13 @@ impl Uninstall {
             None => Some(0),
         };
         if let Some(count @ 1..) = open_dead_letters {
+            let are = if count == 1 {
+                "event is a dead letter"
+            } else {
+                "events are dead letters"
+            };
             self.print_line(&format!(
-                "{count} events are dead letters and not published; they stay in walpost.dead_letter, and slot {slot} has them again after the next \
+                "{count} {are} and not published; dead letters stay in walpost.dead_letter, and slot {slot} has them again after the next \
                  `walpost init`"
             ))?;
         }

@@ -576,10 +576,11 @@ pub fn give_up(
             ClosureKind::Unbound => ". Bind a queue",
             ClosureKind::Unsupported => "",
         };
+        let rows = cx.lanes[lane].waiting().len();
+        let have = if rows == 1 { "row has" } else { "rows have" };
         fault.text = format!(
-            "{}; {} rows have waited for it for {} s (at most delivery.setup_retry_for){fix}",
+            "{}; {rows} {have} waited for it for {} s (at most delivery.setup_retry_for){fix}",
             fault.text,
-            cx.lanes[lane].waiting().len(),
             waited.as_secs(),
         );
     }

@@ -66,6 +66,11 @@ pub struct Driver<Io: SinkIo> {
 }
 
 impl<Io: SinkIo> Driver<Io> {
+    /// For `replay`, whose writer reports dead letters instead of storing them.
+    pub fn announce_no_dead_letters(&mut self) {
+        self.observer.announce_no_dead_letters();
+    }
+
     /// Opens the sink. Fails if its client rejects the configuration, but not at an outage.
     pub fn new(
         config: Arc<Config>,

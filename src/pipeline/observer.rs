@@ -94,6 +94,10 @@ impl Observer {
         }
     }
 
+    pub fn announce_no_dead_letters(&mut self) {
+        self.closed_lanes.announce_no_dead_letters();
+    }
+
     /// Reports that no broker has replied yet, and returns the handle that ends this state.
     pub fn contact(&self, address: &str) -> Contact {
         Contact::begin(self.state.clone(), address)

@@ -70,6 +70,7 @@ pub async fn run(
     let on_tick = |left_out| on_progress(left_out + settled.lock().settled_rows);
     with_sink!(config, Io => {
         let mut driver = Driver::<Io>::new(config, state, Arc::default(), mappings, writer)?;
+        driver.announce_no_dead_letters();
         let result = publish(&mut driver, replay, &failures, shutdown, on_tick).await;
         // Dropping a client waits for brokers that may be gone, and the process is about to end.
         std::mem::forget(driver);

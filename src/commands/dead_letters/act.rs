@@ -270,6 +270,12 @@ async fn choose_letters(
     }
     let mut found = select(operator, &selection).await?;
     if selectors.all {
+        if found.is_empty() {
+            tracing::warn!(
+                "{} has no matching dead letter, so nothing was done",
+                operator.book
+            );
+        }
         return Ok(found);
     }
     if found.is_empty() && !named {

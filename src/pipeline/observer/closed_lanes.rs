@@ -23,6 +23,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct ClosedLanes {
     fixes: Fixes,
     warnings: Vec<Warning>,
+    stores_dead_letters: bool,
 }
 
 /// The last warning about a lane.
@@ -37,7 +38,15 @@ struct Warning {
 impl ClosedLanes {
     pub fn new(fixes: Fixes) -> Self {
         let warnings = Vec::new();
-        ClosedLanes { fixes, warnings }
+        ClosedLanes {
+            fixes,
+            warnings,
+            stores_dead_letters: true,
+        }
+    }
+
+    pub fn announce_no_dead_letters(&mut self) {
+        self.stores_dead_letters = false;
     }
 
     /// Logs what has changed, and returns the lanes that events wait for.
@@ -111,7 +120,10 @@ impl ClosedLanes {
     fn warn(&mut self, lane: &Lane, kind: ClosureKind, new: Warning) {
         let (topic, reason) = (lane.name(), &new.reason);
         let mut last = self.warnings.iter_mut().find(|last| last.lane == new.lane);
-        if new.has_dead_letters && !last.as_ref().is_some_and(|last| last.has_dead_letters) {
+        if self.stores_dead_letters
+            && new.has_dead_letters
+            && !last.as_ref().is_some_and(|last| last.has_dead_letters)
+        {
             warn!(%topic, "events of this topic are stored as dead letters, and are published once it accepts records");
             if let Some(last) = &mut last {
                 last.has_dead_letters = true;

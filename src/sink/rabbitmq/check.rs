@@ -197,15 +197,21 @@ impl Routes<'_> {
         );
         let fix = |kind| format!("`{}`", self.tools.open(topic, kind).unwrap_or_default());
         let Some((kind, text)) = self.obstacle_of(topic).await? else {
-            let message = format!("{route}: the exchange exists and may be written to");
+            let message = format!(
+                "{route}: the exchange exists and may be written to; bindings were not tested"
+            );
             findings.pass("rabbitmq.exchange", topic, message);
             let bind = format!(
                 "{}, with the queue of its consumers",
                 fix(ClosureKind::Unbound)
             );
             if waiting > 0 {
-                let message =
-                    format!("{route}: {waiting} events wait, as no queue is bound for it");
+                let wait = if waiting == 1 {
+                    "event waits"
+                } else {
+                    "events wait"
+                };
+                let message = format!("{route}: {waiting} {wait}, as no queue is bound for it");
                 findings.fail("rabbitmq.binding", topic, message, &bind);
             } else if matches!(findings.then(), Then::Init | Then::TakeOver) {
                 let message = format!(

@@ -22,6 +22,7 @@ use openssl::{
 use socket2::{SockRef, Socket};
 use tokio::time::timeout;
 
+use super::tools::admit;
 use crate::{
     config::{RabbitMq, rabbitmq::url::Host},
     core::sink::rabbitmq::message::FRAME_MAX,
@@ -305,7 +306,14 @@ fn tls_error(error: &io::Error, rejection: Option<&&str>) -> ConnectError {
 fn login_error(config: &RabbitMq, error: &lapin::Error, hint: Option<&str>) -> ConnectError {
     let text = describe(error);
     if reply_code(error).is_some_and(|code| REFUSALS.contains(&code)) {
-        let hint = hint.map(|hint| format!("; the password {hint}"));
+        let hint = if text.contains("access to vhost") {
+            Some(format!(
+                ": `{}`, with the exchange that it writes to and the queue that it reads",
+                admit(config)
+            ))
+        } else {
+            hint.map(|hint| format!("; the password {hint}"))
+        };
         return ConnectError::refusal(format!(
             "{}; check user, password and vhost of rabbitmq.url, and the user's permissions{}",
             text.trim_end_matches('.'),

@@ -14,14 +14,9 @@ pub struct Tools {
 
 impl Tools {
     pub fn new(config: &RabbitMq, routing: Routing) -> Self {
-        let unnamed = if config.cert_file.is_some() {
-            "USER"
-        } else {
-            "guest"
-        };
         Tools {
             vhost: quote(config.vhost()),
-            user: quote(config.url.user.as_deref().unwrap_or(unnamed)),
+            user: user(config),
             routing,
         }
     }
@@ -74,6 +69,21 @@ impl Tools {
             self.vhost, self.user
         )
     }
+}
+
+/// Returns the command for a user without any permission on the vhost.
+pub fn admit(config: &RabbitMq) -> String {
+    let (vhost, user) = (quote(config.vhost()), user(config));
+    format!("rabbitmqctl set_permissions -p {vhost} {user} '^$' '^EXCHANGE$' '^QUEUE$'")
+}
+
+fn user(config: &RabbitMq) -> String {
+    let unnamed = if config.cert_file.is_some() {
+        "USER"
+    } else {
+        "guest"
+    };
+    quote(config.url.user.as_deref().unwrap_or(unnamed))
 }
 
 /// Quotes a word for the shell, unless it needs no quotes.

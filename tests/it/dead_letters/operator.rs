@@ -313,6 +313,7 @@ fn a_verb_takes_what_it_can_act_on_and_tells_what_it_refuses() {
     let behind = letter(&scene, "held", "e6", &[("held_behind", &more.to_string())]);
     verb(&["replay", "--all"]).expect(0, &[&format!("dead letter {more}: replaying")]);
     verb(&["replay", "--all"]).expect(0, &[]);
+    verb(&["replay", "--all", "--topic", "x"]).expect(0, &["nothing was done"]);
     let none = verb(&["replay", "--key", "K"]).expect(1, &["`walpost replay`"]);
     assert_eq!(none.err.matches("dead letter").count(), 1, "{}", none.err);
     verb(&["ignore", "--all", "--reason", "over"])

@@ -49,7 +49,10 @@ fn a_row_becomes_a_persistent_message_and_can_be_replayed() {
     let check = walpost.command(&["check", "--all"]);
     let check = check.expect(
         0,
-        &["may be written to", "rabbitmq.url = set, and not shown"],
+        &[
+            "may be written to; bindings were not tested",
+            "rabbitmq.url = set, and not shown",
+        ],
     );
     assert!(!check.out.to_lowercase().contains("kafka"), "{}", check.out);
     assert_eq!(vhost.ready(&topic), 0, "`check` has published");
