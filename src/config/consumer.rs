@@ -73,7 +73,7 @@ pub struct Consumer {
     #[serde(default = "batch_rows")]
     pub batch_rows: usize,
     /// Events a second that a process gives the handler, at most. 0: no limit.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "units::rate")]
     pub rate_limit: u32,
     /// Connections to PostgreSQL.
     #[serde(default = "workers")]

@@ -220,8 +220,8 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             .find(|variable| !from_file && variable.concerns(&path))
         else {
             let place = source.place(span.map_or(0, |span| span.start));
-            let hint = nearest(message)
-                .map(|name| format!("; did you mean `{name}`?"))
+            let hint = part_of_url(&path, message)
+                .or_else(|| nearest(message).map(|name| format!("; did you mean `{name}`?")))
                 .unwrap_or_default();
             return Err(stop!(
                 Exit::Usage,
@@ -299,6 +299,14 @@ pub(super) fn candidates(message: &str) -> impl Iterator<Item = &str> {
         .split_once(", expected ")
         .map_or("", |(_, list)| list);
     list.split('`').skip(1).step_by(2)
+}
+
+/// Returns the hint for a key that other RabbitMQ clients have.
+fn part_of_url(path: &[String], message: &str) -> Option<String> {
+    let key = message.strip_prefix("unknown field `")?.split('`').next()?;
+    let parts = ["vhost", "virtual_host", "host", "port", "user", "username"];
+    (path.first()? == "rabbitmq" && parts.contains(&key))
+        .then(|| "; it is a part of `url`: amqp://user:password@host:port/vhost".to_owned())
 }
 
 /// The known name nearest to the unknown one that serde's message begins with.

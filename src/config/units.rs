@@ -72,6 +72,29 @@ pub fn durations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Durat
     deserializer.deserialize_any(List)
 }
 
+/// Events a second: `200`, or `"200/s"`.
+pub fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    struct Rate;
+    impl Visitor<'_> for Rate {
+        type Value = u32;
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("events a second, such as 200 or \"200/s\"")
+        }
+        fn visit_str<E: Error>(self, text: &str) -> Result<u32, E> {
+            let number = text.strip_suffix("/s").unwrap_or(text);
+            number.parse().map_err(|_| {
+                E::custom(format!(
+                    "`{text}` is not a rate; write events a second, such as 200 or \"200/s\""
+                ))
+            })
+        }
+        fn visit_i64<E: Error>(self, number: i64) -> Result<u32, E> {
+            self.visit_str(&number.to_string())
+        }
+    }
+    deserializer.deserialize_any(Rate)
+}
+
 /// Bytes: `"16MiB"` is 16 × 1,048,576, `"64M"` and `"64MB"` are 64,000,000, a bare number is bytes.
 pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     struct Bytes;

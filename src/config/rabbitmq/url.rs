@@ -50,6 +50,21 @@ impl AmqpUrl {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("amqps") => (true, rest),
             _ => return Err(format!("is not an AMQP URL: {FORM}")),
         };
+        if rest.split(',').skip(1).any(|part| part.contains("://")) {
+            return Err(
+                "has several URLs: write one, with commas between its hosts, such as \
+                amqp://user:password@one,two/vhost"
+                    .into(),
+            );
+        }
+        let before_at = rest.rsplit_once('@').map_or("", |(before, _)| before);
+        if before_at.contains(['/', '?', '#']) {
+            return Err(
+                "has a / ? or # before an @: percent-encode them in user, password and vhost, \
+                as %2F for /, %3F for ?, %23 for # and %40 for @"
+                    .into(),
+            );
+        }
         if rest.contains(['?', '#']) {
             return Err(format!(
                 "takes no parameters, since `heartbeat`, `ca_file`, `cert_file` and `key_file` are \
@@ -57,9 +72,10 @@ impl AmqpUrl {
             ));
         }
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        // Many write the default vhost as it is.
-        if path.contains('@') || (path.contains('/') && path != "/") {
-            return Err(format!("has an @ or a / after its hosts: {FORM}"));
+        // Many end a URL with a slash, or write the default vhost as it is.
+        let path = path.strip_suffix('/').unwrap_or(path);
+        if path.contains('/') {
+            return Err(format!("has a / in its vhost: {FORM}"));
         }
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -124,6 +140,19 @@ mod tests {
         ] {
             let url = AmqpUrl::parse(text).unwrap();
             assert_eq!((&*url.address, &*url.vhost), ("localhost:5672", "/"));
+        }
+    }
+
+    #[test]
+    fn a_common_mistake_is_accepted_or_named() {
+        assert_eq!(AmqpUrl::parse("amqp://host/shop/").unwrap().vhost, "shop");
+        for (text, words) in [
+            ("amqp://u:a?b@host", "%3F"),
+            ("amqp://u:a/b@host/shop", "%2F"),
+            ("amqp://u:p@a/shop, amqp://u:p@b/shop", "several URLs"),
+            ("amqp://u:p@host?heartbeat=5", "no parameters"),
+        ] {
+            assert!(AmqpUrl::parse(text).unwrap_err().contains(words), "{text}");
         }
     }
 

@@ -143,7 +143,9 @@ fn assert_once_and_in_order(events: &[String], count: usize) {
 
 #[test]
 fn two_processes_apply_each_message_once_and_in_order_while_they_are_killed() {
-    let depot = Depot::with(&format!("{FUNCTION}\nprefetch = 100\nrate_limit = 1000"));
+    let depot = Depot::with(&format!(
+        "{FUNCTION}\nprefetch = 100\nrate_limit = \"1000/s\""
+    ));
     let other = depot.walpost.twin();
     let start = |member: usize| [&depot.walpost, &other][member].spawn(&["consume"]);
     // Each tenth comes twice, as after a restart of the publisher.
