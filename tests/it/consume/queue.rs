@@ -218,7 +218,7 @@ fn aggregates_with_equal_keys_have_versions_of_their_own() {
         ("4", (topic, "invoices"), "1", "{}"),
         ("5", (kind, "refund"), "3", r#"{"fails": "P0001"}"#),
         // These two wait as dead letters.
-        ("6", (kind, "refund"), "1", "{}"),
+        ("6", (kind, "refund"), "2", "{}"),
         ("7", (kind, "refund"), "4", "{}"),
     ] {
         let headers = properties(&[
@@ -241,6 +241,17 @@ fn aggregates_with_equal_keys_have_versions_of_their_own() {
     let replay = ["dead-letters", "replay", "--event-id", "5"];
     depot.walpost.command(&replay).expect(0, &[]);
     depot.wait_effects(&["1", "2", "4", "5", "7"]);
+    // The dead letters have raised the version of the refund.
+    for (id, version) in [("8", "3"), ("9", "5")] {
+        let headers = properties(&[
+            ("event_id", id),
+            ("walpost_key", "77"),
+            ("v", version),
+            (kind, "refund"),
+        ]);
+        depot.scene.vhost().publish("", QUEUE, b"{}", headers);
+    }
+    depot.wait_effects(&["1", "2", "4", "5", "7", "9"]);
     run.stop(0);
 }
 
