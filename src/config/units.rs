@@ -81,7 +81,7 @@ pub fn rate<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error>
             f.write_str("events a second, such as 200 or \"200/s\"")
         }
         fn visit_str<E: Error>(self, text: &str) -> Result<u32, E> {
-            let number = text.strip_suffix("/s").unwrap_or(text);
+            let number = text.trim().trim_end_matches("/s").replace('_', "");
             number.parse().map_err(|_| {
                 E::custom(format!(
                     "`{text}` is not a rate; write events a second, such as 200 or \"200/s\""
