@@ -14,6 +14,9 @@ use crate::harness::{
 pub trait Brokers: Sync {
     fn sizes(&self) -> Sizes;
 
+    /// The fewest rows in flight with which publishers keep up with the load.
+    fn least_room(&self) -> u64;
+
     /// Points a publisher to the brokers behind this wire.
     fn connect(&self, walpost: &mut Walpost, wire: &Proxy);
 

@@ -110,6 +110,7 @@ impl World {
         let mut walpost = scene.walpost();
         walpost.tables(kinds.layout.tables());
         let rows = *dice.pick(&[20_000_u64, 20_000, 1_000, 50]);
+        let rows = rows.max(brokers.least_room());
         let bytes = *dice.pick(&["16MiB", "16MiB", "2MiB"]);
         let (rows, bytes) = if roomy {
             (20_000, "16MiB")

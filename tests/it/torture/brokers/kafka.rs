@@ -64,6 +64,10 @@ impl Brokers for Pair {
         }
     }
 
+    fn least_room(&self) -> u64 {
+        1
+    }
+
     fn connect(&self, walpost: &mut Walpost, wire: &Proxy) {
         walpost.set("kafka.brokers", wire.address());
     }

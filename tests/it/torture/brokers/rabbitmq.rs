@@ -111,6 +111,11 @@ impl Brokers for Cluster {
         }
     }
 
+    /// A key has one message unconfirmed, and a bulk of one key must not fill the room: the last drain would not end in time.
+    fn least_room(&self) -> u64 {
+        5_000
+    }
+
     fn connect(&self, walpost: &mut Walpost, wire: &Proxy) {
         walpost.set("rabbitmq.url", self.url.replace("ADDRESS", &wire.address()));
     }
