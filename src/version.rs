@@ -3,12 +3,14 @@
 
 use std::ffi::{CStr, c_char};
 
-const FEATURES: [(&str, bool); 7] = [
+const FEATURES: [(&str, bool); 9] = [
     ("faults", cfg!(feature = "faults")),
     ("gssapi", cfg!(feature = "gssapi")),
     ("jemalloc", cfg!(feature = "jemalloc")),
     ("lz4", cfg!(feature = "lz4")),
     ("oidc", cfg!(feature = "oidc")),
+    ("rabbitmq", cfg!(feature = "rabbitmq")),
+    ("schemas", cfg!(feature = "schemas")),
     ("static", cfg!(feature = "static")),
     ("zstd", cfg!(feature = "zstd")),
 ];
