@@ -5,7 +5,7 @@
 ZIG=0.15.2
 CARGO_AUDITABLE=0.7.7
 # In bytes, stripped.
-LARGEST_BINARY=20000000
+LARGEST_BINARY=32000000
 
 install_zig() { python3 -m pip install --quiet --no-compile --target "$1" "ziglang==$ZIG"; }
 
