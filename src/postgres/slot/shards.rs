@@ -158,17 +158,21 @@ async fn value(session: &mut ReplicationSession, text: &str) -> Result<Option<St
 }
 
 /// Returns the query for a JSON array of [`Peer`]. A position beyond the reserve is not walpost's.
-fn query(table: u32) -> String {
+///
+/// It calls no function that returns a set. The planner would expect a thousand rows of each call,
+/// and compile the query for a second at each take-over.
+pub fn query(table: u32) -> String {
+    let print = format!("s.publication, '$[*] ? (@.table == {table})'");
     format!(
         "SELECT coalesce(pg_catalog.json_agg(p ORDER BY p.slot), '[]')::text FROM (
-           SELECT s.slot, f.print ->> 'filter' AS filter, s.consistent_point AS begins,
+           SELECT s.slot, pg_catalog.jsonb_path_query_first({print}) ->> 'filter' AS filter, s.consistent_point AS begins,
              greatest(s.confirmed_lsn, CASE WHEN r.confirmed_flush_lsn <= s.reserved_lsn THEN r.confirmed_flush_lsn END) AS confirmed,
              (s.state = 'ready' AND r.wal_status <> 'lost' AND (r.active OR r.confirmed_flush_lsn <= s.reserved_lsn)) IS NOT TRUE AS is_lost,
              r.active IS TRUE AS is_read,
              EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to IS NULL) AS has_backfill
            FROM walpost.slot s
-             CROSS JOIN pg_catalog.jsonb_path_query(s.publication, '$[*] ? (@.table == {table})') AS f (print)
-             LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database) p"
+             LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database
+           WHERE pg_catalog.jsonb_path_exists({print})) p"
     )
 }
 

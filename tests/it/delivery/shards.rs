@@ -271,3 +271,16 @@ fn keys_of_common_types_are_divided_and_others_refused_on_every_version() {
     }
     assert_eq!(findings(&all[0]), ["fail shard.differs"]);
 }
+
+#[test]
+fn the_query_of_each_take_over_is_too_cheap_to_be_compiled() {
+    let scene = Scene::new();
+    scene.ready(1);
+    let query = walpost::postgres::slot::shards::query(1);
+    let explain = format!("EXPLAIN (FORMAT JSON) {query}");
+    let plan = scene.sql.value(&explain).expect("a plan");
+    let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
+    let cost = plan[0]["Plan"]["Total Cost"].as_f64().unwrap();
+    // The default of jit_above_cost.
+    assert!(cost < 100_000.0, "{cost}");
+}
