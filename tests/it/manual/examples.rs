@@ -306,7 +306,7 @@ fn emits(scene: &Scene) {
 fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
-    examples.retain(|example| !example.contains("[rabbitmq]"));
+    examples.retain(|example| !example.lines().any(|line| line == "[rabbitmq]"));
     assert_eq!(examples.len(), 18);
     for example in examples {
         match example.contains("[[consumer]]") {
