@@ -31,10 +31,10 @@ show_schemas() {
   event 2 1 OrderPlaced '{"order": 2, "total": 5.00, "voucher": "ten percent"}' | show_and_run
   title "walpost run: one record, and one dead letter"
   start_publisher
-  until_true 60 has_letter dead || die "the second event did not become a dead letter"
+  until_true 60 has_letter pending || die "the second event did not become a dead letter"
   catch_up
   [ "$(count_records)" = 1 ] || die "the topic has $(count_records) records, not 1"
-  letter=$(letters dead)
+  letter=$(letters pending)
   walpost dead-letters show "$letter"
   title "version 2 has the field; walpost dead-letters replay $letter"
   register "$fields"', {"name": "voucher", "type": ["null", "string"], "default": null}'
