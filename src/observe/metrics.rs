@@ -1,8 +1,9 @@
 //! Every metric once: name, unit, help; the text of `/metrics`.
 //!
 //! Counters are kept here as they happen. Gauges are read from the publisher's state at the moment
-//! of a scrape, so what is not known is left out and never stale or zero.
+//! of a scrape, so what is not known has no sample, and is never stale or zero.
 
+mod described;
 pub(crate) mod process;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
+use self::described::Described;
 use crate::{
     core::wal::position::Lsn,
     observe::{
@@ -167,7 +169,7 @@ impl Metrics {
         r.register(
             "events_published",
             "Records that the broker acknowledged",
-            self.published.clone(),
+            Described(self.published.clone()),
         );
         r.register(
             "published_bytes",
@@ -182,7 +184,7 @@ impl Metrics {
         r.register(
             "delivery_failures",
             "Records that the broker or its client rejected, by class and code of the error",
-            self.delivery_failures.clone(),
+            Described(self.delivery_failures.clone()),
         );
         r.register(
             "restarts",
@@ -213,7 +215,7 @@ impl Metrics {
         r.register(
             "dead_letter_copy_failures",
             "Copies of dead letters that were not published, by error code",
-            self.copy_failures.clone(),
+            Described(self.copy_failures.clone()),
         );
         r.register(
             "refused_requests",
@@ -223,7 +225,7 @@ impl Metrics {
         r.register(
             "cleanup_rows",
             "Published rows that clean-up removed from the table",
-            self.cleaned_rows.clone(),
+            Described(self.cleaned_rows.clone()),
         );
         r.register(
             "cleanup_last_success_timestamp_seconds",
@@ -442,10 +444,11 @@ fn gauges(state: &Snapshot, slot: &str, not_ready_after: Duration) -> Registry {
             .map(|(name, role)| ([("role", name)], (state.role == role).into())),
     );
     let stream = state.stream.as_ref();
+    let help = "Dead letters by status";
     if let Some(letters) = stream.and_then(|stream| stream.dead_letters) {
         all.labelled(
             "dead_letters",
-            "Dead letters by status",
+            help,
             [
                 ("pending", letters.pending),
                 ("replaying", letters.replaying),
@@ -456,6 +459,8 @@ fn gauges(state: &Snapshot, slot: &str, not_ready_after: Duration) -> Registry {
             ]
             .map(|(name, count)| ([("status", name)], count)),
         );
+    } else {
+        all.unknown("dead_letters", help);
     }
     all.number(
         "held_keys",
@@ -599,15 +604,22 @@ impl Gauges {
     }
 
     fn number(&mut self, name: &str, help: &str, value: Option<u64>) {
-        if let Some(value) = value {
-            self.0.register(name, help, ConstGauge::new(value));
+        match value {
+            Some(value) => self.0.register(name, help, ConstGauge::new(value)),
+            None => self.unknown(name, help),
         }
     }
 
     fn seconds(&mut self, name: &str, help: &str, value: Option<f64>) {
-        if let Some(value) = value {
-            self.0.register(name, help, ConstGauge::new(value));
+        match value {
+            Some(value) => self.0.register(name, help, ConstGauge::new(value)),
+            None => self.unknown(name, help),
         }
+    }
+
+    fn unknown(&mut self, name: &str, help: &str) {
+        let no_samples = Family::<Labels, Gauge>::default();
+        self.0.register(name, help, Described(no_samples));
     }
 
     fn labelled<const N: usize>(&mut self, name: &str, help: &str, values: [(Labels, u64); N]) {

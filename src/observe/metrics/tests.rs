@@ -9,6 +9,11 @@ use crate::{
     postgres::slot::facts::tests::{facts, good},
 };
 
+fn has_sample(text: &str, name: &str) -> bool {
+    let mut samples = text.lines().filter(|line| !line.starts_with('#'));
+    samples.any(|line| line.contains(name))
+}
+
 #[test]
 fn what_is_known_is_told_and_the_rest_left_out() {
     let (metrics, state) = (Metrics::new(), State::default());
@@ -43,7 +48,7 @@ fn what_is_known_is_told_and_the_rest_left_out() {
             "oldest"
         ]
         .iter()
-        .all(|unknown| !text.contains(unknown)),
+        .all(|unknown| !has_sample(&text, unknown)),
         "{text}"
     );
 
@@ -77,7 +82,13 @@ fn what_is_known_is_told_and_the_rest_left_out() {
     ] {
         assert!(text.lines().any(|l| l == line), "{line} is not in\n{text}");
     }
-    assert!(!text.contains("safe_wal_size"), "{text}");
+    assert!(!has_sample(&text, "safe_wal_size"), "{text}");
+    for described in [
+        "slot_safe_wal_size_bytes gauge",
+        "cleanup_rows_total counter",
+    ] {
+        assert!(text.contains(&format!("# TYPE walpost_{described}\n")));
+    }
 }
 
 #[test]
