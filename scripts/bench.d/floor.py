@@ -14,7 +14,7 @@ PROPERTIES = {
     "compression.type": "lz4",
     "enable.gapless.guarantee": "true",
     "enable.idempotence": "true",
-    "linger.ms": "5",
+    "linger.ms": "0",
     "queue.buffering.max.messages": "20000",
 }
 HEADERS = {

@@ -143,7 +143,7 @@ fn common(brokers: &str, properties: &[(String, String)], client_id: &str) -> Cl
         .set("partitioner", PARTITIONER)
         .set("allow.auto.create.topics", "false")
         // librdkafka's 5 ms would be most of an event's latency. Batches still grow behind the requests in flight.
-        .set("linger.ms", "0.5")
+        .set("linger.ms", "0")
         // A half-open connection is noticed without waiting for a request to time out.
         .set("socket.keepalive.enable", "true")
         // One request that gets no answer holds up a whole producer. Brokers wait for their replicas for 30 s.
