@@ -25,7 +25,7 @@ DEFAULT = Variant("default")
 GROUPS = {
     "1": [
         DEFAULT,
-        Variant("linger.ms 0", properties={"linger.ms": "0"}),
+        Variant("linger.ms 5", properties={"linger.ms": "5"}),
         Variant("linger.ms 50", properties={"linger.ms": "50"}),
         Variant("wal_sender_timeout 0", server={"wal_sender_timeout": "0"}),
     ],
