@@ -25,7 +25,7 @@ use crate::{
 /// What a row takes at most, unless its record is repeated: the event, its record, and its key in a compacted topic.
 pub const BYTES_PER_ROW: usize = size_of::<Event>() + size_of::<Sight>() + 16;
 
-/// So many events with the id of a record in another topic are compared with it.
+/// The most events with the id of a record in another topic that are compared with it.
 const CANDIDATES: usize = 64;
 
 /// What reading a topic has shown.

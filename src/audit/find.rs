@@ -21,7 +21,7 @@ use crate::{config::Config, error::Exit, postgres::client::conninfo::ConnInfo, s
 /// The usual limit of a search.
 pub const WITHIN: Duration = Duration::from_secs(20);
 
-/// So many records are usually searched for an event without a row: a mistyped id must not read whole topics.
+/// How many records are usually searched for an event without a row: a mistyped id must not read whole topics.
 pub const NEWEST_RECORDS: i64 = 500_000;
 
 const APPLICATION: &str = "walpost:find";

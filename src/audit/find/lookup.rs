@@ -33,7 +33,7 @@ use crate::{
 
 const LONGEST_ID: usize = 1024;
 
-/// So many rows tell the topics of a table whose configuration does not.
+/// How many rows are read to learn the topics of a table whose configuration does not name them.
 const SAMPLE_ROWS: u32 = 1000;
 
 pub struct Located {
