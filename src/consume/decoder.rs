@@ -33,6 +33,11 @@ impl Decoder {
         })
     }
 
+    /// Verifies that the registry answers.
+    pub async fn reach(&self) -> Result<(), Failure> {
+        self.source.reach().await
+    }
+
     /// Returns whether the record has a part to decode.
     pub fn concerns(&self, record: &Record) -> bool {
         let value = record.value.as_deref();
@@ -44,8 +49,21 @@ impl Decoder {
     }
 
     /// Decodes key and value, and returns the fault of a part that has to stay as it is. Fails only
-    /// while the registry is down. Then, and if it is cancelled, the record is unchanged.
+    /// while the registry is down and the record can wait. Then, and if it is cancelled, the record
+    /// is unchanged.
     pub async fn decode(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        match self.key_and_value(record).await {
+            Err(failure) if record.must_be_stored => {
+                let text = format!(
+                    "stored undecoded before the queue's delivery limit drops it, so replay it when the registry works: {failure}"
+                );
+                Ok(Some(Fault::event(UNDECODABLE, text)))
+            }
+            decoded => decoded,
+        }
+    }
+
+    async fn key_and_value(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
         let key = self.part(key, true).await?;
         let value = self.value(record.value.as_deref()).await?;

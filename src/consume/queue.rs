@@ -8,9 +8,11 @@
 //! |---|---|
 //! | one process at a time subscribes, because AMQP does not tell a consumer whether it is the active one | `lock.rs` |
 //! | it subscribes only after a take-over, so a database that is down costs no delivery | `driver.rs` |
+//! | it subscribes first only when the schema registry answers, for the same reason | `amqp/reader.rs` |
 //! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/reader.rs` |
 //! | after a lost channel, the messages in hand are settled before the next subscription | `amqp/reader.rs` |
 //! | a message that nears a quorum queue's delivery limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
+//! | if such a message cannot be decoded yet, its dead letter waits for a replay | `../decoder.rs` |
 
 #[cfg(feature = "rabbitmq")]
 mod amqp;

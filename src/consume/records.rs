@@ -188,18 +188,25 @@ pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record 
 }
 
 /// The last step for a record or a dead letter, after its id was read.
-pub fn complete(record: Record, consumer: &Consumer) -> Record {
+pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
+    let Some(queue) = &consumer.queue else {
+        return read_version(record, consumer.version.as_ref());
+    };
+    // A dead letter that was stored undecoded lacks such a key, and would pass the version guard.
+    if record.key.is_none()
+        && let Some(key) = queue.key.as_ref().filter(|key| key.is_in_payload())
+    {
+        record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
+    }
     let mut record = read_version(record, consumer.version.as_ref());
-    if consumer.queue.is_some() {
-        record.scoped_key = scoped_key(&record);
-        if let Some(fault) = &mut record.fault
-            && fault.code == "no_event_id"
-            && consumer.event_id.name() == "event_id"
-        {
-            fault
-                .text
-                .push_str(", and property message_id counts if that header is missing");
-        }
+    record.scoped_key = scoped_key(&record);
+    if let Some(fault) = &mut record.fault
+        && fault.code == "no_event_id"
+        && consumer.event_id.name() == "event_id"
+    {
+        fault
+            .text
+            .push_str(", and property message_id counts if that header is missing");
     }
     record
 }

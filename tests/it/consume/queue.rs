@@ -506,6 +506,47 @@ fn restarts_while_the_receiver_is_down_move_messages_to_the_database() {
     outlasts_restarts(&depot, || receiver.set("all", 204), || receiver.events());
 }
 
+#[cfg(feature = "schemas")]
+#[test]
+fn restarts_while_the_registry_fails_lose_no_message() {
+    use crate::harness::registry::Registry;
+
+    let (broken, whole) = (Registry::start(), Registry::start());
+    // It answers, but not with a schema.
+    broken.register("orders-value", json!({}));
+    let fields = json!([{"name": "order", "type": "int"}]);
+    let schema = json!({"type": "record", "name": "Placed", "fields": fields});
+    let id = whole.register("orders-value", json!({"schema": schema.to_string()}));
+    let mut depot = Depot::with(&format!("{FUNCTION}\nkey = \"payload->order\""));
+    depot.walpost.set("registry.url", broken.url.as_str());
+    // Avro writes 7 as 14.
+    let (body, headers) = ([0, 0, 0, 0, id, 14], properties(&[("event_id", "1")]));
+    depot.scene.vhost().publish("", QUEUE, &body, headers);
+
+    broken.set_down(true);
+    let mut run = depot.consume();
+    depot.wait_not_ready("until the registry answers");
+    assert_eq!(depot.scene.vhost().consumers(QUEUE), 0);
+    broken.set_down(false);
+    for _ in 0..5 {
+        depot.wait_ready_messages(0);
+        run.kill();
+        depot.wait_ready_messages(1);
+        run = depot.consume();
+    }
+    run.wait_says("stored undecoded", 60);
+    run.stop(0);
+    depot.assert_all_acknowledged();
+
+    depot.walpost.set("registry.url", whole.url.as_str());
+    let replay = ["dead-letters", "replay", "--event-id", "1"];
+    depot.walpost.command(&replay).expect(0, &[]);
+    let mut run = depot.consume();
+    depot.wait_effects(&["1"]);
+    assert_eq!(depot.scene.sql.column("SELECT key FROM effect"), ["7"]);
+    run.stop(0);
+}
+
 #[test]
 fn a_stream_is_not_consumed() {
     let mut depot = Depot::with(FUNCTION);

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use futures_util::{StreamExt as _, stream::unfold};
 use lapin::{
     Channel, Connection, ErrorKind,
@@ -122,6 +122,15 @@ impl Reader {
         let Reading {
             consumer, queue, ..
         } = &self.reading;
+        // A process that starts has no schemas, and each restart would cost the messages a delivery.
+        // One that has had messages goes on with the schemas that it has.
+        if self.next == self.reading.position
+            && let Some(decoder) = &consumer.decoder
+            && let Err(failure) = decoder.reach().await
+        {
+            let name = &queue.name;
+            bail!("queue {name} is not read until the registry answers: {failure}");
+        }
         let name = format!("walpost:consume:{}", consumer.name);
         let client = open(queue, &name, self.host).await?;
         // Should this node fail, the next one is tried first.
