@@ -344,10 +344,10 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
     vhost.publish(
         "",
         QUEUE,
-        b"\xef\xbb\xbf{}",
+        b"\xef\xbb\xbftext",
         properties(&[("event_id", "bom")]),
     );
-    vhost.publish("", QUEUE, br#"{"order": 7}"#, foreign);
+    vhost.publish("", QUEUE, b"\xef\xbb\xbf{\"order\": 7}\r\n", foreign);
     vhost.publish("", QUEUE, b"", properties(&tombstone));
     let mut run = depot.consume();
     let sql = &depot.scene.sql;

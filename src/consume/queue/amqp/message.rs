@@ -54,7 +54,7 @@ pub fn record(
         headers,
         // A shovel may have copied the header from another queue.
         must_be_stored: delivery.redelivered && returns >= Some(STORE_AFTER_RETURNS),
-        value: Some(delivery.data).filter(|body| !(is_tombstone && body.is_empty())),
+        value: Some(without_bom(delivery.data)).filter(|body| !(is_tombstone && body.is_empty())),
         ..Record::default()
     };
     let is_encoded = (consumer.decoder.as_ref()).is_some_and(|decoder| decoder.concerns(&record));
@@ -69,6 +69,16 @@ pub fn record(
         record.event_id = format!("{}@{suffix:x}", record.event_id);
     }
     complete(record, consumer)
+}
+
+/// Drops the byte order mark before a JSON object or array. Any other body stays as it is.
+fn without_bom(mut body: Vec<u8>) -> Vec<u8> {
+    const BOM: &[u8] = b"\xef\xbb\xbf";
+    let is_json = |text: &[u8]| matches!(text.trim_ascii_start(), [b'{' | b'[', ..]);
+    if body.strip_prefix(BOM).is_some_and(is_json) {
+        body.drain(..BOM.len());
+    }
+    body
 }
 
 /// Returns the message's headers, and its properties where the header of that name is missing or empty.
