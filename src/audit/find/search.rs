@@ -168,11 +168,19 @@ impl Search {
             }
         }
         let topics = BTreeMap::from([(topic.clone(), extents)]);
-        match self.newest_first(topics, expected.key.as_deref(), i64::MAX, deadline)? {
-            (Some(hit), _) => Ok(Outcome::Found(hit)),
-            (None, true) if is_complete => self.why_absent(expected, deadline),
-            (None, _) => Ok(Outcome::Unfinished),
-        }
+        let (hit, has_all) =
+            self.newest_first(topics, expected.key.as_deref(), i64::MAX, deadline)?;
+        Ok(if let Some(hit) = hit {
+            Outcome::Found(hit)
+        } else if self.has_expired(expected)? {
+            Outcome::Removed("it is older than the oldest record that Kafka has kept")
+        } else if !(is_complete && has_all) {
+            Outcome::Unfinished
+        } else if self.is_compacted_away(expected) {
+            Outcome::Removed("the topic is compacted, and keeps only the last record of a key")
+        } else {
+            Outcome::Absent
+        })
     }
 
     /// Reads about `records` of the newest records, and some of those from `time` on. `true`: all were read.
@@ -272,13 +280,14 @@ impl Search {
     }
 
     /// The beginnings of the partitions are asked for again, as Kafka may have removed records during the search.
-    fn why_absent(&mut self, expected: &Expected, deadline: Instant) -> anyhow::Result<Outcome> {
-        let (topic, passed) = (&expected.topic, &self.passed);
-        let extents = self.scan.extents(topic)?;
-        let oldest = self.scan.oldest(topic, &extents, Some(deadline))?;
-        let time = expected
-            .time
-            .map(|time| time.saturating_sub(passed.disorder + expected.zone));
+    fn has_expired(&mut self, expected: &Expected) -> anyhow::Result<bool> {
+        let extents = self.scan.extents(&expected.topic)?;
+        if extents.values().all(|extent| extent.start == 0) {
+            return Ok(false);
+        }
+        // No deadline: a partition that was not read would look empty, and every record of it expired.
+        let oldest = self.scan.oldest(&expected.topic, &extents, None)?;
+        let time = self.earliest_time(expected);
         let is_before = |partition: &i32| {
             time.zip(oldest.get(partition))
                 .is_none_or(|(time, oldest)| time <= *oldest)
@@ -289,7 +298,7 @@ impl Search {
                 .is_some_and(|extent| extent.start > 0)
                 && is_before(partition)
         };
-        let has_expired = match (expected.partition, self.home) {
+        Ok(match (expected.partition, self.home) {
             (Some(partition), _) => is_cut(&partition),
             // Its partition may be younger than the record.
             (None, Some(home)) => {
@@ -298,24 +307,25 @@ impl Search {
                 is_before(&home) && homes.any(|home| is_cut(&home))
             }
             (None, None) => extents.keys().any(is_cut),
-        };
-        if has_expired {
-            return Ok(Outcome::Removed(
-                "it is older than the oldest record that Kafka has kept",
-            ));
-        }
-        let is_superseded = match passed.latest_of_key {
+        })
+    }
+
+    fn is_compacted_away(&mut self, expected: &Expected) -> bool {
+        let (time, has_gaps) = (self.earliest_time(expected), self.passed.has_gaps);
+        let is_superseded = match self.passed.latest_of_key {
             Some(latest) => expected.is_tombstone || time.is_none_or(|time| latest >= time),
             // A tombstone takes its key along.
-            None => passed.has_gaps,
+            None => has_gaps,
         };
-        let has_gaps = passed.has_gaps;
-        if expected.has_key && is_superseded && self.scan.is_compacted(topic).unwrap_or(has_gaps) {
-            return Ok(Outcome::Removed(
-                "the topic is compacted, and keeps only the last record of a key",
-            ));
-        }
-        Ok(Outcome::Absent)
+        expected.has_key
+            && is_superseded
+            && self.scan.is_compacted(&expected.topic).unwrap_or(has_gaps)
+    }
+
+    /// Records from this timestamp on may follow the expected one in its partition.
+    fn earliest_time(&self, expected: &Expected) -> Option<i64> {
+        let margin = self.passed.disorder.saturating_add(expected.zone);
+        expected.time.map(|time| time.saturating_sub(margin))
     }
 
     fn partition(&self, expected: &Expected, count: usize) -> Option<i32> {

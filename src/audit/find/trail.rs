@@ -178,6 +178,7 @@ impl<'a> Trail<'a> {
             false => Some(Outcome::Absent),
         };
         let is_absent = matches!(outcome, Some(Outcome::Absent));
+        let is_unfinished = matches!(outcome, Some(Outcome::Unfinished));
         match outcome {
             Some(Outcome::Found(hit)) => {
                 self.published(hit);
@@ -205,6 +206,11 @@ impl<'a> Trail<'a> {
                 self.conclude(State::Unknown, None, text);
             }
             _ if is_absent => self.missing(),
+            // A lost event of a large topic ends here, so the slot's word is not enough.
+            _ if is_unfinished => {
+                let text = "unknown: the slot has passed its row, but no record was found in time";
+                self.conclude(State::Unknown, None, text.into());
+            }
             _ => {
                 let text = "published: the slot has confirmed its row, and it has no dead letter";
                 self.conclude(State::Published, Some(Proof::Slot), text.into());

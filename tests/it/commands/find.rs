@@ -1,12 +1,17 @@
 //! `walpost find`: each state of an event, with and without its row and its topic.
 
-use std::net::TcpListener;
+use std::{net::TcpListener, time::Duration};
 
+use rdkafka::{
+    ClientConfig,
+    producer::{FutureProducer, Producer as _},
+};
 use serde_json::{Value, json};
 
 use crate::{
     commands::from_slot::advance,
-    harness::{Scene, Walpost, services, sql::quote, until, uuid},
+    consume::send,
+    harness::{Scene, Walpost, block_on, services, sql::quote, until, uuid},
 };
 
 #[track_caller]
@@ -147,6 +152,28 @@ fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
         silent.local_addr().expect("its address").to_string(),
     );
     by_slot(&walpost, &ids[1], "cannot reach Kafka");
+}
+
+#[test]
+fn a_search_that_does_not_end_calls_no_event_published() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    // An open transaction keeps a reader from the topic's end, as the size of a large topic does.
+    let mut settings = ClientConfig::new();
+    settings
+        .set("bootstrap.servers", &scene.brokers)
+        .set("transactional.id", &scene.tag);
+    let producer: FutureProducer = settings.create().expect("a producer");
+    let limit = Duration::from_secs(60);
+    producer.init_transactions(limit).expect("transactions");
+    producer.begin_transaction().expect("a transaction");
+    block_on(send(&producer, &scene.topic("order"), "1", "a", "{}"));
+    let lost = scene.insert("a", 1).remove(0);
+    advance(&scene, &scene.tag);
+    walpost
+        .command(&["find", &lost, "--timeout", "4s"])
+        .expect(3, &["unknown:", "not searched to its end"]);
+    producer.abort_transaction(limit).expect("an abort");
 }
 
 #[test]
