@@ -2,6 +2,7 @@
 //! records of their partition. Only the others need the slot, and a search of whole topics.
 
 mod answer;
+mod at_slot;
 mod consumers;
 mod lookup;
 mod search;

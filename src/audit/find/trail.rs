@@ -3,45 +3,31 @@
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use tokio::time::timeout_at;
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    APPLICATION, Limits,
+    Limits,
     answer::{Answer, Proof, State},
+    at_slot::{self, AtSlot, Question},
     consumers,
     lookup::{self, Located},
     search::{Expected, Hit, Outcome, Search, Wanted},
 };
 use crate::{
     audit::{
-        identity::{Namer, RESEND_IS_LATE, for_shard, id_header, resend, shown},
+        identity::{RESEND_IS_LATE, for_shard, id_header, resend, shown},
         scope,
-        slot_copy::Row,
-        slot_proof::SlotProof,
     },
     config::{Config, Shard, mappings},
     consume::{attribute::Attribute, topic_scan::Scan},
-    core::{dead_letter::state::Status, record::row::OutboxRow},
+    core::dead_letter::state::Status,
     dead_letters::of_event::{OfEvent, of_event, other_shard},
-    postgres::{
-        client::conninfo::ConnInfo,
-        outbox::reader::Reader,
-        slot::{facts::Names, health, horizon},
-    },
+    postgres::{client::conninfo::ConnInfo, outbox::reader::Reader, slot::horizon},
 };
 
 /// For one request to Kafka.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// What the slot says about an event.
-enum AtSlot {
-    Waiting(&'static str),
-    Confirmed,
-    /// With the reason.
-    Undecided(String),
-}
 
 pub struct Trail<'a> {
     config: &'a Config,
@@ -385,81 +371,15 @@ impl<'a> Trail<'a> {
     }
 
     async fn ask_slot(&mut self) -> anyhow::Result<AtSlot> {
-        let (config, client, names) = (self.config, self.client, Names::of(self.config)?);
-        let proof = SlotProof::take(config, (self.info, client), &names, APPLICATION).await?;
-        let (facts, position) = (proof.facts(), proof.position());
-        let is_moved = facts.holder.is_none() && health::unmoved(facts, &names).is_err();
-        if let Err(stop) = health::fit_to_run(facts, &names) {
-            self.answer.notes.push(stop.to_string());
-        }
-        let row = self
-            .row
-            .as_ref()
-            .map(|row| (row.facts, row.mapping.clone()));
-        if row
-            .as_ref()
-            .is_some_and(|(_, mapping)| proof.is_backfilling(&mapping.table))
-        {
-            return Ok(AtSlot::Waiting(
-                "the publisher has not finished publishing the rows of its table",
-            ));
-        }
-        if !row
-            .as_ref()
-            .is_some_and(|(facts, _)| proof.has_passed(facts.xid))
-        {
-            let deadline = self.share(2);
-            let (answer, spellings, mut namer) =
-                (&mut self.answer, &self.spellings, Namer::default());
-            let on_row = |source: Row<'_>| {
-                let table = &source.shape.mapping.table;
-                let Ok(event) = OutboxRow::new(source.shape, source.tuple) else {
-                    return true;
-                };
-                let named = namer.name(&event);
-                let id = spellings.iter().find(|id| named.id == Some(id.as_bytes()));
-                let Some(id) =
-                    id.filter(|_| answer.outbox.as_ref().is_none_or(|own| table.is(own)))
-                else {
-                    return true;
-                };
-                (answer.event_id, answer.outbox) = (id.clone(), Some(table.to_string()));
-                answer.topic = Some(named.topic.to_owned()).filter(|topic| !topic.is_empty());
-                (answer.key, answer.position) =
-                    (named.key.map(shown), Some(source.position.to_string()));
-                false
-            };
-            let read = timeout_at(deadline.into(), proof.read_waiting(on_row)).await;
-            let read = read.unwrap_or_else(|_| {
-                Err(anyhow!("the slot has more WAL than could be read in time"))
-            });
-            let mut is_waiting = self.answer.position.is_some();
-            if let (Err(_), Some((facts, _))) = (&read, &row) {
-                let before = horizon::written_before(client, facts.xid).await?;
-                is_waiting = before
-                    .zip(position)
-                    .is_some_and(|(before, position)| before.lsn >= position);
-            }
-            match read {
-                _ if is_waiting => return Ok(AtSlot::Waiting("the slot has not confirmed it")),
-                Err(error) => {
-                    return Ok(AtSlot::Undecided(format!(
-                        "the slot cannot tell whether it waits: {error:#}"
-                    )));
-                }
-                Ok(()) => {}
-            }
-        }
-        Ok(match row {
-            Some((facts, _)) if facts.is_before_slot => AtSlot::Undecided(format!(
-                "the row is older than the slot: if it was never published, run `{}`",
-                self.resend()
-            )),
-            Some(_) if is_moved && self.is_blind => {
-                AtSlot::Undecided("the slot was moved by another program".into())
-            }
-            _ => AtSlot::Confirmed,
-        })
+        let question = Question {
+            spellings: &self.spellings,
+            row: self.row.as_ref(),
+            resend: self.resend(),
+            is_blind: self.is_blind,
+            deadline: self.share(2),
+        };
+        let servers = (self.info, self.client);
+        at_slot::ask(self.config, servers, question, &mut self.answer).await
     }
 
     /// `None`: the topics cannot be read.

@@ -152,6 +152,30 @@ fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
         silent.local_addr().expect("its address").to_string(),
     );
     by_slot(&walpost, &ids[1], "cannot reach Kafka");
+
+    // The slot proves nothing about a row that it never had.
+    let tag = &scene.tag;
+    scene
+        .sql
+        .run(&format!("ALTER PUBLICATION {tag} DROP TABLE public.outbox"));
+    scene.sql.run(
+        "INSERT INTO walpost.mark (lsn, xid, at)
+         SELECT pg_current_wal_insert_lsn(), pg_snapshot_xmin(pg_current_snapshot()), now()",
+    );
+    let left_out = scene.insert("a", 1).remove(0);
+    scene
+        .sql
+        .run(&format!("ALTER PUBLICATION {tag} ADD TABLE public.outbox"));
+    let is_unknown = |why: &str| {
+        denied
+            .command(&["find", &left_out])
+            .expect(3, &["unknown:", why]);
+    };
+    is_unknown("may never have had the row");
+    scene
+        .sql
+        .run(&format!("SELECT pg_drop_replication_slot('{tag}')"));
+    is_unknown("walpost recover");
 }
 
 #[test]

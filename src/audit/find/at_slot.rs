@@ -1,0 +1,127 @@
+//! What the slot says about one event.
+
+use std::time::Instant;
+
+use anyhow::anyhow;
+use tokio::time::timeout_at;
+use tokio_postgres::Client;
+
+use super::{APPLICATION, answer::Answer, lookup::Located};
+use crate::{
+    audit::{
+        identity::{Namer, shown},
+        slot_copy::Row,
+        slot_proof::SlotProof,
+    },
+    config::Config,
+    core::record::row::OutboxRow,
+    postgres::{
+        client::conninfo::ConnInfo,
+        slot::{
+            facts::{Names, SlotFacts},
+            health, horizon,
+        },
+    },
+};
+
+pub enum AtSlot {
+    Waiting(&'static str),
+    Confirmed,
+    /// With the reason.
+    Undecided(String),
+}
+
+pub struct Question<'a> {
+    pub spellings: &'a [String],
+    pub row: Option<&'a Located>,
+    /// The command that publishes the row again.
+    pub resend: String,
+    /// The topics cannot be read, so nothing will check what the slot says.
+    pub is_blind: bool,
+    /// For reading the slot.
+    pub deadline: Instant,
+}
+
+/// Adds to `answer` what is wrong with the slot, and what it tells about an event that waits.
+pub async fn ask(
+    config: &Config,
+    (info, client): (&ConnInfo, &Client),
+    question: Question<'_>,
+    answer: &mut Answer,
+) -> anyhow::Result<AtSlot> {
+    let (names, row) = (Names::of(config)?, question.row);
+    let proof = SlotProof::take(config, (info, client), &names, APPLICATION).await?;
+    let (facts, position) = (proof.facts(), proof.position());
+    let doubt = doubt(facts, &names).filter(|_| question.is_blind);
+    let record = facts.record.as_ref();
+    let has_slot = record.is_some_and(|record| health::slot(facts, &names, record).is_ok());
+    if let Err(stop) = health::fit_to_run(facts, &names) {
+        answer.notes.push(stop.to_string());
+    }
+    if row.is_some_and(|row| proof.is_backfilling(&row.mapping.table)) {
+        let why = "the publisher has not finished publishing the rows of its table";
+        return Ok(AtSlot::Waiting(why));
+    }
+    if !row.is_some_and(|row| proof.has_passed(row.facts.xid)) {
+        let read = look_in_copy(proof, &question, answer).await;
+        let mut is_waiting = answer.position.is_some();
+        // No row waits in a slot that is lost.
+        if let (Err(_), Some(row), true) = (&read, row, has_slot) {
+            let before = horizon::written_before(client, row.facts.xid).await?;
+            is_waiting = before
+                .zip(position)
+                .is_some_and(|(before, position)| before.lsn >= position);
+        }
+        if is_waiting {
+            return Ok(AtSlot::Waiting("the slot has not confirmed it"));
+        }
+        if let Err(error) = read {
+            let why = format!("the slot cannot tell whether it waits: {error:#}");
+            return Ok(AtSlot::Undecided(why));
+        }
+    }
+    Ok(match (row, doubt) {
+        (Some(row), _) if row.facts.is_before_slot => AtSlot::Undecided(format!(
+            "the row is older than the slot: if it was never published, run `{}`",
+            question.resend
+        )),
+        (Some(_), Some(why)) => AtSlot::Undecided(why.into()),
+        _ => AtSlot::Confirmed,
+    })
+}
+
+/// Returns why a row that does not wait in the slot may not have been published.
+fn doubt(facts: &SlotFacts, names: &Names) -> Option<&'static str> {
+    if facts.holder.is_none() && health::unmoved(facts, names).is_err() {
+        return Some("the slot was moved by another program");
+    }
+    let has_changed =
+        health::health(facts, names).is_err() && !health::has_kept_coverage(facts, names);
+    has_changed.then_some("the publication has changed, so the slot may never have had the row")
+}
+
+/// Sets `answer.position` if the event comes out of the copy.
+async fn look_in_copy(
+    proof: SlotProof<'_>,
+    question: &Question<'_>,
+    answer: &mut Answer,
+) -> anyhow::Result<()> {
+    let (spellings, mut namer) = (question.spellings, Namer::default());
+    let on_row = |source: Row<'_>| {
+        let table = &source.shape.mapping.table;
+        let Ok(event) = OutboxRow::new(source.shape, source.tuple) else {
+            return true;
+        };
+        let named = namer.name(&event);
+        let id = spellings.iter().find(|id| named.id == Some(id.as_bytes()));
+        let Some(id) = id.filter(|_| answer.outbox.as_ref().is_none_or(|own| table.is(own))) else {
+            return true;
+        };
+        (answer.event_id, answer.outbox) = (id.clone(), Some(table.to_string()));
+        answer.topic = Some(named.topic.to_owned()).filter(|topic| !topic.is_empty());
+        (answer.key, answer.position) = (named.key.map(shown), Some(source.position.to_string()));
+        false
+    };
+    let read = timeout_at(question.deadline.into(), proof.read_waiting(on_row)).await;
+    read.unwrap_or_else(|_| Err(anyhow!("the slot has more WAL than could be read in time")))
+}
