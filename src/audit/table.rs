@@ -10,6 +10,7 @@ mod window;
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use anyhow::anyhow;
+use jiff::Timestamp;
 use tokio_postgres::Client;
 
 use self::rows::{Maker, digests, has_versions};
@@ -30,10 +31,14 @@ use crate::{
     core::{
         dead_letter::{messages::Owner, reread::WithDeadLetter},
         record::{
+            event_time::own_time,
             mapping::{Mapping, Role},
             row::OutboxRow,
         },
-        wal::{pgoutput::Tuple, position::Lsn},
+        wal::{
+            pgoutput::Tuple,
+            position::{Lsn, PgTime},
+        },
     },
     dead_letters::store::{self, Refused, Source},
     error::{Exit, Stop},
@@ -289,6 +294,9 @@ impl<'a, O: Observer> Audit<'a, O> {
             Namer::default(),
             Maker::new(&mapping, self.scan.partitioner(), self.values),
         );
+        let is_by_number = matches!(self.options.window, Asked::Numbers(..));
+        // `None` once a row has no time.
+        let (mut earliest, now) = (Some(i64::MAX), PgTime::from(Timestamp::now()));
         let is_backfilling = proof.is_backfilling(&mapping.table);
         self.observer.begin(rows, "rows", "reading the table")?;
         let (reader, mut done) = (self.selection.reader(), 0);
@@ -303,6 +311,9 @@ impl<'a, O: Observer> Audit<'a, O> {
             let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
             let named = namer.name(&row);
             let topic = self.topics.add(named.topic)?;
+            if is_by_number {
+                earliest = earliest.min(own_time(&row, now));
+            }
             let Some((id, key)) = digests(&named) else {
                 self.without_id += u64::from(first == 0);
                 continue;
@@ -320,6 +331,11 @@ impl<'a, O: Observer> Audit<'a, O> {
             share.add(maker.event(&row, &named, (id, topic, key), facts, standing));
         }
         reader.end().await?;
+        if is_by_number {
+            // Only a record from before these rows shows that retention has not reached them.
+            let margin = CLOCKS_DIFFER + zone_margin(reader.shape());
+            self.topics.read_since(earliest.map(|time| time - margin));
+        }
         Ok(share)
     }
 

@@ -101,6 +101,11 @@ impl Topics {
         self.failure.as_deref()
     }
 
+    /// Sets [`Rules::since`] for the next pass.
+    pub fn read_since(&mut self, millis: Option<i64>) {
+        self.rules.since = millis;
+    }
+
     /// Begins a pass: notes where the topics end now. Returns how many records it will read.
     pub fn begin(&mut self, scan: &mut Scan, positions: Range<Lsn>) -> u64 {
         self.positions = positions;

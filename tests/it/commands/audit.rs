@@ -220,7 +220,11 @@ fn waiting_rows_letters_repeats_and_new_partitions_are_no_faults_but_a_skipped_r
 fn what_retention_and_compaction_removed_is_expired_and_a_later_loss_is_missing() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);
-    let (a, b) = (scene.insert("a", 3), scene.insert("b", 2));
+    let old = |key: &str| {
+        let time = "now() - interval '1 hour'";
+        scene.insert_row(&[("aggregate_id", key), ("occurred_at", time)])
+    };
+    let (a, b) = (["'a'"; 3].map(old), ["'b'"; 2].map(old));
     publish(&scene, &walpost);
     let records = scene.records();
     scene.kafka.delete_records(&scene.topic("order"), 2);
@@ -249,6 +253,8 @@ fn what_retention_and_compaction_removed_is_expired_and_a_later_loss_is_missing(
     walpost.set("outbox.topic", scene.topic("order"));
     let expected = json!({"rows": 6, "found": 3, "expired": 2, "missing": 1});
     assert_eq!(counts(&audit(&walpost, "", 3)), expected);
+    let by_number = audit(&walpost, "--from-seq 6", 3);
+    assert_eq!(counts(&by_number), json!({"rows": 1, "missing": 1}));
 }
 
 #[test]
