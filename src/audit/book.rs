@@ -272,3 +272,56 @@ impl Book {
             .partition_point(|event| event.identity() < identity)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of a key with the versions 1 and 2, whose records arrive as these versions in these partitions.
+    fn faults(records: &[(u64, i32)], is_complete: bool) -> Vec<Fault> {
+        let event = |id: u64| Event {
+            id,
+            topic: 0,
+            key: 7,
+            route: Route::Hashed(1),
+            age: NONE,
+            version: id.cast_signed(),
+            series: 0,
+            content: [0; 2],
+            standing: Standing::Confirmed,
+            is_before_slot: false,
+            is_tombstone: false,
+            seen: Seen::default(),
+        };
+        let topics = [Topic {
+            is_complete,
+            ..Topic::default()
+        }];
+        let mut book = Book::new(vec![event(1), event(2)], &topics, 0);
+        for (&(id, partition), offset) in records.iter().zip(0..) {
+            let arrival = Arrival {
+                id,
+                key: 7,
+                place: Place {
+                    topic: 0,
+                    partition,
+                    offset,
+                    position: None,
+                },
+                is_irregular: false,
+            };
+            assert!(book.arrive(&arrival, || None));
+        }
+        let (_, findings) = book.close(&topics, Lsn::ZERO);
+        findings.counts().keys().copied().collect()
+    }
+
+    #[test]
+    fn a_topic_that_was_read_in_part_shows_no_stale_or_split_key() {
+        let (repeating, moved) = ([(1, 0), (2, 0), (1, 0)], [(1, 0), (2, 1)]);
+        assert_eq!(faults(&repeating, true), [Fault::Stale]);
+        assert_eq!(faults(&moved, true), [Fault::Split]);
+        assert!(faults(&repeating, false).is_empty());
+        assert!(faults(&moved, false).is_empty());
+    }
+}

@@ -153,6 +153,10 @@ impl Judge<'_> {
             .iter()
             .any(|sight| sight.partition != sights[0].partition);
         if is_spread {
+            // The partitions of a topic are counted only when it was read to its end.
+            if !self.topics[usize::from(event.topic)].is_complete {
+                return;
+            }
             sights.sort_unstable_by_key(rank);
             if let Some(away) = self.astray(sights) {
                 let other = sights
@@ -226,7 +230,7 @@ impl Judge<'_> {
             Some(position) => position.commit < self.confirmed,
             None => self.event(newest).standing == Standing::Confirmed,
         };
-        if course.is_stale() && is_confirmed && !is_loose {
+        if course.is_stale() && is_confirmed && !is_loose && topic.is_complete {
             self.add(
                 Fault::Stale,
                 &sights[sights.len() - 1],
