@@ -238,7 +238,15 @@ impl<'a, O: Observer> Audit<'a, O> {
             .map(|event| event.topic)
             .collect();
         for topic in doubted {
-            self.topics.read_earlier(self.scan, topic, &mut book);
+            let records = self.topics.earlier_records(topic);
+            if records > 0 {
+                let doing = "looking in older records for the rows without one";
+                self.observer.begin(records, "records", doing)?;
+                self.topics
+                    .read_earlier(self.scan, topic, &mut book, |done| {
+                        self.observer.progress(done)
+                    });
+            }
         }
         self.topics.end(self.scan);
         // A signal ends the reading of Kafka as a failure does, and is noticed here.

@@ -119,10 +119,7 @@ impl Topics {
                 self.fail(at, &error);
             }
         }
-        let ranges = self.known.iter().flat_map(|known| known.main.values());
-        ranges
-            .map(|range| (range.end - range.start).max(0).cast_unsigned())
-            .sum()
+        self.known.iter().map(|known| length(&known.main)).sum()
     }
 
     fn plan(&mut self, scan: &mut Scan, at: usize) -> anyhow::Result<()> {
@@ -194,11 +191,27 @@ impl Topics {
         }
     }
 
+    /// Returns how many records [`Topics::read_earlier`] will read.
+    pub fn earlier_records(&self, number: u16) -> u64 {
+        length(&self.known[usize::from(number)].earlier)
+    }
+
     /// Reads what a topic has from before the window: a record has the time of its commit if its row's is later.
-    pub fn read_earlier(&mut self, scan: &mut Scan, number: u16, book: &mut Book) {
-        let at = usize::from(number);
+    pub fn read_earlier(
+        &mut self,
+        scan: &mut Scan,
+        number: u16,
+        book: &mut Book,
+        mut report: impl FnMut(u64),
+    ) {
+        let (at, mut records) = (usize::from(number), 0);
         let ranges = self.known[at].earlier.clone();
-        self.read_ranges(scan, at, &ranges, book, |_, _, _| {});
+        self.read_ranges(scan, at, &ranges, book, |_, _, _| {
+            records += 1;
+            if records % 4096 == 0 {
+                report(records);
+            }
+        });
     }
 
     fn read_ranges(
@@ -307,4 +320,9 @@ impl Topics {
                 .and_then(|millis| Timestamp::from_millisecond(millis).ok()),
         })
     }
+}
+
+fn length(ranges: &Ranges) -> u64 {
+    let lengths = ranges.values().map(|range| range.end - range.start);
+    lengths.map(|length| length.max(0).cast_unsigned()).sum()
 }
