@@ -27,6 +27,8 @@ use crate::{
 pub enum AtSlot {
     Waiting(&'static str),
     Confirmed,
+    /// Its row does not wait, but for this reason only a record shows that it was published.
+    Doubtful(&'static str),
     /// With the reason.
     Undecided(String),
 }
@@ -36,8 +38,6 @@ pub struct Question<'a> {
     pub row: Option<&'a Located>,
     /// The command that publishes the row again.
     pub resend: String,
-    /// The topics cannot be read, so nothing will check what the slot says.
-    pub is_blind: bool,
     /// For reading the slot.
     pub deadline: Instant,
 }
@@ -52,7 +52,7 @@ pub async fn ask(
     let (names, row) = (Names::of(config)?, question.row);
     let proof = SlotProof::take(config, (info, client), &names, APPLICATION).await?;
     let (facts, position) = (proof.facts(), proof.position());
-    let doubt = doubt(facts, &names).filter(|_| question.is_blind);
+    let doubt = doubt(facts, &names);
     let record = facts.record.as_ref();
     let has_slot = record.is_some_and(|record| health::slot(facts, &names, record).is_ok());
     if let Err(stop) = health::fit_to_run(facts, &names) {
@@ -85,7 +85,7 @@ pub async fn ask(
             "the row is older than the slot: if it was never published, run `{}`",
             question.resend
         )),
-        (Some(_), Some(why)) => AtSlot::Undecided(why.into()),
+        (Some(_), Some(why)) => AtSlot::Doubtful(why),
         _ => AtSlot::Confirmed,
     })
 }

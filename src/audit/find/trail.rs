@@ -192,6 +192,10 @@ impl<'a> Trail<'a> {
                 self.conclude(State::Unknown, None, text);
             }
             _ if is_absent => self.missing(),
+            (AtSlot::Doubtful(why), _) => {
+                let text = format!("unknown: no record of its row was found, and {why}");
+                self.conclude(State::Unknown, None, text);
+            }
             // A lost event of a large topic ends here, so the slot's word is not enough.
             _ if is_unfinished => {
                 let text = "unknown: the slot has passed its row, but no record was found in time";
@@ -233,7 +237,7 @@ impl<'a> Trail<'a> {
                 return Ok(());
             }
             AtSlot::Undecided(why) => self.note(why),
-            AtSlot::Confirmed => {}
+            AtSlot::Confirmed | AtSlot::Doubtful(_) => {}
         }
         let all = self.ask(Search::topics).unwrap_or_default();
         let topics = lookup::own_topics(self.config, &self.readers, all, KAFKA_TIMEOUT).await?;
@@ -375,7 +379,6 @@ impl<'a> Trail<'a> {
             spellings: &self.spellings,
             row: self.row.as_ref(),
             resend: self.resend(),
-            is_blind: self.is_blind,
             deadline: self.share(2),
         };
         let servers = (self.info, self.client);

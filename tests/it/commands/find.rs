@@ -172,9 +172,7 @@ fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
             .expect(3, &["unknown:", why]);
     };
     is_unknown("may never have had the row");
-    scene
-        .sql
-        .run(&format!("SELECT pg_drop_replication_slot('{tag}')"));
+    scene.drop_slot();
     is_unknown("walpost recover");
 }
 
@@ -192,10 +190,10 @@ fn a_search_that_does_not_end_calls_no_event_published() {
     producer.init_transactions(limit).expect("transactions");
     producer.begin_transaction().expect("a transaction");
     block_on(send(&producer, &scene.topic("order"), "1", "a", "{}"));
-    let lost = scene.insert("a", 1).remove(0);
-    advance(&scene, &scene.tag);
+    let hidden = scene.insert("a", 1).remove(0);
+    publish(&scene, &walpost);
     walpost
-        .command(&["find", &lost, "--timeout", "4s"])
+        .command(&["find", &hidden, "--timeout", "4s"])
         .expect(3, &["unknown:", "not searched to its end"]);
     producer.abort_transaction(limit).expect("an abort");
 }
