@@ -63,8 +63,12 @@ test("the page says which server is stopped, and recovers", async (context) => {
   for (const [name, proxy] of Object.entries({ PostgreSQL: postgres, Kafka: kafka })) {
     await tab.shows("h1", /^Publishing$/);
     await proxy.stop();
-    const noticed = await timed(() => tab.shows("h1", name));
-    await proxy.start();
+    // The later tests need both servers, also if this one fails.
+    const noticed = await timed(() => tab.shows("h1", name))
+      .catch((cause) => {
+        throw new Error(`the page did not name ${name}. The publisher's log:\n${publisher.log()}`, { cause });
+      })
+      .finally(() => proxy.start());
     const recovered = await timed(() => tab.shows("h1", /^Publishing$/));
     context.diagnostic(`${name}: named after ${noticed} ms, recovered after ${recovered} ms`);
     assert.ok(noticed < 10_000);
@@ -106,13 +110,14 @@ test("a late tab shows past traffic, and after a restart there is a gap", async 
 });
 
 test(`${letters} dead letters in 500 topics are quick, and a tab costs little`, async (context) => {
+  const real = await scene.fail("order", "copied");
   await publisher.stop();
   // Copies of a real one: so many failures at once would stop the publisher.
   await scene.sql(`INSERT INTO walpost.dead_letter (slot, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, key, headers, payload,
       status, error_class, error_code, error_text, attempts, first_failed_at, last_failed_at, life)
     SELECT slot, outbox, gen_random_uuid(), position_lsn, 1000 + n, committed_at, topic || n % 500, ('order-' || n)::bytea, headers, substr(payload, 1, 300),
       'dead', error_class, error_code, error_text, attempts, first_failed_at, last_failed_at - random() * interval '1 day', life
-    FROM (SELECT * FROM walpost.dead_letter LIMIT 1) real, generate_series(1, ${letters}) n; ANALYZE walpost.dead_letter`);
+    FROM walpost.dead_letter, generate_series(1, ${letters}) n WHERE id = ${real}; ANALYZE walpost.dead_letter`);
   publisher = await scene.publisher();
   await publisher.start("run");
   await sleep(seconds * 250);

@@ -4,8 +4,10 @@ import { once } from "node:events";
 import { connect, createServer } from "node:net";
 import { listen } from "./scene.js";
 
+/** @import { Socket } from "node:net" */
+
 export class Proxy {
-  /** @type {Set<import("node:net").Socket>} */
+  /** @type {Set<Socket>} */
   sockets = new Set();
   port = 0;
 
@@ -23,14 +25,30 @@ export class Proxy {
           server.destroy();
         });
       }
-      // A broker names its own address in its answers, and clients would connect to that.
-      const address = Buffer.from([...Buffer.from(target.hostname), 0, 0, port >> 8, port & 255]);
-      server.on("data", (/** @type {Buffer} */ chunk) => {
-        const at = isKafka ? chunk.indexOf(address) : -1;
-        if (at >= 0) chunk.writeInt32BE(this.port, at + address.length - 4);
-        client.write(chunk);
-      });
+      if (isKafka) this.rewrite(server, client, target.hostname, port);
+      else server.pipe(client);
       client.pipe(server);
+    });
+  }
+
+  /**
+   * Passes a broker's answers on, with the proxy's port in place of its own. A client that sees the real one only once
+   * stays connected to it. A chunk may have several answers, or a part of one.
+   * @param {Socket} broker @param {Socket} client @param {string} host @param {number} port
+   */
+  rewrite(broker, client, host, port) {
+    const address = Buffer.from([...Buffer.from(host), 0, 0, port >> 8, port & 255]);
+    let unsent = Buffer.alloc(0);
+    broker.on("data", (/** @type {Buffer} */ chunk) => {
+      unsent = Buffer.concat([unsent, chunk]);
+      while (unsent.length >= 4 && unsent.length >= 4 + unsent.readInt32BE(0)) {
+        const answer = unsent.subarray(0, 4 + unsent.readInt32BE(0));
+        unsent = unsent.subarray(answer.length);
+        for (let at = answer.indexOf(address); at >= 0; at = answer.indexOf(address, at + 1)) {
+          answer.writeInt32BE(this.port, at + address.length - 4);
+        }
+        client.write(answer);
+      }
     });
   }
 

@@ -76,6 +76,10 @@ export class Walpost {
     return run(required("WALPOST_BIN"), ["--config", this.file, ...words], { env: this.env });
   }
 
+  log() {
+    return readFileSync(`${this.file}.log`, "utf8");
+  }
+
   /** Starts it, and waits until it is ready. @param {string[]} words */
   async start(...words) {
     const log = `${this.file}.log`;
@@ -86,7 +90,7 @@ export class Walpost {
       return (await fetch(`${this.url}ready`).catch(() => null))?.ok;
     };
     await until("readiness", isReady).catch((cause) => {
-      throw new Error(`walpost did not become ready:\n${readFileSync(log, "utf8")}`, { cause });
+      throw new Error(`walpost did not become ready:\n${this.log()}`, { cause });
     });
   }
 
