@@ -301,7 +301,6 @@ test("the page of consumers replays a dead letter that a handler rejected", asyn
   await tab.page.getByLabel("Consumer", { exact: true }).selectOption(`${scene.name}_order`);
   await tab.shows("#letters-table", HOSTILE);
   await tab.shows("#charts", "Lag in events");
-  await tab.page.screenshot({ path: `${PICTURES}consumers.png`, fullPage: true });
   await tab.isAccessible();
   await scene.sql("DELETE FROM public.refusal");
   await tab.button(`Open dead letter ${id}`).click();
@@ -336,7 +335,6 @@ test("a paused publisher shows its reason with the command, and says what change
   await tab.shows("#reason", /publication/i);
   await tab.page.locator(".command", { hasText: "walpost status" }).getByRole("button").click();
   assert.equal(await tab.page.evaluate(() => navigator.clipboard.readText()), "walpost status");
-  await tab.page.screenshot({ path: `${PICTURES}paused.png` });
   await tab.isAccessible();
   await tab.close();
 });

@@ -8,8 +8,8 @@ import { PATIENCE } from "./scene.js";
 /** @import { Browser, BrowserContextOptions, Page } from "playwright-core" */
 
 export function launch() {
-  // The browser gets no address but that of walpost.
-  const args = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"];
+  // The browser gets no address but that of walpost, and emulates no graphics card.
+  const args = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--disable-gpu"];
   return chromium.launch({ executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium", args, timeout: PATIENCE, handleSIGINT: false });
 }
 
@@ -32,8 +32,10 @@ export class Tab {
     await tab.page.addInitScript(() => {
       document.addEventListener("securitypolicyviolation", (event) => console.error(`violation of ${event.violatedDirective}`));
     });
+    // As a tab that was unlocked before a reload, which saves the dialog.
+    if (token) await tab.page.addInitScript((value) => sessionStorage.setItem("walpost.token", value), token);
     await tab.page.goto(url);
-    if (token) await tab.unlock(token);
+    if (token) await tab.shows("#unlock", /^Lock$/);
     return tab;
   }
 

@@ -197,8 +197,13 @@ export class Scene {
   }
 
   /** Waits for the dead letter of an event, and returns its id. @param {string} event @param {string} [table] */
-  letterOf(event, table = "dead_letter") {
-    return until("a dead letter", () => this.sql(`SELECT min(id) FROM walpost.${table} WHERE event_id = '${event}'`));
+  async letterOf(event, table = "dead_letter") {
+    const letters = `FROM walpost.${table} WHERE event_id = '${event}'`;
+    // The server waits: a psql and a backend for each look would take the processor from walpost.
+    const id = await this.sql(`DO $$ BEGIN FOR look IN 1..${PATIENCE / 50} LOOP
+      EXIT WHEN EXISTS (SELECT ${letters}); PERFORM pg_sleep(0.05); END LOOP; END $$; SELECT min(id) ${letters}`);
+    if (!id) throw new Error("waited in vain for a dead letter");
+    return id;
   }
 
   /** Makes a dead letter, and returns its id. @param {string} kind @param {string} key */
