@@ -303,7 +303,10 @@ test("the page of consumers replays a dead letter that a handler rejected", asyn
   await tab.shows("#charts", "Lag in events");
   await tab.isAccessible();
   await scene.sql("DELETE FROM public.refusal");
+  // The address of a dead letter names its consumer, also if the page chose that one by itself.
+  await tab.page.evaluate(() => history.replaceState(null, "", "/"));
   await tab.button(`Open dead letter ${id}`).click();
+  await tab.page.waitForURL(`${consumers.url}?letter=${id}&consumer=${scene.name}_order`);
   await tab.button("Replay…").click();
   assert.equal(await tab.button("Resend…").count(), 0);
   await tab.button("Replay").click();

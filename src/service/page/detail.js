@@ -109,7 +109,7 @@ export async function refreshDetail() {
 /** @param {number} id @param {string} consumer */
 export function openDetail(id, consumer) {
   shown = { id, consumer };
-  setParameters({ letter: String(id) });
+  setParameters({ letter: String(id), consumer });
   setText(byId("detail-title"), `Dead letter ${id}`);
   for (const part of ["detail-body", "detail-history"]) rebuild(byId(part), null, () => []);
   showText(payload, "");

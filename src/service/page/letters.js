@@ -202,7 +202,7 @@ export async function refreshLetters(isAsked = false) {
 
 /** @param {Query} parameters */
 function navigate(parameters) {
-  setParameters({ page: "", ...parameters });
+  setParameters({ page: "", consumer, ...parameters });
   showFilters();
   refreshLetters(true);
 }
@@ -257,7 +257,7 @@ export function openLetterOf(id, of = "") {
 /** @param {string} name */
 function switchTo(name) {
   consumers.value = consumer = name;
-  navigate({ consumer });
+  navigate({});
   refreshAuditLog(consumer);
 }
 
