@@ -19,6 +19,9 @@ use crate::core::codec::{
 /// The name of the schema among its imports, and in errors.
 const ROOT: &str = "schema";
 
+/// The file that defines Confluent's options, such as `confluent.field_meta`.
+const META: &str = "confluent/meta.proto";
+
 /// Files that Confluent's registry provides, so that schemas import them without a reference.
 /// Each begins with `// file: NAME`.
 const BUILT_IN: &str = include_str!("built_in.txt");
@@ -77,9 +80,19 @@ impl FileResolver for Imports {
                 file.name = Some(name.to_owned());
                 Ok(file.into())
             }
+            None if lacks_meta_import(text) && name != META => {
+                // At the end, so that errors have the right lines.
+                File::from_source(name, &format!("{text}\nimport \"{META}\";"))
+            }
             None => File::from_source(name, text),
         }
     }
+}
+
+/// Kafka Connect's converter uses Confluent's options without their import, for example for each
+/// decimal, and the registry accepts that.
+fn lacks_meta_import(text: &str) -> bool {
+    (text.contains("(confluent.") || text.contains("(.confluent.")) && !text.contains("meta.proto")
 }
 
 /// Measures how deep brackets nest outside of comments and strings. The parser recurses on them.

@@ -167,6 +167,23 @@ fn imports_are_references_or_built_in() {
 }
 
 #[test]
+fn confluents_options_need_no_import() {
+    let connect = r#"syntax = "proto3";
+package shop.public.orders;
+import "confluent/type/decimal.proto";
+message Value {
+  confluent.type.Decimal total = 1 [(confluent.field_meta) = {
+    params: [
+      { value: "12", key: "precision" },
+      { value: "2", key: "scale" }
+    ]
+  }];
+} // No line break follows."#;
+    let json = r#"{"total":12.30}"#;
+    assert_eq!(round_trip(&encoder(Format::Protobuf, connect), json), json);
+}
+
+#[test]
 fn decoder_merges_as_the_encoding_demands() {
     let all = encoder(Format::Protobuf, ALL);
     let joined = |parts: &[&str]| {
