@@ -25,7 +25,7 @@ use super::{
 pub struct ProtoFile {
     file: FileDescriptor,
     /// Message indexes count the messages that the registered schema lists. A descriptor lists
-    /// the entries of maps, and text does not.
+    /// the entries of maps, and so does the text that older Confluent versions make of one.
     lists_map_entries: bool,
 }
 
@@ -33,7 +33,8 @@ impl ProtoFile {
     pub fn compile(text: &str, references: &[&Reference]) -> Result<ProtoFile, SchemaError> {
         Ok(ProtoFile {
             file: compile::compile(text, references)?,
-            lists_map_entries: compile::descriptor(text).is_some(),
+            lists_map_entries: text.contains("option map_entry")
+                || compile::descriptor(text).is_some(),
         })
     }
 

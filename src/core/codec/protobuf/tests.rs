@@ -140,6 +140,15 @@ fn a_record_names_its_message_by_indexes() {
     assert_has(&imported.to_string(), "it has shop.All, shop.Lists");
     let descriptor = STANDARD.encode(file.file.encode_to_vec());
     assert_eq!(body(&message(&descriptor, "Lists.Inner"), "{}"), [4, 2, 2]);
+    let spelled_out = r#"syntax = "proto3";
+message A {
+  repeated .A.TagsEntry tags = 1;
+  message TagsEntry { option map_entry = true; string key = 1; string value = 2; }
+  message B {}
+}"#;
+    assert_eq!(body(&message(spelled_out, "A.B"), "{}"), [4, 0, 2]);
+    let json = r#"{"tags":{"a":"b"}}"#;
+    assert_eq!(round_trip(&message(spelled_out, "A"), json), json);
 }
 
 #[test]
