@@ -8,7 +8,7 @@ use crate::core::codec::{
     error::{CAST_TO_TEXT, Mismatch, list},
     json::{self, Value},
     number::{float, integer, write_float, write_integer},
-    text::{EXPECTED_BYTES, read_bytes, write_base64, write_boolean, write_string},
+    text::{EXPECTED_BYTES, read_bytes, read_uuid, write_base64, write_boolean, write_string},
     wire::{Reader, insert_varint, unzigzag, utf8, write_varint, zigzag},
 };
 
@@ -142,6 +142,8 @@ pub fn encode_text(kind: &Kind, text: &str, out: &mut Vec<u8>) -> Option<()> {
             write_varint(out, text.len() as u64);
             out.extend_from_slice(text.as_bytes());
         }
+        // A uuid is also base64 for URLs, of 27 bytes that nobody means.
+        Kind::Bytes if read_uuid(text).is_some() => return None,
         Kind::Bytes => {
             let start = out.len();
             if read_bytes(text, out).is_none() {

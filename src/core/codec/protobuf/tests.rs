@@ -76,6 +76,7 @@ fn fields_follow_the_json_mapping_or_are_refused() {
         "text":null,"s32":0 => "s32":0
         "blob":"_-8" => "blob":"/+8="
         "blob":"\\x00" => "blob":"AA=="
+        "blob":"0190c5a2-7b1e-7c3d-8f4a-0123456789ab" => $.blob: expected bytes
         "state":1 => "state":"PAID"
         "state":2 => $.state: expected one of OPEN, PAID, found 2
         "yes":false
