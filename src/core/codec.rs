@@ -150,7 +150,7 @@ impl Schema {
     /// Appends a key's text: like [`Schema::decode`], but a string has no quotes.
     pub fn decode_key(&self, record: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
         if self.is_bytes() {
-            out.extend_from_slice(avro::decode_bytes(body(record)?)?);
+            out.extend_from_slice(body(record)?);
             return Ok(());
         }
         let mut json = Vec::new();
@@ -255,7 +255,7 @@ impl Encoder {
         if self.schema.is_bytes() {
             return append(out, |out| {
                 out.extend_from_slice(&self.header);
-                wire::write_sized(out, key);
+                out.extend_from_slice(key);
                 Ok(())
             });
         }

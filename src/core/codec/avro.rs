@@ -9,7 +9,7 @@ mod tests;
 mod types;
 
 pub use self::{
-    decode::{decode, decode_bytes},
+    decode::decode,
     encode::{Mode, encode},
     parse::compile,
     types::Types,

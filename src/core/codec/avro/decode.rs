@@ -10,6 +10,10 @@ use crate::core::codec::{
 };
 
 pub fn decode(types: &Types, body: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
+    if types.is_bytes() {
+        write_base64(out, body);
+        return Ok(());
+    }
     let mut decoder = Decoder {
         types,
         reader: Reader::new(body),
@@ -18,13 +22,6 @@ pub fn decode(types: &Types, body: &[u8], out: &mut Vec<u8>) -> Result<(), Misma
     };
     decoder.value(types.root())?;
     decoder.reader.finish()
-}
-
-/// Decodes a record of the schema `"bytes"`.
-pub fn decode_bytes(body: &[u8]) -> Result<&[u8], Mismatch> {
-    let mut reader = Reader::new(body);
-    let bytes = reader.sized()?;
-    reader.finish().map(|()| bytes)
 }
 
 struct Decoder<'a> {

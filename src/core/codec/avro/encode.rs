@@ -46,17 +46,24 @@ pub fn encode(
     out: &mut Vec<u8>,
 ) -> Result<(), Mismatch> {
     stack.clear();
+    let start = out.len();
     let mut walk = Walk {
         types,
         mode,
         stack,
-        end: out.len() + MAX_PAYLOAD_BYTES,
+        end: start + MAX_PAYLOAD_BYTES,
         out,
         steps: (STEPS + STEPS_PER_BYTE * value.text().len()).min(MAX_STEPS),
         is_comparing: false,
         distance: 0,
     };
-    walk.value(id, value)
+    walk.value(id, value)?;
+    if types.is_bytes() && id == types.root() {
+        // The length is a varint, which ends with its first byte below 0x80.
+        let more = out[start..].iter().take_while(|b| **b >= 0x80).count();
+        out.drain(start..=start + more);
+    }
+    Ok(())
 }
 
 struct Walk<'a> {

@@ -63,6 +63,19 @@ fn bytes_are_those_of_the_specification() {
 }
 
 #[test]
+fn a_schema_of_only_bytes_writes_no_length() {
+    let bytes = avro(r#""bytes""#);
+    let long = format!("\"{}\"", "////".repeat(100));
+    assert_eq!(body(&bytes, &long), [0xff; 300]);
+    assert_eq!(decoded(&bytes, &[0xff; 300]).unwrap(), long);
+    let mut key = Vec::new();
+    bytes.encode_key(b"ab", &mut key).unwrap();
+    assert_eq!(key, b"\0\0\0\0\x07ab");
+    let optional = avro(r#"["null","bytes"]"#);
+    assert_eq!(body(&optional, r#""AP8=""#), [2, 4, 0, 0xff]);
+}
+
+#[test]
 fn numbers_are_exact_or_refused() {
     check(
         MONEY,

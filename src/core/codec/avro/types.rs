@@ -119,6 +119,7 @@ impl Types {
         }
     }
 
+    /// Whether the whole schema is `"bytes"`. The wire format has those without their length.
     pub fn is_bytes(&self) -> bool {
         matches!(self.node(self.root).shape, Shape::Bytes(None))
     }
