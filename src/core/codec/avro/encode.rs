@@ -291,7 +291,8 @@ impl Walk<'_> {
         })
     }
 
-    /// Writes the reading with the least distance, and of those the first.
+    /// Writes the reading with the least distance, and of those the first. Two records that are
+    /// equally near are refused: they are different things, such as two types of event.
     fn nearest<'v>(
         &mut self,
         id: Id,
@@ -303,21 +304,35 @@ impl Walk<'_> {
         // The bytes of the best reading so far stay at `start`, and the next is tried after them.
         let mut best: Option<u64> = None;
         let mut furthest: Option<((usize, bool), Mismatch)> = None;
+        // The best reading if it is a record, and another record that is as near.
+        let (mut record, mut rival) = (None, None);
+        let mut has_tag = false;
         for reading in readings {
             let kept = self.out.len();
+            let is_record = matches!(self.types.node(reading.id).shape, Shape::Record(..));
             self.distance = 0;
             match self.branch(reading) {
+                // The named branch did not fit. Dropping its name as a field would lose the value.
+                Ok(()) if has_tag && self.distance >= DROPPED_FIELD => self.out.truncate(kept),
                 Ok(()) if best.is_none_or(|best| self.distance < best) => {
                     self.out.drain(start..kept);
                     best = Some(self.distance);
+                    (record, rival) = (is_record.then_some(reading.id), None);
+                    let is_settled = self.distance == 0 && !is_record;
                     // A tag or a default leaves no choice.
-                    if self.distance == 0 || reading.tag.is_some() || self.mode.is_default {
+                    if is_settled || reading.tag.is_some() || self.mode.is_default {
                         break;
                     }
                 }
-                Ok(()) => self.out.truncate(kept),
+                Ok(()) => {
+                    self.out.truncate(kept);
+                    if is_record && best == Some(self.distance) {
+                        rival = Some(reading.id);
+                    }
+                }
                 Err(mismatch) if self.steps == 0 => return Err(mismatch),
                 Err(mismatch) => {
+                    has_tag |= reading.tag.is_some();
                     self.out.truncate(kept);
                     self.stack.truncate(height);
                     // The branch that was meant most likely has the right names, at least.
@@ -331,6 +346,13 @@ impl Walk<'_> {
         }
         self.is_comparing = was_comparing;
         self.distance = before + best.unwrap_or(0);
+        if let (Some(record), Some(rival)) = (record, rival) {
+            let [one, other] = [record, rival].map(|id| &self.types.node(id).name);
+            return Err(self.fail(format_args!(
+                "the object fits both {one} and {other}; name the branch, as in \
+                 {{\"{one}\": {{...}}}}"
+            )));
+        }
         match (best, furthest) {
             (Some(_), _) => Ok(()),
             (None, Some((_, mismatch))) if mismatch.depth() > 0 => Err(mismatch),

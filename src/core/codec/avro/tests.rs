@@ -264,7 +264,7 @@ fn a_union_takes_the_branch_that_loses_least() {
     );
     let records = avro(&format!("[{small},{large}]"));
     for (json, expected) in [
-        (r#"{"a":1}"#, 0),
+        (r#"{"Small":{"a":1}}"#, 0),
         (r#"{"a":1,"b":2}"#, 1),
         (r#"{"shop.Large":{"a":1}}"#, 1),
         (r#"{"Large":{"a":1}}"#, 1),
@@ -283,6 +283,23 @@ fn a_union_takes_the_branch_that_loses_least() {
         r#"["string",{"type":"map","values":"int"}]"#,
         r#"{"string":"x"} => "x"
         {"string":1}"#,
+    );
+}
+
+#[test]
+fn a_union_does_not_guess_between_records() {
+    let id = ("id", r#""int","default":0"#);
+    let cancelled = record("Cancelled", &[id, ("reason", r#"["null","string"]"#)]);
+    let events = format!("[{cancelled},{}]", record("Shipped", &[id]));
+    check(
+        &events,
+        r#"{"id":1} => $: the object fits both Cancelled and Shipped; name the branch
+        {"id":1,"reason":null}
+        {"Shipped":{"id":1}} => {"id":1}"#,
+    );
+    assert_has(
+        &refusal(&dropping(&avro(&events)), r#"{"Shipped":{"id":"x"}}"#),
+        "$.Shipped.id: expected a whole number",
     );
 }
 
