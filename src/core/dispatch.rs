@@ -3,7 +3,7 @@
 //!
 //! A cursor passes over the ledger once, in commit order. Each row that it reaches goes into the
 //! sink, becomes a dead letter, or waits in its lane. Each turn first offers the rows at the heads
-//! of the lanes, and then moves the cursor. A row that lacks its schema waits in its lane too.
+//! of the lanes, and then moves the cursor. `schema_wait` decides about rows without a schema.
 //!
 //! # Invariants
 //!
@@ -18,26 +18,19 @@
 //! offers 1, queues 2 and offers 3. The connection breaks, and the sink returns 1 and 3. Once it has
 //! a new one it reports a rewind: the lanes are emptied, and the cursor begins again at row 1.
 
+mod schema_wait;
+
 use std::time::Duration;
 
+use self::schema_wait::FailedRow;
 use crate::{
     core::{
         dead_letter::{Context, DeadLetters, Dispatched, Hold, Stopped, row},
         lane::{Lane, LaneId, Lanes},
         ledger::{RowState, Seq},
-        record::{
-            giant::Conversion,
-            mapping::OnPoison,
-            row::Unmappable,
-            schemas::{
-                MISMATCH,
-                cache::{self, Kind, Verdict},
-            },
-        },
+        record::{giant::Conversion, row::Unmappable},
         settings::Settings,
-        sink::{
-            Backlog, Class, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket,
-        },
+        sink::{Backlog, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket},
         wal::position::PgTime,
     },
     fault,
@@ -367,13 +360,7 @@ impl Dispatcher {
         let is_overflowing = !has_stream
             || 2 * waiting >= self.in_flight_rows
             || 2 * cx.ledger.bytes() >= self.in_flight_bytes;
-        // Rows wait for a registry that is down as for a broker, until other topics need the room.
-        let limit = |kind| match (kind, is_overflowing) {
-            (Kind::Unavailable, false) => Duration::MAX,
-            (_, false) => self.setup_retry_for,
-            (_, true) => self.setup_retry_for.min(OVERFLOW_AFTER),
-        };
-        cx.mapper.schemas_mut().give_up(cx.now, limit);
+        schema_wait::give_up(cx, dead_letters, self.setup_retry_for, is_overflowing);
         let overdue = |lane: &Lane| {
             let waited = cx.now.since(lane.waiting_since()?.instant);
             let closed = cx.now.since(lane.closed_since()?.instant);
@@ -463,42 +450,11 @@ fn on_unmappable(
     is_first: bool,
     why: Unmappable,
 ) -> Attempt {
-    let mut fault = Fault::event(why.code, why.text);
-    let Some(row) = cx.ledger.row(seq).filter(|_| cache::is_of_schema(why.code)) else {
-        return dead_letters.on_refused(cx, seq, fault, None).into();
-    };
-    let (topic, key, _) = row::address(cx.mapper, row);
-    let lane = cx.lanes.id(&topic);
-    let hold = dead_letters.check(row, lane, key.as_deref());
-    let is_redelivery = row.letter.is_some();
-    // An outage must neither stop the publisher nor change the order of a key.
-    let may_store =
-        why.code != Kind::Unavailable.code() || row::on_poison(row) == OnPoison::HoldKey;
-    cx.ledger.set_lane(seq, lane);
-    // Rows are judged in their order, so that no dead letter stands before an earlier row of its key.
-    let has_turn = is_first || cx.lanes[lane].waiting().is_empty();
-    let verdict = cx.mapper.schemas_mut().judge(cx.now, seq.0, is_redelivery);
-    let has_room = is_redelivery || (may_store && dead_letters.room(cx.lanes, lane) > 0);
-    let trouble = cx.mapper.schemas().trouble();
-    fault.class = match verdict {
-        Verdict::Refuse if has_turn && hold == Hold::Free => Class::Event,
-        Verdict::Defer if has_turn && hold == Hold::Free => Class::Transient,
-        Verdict::Store if has_turn && has_room && hold != Hold::Behind => Class::Setup,
-        Verdict::Store | Verdict::Blocked if !is_redelivery => {
-            if let Some((reason, since)) = trouble.filter(|_| has_turn) {
-                cx.lanes.wait_for_schema(lane, reason, since);
-            }
-            if !has_room {
-                return Attempt::LaneBusy(lane);
-            }
-            return store_or_wait(cx, dead_letters, seq, lane, hold, false);
-        }
-        _ => return store_or_wait(cx, dead_letters, seq, lane, hold, is_redelivery),
-    };
-    if let Some((reason, _)) = trouble.filter(|_| why.code == MISMATCH) {
-        fault.text = format!("{}. That schema may be outdated: {reason}", fault.text);
+    let fault = Fault::event(why.code, why.text);
+    match FailedRow::new(cx, dead_letters, seq, is_first, why.code) {
+        Some(failed) => failed.store_or_wait(cx, dead_letters, fault),
+        None => dead_letters.on_refused(cx, seq, fault, None).into(),
     }
-    dead_letters.on_refused(cx, seq, fault, None).into()
 }
 
 /// Decides whether a row that is not in the sink becomes a dead letter or waits in its lane.

@@ -261,11 +261,16 @@ impl Lanes {
         &self.schema_waits
     }
 
-    pub(super) fn wait_for_schema(&mut self, lane: LaneId, reason: &str, since: Now) {
+    pub(super) fn wait_for_schema(
+        &mut self,
+        lane: LaneId,
+        reason: impl FnOnce() -> String,
+        since: Now,
+    ) {
         if !self.is_blocked(lane) {
             self.schema_waits.push(SchemaWait {
                 lane,
-                reason: reason.into(),
+                reason: reason(),
                 since,
             });
         }

@@ -144,7 +144,10 @@ impl Enqueue for Fake {
         if self.queue.borrow().len() >= self.room {
             return Err(Code::QueueFull);
         }
-        let number = std::str::from_utf8(record.payload.unwrap()).unwrap();
+        let payload = record.payload.unwrap();
+        // The wire format's header for the schema with id 1.
+        let number = payload.strip_prefix(b"\0\0\0\0\x01").unwrap_or(payload);
+        let number = std::str::from_utf8(number).unwrap();
         let event = Event {
             topic: record.topic[1..].parse().unwrap(),
             key: KEYS
@@ -595,9 +598,14 @@ pub fn shapes_of<const N: usize>(
     on_poison: &str,
     tables: [&str; N],
 ) -> ([Arc<Shape>; N], Relations) {
+    shapes_with(&format!("on_poison = \"{on_poison}\""), tables)
+}
+
+/// The same with these keys of `[[outbox]]`.
+fn shapes_with<const N: usize>(keys: &str, tables: [&str; N]) -> ([Arc<Shape>; N], Relations) {
     let mapping = |table: &&str| {
         crate::core::record::tests::mapping(&format!(
-            "table = \"s.{table}\"\ntopic = \"{{aggregate_type}}\"\non_poison = \"{on_poison}\"",
+            "table = \"s.{table}\"\ntopic = \"{{aggregate_type}}\"\n{keys}",
         ))
     };
     let mut relations = Relations::new(tables.iter().map(mapping).collect());
@@ -1095,3 +1103,5 @@ proptest! {
 
 mod partitions;
 mod refusing;
+#[cfg(feature = "schemas")]
+mod schemas;

@@ -7,7 +7,7 @@
 //! | has no answer yet | waits | waits |
 //! | is missing, unusable or out of reach | waits, and is stored once the dispatcher gives up | is deferred |
 //! | does not fit, or has no file | waits for a lookup that began after the row was read, then fails | the same |
-//! | does not fit, and the registry is down | waits for [`PATIENCE`], then fails | is deferred |
+//! | does not fit, and the registry is down | waits for [`PATIENCE`], then fails if that holds its key | is deferred |
 //!
 //! # Invariants
 //!
@@ -139,6 +139,8 @@ pub enum Verdict {
     Blocked,
     /// The row is at fault.
     Refuse,
+    /// The row does not fit the cached schema, and the outage has lasted for [`PATIENCE`].
+    Doubt,
     /// The row is stored until its schema can be had.
     Store,
     /// The dead letter does not fit the cached schema, which may be outdated.
@@ -278,7 +280,7 @@ impl Cache {
             (true, _) if is_immutable => return Verdict::Refuse,
             (true, Some((Kind::Unavailable, _))) if is_redelivery => return Verdict::Defer,
             (true, Some((Kind::Unavailable, lasted))) if lasted >= PATIENCE => {
-                return Verdict::Refuse;
+                return Verdict::Doubt;
             }
             (true, Some((Kind::Unavailable, _))) => return Verdict::Blocked,
             (true, _) | (false, None) => Verdict::Refuse,

@@ -77,7 +77,7 @@ fn an_outage_keeps_the_schema_and_delays_the_blame() {
     assert_eq!(world.judge(2, false), Verdict::Blocked);
     assert_eq!(world.judge(2, true), Verdict::Defer);
     assert_eq!(world.answer(PATIENCE, 9, Some(Kind::Unavailable)), 1);
-    assert_eq!(world.judge(20, false), Verdict::Refuse);
+    assert_eq!(world.judge(20, false), Verdict::Doubt);
     world.answer(REFRESH, 30, Some(Kind::Missing));
     assert!(!world.has("s"), "consumers may no longer find its id");
 }
