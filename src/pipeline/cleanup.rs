@@ -56,7 +56,7 @@ impl Cleanup {
             sleep_until(schedule.next()).await;
             // A standby leaves it to the publisher.
             while self.state.lock().role != Role::Publisher {
-                self.metrics.forget_tables();
+                self.metrics.tables().forget();
                 sleep(STANDBY).await;
             }
             let removes = schedule.begin_round(Instant::now());
@@ -65,7 +65,7 @@ impl Cleanup {
                 let visited = self.visit(outbox, mapping, removes).await;
                 if self.config.cleanup.mode == Mode::Delete {
                     // Starts the metrics also where the database could not be read.
-                    self.metrics.cleans(&outbox.table.to_string());
+                    self.metrics.tables().cleans(&outbox.table.to_string());
                 }
                 let trouble = match visited {
                     // The publisher reports the state of its own slot.
@@ -106,8 +106,8 @@ impl Cleanup {
         let is_on = self.config.cleanup.mode == Mode::Delete;
         if is_on {
             let at = cleaner.last_success().await?;
-            self.metrics.set_cleanup_success(&name, at);
-            self.metrics.cleans(&name);
+            self.metrics.tables().set_cleanup_success(&name, at);
+            self.metrics.tables().cleans(&name);
         }
         let hold = if removes {
             self.pass(&cleaner, &name).await?
@@ -125,7 +125,7 @@ impl Cleanup {
                 None
             }
         };
-        self.metrics.table_size(&name, cleaner.size().await?);
+        self.metrics.tables().set_size(&name, cleaner.size().await?);
         Ok(hold)
     }
 
@@ -137,7 +137,7 @@ impl Cleanup {
         }
         let (slot, go) = (&self.config.postgres.slot, || self.may_go());
         let pass = cleaner.pass(Which::Published, slot, &go).await?;
-        self.metrics.cleaned(name, pass.removed);
+        self.metrics.tables().cleaned(name, pass.removed);
         if pass.removed > 0 {
             info!(
                 rows = pass.removed,
@@ -146,7 +146,7 @@ impl Cleanup {
             );
         }
         let at = cleaner.last_success().await?;
-        self.metrics.set_cleanup_success(name, at);
+        self.metrics.tables().set_cleanup_success(name, at);
         Ok(pass.hold)
     }
 

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::{
     core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
-    observe::snapshot::Streaming,
+    observe::snapshot::{Role, Streaming},
     postgres::slot::facts::tests::{facts, good},
 };
 
@@ -160,11 +160,11 @@ fn the_manual_lists_every_metric() {
 fn a_clean_up_that_never_succeeds_becomes_overdue_and_a_standby_has_none() {
     let (metrics, state) = (Metrics::new(), State::default());
     let text = || metrics.text(&state, "s", Duration::from_secs(60));
-    metrics.cleans("public.outbox");
+    metrics.tables().cleans("public.outbox");
     assert!(text().contains("walpost_cleanup_rows_total{outbox=\"public.outbox\"} 0"));
     let success = "walpost_cleanup_last_success_timestamp_seconds{";
     assert!(text().contains(success));
-    metrics.forget_tables();
+    metrics.tables().forget();
     assert!(!text().contains(success));
 }
 
