@@ -1,17 +1,110 @@
-//! What the function of a handler gets of a record, and what its errors mean.
+//! The call of a handler's function: what it gets of a record, and what its errors mean.
 
 use std::borrow::Cow;
 
+use futures_util::future::join3;
 use serde_json::{Map, Value};
-use tokio_postgres::error::{Severity, SqlState};
+use tokio_postgres::{
+    error::{Severity, SqlState},
+    types::Type,
+};
 
+use super::{
+    link::{Link, Lost, Typed},
+    statements,
+};
 use crate::{
-    consume::core::{Answer, Record},
+    consume::{
+        consumer::{Consumer, Handler},
+        core::{Answer, Record},
+        deadlocks::Deadlocks,
+    },
     core::{
+        codec::schema_id,
         dead_letter::messages::{Class, Fault},
         record::stored::headers_to_json,
     },
 };
+
+/// Calls the function for these records, in order. Unless all is done, no effect is left.
+pub(super) async fn call(
+    link: &Link,
+    consumer: &Consumer,
+    deadlocks: &Deadlocks,
+    records: &[&Record],
+) -> Result<Answer, Lost> {
+    let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
+    let types: Vec<_> = records.iter().map(|record| &record.event_type).collect();
+    let keys = records.iter().map(|record| record.key.as_deref());
+    let keys: Vec<_> = keys.map(|bytes| bytes.map(key)).collect();
+    let times: Vec<_> = records.iter().map(|record| record.at).collect();
+    let headers: Vec<_> = records.iter().map(|record| headers(record)).collect();
+    let payloads: Vec<_> = records.iter().map(|record| &record.value).collect();
+    let partitions: Vec<_> = records.iter().map(|record| record.partition).collect();
+    let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
+    let values: [Typed<'_>; 8] = [
+        (&ids, Type::TEXT_ARRAY),
+        (&types, Type::TEXT_ARRAY),
+        (&keys, Type::TEXT_ARRAY),
+        (&times, Type::INT8_ARRAY),
+        (&headers, Type::JSONB_ARRAY),
+        (&payloads, Type::BYTEA_ARRAY),
+        (&partitions, Type::INT4_ARRAY),
+        (&offsets, Type::INT8_ARRAY),
+    ];
+    let Handler::Sql { call, .. } = &consumer.handler else {
+        return Err(Lost(anyhow::anyhow!("the handler http calls by itself")));
+    };
+    let asked = join3(
+        link.client().batch_execute("SAVEPOINT walpost"),
+        link.client().query_typed(call, &values),
+        link.client().batch_execute(statements::CHECK_CONSTRAINTS),
+    );
+    let (saved, called, checked) = link.answer(2, asked).await?;
+    saved?;
+    // What fails first says why.
+    let failed = called.map(drop).and(checked).err();
+    let Some(error) = failed else {
+        return Ok(Answer::Done);
+    };
+    let Ok(mut answer) = answer(&error) else {
+        return Err(error.into());
+    };
+    if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
+        deadlocks.record();
+    }
+    // A data exception or an exceeded limit may have come before the function was called.
+    if let (Answer::Refused(fault), [record]) = (&mut answer, records)
+        && matches!(&fault.code[..2], "22" | "54")
+        && refuses_value(link, record).await?
+    {
+        let what = "the record's value cannot become the jsonb of (walpost.event).payload";
+        let has_bom =
+            (record.value.as_deref()).is_some_and(|value| value.starts_with(b"\xef\xbb\xbf"));
+        fault.text = if has_bom {
+            format!(
+                "{what}: it begins with a byte order mark (BOM), which its producer must leave out"
+            )
+        } else {
+            format!("{what}: {}", fault.text)
+        };
+        if record.value.as_deref().and_then(schema_id).is_some() {
+            fault.text += "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`";
+        }
+    }
+    link.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
+        .await?;
+    Ok(answer)
+}
+
+/// Whether PostgreSQL refuses the record's value as `jsonb`. It leaves savepoint `walpost` to be rolled back to.
+async fn refuses_value(link: &Link, record: &Record) -> Result<bool, Lost> {
+    link.run("ROLLBACK TO SAVEPOINT walpost").await?;
+    let values: [Typed<'_>; 1] = [(&record.value, Type::BYTEA)];
+    let converted = link.client().query_typed(statements::PAYLOAD, &values);
+    let error = link.answer(1, converted).await?.err();
+    Ok(error.is_some_and(|error| matches!(answer(&error), Ok(Answer::Refused(_)))))
+}
 
 /// Returns a key as text. One that PostgreSQL's `text` cannot hold is written as `bytea` is.
 pub fn key(bytes: &[u8]) -> Cow<'_, str> {
@@ -26,7 +119,7 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Names and values as the function of a handler has them.
-pub(super) fn headers(record: &Record) -> Value {
+fn headers(record: &Record) -> Value {
     let Value::Array(entries) = headers_to_json(&record.headers) else {
         return Value::Null;
     };
@@ -41,7 +134,7 @@ pub(super) fn headers(record: &Record) -> Value {
 }
 
 /// What a failed call means.
-pub(super) fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
+fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
     let code = error.code().ok_or(())?;
     let db = error.as_db_error().ok_or(())?;

@@ -1,0 +1,177 @@
+//! The consumer's rows of `walpost.dead_letter`.
+
+use std::borrow::Cow;
+
+use serde_json::Value;
+use tokio_postgres::{Row, types::Type};
+
+use super::{
+    link::{Link, Lost, Typed},
+    statements,
+};
+use crate::{
+    consume::{
+        consumer::Consumer,
+        core::{Cause, DeadLetter, DeadLetterEnd, NewDeadLetter, Record},
+        records::{LONGEST_ID, complete, reread},
+    },
+    core::record::stored::{headers_from_json, headers_to_json},
+};
+
+/// Dead letters whose ids are looked at in one statement.
+const PAGE: i64 = 1000;
+
+/// If the ids are in their values, a page ends with the dead letter that reaches this many bytes.
+const PAGE_BYTES: i64 = 1 << 20;
+
+pub(super) async fn insert(
+    link: &Link,
+    consumer: &Consumer,
+    letter: &NewDeadLetter<'_>,
+) -> Result<(), Lost> {
+    let record = letter.record;
+    let headers = headers_to_json(&record.headers);
+    let fault = match &letter.cause {
+        Cause::Failed(fault) => Some(fault.clone()),
+        Cause::Waits(wait) => wait.fault(),
+    };
+    let is_held = fault.is_none();
+    let class = fault.as_ref().map(|fault| fault.class.name());
+    let code = fault.as_ref().map(|fault| &fault.code);
+    let text = fault.as_ref().map(|fault| &fault.text);
+    let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
+    let status = letter.status().name();
+    link.query(
+        statements::insert_letter(),
+        &[
+            (&consumer.name, Type::TEXT),
+            (&record.event_id, Type::TEXT),
+            (&record.event_type, Type::TEXT),
+            (&record.partition, Type::INT4),
+            (&record.offset, Type::INT8),
+            (&record.key, Type::BYTEA),
+            (&headers, Type::JSONB),
+            (&record.value, Type::BYTEA),
+            (&record.at, Type::INT8),
+            (&is_held, Type::BOOL),
+            (&class, Type::TEXT),
+            (&code, Type::TEXT),
+            (&text, Type::TEXT),
+            (&retry_after, Type::FLOAT8),
+            (&status, Type::TEXT),
+        ],
+    )
+    .await
+    .map(drop)
+}
+
+/// Reads a row with the columns that a call needs of a dead letter.
+pub(super) async fn from_row(
+    consumer: &Consumer,
+    partition: i32,
+    row: &Row,
+) -> Result<DeadLetter, Lost> {
+    let headers: Value = row.try_get("headers")?;
+    let attempts: i32 = row.try_get("attempts")?;
+    let mut record = Record {
+        partition,
+        offset: row.try_get("offset")?,
+        event_id: row.try_get("event_id")?,
+        event_type: row.try_get("event_type")?,
+        key: row.try_get("key")?,
+        at: row.try_get("at")?,
+        headers: headers_from_json(&headers).map_err(|e| Lost(anyhow::anyhow!(e)))?,
+        value: row.try_get("value")?,
+        ..Record::default()
+    };
+    let mut fault = None;
+    if let Some(decoder) = &consumer.decoder {
+        let decoded = decoder.decode_again(&mut record).await;
+        fault = decoded.map_err(|failure| Lost(failure.into()))?;
+    }
+    let mut record = reread(record, &consumer.event_id, &consumer.event_type);
+    record.fault = fault.or(record.fault);
+    Ok(DeadLetter {
+        id: row.try_get("id")?,
+        attempts: attempts.unsigned_abs(),
+        record: complete(record, consumer),
+    })
+}
+
+/// Stores how an attempt ended, if the dead letter is still `replaying`.
+pub(super) async fn end(link: &Link, id: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
+    let DeadLetterEnd::Failed(fault, retry_after) = end else {
+        let values: [Typed<'_>; 1] = [(&id, Type::INT8)];
+        link.query(statements::resolve(), &values).await?;
+        return link.query(statements::RELEASE, &values).await.map(drop);
+    };
+    let retry_after = retry_after.map(|after| after.as_secs_f64());
+    let status = end.change().target().name();
+    let values: [Typed<'_>; 6] = [
+        (&id, Type::INT8),
+        (&fault.class.name(), Type::TEXT),
+        (&fault.code, Type::TEXT),
+        (&fault.text, Type::TEXT),
+        (&retry_after, Type::FLOAT8),
+        (&status, Type::TEXT),
+    ];
+    link.query(statements::fail(), &values).await.map(drop)
+}
+
+pub(super) async fn resolve_all(link: &Link, ids: &[i64]) -> Result<(), Lost> {
+    let values: [Typed<'_>; 1] = [(&ids, Type::INT8_ARRAY)];
+    link.query(statements::resolve_all(), &values)
+        .await
+        .map(drop)
+}
+
+/// One page of open dead letters.
+pub(super) struct IdPage {
+    /// The next page begins after this dead letter.
+    pub(super) last: i64,
+    /// Those whose event has another id today, with that id.
+    pub(super) changed: Vec<(i64, String)>,
+}
+
+/// Compares the stored event ids of the page after dead letter `after` with those that
+/// `consumer.event_id` names today. `None`: there is no further page.
+pub(super) async fn changed_ids(
+    link: &Link,
+    consumer: &Consumer,
+    partition: i32,
+    after: i64,
+) -> Result<Option<IdPage>, Lost> {
+    let attribute = &consumer.event_id;
+    let (name, with_values) = (attribute.name(), attribute.is_in_payload());
+    let values: [Typed<'_>; 7] = [
+        (&consumer.name, Type::TEXT),
+        (&partition, Type::INT4),
+        (&name, Type::TEXT),
+        (&after, Type::INT8),
+        (&PAGE, Type::INT8),
+        (&with_values, Type::BOOL),
+        (&PAGE_BYTES, Type::INT8),
+    ];
+    let page = link.query(statements::letter_ids(), &values).await?;
+    if page.is_empty() {
+        return Ok(None);
+    }
+    let (mut last, mut changed) = (after, Vec::new());
+    for row in &page {
+        last = row.try_get(0)?;
+        let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+        let value: Option<&[u8]> = row.try_get(3)?;
+        let mut json = None;
+        if let Some(decoder) = &consumer.decoder {
+            // An outage must not keep the partition's other events from being applied.
+            json = decoder.value(value).await.ok().flatten();
+        }
+        let today = header.map(Cow::Borrowed).or_else(|| match &json {
+            Some(Ok(json)) => Some(Cow::Owned(attribute.in_payload(json)?.into_owned())),
+            _ => attribute.in_payload(value?),
+        });
+        let today = today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
+        changed.extend(today.map(|event_id| (last, event_id.into_owned())));
+    }
+    Ok(Some(IdPage { last, changed }))
+}
