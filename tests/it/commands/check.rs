@@ -575,13 +575,7 @@ fn a_refused_login_and_a_topic_that_may_not_be_seen_are_told() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);
     scene.insert("a", 1);
-    let brokers = services::setting("KAFKA_SASL_BROKERS");
-    walpost
-        .set("kafka.brokers", brokers)
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
+    walpost.log_in_as_alice();
     // The refusal of an idempotent producer is no finding of its own: the right to write repairs both.
     for step in ["--create", "--operation Write"] {
         let topic = scene.topic("order");
@@ -596,6 +590,7 @@ fn a_refused_login_and_a_topic_that_may_not_be_seen_are_told() {
     walpost.set("kafka.properties.sasl.password", "outdated-9182");
     let found = check(&walpost, 3);
     assert_eq!(wrong(&found), told(&[("kafka.connect", "fail")]));
+    let brokers = services::setting("KAFKA_SASL_BROKERS");
     let why = message(&found, "kafka.connect", brokers).to_lowercase();
     assert!(why.contains("authentication"), "{why}");
     walpost.unset("kafka.properties.sasl.mechanism");

@@ -3,10 +3,7 @@
 use serde_json::Value;
 
 use super::{FUNCTION, Shop};
-use crate::{
-    harness::{services, until},
-    manual::alerts::check_consumer_metrics,
-};
+use crate::{harness::until, manual::alerts::check_consumer_metrics};
 
 /// Why the consumer isn't ready, once the reason has these words.
 #[track_caller]
@@ -28,12 +25,7 @@ fn check_names_the_header_that_has_the_ids() {
 #[test]
 fn missing_rights_on_group_and_topic_are_named_until_they_are_granted() {
     let mut shop = Shop::new(1);
-    shop.walpost
-        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
+    shop.walpost.log_in_as_alice();
     let (kafka, topic, group) = (
         &shop.scene.kafka,
         shop.scene.topic("order"),

@@ -1,7 +1,7 @@
 //! The rejected one alone is kept, and its neighbours arrive once each, in order.
 
 use super::{LARGE, act, heal, large, letters, patient, seqs, small_topic, wait_statuses};
-use crate::harness::{Scene, Walpost, always, services, until};
+use crate::harness::{Scene, always, until};
 
 /// Hundred rows, a large one and hundred again, in one transaction; the large one's event id.
 fn two_hundred_and_one(scene: &Scene) -> String {
@@ -156,16 +156,6 @@ fn a_row_without_a_key_for_a_compacted_topic_is_kept_and_holds_nothing() {
     run.assert_alive();
 }
 
-/// By the listener where rights count.
-fn as_alice(walpost: &mut Walpost) {
-    walpost
-        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
-}
-
 /// A row for topic `late`.
 fn late(scene: &Scene, key: &str) -> String {
     scene.insert_row(&[
@@ -181,7 +171,7 @@ fn rows_of_a_forbidden_topic_become_letters_that_follow_in_order_when_it_is_allo
     scene.create_topic("late", 1, &[]);
     scene.kafka.allow("alice", &scene.topic("order"));
     let mut walpost = patient(&scene);
-    as_alice(&mut walpost);
+    walpost.log_in_as_alice();
     walpost.set("delivery.setup_retry_for", "2s");
     walpost.init();
     let mut run = scene.started(&walpost);

@@ -21,7 +21,7 @@ use super::{
     free_port,
     process::{Process, new_folder},
     run::{Output, Run},
-    until,
+    services, until,
 };
 
 /// The token for changes over HTTP, and the name of its file.
@@ -97,6 +97,15 @@ impl Walpost {
             .insert(format!("{key:?}"), text);
         self.write();
         self
+    }
+
+    /// Reaches Kafka by the listener where rights count.
+    pub fn log_in_as_alice(&mut self) -> &mut Self {
+        self.set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
+            .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
+            .set("kafka.properties.sasl.mechanism", "PLAIN")
+            .set("kafka.properties.sasl.username", "alice")
+            .set("kafka.properties.sasl.password", "alice-secret")
     }
 
     /// These tables, as TOML, instead of what section `outbox` says.

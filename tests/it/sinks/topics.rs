@@ -9,9 +9,7 @@ use rdkafka::{
 };
 use serde_json::Value;
 
-use crate::harness::{
-    Scene, Walpost, always, block_on, kafka_server::Breakable, services, until, uuid,
-};
+use crate::harness::{Scene, Walpost, always, block_on, kafka_server::Breakable, until, uuid};
 
 #[test]
 fn rows_of_an_unknown_topic_wait_named_while_others_flow() {
@@ -75,7 +73,7 @@ fn rows_of_a_forbidden_topic_wait_named_until_it_is_allowed() {
     scene.create_topic("secret", 1, &[]);
     scene.kafka.allow("alice", &scene.topic("order"));
     let mut walpost = scene.walpost();
-    as_alice(&mut walpost);
+    walpost.log_in_as_alice();
     walpost.set("http.not_ready_after", "2s");
     walpost.init();
     let mut run = scene.started(&walpost);
@@ -104,7 +102,7 @@ fn dead_letters_of_a_visible_topic_are_published_once_write_is_granted() {
     let secret = scene.topic("secret");
     scene.kafka.allow("alice", &scene.topic("order"));
     scene.kafka.allow_to_see("alice", &secret);
-    as_alice(&mut walpost);
+    walpost.log_in_as_alice();
     walpost
         .set("delivery.setup_retry_for", "8s")
         .set("dead_letters.retry_after", vec!["1h".to_owned()]);
@@ -187,8 +185,8 @@ fn a_standby_is_healthy_only_if_kafka_lets_it_in() {
     let walpost = scene.ready(1);
     let _run = scene.started(&walpost);
     let (mut refused, mut welcome) = (walpost.twin(), walpost.twin());
-    as_alice(&mut refused);
-    as_alice(&mut welcome);
+    refused.log_in_as_alice();
+    welcome.log_in_as_alice();
     refused.set("kafka.properties.sasl.password", "wrong");
     let mut runs = [refused.start(), welcome.start()];
     runs.iter_mut().for_each(|run| run.wait_says("standby", 60));
@@ -267,7 +265,7 @@ fn rows_of_a_topic_forbidden_under_it_wait_until_it_is_allowed_again() {
     let secret = scene.topic("secret");
     scene.kafka.allow("alice", &scene.topic("order"));
     scene.kafka.allow("alice", &secret);
-    as_alice(&mut walpost);
+    walpost.log_in_as_alice();
     let mut run = scene.started(&walpost);
     let hide = |count: u64| {
         for _ in 0..count {
@@ -361,16 +359,6 @@ fn two_hundred_topics_at_once() {
     );
     scene.judge_once(4_000);
     run.assert_alive();
-}
-
-/// By the listener where rights count.
-fn as_alice(walpost: &mut Walpost) {
-    walpost
-        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
 }
 
 /// `/ready` and `status --json` name the topic with its rows; the reason they give.

@@ -5,7 +5,7 @@ use walpost::core::sink::kafka::partitioner::Partitioner;
 use super::{check, finds, message};
 use crate::{
     consume::{producer, send},
-    harness::{Scene, block_on, services, until},
+    harness::{Scene, block_on, until},
 };
 
 #[test]
@@ -56,12 +56,7 @@ fn a_login_that_may_not_read_is_told_nothing_about_keys() {
     let topic = scene.topic("order");
     let id = scene.insert("k", 1).remove(0);
     block_on(send(&producer(&scene), &topic, &id, "\"k\"", "{}"));
-    walpost
-        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
+    walpost.log_in_as_alice();
     scene.kafka.allow("alice", &topic);
     let output = until("the right to write is known", 60, || {
         Some(walpost.command(&["check", "--json"])).filter(|output| output.code == Some(0))
