@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     commands::from_slot::advance,
     consume::send,
-    harness::{Scene, Walpost, block_on, services, sql::quote, until, uuid},
+    harness::{Scene, Walpost, block_on, sql::quote, until, uuid},
 };
 
 #[track_caller]
@@ -134,12 +134,7 @@ fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
 
     let mut denied = walpost.twin();
     scene.kafka.allow_to_see("alice", &scene.topic("order"));
-    denied
-        .set("kafka.brokers", services::setting("KAFKA_SASL_BROKERS"))
-        .set("kafka.properties.security.protocol", "SASL_PLAINTEXT")
-        .set("kafka.properties.sasl.mechanism", "PLAIN")
-        .set("kafka.properties.sasl.username", "alice")
-        .set("kafka.properties.sasl.password", "alice-secret");
+    denied.log_in_as_alice();
     by_slot(&denied, &ids[1], "--operation Read");
     assert_eq!(find(&denied, &waiting, 0)["state"], "waiting");
     denied
