@@ -76,6 +76,11 @@ pub struct Vital;
 
 impl Drop for Vital {
     fn drop(&mut self) {
+        // A unit test that fails drops its tasks, and must not take its report and the other tests along.
+        #[cfg(test)]
+        if std::env::var_os(tests::CHILD).is_none() {
+            return;
+        }
         if std::thread::panicking() {
             std::process::exit(Exit::Error as i32);
         }
@@ -89,6 +94,8 @@ mod tests {
     use rustix::process::{Signal, getpid, kill_process};
 
     use super::*;
+
+    pub const CHILD: &str = "WALPOST_TEST_PANICS";
 
     #[tokio::test]
     async fn a_hang_up_is_no_end() {
@@ -113,7 +120,6 @@ mod tests {
     /// In a process of its own, which is this test once more.
     #[test]
     fn a_vital_task_that_panics_ends_the_process() {
-        const CHILD: &str = "WALPOST_TEST_PANICS";
         if env::var_os(CHILD).is_some() {
             let runtime = tokio::runtime::Runtime::new().unwrap();
             runtime.spawn(async {

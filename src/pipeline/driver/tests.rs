@@ -383,11 +383,9 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
     let (reason, seconds) = told(&state);
     assert_eq!(reason.as_deref(), Some("no replication stream"));
     assert!(seconds > Some(0.0), "it still waits");
-    assert!(
-        !Metrics::new()
-            .text(&state, "s", Duration::from_secs(60))
-            .contains("in_flight")
-    );
+    let metrics = Metrics::new().text(&state, "s", Duration::from_secs(60));
+    let mut samples = metrics.lines().filter(|line| !line.starts_with('#'));
+    assert_eq!(samples.find(|line| line.contains("in_flight")), None);
 }
 
 #[tokio::test]
