@@ -58,8 +58,8 @@ fn large_letters_are_read_as_memory_allows() {
         let resolved = "SELECT count(*) FROM walpost.dead_letter WHERE status = 'resolved'";
         (scene.sql.number(resolved) == 80).then_some(())
     });
-    let peak = run.peak_memory() >> 20;
-    assert!(peak < 120, "{peak} MiB");
+    let peak = run.peak_data() >> 20;
+    assert!(peak < 80, "{peak} MiB");
     run.stop(0);
 }
 
@@ -77,8 +77,8 @@ fn large_events_that_are_sent_once_more_are_read_as_memory_allows() {
         let left = "SELECT count(*) FROM walpost.dead_letter WHERE status = 'replaying'";
         (scene.sql.number(left) == 0).then_some(())
     });
-    let peak = run.peak_memory() >> 20;
-    assert!(peak < 120, "{peak} MiB");
+    let peak = run.peak_data() >> 20;
+    assert!(peak < 80, "{peak} MiB");
     run.stop(0);
 }
 

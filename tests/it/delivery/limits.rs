@@ -21,11 +21,11 @@ fn a_transaction_of_300_000_rows_through_a_slow_broker_needs_one_connection_and_
     // The peak is read while it lives.
     let peak = until("the transaction is confirmed", 120, || {
         run.assert_alive();
-        let peak = run.peak_memory();
+        let peak = run.peak_data();
         (scene.confirmed() >= target).then_some(peak)
     });
     println!("peak {} MiB", peak >> 20);
-    assert!(peak < 160 << 20, "peak {} MiB", peak >> 20);
+    assert!(peak < 120 << 20, "peak {} MiB", peak >> 20);
     assert_eq!(
         scene.walsender(),
         walsender,
@@ -52,7 +52,7 @@ fn big_rows_are_bounded_by_bytes() {
     let target = scene.current_lsn();
     let peak = until("the rows are confirmed", 60, || {
         run.assert_alive();
-        let peak = run.peak_memory();
+        let peak = run.peak_data();
         let bytes = walpost
             .metric("walpost_in_flight_bytes", "")
             .unwrap_or_default();
@@ -60,7 +60,7 @@ fn big_rows_are_bounded_by_bytes() {
         (scene.confirmed() >= target).then_some(peak)
     });
     println!("peak {} MiB", peak >> 20);
-    assert!(peak < 120 << 20, "peak {} MiB", peak >> 20);
+    assert!(peak < 80 << 20, "peak {} MiB", peak >> 20);
     way.proxy().forward();
     scene.judge_once(1_000);
 }
@@ -159,7 +159,7 @@ fn a_huge_row_of_another_table_of_the_publication_is_not_held() {
     scene.insert("a", 1);
     scene.wait_confirmed(60);
     run.assert_alive();
-    let peak = run.peak_memory();
-    assert!(peak < 100 << 20, "peak {} MiB", peak >> 20);
+    let peak = run.peak_data();
+    assert!(peak < 60 << 20, "peak {} MiB", peak >> 20);
     scene.judge(1);
 }

@@ -190,6 +190,12 @@ impl Run {
         self.try_peak_memory().expect("VmHWM of a living process")
     }
 
+    /// The same without the program's code, which is most of a debug build and grows with each feature.
+    pub fn peak_data(&self) -> u64 {
+        let code = self.memory_of("RssFile:").expect("a running process");
+        self.peak_memory() - code
+    }
+
     /// `None` when it has ended.
     pub fn try_peak_memory(&self) -> Option<u64> {
         self.memory_of("VmHWM:")
