@@ -19,6 +19,10 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/walpost-3/versions.sql"),
     ),
     include_str!("../../../sql/walpost-4/shards.sql"),
+    concat!(
+        include_str!("../../../sql/walpost-5/slot.sql"),
+        include_str!("../../../sql/walpost-5/consumer.sql"),
+    ),
 ];
 
 /// What this binary works with.

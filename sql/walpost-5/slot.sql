@@ -1,0 +1,1 @@
+-- Version 5 of schema walpost: positions that walpost has noted, and changes of shards.
