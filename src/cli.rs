@@ -22,6 +22,7 @@ pub use replay::Replay;
 pub use shadow::{Ignored, Shadow};
 
 use crate::{
+    config::Shard,
     core::wal::position::Lsn,
     docs::Page,
     table_name::TableName,
@@ -45,6 +46,16 @@ pub struct Cli {
         hide_env_values = true
     )]
     pub config: Option<PathBuf>,
+
+    /// The shard, such as 2/4; it replaces key postgres.shard
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Options of all commands",
+        value_name = "N/M",
+        value_parser = shard
+    )]
+    pub shard: Option<String>,
 
     /// Format of the log lines on stderr
     #[arg(
@@ -473,6 +484,10 @@ pub struct Uninstall {
     /// Print one JSON object and don't ask; without --yes nothing is dropped
     #[arg(long)]
     pub json: bool,
+}
+
+fn shard(text: &str) -> Result<String, String> {
+    Shard::parse(text).map(|_| text.to_owned())
 }
 
 fn slot_name(text: &str) -> Result<String, String> {

@@ -35,6 +35,12 @@ impl Env {
         Ok(self.get(name)?.filter(|value| !value.is_empty()))
     }
 
+    /// Returns the same with one variable set, for a flag that stands for it.
+    pub fn with(mut self, name: &str, value: &str) -> Env {
+        self.0.insert(name.into(), Some(value.into()));
+        self
+    }
+
     /// Names, in alphabetical order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)

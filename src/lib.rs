@@ -9,6 +9,7 @@ pub mod audit;
 pub mod backoff;
 pub mod checker;
 pub mod cli;
+pub mod command_line;
 pub mod commands;
 pub mod config;
 pub mod consume;

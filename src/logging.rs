@@ -1,6 +1,7 @@
 //! Log lines on stderr. Results go to stdout, so the two never mix.
 
 use std::{
+    borrow::Cow,
     fmt,
     io::{self, IsTerminal},
 };
@@ -17,6 +18,7 @@ use tracing_subscriber::{
 
 use crate::{
     cli::{LogFormat, LogLevel},
+    command_line::{complete, complete_in_json},
     terminal::shown,
 };
 
@@ -38,10 +40,14 @@ pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let is_terminal = io::stderr().is_terminal();
     let layer = match (format, reader) {
-        (LogFormat::Json, _) => layer.json().flatten_event(true).boxed(),
+        (LogFormat::Json, _) => layer
+            .json()
+            .flatten_event(true)
+            .with_writer(|| Completed(io::stderr(), complete_in_json))
+            .boxed(),
         (LogFormat::Text, Reader::Log) => layer
             .with_ansi(is_terminal)
-            .with_writer(|| OneLine(io::stderr()))
+            .with_writer(|| Completed(OneLine(io::stderr()), complete))
             .boxed(),
         // Field names without colours: the line is put together from them.
         (LogFormat::Text, Reader::Person) => layer
@@ -57,6 +63,21 @@ pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!(%panic, %backtrace, "internal error");
     }));
+}
+
+/// Completes the commands that a line advises. Each line comes in one write.
+struct Completed<W>(W, fn(&str) -> Cow<'_, str>);
+
+impl<W: io::Write> io::Write for Completed<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let Completed(to, complete) = self;
+        to.write_all(complete(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// An event is one line, whatever its data holds: the data of outbox events cannot forge log lines.
@@ -100,6 +121,7 @@ where
     ) -> fmt::Result {
         let mut text = String::new();
         context.format_fields(Writer::new(&mut text), event)?;
+        let text = complete(&text);
         let text = shown(&text);
         let (name, colour) = match *event.metadata().level() {
             Level::ERROR => ("error", 31),

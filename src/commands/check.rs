@@ -29,6 +29,7 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
+    command_line::{complete, complete_in_json},
     commands::{output::TO_STDOUT, shards, status},
     config::{Config, mappings},
     consume,
@@ -81,10 +82,11 @@ pub async fn check(
 fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
     let mut out = anstream::stdout();
     let printed = if options.json {
-        writeln!(out, "{}", shown(&serde_json::to_string(findings.found())?))
+        let json = serde_json::to_string(findings.found())?;
+        writeln!(out, "{}", shown(&complete_in_json(&json)))
     } else {
         let text = report::report(findings.found(), findings.then(), sink, options.all);
-        write!(out, "{text}")
+        write!(out, "{}", complete(&text))
     };
     printed.context(TO_STDOUT)
 }

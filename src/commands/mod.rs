@@ -29,7 +29,7 @@ pub use output::is_closed_pipe;
 use crate::{
     audit::slot_copy,
     cli::{Cli, Command},
-    config, docs,
+    command_line, config, docs,
     env::Env,
     error::Exit,
     stop,
@@ -49,7 +49,13 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::ImportDebezium(options) => return import_debezium::import_debezium(options),
         _ => {}
     }
+    let env = match &cli.shard {
+        Some(shard) => env.with("WALPOST_POSTGRES__SHARD", shard),
+        None => env,
+    };
     let (config, settings) = config::load(cli.config.as_deref(), &env)?;
+    let shard = shards::named(&config, &settings);
+    command_line::repeat(cli.config.as_deref(), shard.clone());
     shards::announce(&config, &cli.command)?;
     match cli.command {
         Command::Init(options) => init::init(&config, &env, &options).await,

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{error::Exit, stop, terminal::shown, time::TimeRange};
+use crate::{command_line::complete, error::Exit, stop, terminal::shown, time::TimeRange};
 
 /// Where the lines go while a command works.
 #[derive(Clone, Copy)]
@@ -26,7 +26,7 @@ impl Out {
                 tracing::info!("{line}");
                 Ok(())
             }
-            false => print(line),
+            false => print(&complete(line)),
         }
     }
 

@@ -6,6 +6,7 @@ use tokio_postgres::Client;
 use crate::{
     cli::Command,
     config::{Config, Shard},
+    env::Setting,
     error::{Exit, Stop},
     finding::Findings,
     postgres::{
@@ -17,6 +18,14 @@ use crate::{
     },
     stop,
 };
+
+/// Returns the shard that the configuration names. `1/1` counts too: it says that no shard is meant.
+pub fn named(config: &Config, settings: &[Setting]) -> Option<String> {
+    let is_set =
+        |one: &Setting| one.key == "postgres.shard" && one.value.as_deref() != Some("\"\"");
+    let shard = config.postgres.shard.map(|shard| shard.to_string());
+    shard.or_else(|| settings.iter().any(is_set).then(|| "1/1".into()))
+}
 
 /// Says that a command leaves the other shards out, or refuses one that needs all rows.
 pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {

@@ -22,6 +22,7 @@ use tokio_postgres::Client;
 
 use crate::{
     cli,
+    command_line::{complete, complete_in_json},
     commands::output::TO_STDOUT,
     config::Config,
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
@@ -258,16 +259,17 @@ fn print(seen: &Seen, consumers: &[consumers::Seen], options: &cli::Status) -> i
             publisher: &seen.object,
             consumers,
         };
-        return writeln!(out, "{}", shown(&serde_json::to_string(&object)?));
+        let json = serde_json::to_string(&object)?;
+        return writeln!(out, "{}", shown(&complete_in_json(&json)));
     }
     if options.watch && out.is_terminal() {
         // Clear the screen, go to its corner.
         write!(out, "\x1b[2J\x1b[H")?;
     }
-    writeln!(out, "{}\n", shown(&headline(&seen.object)))?;
-    writeln!(out, "{}", shown(&table(seen).trim_fmt()))?;
+    writeln!(out, "{}\n", shown(&complete(&headline(&seen.object))))?;
+    writeln!(out, "{}", shown(&complete(&table(seen).trim_fmt())))?;
     if !consumers.is_empty() {
-        writeln!(out, "\n{}", shown(&consumers::text(consumers)))?;
+        writeln!(out, "\n{}", shown(&complete(&consumers::text(consumers))))?;
     }
     // A file or a pipe keeps every table: a line between them.
     if options.watch { writeln!(out) } else { Ok(()) }

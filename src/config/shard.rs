@@ -43,6 +43,23 @@ impl Shard {
         is_valid.then_some(Shard { number, count })
     }
 
+    /// Reads `"2/4"`. `""` and `"1/1"` stand for all rows.
+    pub fn parse(text: &str) -> Result<Option<Shard>, String> {
+        let number = |text: &str| text.trim().parse::<u8>().ok();
+        let parts = text.split_once('/');
+        match parts.and_then(|(left, right)| number(left).zip(number(right))) {
+            None if text.trim().is_empty() => Ok(None),
+            Some((1, 1)) => Ok(None),
+            parts => match parts.and_then(|(number, count)| Shard::new(number, count)) {
+                Some(shard) => Ok(Some(shard)),
+                None => Err(format!(
+                    "{text:?} is no shard: write \"2/4\" for the second of four. They count from 1, and there are at most {}",
+                    Shard::MOST
+                )),
+            },
+        }
+    }
+
     /// Returns the shard that a slot of this name publishes, if it has a shard's filter.
     pub fn of_slot(slot: &str) -> Option<Shard> {
         let (number, count) = slot.rsplit_once("_shard_")?.1.split_once("_of_")?;
@@ -109,7 +126,6 @@ impl fmt::Display for Shard {
     }
 }
 
-/// Reads `"2/4"`. `""` and `"1/1"` stand for all rows.
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Shard>, D::Error> {
     struct Fraction;
     impl Visitor<'_> for Fraction {
@@ -118,26 +134,10 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<S
             f.write_str("a shard such as \"2/4\"")
         }
         fn visit_str<E: Error>(self, text: &str) -> Result<Option<Shard>, E> {
-            parse(text).map_err(E::custom)
+            Shard::parse(text).map_err(E::custom)
         }
     }
     from.deserialize_any(Fraction)
-}
-
-fn parse(text: &str) -> Result<Option<Shard>, String> {
-    let number = |text: &str| text.trim().parse::<u8>().ok();
-    let parts = text.split_once('/');
-    match parts.and_then(|(left, right)| number(left).zip(number(right))) {
-        None if text.trim().is_empty() => Ok(None),
-        Some((1, 1)) => Ok(None),
-        parts => match parts.and_then(|(number, count)| Shard::new(number, count)) {
-            Some(shard) => Ok(Some(shard)),
-            None => Err(format!(
-                "{text:?} is no shard: write \"2/4\" for the second of four. They count from 1, and there are at most {}",
-                Shard::MOST
-            )),
-        },
-    }
 }
 
 /// Gives slot and publication the shard's names, and each table its part. Refuses what cannot be
@@ -197,6 +197,7 @@ mod tests {
 
     #[test]
     fn a_shard_counts_from_one_and_one_of_one_is_none() {
+        let parse = Shard::parse;
         assert_eq!(parse(" 2 / 4 "), Ok(Shard::new(2, 4)));
         assert_eq!((parse(""), parse("1/1")), (Ok(None), Ok(None)));
         for bad in ["0/4", "5/4", "2", "1/65", "1/0", "2/4/8", "a/b", "1/256"] {

@@ -75,7 +75,7 @@ pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> 
     };
     Err(stop!(
         Exit::Grace,
-        "another `walpost init`, `walpost recover` or `walpost uninstall` is running in this database and did not end within {limit}: {holder}. \
+        "another `init`, `recover` or `uninstall` is running in this database and did not end within {limit}: {holder}. \
          Nothing was changed; run the command again when it has ended"
     )
     .into())
