@@ -264,6 +264,10 @@ pub struct Init {
     #[arg(long, value_name = "NAME", value_parser = slot_name, conflicts_with_all = ["create_table", "include_existing", "print_sql"])]
     pub from_slot: Option<String>,
 
+    /// Go on although that gives up what could be saved
+    #[arg(long, conflicts_with = "print_sql")]
+    pub force: bool,
+
     /// Print the SQL instead of running it
     #[arg(long)]
     pub print_sql: bool,
@@ -318,6 +322,10 @@ pub struct Recover {
     /// Create the slot, but publish no rows of the gap
     #[arg(long, conflicts_with_all = ["dry_run", "since", "all"])]
     pub accept_gap: bool,
+
+    /// Go on although that gives up what could be saved
+    #[arg(long)]
+    pub force: bool,
 
     /// Exit at once instead of showing the progress of `run`
     #[arg(long)]
@@ -466,6 +474,10 @@ pub struct Skip {
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub reason: String,
 
+    /// Go on although that gives up what could be saved
+    #[arg(long)]
+    pub force: bool,
+
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,
@@ -476,6 +488,10 @@ pub struct Uninstall {
     /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
+
+    /// Go on although that gives up what could be saved
+    #[arg(long)]
+    pub force: bool,
 
     /// Also drop the schema walpost, with dead letters and audit log
     #[arg(long)]

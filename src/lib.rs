@@ -37,3 +37,4 @@ mod terminal;
 pub mod text_file;
 pub mod time;
 pub mod token;
+pub mod tools;

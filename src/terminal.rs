@@ -1,4 +1,4 @@
-//! Makes text safe to print on a terminal.
+//! Text for a terminal.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -18,6 +18,11 @@ pub fn shown(text: &str) -> Cow<'_, str> {
         }
     }
     shown.into()
+}
+
+/// Formats a number with its noun, which takes a plain `s`: `1 row`, `2 rows`.
+pub fn quantity(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -11,9 +11,20 @@ use regex::Regex;
 
 /// What each folder may import besides itself and the ground, from the top down. The ground is
 /// every file of `src` that is not listed here.
-const FOLDERS: [(&str, &[&str]); 16] = [
+const FOLDERS: [(&str, &[&str]); 17] = [
     ("main", &["*"]),
     ("commands", &["*"]),
+    (
+        "tools",
+        &[
+            "audit",
+            "config",
+            "core",
+            "dead_letters",
+            "postgres",
+            "sink",
+        ],
+    ),
     ("logging", &["cli"]),
     ("checker", &["core"]),
     ("cli", &["config", "core", "dead_letters", "postgres"]),
@@ -268,7 +279,7 @@ fn commands_run_no_sql_of_their_own() {
     let mut found = BTreeSet::new();
     for (module, code) in modules()
         .iter()
-        .filter(|(module, _)| is_in(module, "commands"))
+        .filter(|(module, _)| is_in(module, "commands") || is_in(module, "tools"))
     {
         found.extend(
             calls

@@ -13,24 +13,21 @@ use crate::{
     core::wal::position::Lsn,
     dead_letters::operator,
     env::Env,
-    error::{Exit, Stop},
+    error::Exit,
     observe::status::{InFlight, PublisherPart},
     postgres::{
         admin::{activity::has_publisher, slot_position},
         client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
             facts::{Names, SlotFacts},
-            health::{health, unmoved},
             query::query_facts,
         },
     },
     stop,
+    tools::slot::plan::drain::{is_drained, may_wait},
 };
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
-
-/// The server cuts an application's name to this many bytes.
-const LONGEST_NAME: usize = 63;
 
 /// What `--json` prints, when it is done and when the time is over.
 #[derive(Serialize)]
@@ -149,18 +146,6 @@ async fn wait(
     }
 }
 
-/// All that was committed up to `target` is in Kafka or a dead letter. Rows in flight are later ones then.
-pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool, Stop> {
-    let is_reached = facts.confirmed() >= Some(target) && facts.to_publish().is_none();
-    unmoved(facts, names)?;
-    // Within the reserve only a publisher can tell: it reads on from there, or has written the position down.
-    let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
-    let ours = format!("walpost:{}", names.slot);
-    let is_publisher = reader == Some(ours.get(..LONGEST_NAME).unwrap_or(&ours));
-    let noted = facts.record.as_ref().and_then(|r| r.confirmed_lsn);
-    Ok(is_reached && (is_publisher || noted >= Some(target)))
-}
-
 struct Drain<'a> {
     names: &'a Names,
     listen: &'a str,
@@ -198,11 +183,7 @@ impl Drain<'_> {
 
     async fn observe(&self) -> anyhow::Result<Seen> {
         let facts = query_facts(&self.client, self.names, self.role).await?;
-        if facts.server.in_recovery {
-            let text = "the server is a standby: run `walpost drain` against the primary";
-            return Err(stop!(Exit::Error, "{text}").into());
-        }
-        health(&facts, self.names)?;
+        may_wait(&facts, self.names)?;
         let publisher = publisher(self.listen, self.names, &facts).await;
         Ok(Seen {
             facts,
@@ -247,56 +228,5 @@ impl Seen {
             Some(error) => format!("{rows}; last error of the publisher: {error}"),
             None => rows,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::postgres::slot::facts::tests::{facts, names};
-
-    #[test]
-    fn rows_that_were_committed_later_are_not_waited_for() {
-        let facts = facts();
-        let confirmed = facts.confirmed().unwrap();
-        assert!(is_drained(&facts, &names(), confirmed).unwrap());
-        assert!(!is_drained(&facts, &names(), Lsn::new(confirmed.bytes() + 1)).unwrap());
-    }
-
-    #[test]
-    fn a_slot_that_another_program_moved_is_not_drained() {
-        let mut facts = facts();
-        let confirmed = facts.confirmed().unwrap();
-        facts.record.as_mut().unwrap().reserved_lsn = Some(Lsn::new(confirmed.bytes() - 1));
-        let stop = is_drained(&facts, &names(), confirmed).unwrap_err();
-        assert_eq!(stop.exit, Exit::Slot);
-        // Also if that was before the command began.
-        let later = Lsn::new(confirmed.bytes() + 1);
-        let stop = is_drained(&facts, &names(), later).unwrap_err();
-        assert_eq!(stop.exit, Exit::Slot);
-    }
-
-    #[test]
-    fn a_publisher_is_known_by_a_name_that_the_server_has_cut() {
-        let (mut facts, mut names) = (facts(), names());
-        names.slot = "s".repeat(63);
-        let application = format!("walpost:{}", names.slot);
-        facts.holder.as_mut().unwrap().application = Some(application[..63].into());
-        assert!(is_drained(&facts, &names, facts.confirmed().unwrap()).unwrap());
-    }
-
-    #[test]
-    fn a_position_that_no_publisher_stands_for_is_not_drained() {
-        let mut facts = facts();
-        let confirmed = facts.confirmed().unwrap();
-        for other in ["pg_recvlogical", "walpost:skip"] {
-            facts.holder.as_mut().unwrap().application = Some(other.into());
-            assert!(!is_drained(&facts, &names(), confirmed).unwrap());
-        }
-        facts.holder = None;
-        assert!(!is_drained(&facts, &names(), confirmed).unwrap());
-        // As after a clean stop.
-        facts.record.as_mut().unwrap().confirmed_lsn = Some(confirmed);
-        assert!(is_drained(&facts, &names(), confirmed).unwrap());
     }
 }

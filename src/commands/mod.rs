@@ -17,7 +17,6 @@ pub mod recover;
 pub mod replay;
 pub mod resume;
 mod run;
-mod setup;
 mod shadow;
 mod shards;
 pub mod skip;
@@ -58,7 +57,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     command_line::repeat(cli.config.as_deref(), shard.clone());
     shards::announce(&config, &cli.command)?;
     match cli.command {
-        Command::Init(options) => init::init(&config, &env, &options).await,
+        Command::Init(options) => init::init(&config, &env, &options, shard.is_some()).await,
         Command::Recover(options) => recover::recover(&config, &env, &options).await,
         Command::Preview(options) => preview::preview(&config, &env, &options).await,
         Command::Shadow(_) if config.rabbitmq.is_some() => Err(stop!(
@@ -76,7 +75,12 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Find(options) => find::find(&config, &env, &options).await,
         Command::Audit(options) => audit::audit(&config, &env, &options).await,
         Command::Drain(options) => drain::drain(&config, &env, &options).await,
-        Command::DeadLetters(options) => dead_letters::dead_letters(&config, &env, &options).await,
+        Command::DeadLetters(options) => {
+            if shard.is_none() && options.consumer.is_none() {
+                shards::refuse_forgotten(&config, &env).await?;
+            }
+            dead_letters::dead_letters(&config, &env, &options).await
+        }
         Command::Replay(options) => replay::replay(&config, &env, &options).await,
         Command::Cleanup(options) => cleanup::cleanup(&config, &env, &options).await,
         Command::Skip(options) => skip::skip(&config, &env, &options).await,
@@ -86,6 +90,8 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         | Command::ImportDebezium(_) => {
             unreachable!("printed above")
         }
-        Command::Uninstall(options) => uninstall::uninstall(&config, &env, &options).await,
+        Command::Uninstall(options) => {
+            uninstall::uninstall(&config, &env, &options, shard.is_some()).await
+        }
     }
 }

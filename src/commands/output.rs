@@ -6,7 +6,10 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{command_line::complete, error::Exit, stop, terminal::shown, time::TimeRange};
+pub use crate::terminal::quantity;
+use crate::{
+    command_line::complete, error::Exit, stop, terminal::shown, time::TimeRange, tools::slot::Say,
+};
 
 /// Where the lines go while a command works.
 #[derive(Clone, Copy)]
@@ -21,13 +24,18 @@ impl Out {
 
     /// A line for people. With `--json` stdout is the object's alone, and the line goes to the log.
     pub fn print_line(self, line: &str) -> anyhow::Result<()> {
-        match self.json {
-            true => {
+        self.say()(line)
+    }
+
+    /// Returns [`Out::print_line`] for a tool.
+    pub fn say(self) -> Say {
+        if self.json {
+            return |line| {
                 tracing::info!("{line}");
                 Ok(())
-            }
-            false => print(&complete(line)),
+            };
         }
+        |line| print(&complete(line))
     }
 
     /// Prints how the times of the command line were understood, if there are any.
@@ -53,11 +61,6 @@ impl Out {
 
 pub fn print(line: &str) -> anyhow::Result<()> {
     writeln!(io::stdout(), "{}", shown(line)).context(TO_STDOUT)
-}
-
-/// Formats a number with its noun, which takes a plain `s`: `1 row`, `2 rows`.
-pub fn quantity(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Asks for confirmation: the user types a word. Without a terminal this is an error.

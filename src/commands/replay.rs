@@ -10,7 +10,6 @@ use tokio_postgres::Client;
 use tracing::warn;
 
 use self::topics::{Topic, Topics};
-use super::recover::gap_report::{GapReport, named};
 use crate::{
     cli,
     commands::{
@@ -45,6 +44,7 @@ use crate::{
     shutdown::Shutdown,
     sink::{SinkIo, with_sink},
     stop,
+    tools::slot::{GapReport, named},
 };
 
 const APPLICATION: &str = "walpost:replay";

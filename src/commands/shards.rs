@@ -6,14 +6,15 @@ use tokio_postgres::Client;
 use crate::{
     cli::Command,
     config::{Config, Shard},
-    env::Setting,
+    env::{Env, Setting},
     error::{Exit, Stop},
     finding::Findings,
     postgres::{
-        client::quote::table,
+        client::{conninfo::ConnInfo, quote::table, sql},
         slot::{
             facts::{Names, SlotFacts},
-            shards::{Peer, Peers, hashed_type, own_shard},
+            health::only_as_shards,
+            shards::{Peer, Peers, hashed_type, own_shard, slots_of_shards},
         },
     },
     stop,
@@ -52,6 +53,33 @@ pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
         _ => {}
     }
     Ok(())
+}
+
+/// Refuses a command without a shard if its slot exists only as shards. It needs no right in schema
+/// `walpost`.
+pub async fn refuse_forgotten(config: &Config, env: &Env) -> anyhow::Result<()> {
+    let Ok(names) = Names::of(config) else {
+        return Ok(());
+    };
+    let info = ConnInfo::resolve(&config.postgres, env)?;
+    let client = sql::connect(&info, "walpost:shards").await?;
+    let shards = slots_of_shards(&client, &names.slot).await?;
+    match only_as_shards(&names.slot, shards.iter().map(String::as_str)) {
+        Some((what, fix)) => Err(stop!(Exit::Slot, "{what}: {fix}").into()),
+        None => Ok(()),
+    }
+}
+
+/// Warns of the shards of our number that have no slot.
+pub async fn warn_of_missing(client: &Client, names: &Names, facts: &SlotFacts) {
+    let table = facts.oids().next();
+    let Some(table) = table.filter(|_| own_shard(names).is_some() && facts.record.is_some()) else {
+        return;
+    };
+    let peers = Peers::query(client, names, table).await;
+    if let Some((what, fix)) = peers.ok().and_then(|peers| peers.missing_shards()) {
+        tracing::warn!("{what}: {fix}");
+    }
 }
 
 /// Warns after `init` of what `check` would find.
@@ -135,7 +163,7 @@ impl Judge<'_> {
                     "slot {own} has the same rows as {others}, with another number of shards. Only one number is published at a time, and \
                      the other slots retain WAL"
                 ),
-                "correct `postgres.shard`, or finish the change of their number (`walpost docs shards`) and run `walpost uninstall` for each \
+                "correct `postgres.shard`, or finish the change of their number (`walpost docs shards`) and uninstall each \
                  slot that is left over",
             );
         }
@@ -143,16 +171,8 @@ impl Judge<'_> {
 
     fn shards(&mut self, own: Shard) {
         let (peers, before) = (self.peers, self.findings.found().len());
-        let missing: Vec<_> = peers.missing().iter().map(Shard::to_string).collect();
-        if let Some(first) = missing.first() {
-            self.report(
-                "shard.missing",
-                &format!(
-                    "no slot is recorded for shard {}, so those rows are not published",
-                    missing.join(", ")
-                ),
-                &format!("run `walpost init` for each, as with WALPOST_POSTGRES__SHARD={first}"),
-            );
+        if let Some((what, fix)) = peers.missing_shards() {
+            self.report("shard.missing", &what, &fix);
         }
         let is_running = peers.siblings().any(|peer| peer.is_read);
         for shard in own.all() {
@@ -161,7 +181,7 @@ impl Judge<'_> {
                 self.report(
                     "shard.doubled",
                     &format!("shard {shard} has several slots: {}", listed(slots())),
-                    "run `walpost uninstall` for all but one, and give the shards the same `postgres.slot`",
+                    "uninstall all but one, and give the shards the same `postgres.slot`",
                 );
             } else if let Some(peer) = slots().next().filter(|_| shard != own) {
                 self.sibling(shard, peer, is_running);
@@ -175,19 +195,19 @@ impl Judge<'_> {
     }
 
     fn sibling(&mut self, shard: Shard, peer: &Peer, is_running: bool) {
-        let (slot, variable) = (&peer.slot, format!("WALPOST_POSTGRES__SHARD={shard}"));
+        let slot = &peer.slot;
         if peer.is_lost {
             self.report(
                 "shard.missing",
                 &format!("slot {slot} of shard {shard} is lost, so its rows are not published"),
-                &format!("run `walpost status` with {variable}"),
+                &format!("run `walpost status --shard {shard}`"),
             );
         } else if is_running && !peer.is_read && !peer.has_backfill {
             let message = format!(
                 "table {}: no publisher reads shard {shard}, so its rows wait and slot {slot} retains WAL",
                 self.table
             );
-            let fix = format!("start `walpost run` with {variable}");
+            let fix = format!("start `walpost run --shard {shard}`");
             self.findings
                 .warn("shard.unread", self.table, message, &fix);
         }

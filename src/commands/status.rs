@@ -181,6 +181,7 @@ async fn query(
             );
         }
     }
+    super::shards::warn_of_missing(client, names, &facts).await;
     let publisher = publisher(&config.http.listen, names, &facts).await;
     let object = object(names, Some(&facts), letters, publisher.as_ref());
     let seen = Seen {

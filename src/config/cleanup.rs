@@ -21,6 +21,9 @@ pub struct Cleanup {
     /// A batch waits no longer for rows that others have locked.
     #[serde(deserialize_with = "units::duration")]
     pub lock_timeout: Duration,
+    /// No UPDATE changes whether a row meets `where`. Otherwise a table with `where` that is updated
+    /// is not cleaned up, because the stream saw its rows as they were inserted.
+    pub where_is_constant: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -43,11 +46,17 @@ impl Default for Cleanup {
             every: Some(Duration::from_secs(600)),
             batch_rows: 5000,
             lock_timeout: Duration::from_secs(1),
+            where_is_constant: false,
         }
     }
 }
 
 impl Cleanup {
+    /// Whether an UPDATE of this table could make an unpublished row look like an event.
+    pub fn minds_updates(&self, outbox: &Outbox) -> bool {
+        !outbox.condition.is_empty() && !self.where_is_constant
+    }
+
     /// The limits that types don't express.
     pub fn check(&self, outboxes: &[Outbox]) -> Result<(), Problem> {
         // Positions are remembered for ten years.

@@ -115,8 +115,20 @@ impl Shard {
 
     /// Returns what all shards must have in common of a row filter as the server prints it.
     pub fn common_part(self, filter: &str) -> String {
-        let remainder = format!(" & 2147483647) % {}), {})", self.count, self.number - 1);
-        filter.replacen(&remainder, "", 1)
+        filter.replacen(&self.printed_remainder(), "", 1)
+    }
+
+    /// Returns what `where` has added to such a filter, as the server prints it without a shard.
+    /// `walpost.coverage` does the same.
+    pub fn other_part(self, filter: &str) -> Option<&str> {
+        match filter.split_once(&self.printed_remainder())?.1 {
+            "" => Some(""),
+            rest => rest.strip_prefix(" AND ")?.strip_suffix(')'),
+        }
+    }
+
+    fn printed_remainder(self) -> String {
+        format!(" & 2147483647) % {}), {})", self.count, self.number - 1)
     }
 }
 

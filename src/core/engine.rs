@@ -149,6 +149,8 @@ pub struct Activity {
     pub error: Option<String>,
     /// Rows that `walpost.quiet()` left out.
     pub quiet_rows: u64,
+    /// Events of `walpost.emit` that this publisher does not take.
+    pub untaken_messages: u64,
     pub dropped_headers: u64,
     /// The number of rows whose time was later than their commit, and the table of one of them.
     pub times_ahead: Option<(u64, Arc<Mapping>)>,
@@ -387,6 +389,7 @@ impl<S: Sink> Engine<S> {
         Activity {
             error: error.or(self.sink.take_error()),
             quiet_rows: self.stream.take_quiet_rows(),
+            untaken_messages: self.stream.take_untaken_messages(),
             dropped_headers: self.rows.mapper.take_dropped_headers(),
             times_ahead: self.rows.mapper.take_ahead(),
             sink: self.sink.take_counters(),

@@ -703,26 +703,25 @@ impl Ledger {
         }
     }
 
-    /// The newest boundary received, settled or not; a check that begins now verifies it.
+    /// The newest boundary received, settled or not.
     pub fn boundary(&self) -> Option<Lsn> {
         self.boundary
     }
 
     /// The newest boundary with every row before it settled.
     pub fn settled_lsn(&self) -> Option<Lsn> {
-        for (fault, passed) in PASSING {
-            if fault.is_on() {
-                let mut rows = self.stragglers.values().chain(self.window.iter().flatten());
-                let oldest = rows.find(|row| row.state != passed);
-                return self
-                    .before_letters(oldest.map_or(self.boundary, |row| row.boundary_before));
-            }
-        }
         self.before_letters(self.settled_to())
     }
 
     /// As far as open rows let it.
     pub fn settled_to(&self) -> Option<Lsn> {
+        for (fault, passed) in PASSING {
+            if fault.is_on() {
+                let mut rows = self.stragglers.values().chain(self.window.iter().flatten());
+                let oldest = rows.find(|row| row.state != passed);
+                return oldest.map_or(self.boundary, |row| row.boundary_before);
+            }
+        }
         self.oldest()
             .map_or(self.boundary, |row| row.boundary_before)
     }
@@ -764,7 +763,7 @@ impl Ledger {
         }
     }
 
-    /// A check of slot and publication that began when `boundary` was the newest one succeeded.
+    /// A check of slot and publication that began when `boundary` was settled has succeeded.
     pub fn verify_to(&mut self, boundary: Option<Lsn>) {
         assert!(
             boundary <= self.boundary,

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Records are sent only under a verified lease.
-//! - A reported position is settled, and verified by a check that began after it was received.
+//! - A reported position is settled, and verified and noted by a check that began after that.
 //! - A superseded session reports no new position and writes no dead letter.
 //!
 //! # Example
@@ -310,6 +310,7 @@ impl Session {
         Some(Note {
             epoch: self.stream.epoch,
             pid: self.stream.pid,
+            settled: ledger.settled_to().filter(|_| self.stream.table.is_none()),
             progress,
             reserve: reserve.filter(|_| self.stream.table.is_none()),
             horizon: self.notes.take_horizon(now),

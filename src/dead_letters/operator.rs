@@ -15,7 +15,9 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 
 pub use act::{Actor, Outcome, Refusal, Standing, Verb, act, act_for};
 pub use book::Book;
-pub use count::{Counted, Sizes, count, holding, ignored_events, open, open_of, sizes};
+pub use count::{
+    Counted, LetterOrder, Sizes, count, holding, ignored_events, letter_order, open, open_of, sizes,
+};
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
 pub use fate::{Fared, fared, held_behind, is_read};
 pub use review::{AuditEntry, Summary, audit_log, summaries};

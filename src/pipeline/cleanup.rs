@@ -166,6 +166,7 @@ pub fn limits(config: &Config, outbox: &Outbox) -> Limits {
         keep: config.keep(outbox),
         batch_rows: config.cleanup.batch_rows,
         lock_timeout: config.cleanup.lock_timeout,
+        minds_updates: config.cleanup.minds_updates(outbox),
     }
 }
 

@@ -10,6 +10,7 @@ pub mod leftovers;
 pub mod privileges;
 pub mod script;
 pub mod server_settings;
+pub mod slot_contents;
 pub mod slot_position;
 pub mod standby;
 pub mod take_over;

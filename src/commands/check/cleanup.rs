@@ -76,10 +76,10 @@ impl Cleaned<'_> {
         let Outbox {
             table, order_by, ..
         } = self.outbox;
-        let keep = config.keep(self.outbox);
+        let limits = crate::pipeline::cleanup::limits(config, self.outbox);
         // Other findings cover a missing schema and the state of our own slot. The first pass
         // records the coverage where order_by rises.
-        match hold::find(client, table, order_by, keep, &config.postgres.slot).await {
+        match hold::find(client, table, order_by, &limits, &config.postgres.slot).await {
             Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(..) | Hold::Unrecorded(_))) => {}
             Ok(Some(hold)) => {
                 let message = format!("table {}: {}", self.name, hold.cause());

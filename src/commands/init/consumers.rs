@@ -30,6 +30,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
         ("--create-table", options.create_table),
         ("--accept-publication", options.accept_publication),
         ("--include-existing", options.include_existing),
+        ("--force", options.force),
         ("--failover", options.failover),
         ("--from-slot", options.from_slot.is_some()),
     ];

@@ -5,6 +5,7 @@ use serde::Serialize;
 use crate::{
     core::wal::position::Lsn,
     postgres::slot::facts::{Names, SlotFacts},
+    tools::slot::Report,
 };
 
 /// What `--json` prints.
@@ -21,18 +22,6 @@ pub(super) struct Initialised<'a> {
     confirmed_lsn: Option<Lsn>,
     #[serde(flatten)]
     report: Report,
-}
-
-/// What one `init` did.
-#[derive(Default, Serialize)]
-pub(super) struct Report {
-    /// `false`: all was there before.
-    pub changed: bool,
-    /// Rows of the tables that `run` publishes first; `null` when that was not asked for.
-    pub requested_rows: Option<u64>,
-    /// Rows of the tables that are older than the slot and are not published, each table's counted
-    /// to a million; `null` when they were not looked at.
-    pub left_out_rows: Option<i64>,
 }
 
 impl<'a> Initialised<'a> {

@@ -65,7 +65,7 @@ pub enum StreamRow {
 pub(super) struct Stored {
     /// Positions of open and ignored dead letters in this generation.
     pub positions: HashSet<Position>,
-    /// Their events, in all generations. Empty in phase `Stream`.
+    /// Their events, in all generations. In phase `Stream` only those that were ignored in another slot.
     pub events: WithDeadLetter,
     /// The WAL position at which all of them were durable.
     pub durable: Lsn,

@@ -177,7 +177,8 @@ impl Mapper {
             None => occurred_at,
         };
         // A consumer would take the time of reading for the event's, and a late repeat for a new event.
-        let is_repeat = matches!(origin, Origin::Table(Reread::Replay | Reread::Resend));
+        // The rows of a gap are recent.
+        let is_repeat = matches!(origin, Origin::Table(reason) if reason != Reread::Recover);
         if is_repeat && timestamp.is_none_or(|at| at.as_millisecond() <= 0) {
             let unknown = |to: &mut Vec<u8>| to.extend(b"unknown");
             self.headers.insert_built_in("walpost_time", unknown);

@@ -49,6 +49,8 @@ pub enum Reread {
     Backfill,
     /// Its place in the log is lost.
     Recover,
+    /// The same, or no slot is lost, and an operator chose how far back the rows go.
+    RecoverChosen,
     /// An operator wants the rows of some time once more.
     Replay,
     /// An operator wants the event once more.
@@ -60,7 +62,7 @@ impl Reread {
     pub fn name(self) -> &'static str {
         match self {
             Reread::Backfill => "backfill",
-            Reread::Recover => "recover",
+            Reread::Recover | Reread::RecoverChosen => "recover",
             Reread::Replay => "replay",
             Reread::Resend => "resend",
         }

@@ -219,6 +219,8 @@ fn a_repeated_row_without_a_time_says_so() {
     for (config, origin, expected) in [
         (config, Origin::Table(Reread::Replay), true),
         (config, Origin::Table(Reread::Resend), true),
+        (config, Origin::Table(Reread::Backfill), true),
+        (config, Origin::Table(Reread::RecoverChosen), true),
         (config, Origin::Table(Reread::Recover), false),
         (config, Origin::Stream, false),
         ("", Origin::Table(Reread::Replay), false),

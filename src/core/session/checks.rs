@@ -1,8 +1,9 @@
 //! Schedules the checks of slot and publication, which run on the monitor connection.
 //!
-//! A successful check renews the lease, and verifies the stream up to the boundary that had been
-//! received when the check began. Only verified positions are confirmed: a publication that was
-//! changed earlier may have left rows out of the stream.
+//! A successful check renews the lease, and verifies the stream up to the boundary that was settled
+//! when the check began. Only verified positions are confirmed: a publication that was changed
+//! earlier may have left rows out of the stream. The check also notes that boundary on the server,
+//! so a slot beyond the note was moved by another program.
 //!
 //! One check is in flight at a time.
 
@@ -168,7 +169,7 @@ impl CheckSchedule {
         assert!(self.pending.is_none(), "in flight: {:?}", self.pending);
         self.pending = Some(PendingCheck {
             began: now,
-            boundary: ledger.boundary(),
+            boundary: ledger.settled_to(),
             progress,
         });
         self.is_requested = false;

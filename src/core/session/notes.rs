@@ -29,6 +29,8 @@ pub struct Note {
     pub epoch: i64,
     /// Our walsender's pid. On a server without that walsender, nothing is written.
     pub pid: i32,
+    /// Every row before it is settled. It is noted without WAL, so [`Note::is_empty`] ignores it.
+    pub settled: Option<Lsn>,
     pub progress: Option<Progress>,
     /// Once this is written, positions up to it may be confirmed.
     pub reserve: Option<Lsn>,

@@ -48,6 +48,8 @@ pub struct StreamReader {
     pending: Option<Bytes>,
     /// Rows that `walpost.quiet()` left out since the last `take_quiet_rows`.
     quiet_rows: u64,
+    /// Events of `walpost.emit` that no mapping takes, since the last `take_untaken_messages`.
+    untaken_messages: u64,
 }
 
 impl StreamReader {
@@ -57,6 +59,7 @@ impl StreamReader {
             quiet: Quiet::default(),
             pending: None,
             quiet_rows: 0,
+            untaken_messages: 0,
         }
     }
 
@@ -88,6 +91,10 @@ impl StreamReader {
 
     pub fn take_quiet_rows(&mut self) -> u64 {
         std::mem::take(&mut self.quiet_rows)
+    }
+
+    pub fn take_untaken_messages(&mut self) -> u64 {
+        std::mem::take(&mut self.untaken_messages)
     }
 
     /// Reads the body of one CopyData message.
@@ -149,6 +156,7 @@ impl StreamReader {
                     if prefix == emitted::COMMAND {
                         dead_letters.on_action(now, content);
                     }
+                    self.untaken_messages += u64::from(prefix == emitted::PREFIX);
                     self.quiet.hear(prefix, content);
                     ledger.next_position().map_err(protocol_error)?;
                     FollowUp::Nothing

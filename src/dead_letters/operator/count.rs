@@ -85,6 +85,37 @@ pub async fn open_of(client: &Client, slot: &str) -> Result<Option<i64>, Error> 
     Ok(open.map(|open| of(open).map_or(0, |(_, count)| count)))
 }
 
+/// Whether a slot's open dead letters can be put into the order of their rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LetterOrder {
+    pub open: u64,
+    /// Two of one key have the same value of `order_by`.
+    pub has_ties: bool,
+    /// One with a key has none.
+    pub has_unranked: bool,
+}
+
+/// Finds nothing without the right to look.
+pub async fn letter_order(client: &Client, slot: &str) -> Result<LetterOrder, Error> {
+    let text = statement!(
+        "SELECT coalesce(pg_catalog.sum(letters), 0)::int8, pg_catalog.bool_or(is_keyed AND is_ranked AND letters > 1) IS TRUE,
+           pg_catalog.bool_or(is_keyed AND NOT is_ranked) IS TRUE
+         FROM (SELECT pg_catalog.count(*) AS letters, key IS NOT NULL AS is_keyed, order_by IS NOT NULL AS is_ranked FROM walpost.dead_letter
+           WHERE slot = $1 AND {OPEN} AND position_lsn IS NOT NULL GROUP BY outbox, topic, key, order_by) g"
+    );
+    match client.query_typed_one(text, &[(&slot, Type::TEXT)]).await {
+        Ok(row) => Ok(LetterOrder {
+            open: row.try_get::<_, i64>(0)?.cast_unsigned(),
+            has_ties: row.try_get(1)?,
+            has_unranked: row.try_get(2)?,
+        }),
+        Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+            Ok(LetterOrder::default())
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Bytes on disk with indexes, of all slots together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {

@@ -25,7 +25,7 @@ const WRITE: &str = "WITH letter AS (INSERT INTO walpost.dead_letter (slot, life
     FROM walpost.slot WHERE slot = $1
     ON CONFLICT (slot, life, position_lsn, position_ordinal) DO UPDATE SET last_failed_at = pg_catalog.now() RETURNING id),
   entry AS (INSERT INTO walpost.audit_log (verb, dead_letter_id, detail) SELECT 'skip', id, $2::text::jsonb FROM letter)
-    UPDATE walpost.slot SET epoch = epoch + 1, reserved_lsn = greatest(reserved_lsn, $3::pg_catalog.pg_lsn), updated_at = pg_catalog.now()
+    UPDATE walpost.slot SET epoch = epoch + 1, reserved_lsn = $3::pg_catalog.pg_lsn, updated_at = pg_catalog.now()
     WHERE slot = $1";
 
 impl Skipped<'_> {

@@ -197,7 +197,13 @@ pub async fn load_page(
     loading.durable = lsn(row.try_get(0)?).unwrap_or(Lsn::ZERO);
     loading.after = 0;
     loading.ordered = Some(ordered(client, sources).await?);
-    loading.is_done = loading.repeats_to.is_none();
+    let has_others = statement!(
+        "SELECT EXISTS (SELECT FROM walpost.dead_letter WHERE slot <> $1 AND position_lsn >= $2::text::pg_catalog.pg_lsn AND {IGNORED})"
+    );
+    let row = client
+        .query_one(has_others, &[&owner.slot, &confirmed])
+        .await?;
+    loading.is_done = loading.repeats_to.is_none() && !row.try_get::<_, bool>(0)?;
     Ok(())
 }
 
@@ -220,27 +226,40 @@ async fn ordered(client: &Client, sources: &[Source]) -> Result<Vec<String>, Err
 
 /// The next page of events with open or ignored letters. One that has neither an id nor a value that stands for it
 /// is not among them: its row comes once more rather than never.
+///
+/// An event is ignored for its table, whichever slot had it. The stream has the rows of other slots'
+/// letters after a change of shards, and their positions do not identify them.
 async fn load_events(
     client: &Client,
     owner: &Owner,
     ordered: &[String],
     loading: &mut Loading,
 ) -> Result<(), Refused> {
-    let page = |which: Condition| {
+    let page = |slots: &str, which: Condition| {
         format!(
             "(SELECT id, outbox, coalesce(event_id, CASE WHEN outbox = ANY ($4) THEN order_by END), order_by, record_ms,
                 (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, {IGNORED}
-              FROM walpost.dead_letter WHERE slot = $1 AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
+              FROM walpost.dead_letter WHERE {slots} AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
         )
     };
     let text = format!(
         "{} UNION ALL {} ORDER BY id LIMIT $3",
-        page(OPEN),
-        page(IGNORED)
+        page("slot = $1 AND $5", OPEN),
+        page(
+            "($5 OR slot <> $1 AND position_lsn >= $6::text::pg_catalog.pg_lsn)",
+            IGNORED
+        )
     );
-    let rows = client
-        .query(&text, &[&owner.slot, &loading.after, &PAGE, &ordered])
-        .await?;
+    let (repeats, confirmed) = (loading.repeats_to.is_some(), loading.confirmed.to_string());
+    let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] = &[
+        &owner.slot,
+        &loading.after,
+        &PAGE,
+        &ordered,
+        &repeats,
+        &confirmed,
+    ];
+    let rows = client.query(&text, values).await?;
     for row in &rows {
         loading.after = row.try_get(0)?;
         let Some(id) = row.try_get::<_, Option<&str>>(2)? else {

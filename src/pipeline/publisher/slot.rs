@@ -14,7 +14,8 @@ use crate::{
         client::conninfo::ConnInfo,
         slot::{
             facts::{Names, SlotFacts},
-            monitor::Monitor,
+            monitor::{Claim, Monitor, StreamEnd},
+            outboxes, position,
             publication::{Missed, Unlogged},
         },
     },
@@ -31,19 +32,14 @@ pub struct Slot {
     monitor: Monitor,
     /// The epoch of this process's last take-over.
     epoch: i64,
+    /// The server's timeline at that take-over.
+    timeline: u32,
     /// The server that rows were last read from.
     last_server: Option<ServerId>,
     /// The last stream, until the next take-over.
     last_stream: Option<StreamEnd>,
     /// An advance that a lagging standby server prevented.
     deferred_advance: Option<Advance>,
-}
-
-#[derive(Clone, Copy)]
-struct StreamEnd {
-    epoch: i64,
-    /// No position beyond this one was confirmed in the epoch.
-    confirmed: Lsn,
 }
 
 #[derive(Clone, Copy)]
@@ -68,6 +64,7 @@ impl Slot {
             state,
             monitor,
             epoch: 0,
+            timeline: 0,
             last_server: None,
             last_stream: None,
             deferred_advance: None,
@@ -138,27 +135,35 @@ impl Slot {
     /// Starts a new epoch, which fences earlier publishers. The caller holds the locks.
     pub async fn take_over(&mut self, facts: &SlotFacts, confirmed: Lsn) -> Result<(), Failure> {
         let last_epoch = facts.record.as_ref().and_then(|record| record.epoch);
-        let taken = self
-            .monitor
-            .take_over(confirmed, last_epoch.unwrap_or_default());
-        self.epoch = taken.await?;
+        let claim = Claim {
+            stands: confirmed,
+            after: last_epoch.unwrap_or_default(),
+            outboxes: outboxes::as_json(facts, &self.names),
+            takes_messages: self.mappings.iter().any(|mapping| mapping.messages),
+            may_note: facts.server.version_num >= position::FIRST_VERSION,
+        };
+        self.epoch = self.monitor.take_over(claim).await?;
+        self.timeline = facts.server.timeline;
         self.last_stream = None;
         Ok(())
     }
 
     /// Remembers how far the stream of the current epoch has confirmed.
     pub fn end_stream(&mut self, confirmed: Lsn) {
-        let epoch = self.epoch;
-        self.last_stream = Some(StreamEnd { epoch, confirmed });
+        self.last_stream = Some(StreamEnd {
+            epoch: self.epoch,
+            timeline: self.timeline,
+            confirmed,
+        });
     }
 
     /// Lowers `reserved_lsn` to what the last stream confirmed. `run`, `check` and `recover`
     /// compare the slot with it to detect that another reader moved the slot.
     pub async fn lower_reserve(&mut self) -> Result<(), Failure> {
-        let Some(StreamEnd { epoch, confirmed }) = self.last_stream else {
+        let Some(end) = self.last_stream else {
             return Ok(());
         };
-        self.monitor.release(epoch, confirmed).await
+        self.monitor.release(end).await
     }
 
     /// Tries to lower the reserve at a stop. A failure only makes the next start less strict.

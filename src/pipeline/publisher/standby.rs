@@ -7,14 +7,16 @@ use tracing::warn;
 
 use super::slot::Slot;
 use crate::{
+    core::wal::position::Lsn,
     error::Failure,
     observe::snapshot::Role,
     postgres::{
         client::server_error::ServerError,
         replication::session::ReplicationSession,
         slot::{
+            hand_over,
             publisher_lock::{PublisherLock, TableLock},
-            shards,
+            shards::{self, Peers},
         },
     },
 };
@@ -75,25 +77,29 @@ async fn try_tables(
     table_oids: &[u32],
 ) -> Result<Option<String>, Failure> {
     let names = slot.names();
-    let (mut taken, mut reason) = (Vec::new(), None);
+    let (mut taken, mut tables) = (Vec::new(), Vec::new());
+    let mut reason = None;
     for &oid in table_oids {
         let lock = TableLock::new(oid, shards::own_shard(names));
-        reason = match lock.try_take(session).await? {
-            Ok(()) => {
-                taken.push(lock);
-                shards::obstacle(session, names, oid).await?
-            }
-            Err(holder) => Some(format!(
+        if let Err(holder) = lock.try_take(session).await? {
+            reason = Some(format!(
                 "table {} is published by another walpost with another slot ({holder})",
                 names.listed()
-            )),
-        };
-        if reason.is_some() {
-            for lock in &taken {
-                lock.release(session).await?;
-            }
+            ));
             break;
         }
+        taken.push(lock);
+        tables.push(hand_over::peers(session, names, oid).await?);
+    }
+    if reason.is_none() {
+        reason = hand_over::take_turn(session, names, &tables).await?;
+    }
+    if reason.is_some() {
+        for lock in &taken {
+            lock.release(session).await?;
+        }
+    } else if let Some((what, fix)) = tables.iter().find_map(Peers::missing_shards) {
+        warn!("{what}: {fix}");
     }
     Ok(reason)
 }
@@ -103,12 +109,13 @@ async fn try_tables(
 pub async fn start_replication(
     slot: &mut Slot,
     session: &mut ReplicationSession,
+    start: Lsn,
 ) -> Result<(), Failure> {
     let mut wait = Wait::new();
     loop {
         let names = slot.names();
         let error = match session
-            .start_replication(&names.slot, &names.publication)
+            .start_replication(&names.slot, &names.publication, start)
             .await
         {
             Err(Failure::Passing(error))

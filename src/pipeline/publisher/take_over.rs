@@ -53,7 +53,7 @@ pub struct Owned {
     pub session: ReplicationSession,
     /// The result of the check under the locks.
     pub facts: SlotFacts,
-    /// The slot's position.
+    /// Where the stream begins.
     pub confirmed: Lsn,
 }
 
@@ -73,6 +73,8 @@ pub async fn connect(
     halts.ensure_none_recorded(&facts)?;
     let server = ServerId::of(&facts);
     slot.accept_server(&server)?;
+    // Before the locks, which a standby may get first.
+    slot.lower_reserve().await?;
     let application = slot.application_name();
     let mut session = ReplicationSession::open(slot.info(), &application, receive_timeout).await?;
     server.ensure_same(&ServerId::query(&mut session).await?)?;
@@ -93,13 +95,12 @@ pub async fn acquire(
 ) -> Result<Owned, Failure> {
     let mut session = connected.session;
     standby::take_locks(slot, &mut session, connected.table_oids).await?;
-    slot.lower_reserve().await?;
     let facts = slot.check().await?;
     halts.ensure_none_recorded(&facts)?;
     connected.server.ensure_same(&ServerId::of(&facts))?;
     unmoved(&facts, slot.names())?;
     let confirmed = facts
-        .confirmed()
+        .start()
         .context("the slot has no position")
         .map_err(Failure::Passing)?;
     slot.take_over(&facts, confirmed).await?;
@@ -138,7 +139,7 @@ pub async fn start_stream(
     let letters = keep_alive_during(&mut session, letters).await?;
     let wal_sender_timeout = session.wal_sender_timeout().await?;
     let (tables, types) = stream_schema::read(&mut session, &facts).await?;
-    standby::start_replication(slot, &mut session).await?;
+    standby::start_replication(slot, &mut session, confirmed).await?;
     let checked = Instant::now();
     ensure_unchanged(slot).await?;
     slot.set_last_server(ServerId::of(&facts));

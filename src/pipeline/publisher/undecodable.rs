@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use super::slot::Slot;
 use crate::{
     backoff::Backoff, core::wal::position::Lsn, error::Failure, memory::NoRoom,
-    postgres::client::quote::literal,
+    postgres::slot::health::give_up_wal,
 };
 
 /// After this many failures at one transaction the slot is reported as stuck.
@@ -52,9 +52,8 @@ pub fn explain(
     let name = &slot.names().slot;
     let Some(commit) = commit_lsn else {
         return Failure::Passing(error.context(format!(
-            "the server fails before it names a transaction. If it goes on, stop this publisher, run `SELECT pg_drop_replication_slot({})` and \
-             `walpost recover`, and start it again",
-            literal(name)
+            "the server fails before it names a transaction. {}",
+            give_up_wal(slot.names())
         )));
     };
     stuck.take_if(|stuck| stuck.commit_lsn != commit);

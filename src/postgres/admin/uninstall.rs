@@ -50,6 +50,23 @@ pub async fn other_users_of_publication(
     Ok(row.map_err(explain)?.try_get(0)?)
 }
 
+/// Whether the publication has one of the tables with these OIDs.
+pub async fn publishes_any(
+    client: &Client,
+    publication: &str,
+    tables: &[u32],
+) -> anyhow::Result<bool> {
+    let text = "SELECT FROM pg_catalog.pg_publication_tables p JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname
+          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
+        WHERE p.pubname = $1 AND c.oid = ANY ($2) LIMIT 1";
+    let values = [
+        (&publication as _, Type::TEXT),
+        (&tables as _, Type::OID_ARRAY),
+    ];
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
+    Ok(!rows.is_empty())
+}
+
 /// Lists the consumers and the slots other than `slot` that have rows in schema `walpost`, if there
 /// are any.
 pub async fn other_users_of_schema(client: &Client, slot: &str) -> anyhow::Result<Option<String>> {

@@ -121,7 +121,7 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
             Failure::Passing(CannotConnectNow(text.to_string()).into())
         }
         c if *c == SqlState::READ_ONLY_SQL_TRANSACTION => Failure::Passing(text(
-            "the server is a standby or read-only; target_session_attrs=primary selects another host",
+            "the server is a standby, or default_transaction_read_only is on; target_session_attrs=primary selects the primary",
         )),
         _ => Failure::Passing(text("")),
     }

@@ -35,6 +35,10 @@ const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', 
 const NO_VIEWS: &str = "SELECT pg_catalog.set_config('restrict_nonsystem_relation_kind', 'view, foreign-table', false) \
     WHERE pg_catalog.current_setting('restrict_nonsystem_relation_kind', true) IS NOT NULL";
 
+/// Providers make a database read-only when its disk is full. The slot frees its WAL only if walpost
+/// can record its progress. Not a start-up option, which would hide the default from `target_session_attrs`.
+const WRITABLE: &str = "SET default_transaction_read_only = off";
+
 /// Not every version has each of them.
 const TIME_LIMITS: &str =
     "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings
@@ -143,7 +147,7 @@ async fn log_in(
     }
     let settings = match info.calls_functions() {
         true => DURABLE.to_owned(),
-        false => format!("{DURABLE}; {NO_VIEWS}"),
+        false => format!("{DURABLE}; {NO_VIEWS}; {WRITABLE}"),
     };
     client
         .simple_query(&settings)

@@ -6,6 +6,7 @@
 mod batches;
 mod coverage;
 pub mod hold;
+pub mod updates;
 pub mod vacuum;
 
 use std::time::Duration;
@@ -43,6 +44,8 @@ pub struct Limits {
     pub keep: Duration,
     pub batch_rows: u32,
     pub lock_timeout: Duration,
+    /// No published row goes once the table was updated; see [`updates`].
+    pub minds_updates: bool,
 }
 
 /// Which rows go.
@@ -101,8 +104,8 @@ impl Cleaner {
         limits: Limits,
     ) -> anyhow::Result<Cleaner> {
         let settings = format!(
-            // Rows that come back after a crash are removed again.
-            "SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off; SET jit = off",
+            // Rows that come back after a crash are removed again. A read-only database keeps its rows.
+            "RESET default_transaction_read_only; SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off; SET jit = off",
             limits.lock_timeout.as_millis(),
             STATEMENT_TIMEOUT.as_millis()
         );
@@ -128,6 +131,15 @@ impl Cleaner {
             event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
         }
         let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
+        let oid = row.try_get(0)?;
+        let verdict = if limits.minds_updates {
+            let were_seen = updates::were_seen(oid, &reader.table().name);
+            format!(
+                "CASE WHEN {were_seen} THEN replace({verdict}, 'removable', 'not_old_enough') ELSE {verdict} END"
+            )
+        } else {
+            verdict
+        };
         // The proof covers all shards, so whichever of them has the lock cleans the whole table.
         let verdict = match &reader.shape().mapping.table_condition {
             // In a query of its own, where a name cannot be taken for a column of the proof.
@@ -138,7 +150,7 @@ impl Cleaner {
             None => verdict,
         };
         Ok(Cleaner {
-            oid: row.try_get(0)?,
+            oid,
             reader,
             limits,
             verdict,
@@ -213,7 +225,7 @@ impl Cleaner {
     /// What keeps published rows in the table beyond `keep`. `slot` is the caller's own.
     pub async fn hold(&self, slot: &str) -> anyhow::Result<Option<Hold>> {
         let (name, order_by) = (&self.reader.table().name, &self.reader.order_by().name);
-        let hold = hold::find(self.client(), name, order_by, self.limits.keep, slot).await;
+        let hold = hold::find(self.client(), name, order_by, &self.limits, slot).await;
         hold.map_err(|error| self.explain(error))
     }
 

@@ -37,7 +37,7 @@ pub fn query(facts: &SlotFacts) -> String {
     };
     let position = facts.confirmed().filter(|_| facts.record.is_some());
     let long_dropped = position.map_or("false".into(), |at| was_before("a.xmin", at));
-    let oids: Vec<String> = oids(facts).map(|oid| oid.to_string()).collect();
+    let oids: Vec<String> = facts.oids().map(|oid| oid.to_string()).collect();
     format!(
         "WITH RECURSIVE below (top, oid) AS (
            SELECT oid, oid FROM pg_catalog.pg_class WHERE oid = ANY ('{{{}}}'::pg_catalog.oid[])
@@ -52,11 +52,6 @@ pub fn query(facts: &SlotFacts) -> String {
          ORDER BY a.attnum",
         oids.join(",")
     )
-}
-
-fn oids(facts: &SlotFacts) -> impl Iterator<Item = u32> {
-    let tables = facts.tables.iter();
-    tables.filter_map(|found| Some(found.table.as_ref()?.oid))
 }
 
 /// `rows`: what [`query`] returned.
@@ -88,7 +83,7 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
             declared: declared.collect(),
         }
     };
-    oids(facts).map(table).collect()
+    facts.oids().map(table).collect()
 }
 
 fn text(row: &TextRow, column: usize) -> Option<String> {

@@ -102,9 +102,14 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// Finds where the rows begin, without a pass unless the ends of the index are not enough.
-pub async fn find_start(reader: &Reader, since: Since) -> anyhow::Result<Option<Start>> {
-    let xid = since.transaction.filter(|_| since.time.is_none());
+/// Finds where the rows begin, without a pass unless the ends of the index are not enough or the
+/// caller needs the `exact` row: statistics that a crash has reset hide a row that was updated.
+pub async fn find_start(
+    reader: &Reader,
+    since: Since,
+    exact: bool,
+) -> anyhow::Result<Option<Start>> {
+    let xid = since.transaction.filter(|_| since.time.is_none() && !exact);
     let needs_pass = match xid {
         Some(xid) => reader.order() != Order::Indexed || may_have_changed_rows(reader, xid).await?,
         // The application chooses a row's time, so any row may have a recent one.

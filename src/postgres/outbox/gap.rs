@@ -3,18 +3,13 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::types::Type;
 use tracing::debug;
 
 use crate::{
     core::{record::relation::Mapping, wal::position::Lsn},
     postgres::{
-        client::{
-            conninfo::ConnInfo,
-            error::explain,
-            quote::{ident, table},
-            sql,
-        },
+        client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
             read_only::{self, COUNT_TO, is_owned_by_us, may_read},
             reader::Reader,
@@ -23,6 +18,7 @@ use crate::{
         slot::{
             facts::{Names, SlotBookkeeping, SlotFacts},
             horizon::{self, Horizon},
+            position::{is_elsewhere, lost_position},
             tables::no_table,
         },
     },
@@ -30,34 +26,6 @@ use crate::{
 
 /// Counting takes no longer; somebody waits for the last words.
 const COUNT_WITHIN: Duration = Duration::from_secs(3);
-
-/// All that committed before it was published.
-pub fn lost_position(facts: &SlotFacts, record: &SlotBookkeeping) -> Lsn {
-    let noted = record.confirmed_lsn.max(record.consistent_point);
-    // The slot knows better than our notes, unless it was moved or made again.
-    let stands = facts.confirmed().filter(|_| !is_elsewhere(facts, record));
-    let stands = stands.filter(|stands| Some(*stands) <= facts.reserved());
-    noted.max(stands).unwrap_or(Lsn::ZERO)
-}
-
-/// The database is in another cluster now: upgraded, restored or copied.
-pub fn is_elsewhere(facts: &SlotFacts, record: &SlotBookkeeping) -> bool {
-    let was = record.system_identifier.as_ref();
-    was.is_some_and(|was| *was != facts.server.system_identifier)
-}
-
-/// The publication covered the table when it was recorded. A fingerprint that is none covers every table.
-pub fn is_recorded(record: &SlotBookkeeping, oid: u32) -> bool {
-    let Some(publication) = &record.publication else {
-        return true;
-    };
-    let is_it =
-        |print: &serde_json::Value| print["table"].as_u64().is_none_or(|t| t == u64::from(oid));
-    match publication.as_array() {
-        Some(prints) => prints.iter().any(is_it),
-        None => is_it(publication),
-    }
-}
 
 /// What may be unpublished, for the last words of a publisher: a stretch of the log, and rows where
 /// they can be counted. `None` when nothing is known.
@@ -128,38 +96,6 @@ impl fmt::Display for Counted {
     }
 }
 
-/// More than this is not decoded only to count its events.
-const DECODE_TO: u64 = 64 << 20;
-
-/// How many events the log has behind the slot's position. No process may read the slot meanwhile. `None` where that
-/// cannot be said, or not soon.
-pub async fn events_after(client: &Client, names: &Names, facts: &SlotFacts) -> Option<i64> {
-    facts.retained_bytes().filter(|bytes| *bytes <= DECODE_TO)?;
-    let oids = facts
-        .tables
-        .iter()
-        .filter_map(|found| Some(found.table.as_ref()?.oid));
-    let oids: Vec<String> = oids.map(|oid| format!("{oid:08x}")).collect();
-    // Of pgoutput's changes: an Insert begins with its table, a transactional Message has a prefix behind its position.
-    let text = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_logical_slot_peek_binary_changes($1, NULL, NULL,
-          'proto_version', '1', 'publication_names', $2, 'messages', 'true')
-        WHERE pg_catalog.get_byte(data, 0) = 73 AND pg_catalog.encode(pg_catalog.substr(data, 2, 4), 'hex') = ANY ($3)
-          OR $4 AND pg_catalog.get_byte(data, 0) = 77 AND pg_catalog.get_byte(data, 1) = 1
-            AND pg_catalog.substr(data, 11, 8) = 'walpost\\000'::bytea";
-    let publication = ident(&names.publication);
-    let values = [
-        (&names.slot as _, Type::NAME),
-        (&publication as _, Type::TEXT),
-        (&oids as _, Type::TEXT_ARRAY),
-        (&names.messages as _, Type::BOOL),
-    ];
-    let counted = client.query_typed(text, &values).await;
-    let counted = counted.and_then(|rows| rows[0].try_get(0));
-    counted
-        .inspect_err(|error| debug!("cannot count the events after the slot's position: {error}"))
-        .ok()
-}
-
 /// Each table's rows since the newest horizon below the position, of those that may be looked at. No
 /// operator asks for it, so a table whose owner could have a function run with our rights is left
 /// out: `walpost recover --dry-run` counts its rows.
@@ -182,7 +118,7 @@ async fn count(
         // Of a table that the slot never published, all rows are.
         let horizon = horizon
             .as_ref()
-            .filter(|_| oid.is_none_or(|oid| is_recorded(record, oid)));
+            .filter(|_| oid.is_none_or(|oid| record.has_table(oid)));
         let since = horizon.map_or("true".into(), Horizon::is_recent);
         let since = crate::postgres::slot::condition::and(&since, condition);
         if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
@@ -245,8 +181,8 @@ mod tests {
     #[test]
     fn a_table_that_joined_the_publication_later_is_known() {
         let is_recorded = |publication: serde_json::Value, oid| {
-            let record = serde_json::from_value(json!({ "publication": publication })).unwrap();
-            is_recorded(&record, oid)
+            let record = serde_json::from_value(json!({ "publication": publication }));
+            SlotBookkeeping::has_table(&record.unwrap(), oid)
         };
         let one = json!({"table": 5});
         assert!(is_recorded(one.clone(), 5) && !is_recorded(one, 6));

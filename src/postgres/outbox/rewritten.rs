@@ -92,7 +92,7 @@ async fn left_out_up_to(
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }
 
-async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyhow::Result<bool> {
+pub(super) async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyhow::Result<bool> {
     let (n, source, bound) = (
         reader.order_by().quoted(),
         reader.table().source(),

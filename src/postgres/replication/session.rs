@@ -12,6 +12,7 @@ use super::{
     stream::{Replication, Stream, TextRow},
 };
 use crate::{
+    core::wal::position::Lsn,
     error::Failure,
     postgres::client::{conninfo::ConnInfo, tls},
 };
@@ -102,9 +103,14 @@ impl ReplicationSession {
         &mut self,
         slot: &str,
         publication: &str,
+        start: Lsn,
     ) -> Result<(), Failure> {
-        self.run(async |connection| connection.start_replication(slot, publication).await)
-            .await
+        self.run(async |connection| {
+            connection
+                .start_replication_at(slot, publication, start)
+                .await
+        })
+        .await
     }
 
     /// Returns the stream that [`Self::start_replication`] started.

@@ -19,7 +19,10 @@ use postgres_protocol::{
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::framed::Framed;
-use crate::core::wal::pgoutput::{bytes::Reader, message::StatusUpdate};
+use crate::core::wal::{
+    pgoutput::{bytes::Reader, message::StatusUpdate},
+    position::Lsn,
+};
 use crate::postgres::client::{
     quote::{ident, literal},
     server_error::ServerError,
@@ -144,11 +147,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
         slot: &str,
         publication: &str,
     ) -> Result<(), Failure> {
-        // 0/0: the slot knows its position better than any client. `messages` is always asked for,
-        // so that the ordinal of a row does not depend on configuration.
+        self.start_replication_at(slot, publication, Lsn::ZERO)
+            .await
+    }
+
+    /// The same from `start` on, if the slot stands before it.
+    pub async fn start_replication_at(
+        &mut self,
+        slot: &str,
+        publication: &str,
+        start: Lsn,
+    ) -> Result<(), Failure> {
+        // `messages` is always asked for, so that the ordinal of a row does not depend on configuration.
         let sql = format!(
             // A slot's name is lower case, digits and underscores; quoted, it is no key word either.
-            "START_REPLICATION SLOT \"{}\" LOGICAL 0/0 (proto_version '1', publication_names {}, messages 'true')",
+            "START_REPLICATION SLOT \"{}\" LOGICAL {start} (proto_version '1', publication_names {}, messages 'true')",
             slot,
             literal(&ident(publication)),
         );

@@ -19,7 +19,6 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, quote::literal, sql},
         slot::{
             bookkeeping::{NEW_GENERATION, execute},
-            facts::Names,
             letter_status::OPEN,
         },
     },
@@ -68,7 +67,7 @@ impl Since {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// The table, with its schema.
     pub outbox: String,
@@ -79,12 +78,12 @@ pub struct Request {
 /// Writes down the requests in `$2`, of the slot in `$1`, and forgets those for other tables. NULL changes
 /// nothing.
 pub(in crate::postgres) const REQUEST: &str = "request AS (SELECT * FROM pg_catalog.jsonb_to_recordset(coalesce($2::text::jsonb, '[]'))
-          AS r (outbox text, reason text, since_xid text, since_time timestamptz)),
+          AS r (outbox text, reason text, since_xid text, since_time timestamptz, is_chosen boolean)),
         gone AS (DELETE FROM walpost.backfill WHERE slot = $1 AND $2::text IS NOT NULL AND outbox NOT IN (SELECT outbox FROM request)),
-        requested AS (INSERT INTO walpost.backfill AS b (slot, outbox, reason, since_xid, since_time, open_below)
-          SELECT $1, outbox, reason, since_xid::pg_catalog.xid8, since_time, pg_catalog.pg_current_xact_id() FROM request
+        requested AS (INSERT INTO walpost.backfill AS b (slot, outbox, reason, since_xid, since_time, is_chosen, open_below)
+          SELECT $1, outbox, reason, since_xid::pg_catalog.xid8, since_time, is_chosen, pg_catalog.pg_current_xact_id() FROM request
           ON CONFLICT (slot, outbox) DO UPDATE SET reason = excluded.reason, since_xid = excluded.since_xid, since_time = excluded.since_time,
-            open_below = excluded.open_below, requested_at = excluded.requested_at, first = NULL, last = NULL, reached = NULL, rows_sent = 0, rows_left = NULL,
+            is_chosen = excluded.is_chosen, open_below = excluded.open_below, requested_at = excluded.requested_at, first = NULL, last = NULL, reached = NULL, rows_sent = 0, rows_left = NULL,
             read_to = NULL)";
 
 /// The slot in `$1` was created: rows of all transactions that committed before must be visible.
@@ -96,7 +95,10 @@ pub(in crate::postgres) fn as_json(requests: &[Request]) -> String {
     let request = |request: &Request| {
         let xid = request.since.transaction.map(|xid| xid.to_string());
         let time = request.since.time.map(|time| time.to_string());
-        json!({"outbox": request.outbox, "reason": request.reason.name(), "since_xid": xid, "since_time": time})
+        json!({
+            "outbox": request.outbox, "reason": request.reason.name(), "since_xid": xid, "since_time": time,
+            "is_chosen": request.reason != Reread::Recover,
+        })
     };
     let requests: serde_json::Value = requests.iter().map(request).collect();
     requests.to_string()
@@ -113,19 +115,6 @@ pub async fn request(client: &Client, slot: &str, requests: &[Request]) -> anyho
     let requests = as_json(requests);
     let values: &[(&(dyn ToSql + Sync), Type)] = &[(&slot, Type::TEXT), (&requests, Type::TEXT)];
     execute(client, &text, values).await
-}
-
-/// Tables where clean-up has removed rows, and rows from before the slot may be left. `uninstall` deletes the record of where
-/// the slot began, so then each table with removed rows counts.
-pub async fn cleaned_above_old_rows(client: &Client, names: &Names) -> anyhow::Result<Vec<String>> {
-    let text = "SELECT c.outbox FROM walpost.cleanup c LEFT JOIN walpost.covered v ON v.outbox = c.outbox AND v.slot = $1
-        WHERE c.outbox = ANY ($2) AND c.removed_rows > 0 AND v.since_xid IS DISTINCT FROM '0' AND v.above IS DISTINCT FROM ''";
-    let tables = names.tables.iter();
-    let tables: Vec<_> = tables.map(|outbox| outbox.table.to_string()).collect();
-    let values: &[(&(dyn ToSql + Sync), Type)] =
-        &[(&names.slot, Type::TEXT), (&tables, Type::TEXT_ARRAY)];
-    let rows = client.query_typed(text, values).await.map_err(explain)?;
-    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
 /// A request that a publisher carries out.
@@ -203,7 +192,7 @@ impl Work {
         let begun = rows
             .first()
             .context("another publisher took the slot over")?;
-        let text = "SELECT requested_at::text, open_below::text, reason, since_xid::text, extract(epoch FROM since_time)::float8, reached::text, last
+        let text = "SELECT requested_at::text, open_below::text, reason, since_xid::text, extract(epoch FROM since_time)::float8, reached::text, last, is_chosen
             FROM walpost.backfill WHERE slot = $1 AND outbox = $2";
         let values = [(&slot as _, Type::TEXT), (&outbox as _, Type::TEXT)];
         let rows = client.query_typed(text, &values).await.map_err(explain)?;
@@ -216,8 +205,9 @@ impl Work {
             outbox: outbox.to_owned(),
             requested_at: row.try_get(0)?,
             open_below: row.try_get(1)?,
-            reason: match row.try_get(2)? {
-                "recover" => Reread::Recover,
+            reason: match (row.try_get(2)?, row.try_get(7)?) {
+                ("recover", false) => Reread::Recover,
+                ("recover", true) => Reread::RecoverChosen,
                 _ => Reread::Backfill,
             },
             since: Since {

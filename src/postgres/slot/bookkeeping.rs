@@ -15,6 +15,7 @@ use crate::{
             condition::has_new_filters,
             facts::{Names, SlotFacts},
             health::has_kept_coverage,
+            outboxes, position,
         },
     },
 };
@@ -59,6 +60,8 @@ pub async fn forget(client: &Client, slot: &str) -> anyhow::Result<()> {
 
 /// After the slot was dropped on purpose.
 pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let sequence = format!("DROP SEQUENCE IF EXISTS {}", position::sequence(slot));
+    execute(client, &sequence, &[]).await?;
     let text = format!(
         "WITH {}, line AS (DELETE FROM walpost.timeline WHERE slot = $1), backfill AS (DELETE FROM walpost.backfill WHERE slot = $1),
           passed AS (DELETE FROM walpost.passed WHERE slot = $1), covered AS (DELETE FROM walpost.covered WHERE slot = $1)
@@ -99,14 +102,15 @@ pub async fn made(
     consistent_point: Lsn,
 ) -> anyhow::Result<()> {
     let fingerprint = facts.fingerprint().map(|print| print.to_string());
+    forget_replaced(client, facts, names).await?;
     let (database, system) = (&facts.database, &facts.server.system_identifier);
     // There is no row yet for a slot that was made by hand.
     let text = format!("WITH line AS (INSERT INTO walpost.timeline (slot, timeline) VALUES ($1, $6)
           ON CONFLICT (slot) DO UPDATE SET timeline = $6), {VISIBLE}, {}
-        INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch)
-        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH})
+        INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch, outboxes)
+        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH}, $8::jsonb)
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
-          consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb,
+          consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb, outboxes = $8::jsonb,
           confirmed_lsn = NULL, committed_at = NULL,
           reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true, facts));
     let timeline = facts.server.timeline.cast_signed();
@@ -119,8 +123,27 @@ pub async fn made(
         (&fingerprint, Type::TEXT),
         (&timeline, Type::INT4),
         (&tables(names), Type::TEXT_ARRAY),
+        (&outboxes::as_json(facts, names), Type::TEXT),
     ];
     execute(client, &text, values).await
+}
+
+/// Forgets how far clean-up was with the tables that others have replaced. Their numbers are not
+/// those of the new ones.
+async fn forget_replaced(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
+    for table in outboxes::former_tables(facts, names) {
+        if table.is_replaced {
+            let text = "DELETE FROM walpost.cleanup WHERE outbox = $1";
+            execute(client, text, &[(&table.name, Type::TEXT)]).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Records the options of `init` that chose where the slot begins.
+pub async fn record_options(client: &Client, slot: &str, options: &str) -> anyhow::Result<()> {
+    let text = "UPDATE walpost.slot SET init_options = $2 WHERE slot = $1";
+    execute(client, text, &[(&slot, Type::TEXT), (&options, Type::TEXT)]).await
 }
 
 /// What an operator accepts that may cost events. Written before it is done: an entry for what was
@@ -141,15 +164,17 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
         "confirmed_lsn": facts.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn),
     });
     audit(client, "accept-publication", &detail).await?;
+    forget_replaced(client, facts, names).await?;
     let fingerprint = facts.fingerprint().map(|print| print.to_string());
     let text = format!(
-        "WITH {} UPDATE walpost.slot SET publication = $2::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
+        "WITH {} UPDATE walpost.slot SET publication = $2::jsonb, outboxes = $4::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
         covers("$3", !has_kept_coverage(facts, names), facts)
     );
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
         (&names.slot, Type::TEXT),
         (&fingerprint, Type::TEXT),
         (&tables(names), Type::TEXT_ARRAY),
+        (&outboxes::as_json(facts, names), Type::TEXT),
     ];
     execute(client, &text, values).await
 }

@@ -1,6 +1,8 @@
 //! The state of the slot, its publication, the tables and the bookkeeping, as [`query`](super::query)
 //! reads it. `status`, the metrics and the publisher's regular check all judge these facts.
 
+use std::collections::BTreeMap;
+
 use indicatif::HumanCount;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -207,6 +209,13 @@ pub struct Slot {
     pub catalog_xmin_age: Option<i64>,
 }
 
+impl Slot {
+    /// The server has removed WAL that it needs.
+    pub fn is_invalidated(&self) -> bool {
+        self.wal_status.as_deref() == Some("lost")
+    }
+}
+
 /// A slot that is not ours.
 #[derive(Clone, Debug, Deserialize)]
 pub struct OtherSlot {
@@ -347,6 +356,13 @@ pub struct SlotBookkeeping {
     /// Of the newest row that was published when that was written.
     pub committed_at: Option<Timestamp>,
     pub reserved_lsn: Option<Lsn>,
+    /// The settled position, if the publisher of this epoch notes it; see [`position`](super::position).
+    pub noted_lsn: Option<Lsn>,
+    /// The names of the slot's tables, by their OIDs.
+    pub outboxes: Option<BTreeMap<u32, String>>,
+    /// The publisher of another slot takes the events of `walpost.emit`.
+    #[serde(default)]
+    pub messages_go_elsewhere: bool,
     /// Of the server when a publisher last took the slot over.
     pub timeline: Option<u32>,
     /// The publisher stands still until an operator lifts that.
@@ -361,6 +377,9 @@ pub struct Backfill {
     pub outbox: String,
     /// `backfill` or `recover`.
     pub reason: String,
+    /// An operator chose the rows.
+    #[serde(default)]
+    pub is_chosen: bool,
     since_xid: Option<String>,
     since_time: Option<Timestamp>,
     pub requested_at: Timestamp,
@@ -396,6 +415,18 @@ impl Backfill {
 }
 
 impl SlotBookkeeping {
+    /// The publication covered the table when it was recorded. A fingerprint that is none covers every table.
+    pub fn has_table(&self, oid: u32) -> bool {
+        let Some(publication) = &self.publication else {
+            return true;
+        };
+        let is_it = |print: &Value| print["table"].as_u64().is_none_or(|t| t == u64::from(oid));
+        match publication.as_array() {
+            Some(prints) => prints.iter().any(is_it),
+            None => is_it(publication),
+        }
+    }
+
     /// Behind this position the stream showed that the publication was missing.
     pub fn missed_after(&self) -> Option<&str> {
         self.publication.as_ref()?.get(MISSED_AFTER)?.as_str()
@@ -418,6 +449,12 @@ impl SlotFacts {
         // The order of the configuration is of no matter.
         prints.sort_by_key(|print| print["table"].as_u64());
         Some(Value::Array(prints))
+    }
+
+    /// Returns the OIDs of the configured tables that exist.
+    pub fn oids(&self) -> impl Iterator<Item = u32> {
+        let tables = self.tables.iter();
+        tables.filter_map(|found| Some(found.table.as_ref()?.oid))
     }
 
     /// Rows of a table are to be published before the slot is read.
@@ -473,8 +510,15 @@ impl SlotFacts {
     /// Returns the position beyond which a slot counts as moved. After a promotion the reserve
     /// counts only up to the end of the former timeline: no publisher has read the new one yet.
     pub fn reserved(&self) -> Option<Lsn> {
-        let reserved = self.record.as_ref()?.reserved_lsn;
-        reserved.into_iter().chain(self.parted).min()
+        let record = self.record.as_ref()?;
+        let bounds = [record.reserved_lsn, record.noted_lsn, self.parted];
+        bounds.into_iter().flatten().min()
+    }
+
+    /// Returns where a publisher begins to read. After a hand-over that is ahead of the slot.
+    pub fn start(&self) -> Option<Lsn> {
+        let begins = self.record.as_ref().and_then(|r| r.consistent_point);
+        Some(self.confirmed()?.max(begins.unwrap_or(Lsn::ZERO)))
     }
 
     /// WAL written since this position, in bytes.

@@ -10,6 +10,7 @@ use crate::{
         client::quote::{literal, table},
         slot::{
             facts::{Names, Publication, Slot, SlotBookkeeping, SlotFacts},
+            outboxes::{former_tables, left_out},
             publication::{columns_are_there, covers, create_publication, wider},
             schema_version,
         },
@@ -27,6 +28,7 @@ pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
     let record = initialised(facts, names)?;
     let slot = slot(facts, names, record)?;
     tables(facts, names)?;
+    none_left_out(facts, names)?;
     let publication = publication(facts, names)?;
     for (found, outbox) in facts.tables.iter().zip(&names.tables) {
         found
@@ -81,23 +83,28 @@ pub fn forgotten_shard(facts: &SlotFacts, names: &Names) -> Option<(String, Stri
     if facts.record.is_some() || facts.schema_version.is_none() {
         return None;
     }
+    let others = facts.other_slots.iter();
+    only_as_shards(&names.slot, others.map(|other| other.name.as_str()))
+}
+
+/// Returns finding and fix if some of the `others` are shards of `slot`.
+pub fn only_as_shards<'a>(
+    slot: &str,
+    others: impl Iterator<Item = &'a str>,
+) -> Option<(String, String)> {
     let mut shards: Vec<Shard> = Vec::new();
-    for other in &facts.other_slots {
-        let suffix = other.name.strip_prefix(names.slot.as_str());
-        let shard = Shard::of_slot(&other.name);
+    for other in others {
+        let (suffix, shard) = (other.strip_prefix(slot), Shard::of_slot(other));
         shards.extend(shard.filter(|shard| suffix == Some(shard.suffix().as_str())));
     }
     shards.sort_by_key(|shard| (shard.count(), shard.number()));
     let shards: Vec<String> = shards.iter().map(Shard::to_string).collect();
     let fix = format!(
-        "set `postgres.shard`, as with WALPOST_POSTGRES__SHARD={}. To do without shards, see `walpost docs shards`",
-        shards.first()?
+        "add --shard {first}, or set `postgres.shard`, as with WALPOST_POSTGRES__SHARD={first}. To do without shards, write 1/1: see \
+         `walpost docs shards`",
+        first = shards.first()?
     );
-    let what = format!(
-        "slot {} exists only as shards {}",
-        names.slot,
-        shards.join(", ")
-    );
+    let what = format!("slot {slot} exists only as shards {}", shards.join(", "));
     Some((what, fix))
 }
 
@@ -148,7 +155,7 @@ pub fn slot<'a>(
     };
     ours(slot, &facts.database, name)?;
     without_two_phase(slot, name)?;
-    if slot.wal_status.as_deref() == Some("lost") {
+    if slot.is_invalidated() {
         let cause = match slot.invalidation_reason.as_deref() {
             Some("idle_timeout") => "the slot was idle longer than idle_replication_slot_timeout",
             Some("wal_level_insufficient") => "wal_level was lowered below logical",
@@ -209,6 +216,23 @@ pub fn tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         Some((outbox, _)) => Err(missing_table(&outbox.table)),
     }
 }
+
+/// The configuration has each table that the slot publishes.
+fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let Some(tables) = left_out(&former_tables(facts, names)) else {
+        return Ok(());
+    };
+    Err(stop!(
+        Exit::Slot,
+        "slot {} publishes {tables}, which this configuration lacks, so it would pass those events. {OWN_SLOT}. To stop publishing \
+         {tables}, drain the slot with the earlier configuration, remove the table from the publication, and run `walpost init \
+         --accept-publication`",
+        names.slot,
+    ))
+}
+
+/// The advice for a configuration that has taken the name of another one's slot.
+pub const OWN_SLOT: &str = "If this is another service, give it a `postgres.slot` of its own";
 
 pub fn missing_table(outbox: &TableName) -> Stop {
     stop!(
@@ -404,7 +428,7 @@ fn new_since<'a>(
     })
 }
 
-/// Fails if the slot stands beyond the reserve, which a publisher records before it confirms: then
+/// Fails if the slot stands beyond what a publisher notes before it confirms: then
 /// another program moved the slot, or dropped it and created it again.
 ///
 /// A promoted standby can have the slot's position and lack the record of it. That looks the same
@@ -558,8 +582,17 @@ pub fn after_repair(facts: &SlotFacts) -> &'static str {
 
 /// What can be done when the slot's position is gone for good.
 pub fn recover() -> &'static str {
-    "Run `walpost recover`, which creates a new slot; `walpost run` then publishes the rows of the gap again. \
+    "Run `walpost recover`, which repairs the slot; `walpost run` then publishes the rows of the gap again. \
      `walpost recover --dry-run` counts them"
+}
+
+/// The last resort for WAL that the server cannot read, with its cost.
+pub fn give_up_wal(names: &Names) -> String {
+    format!(
+        "Dropping the slot loses the events that only it has: rows that were deleted, and events without a row. If the server cannot be \
+         repaired, stop the publisher, run `SELECT pg_drop_replication_slot({})` and `walpost recover`, and start it again",
+        literal(&names.slot)
+    )
 }
 
 #[cfg(test)]

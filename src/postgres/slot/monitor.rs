@@ -22,6 +22,7 @@ use tokio::{
 };
 
 use self::connection::{Attempt, BoxFuture, Hints, ServerStopping, SideConnection};
+pub use self::statements::Claim;
 use super::facts::{Names, SlotFacts};
 use crate::{
     core::{Checked, Note, SlotNews, ledger::ConfirmedLsn, wal::position::Lsn},
@@ -35,6 +36,15 @@ const HINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often an idle connection is tested for its end. A server that shuts down closes it first.
 const CLOSED_POLL: Duration = Duration::from_millis(200);
+
+/// A stream that has ended.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamEnd {
+    pub epoch: i64,
+    pub timeline: u32,
+    /// No position beyond this one was confirmed in the epoch.
+    pub confirmed: Lsn,
+}
 
 enum Request {
     /// Its result is sent as news, so that it keeps its order with a loss of the connection.
@@ -127,18 +137,15 @@ impl Monitor {
         self.call(|side| Box::pin(side.check(None))).await
     }
 
-    /// Begins the epoch that follows `after`, and returns it. The caller holds the locks, and has
-    /// seen the slot at `stands`.
-    pub async fn take_over(&mut self, stands: Lsn, after: i64) -> Result<i64, Failure> {
-        self.call(move |side| Box::pin(side.take_over(stands, after)))
+    /// Begins the next epoch, and returns it. The caller holds the locks.
+    pub async fn take_over(&mut self, claim: Claim) -> Result<i64, Failure> {
+        self.call(move |side| Box::pin(side.take_over(claim.clone())))
             .await
     }
 
-    /// Records that this epoch confirmed no position beyond `confirmed`, so that any later move of
-    /// the slot is detected.
-    pub async fn release(&mut self, epoch: i64, confirmed: Lsn) -> Result<(), Failure> {
-        self.call(move |side| Box::pin(side.release(epoch, confirmed)))
-            .await
+    /// Records how far a stream has confirmed, so that any later move of the slot is detected.
+    pub async fn release(&mut self, end: StreamEnd) -> Result<(), Failure> {
+        self.call(move |side| Box::pin(side.release(end))).await
     }
 
     /// Advances the slot by SQL, for a stream that can no longer confirm. If a standby lacks the

@@ -12,6 +12,7 @@ use tokio_postgres::{
 use super::{
     condition,
     facts::{Names, SlotFacts, can_decode},
+    position::NOTED,
     schema_version,
     timeline::TIMELINE,
 };
@@ -238,10 +239,13 @@ fn query(variant: &QueryVariant) -> String {
         false => "NULL".into(),
     };
     let record = if variant.has_record {
-        "(SELECT pg_catalog.to_jsonb(s) || pg_catalog.jsonb_build_object('timeline', t.timeline)
-          FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot) WHERE s.slot = $1)"
+        format!(
+            "(SELECT j || pg_catalog.jsonb_build_object('timeline', t.timeline, 'noted_lsn', {NOTED}, 'messages_go_elsewhere',
+                EXISTS (SELECT FROM walpost.slot o WHERE o.slot <> $1 AND pg_catalog.to_jsonb(o) -> 'takes_messages' = 'true'))
+              FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot), pg_catalog.to_jsonb(s) j WHERE s.slot = $1)"
+        )
     } else {
-        "NULL"
+        "NULL".into()
     };
     let backfill = if variant.has_backfill {
         "(SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b) ORDER BY b.outbox) FROM walpost.backfill b WHERE b.slot = $1)"
@@ -258,5 +262,5 @@ fn query(variant: &QueryVariant) -> String {
         .replace("{attached}", attached)
         .replace("{version}", &version)
         .replace("{backfill}", backfill)
-        .replace("{record}", record)
+        .replace("{record}", &record)
 }

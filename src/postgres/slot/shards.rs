@@ -1,22 +1,21 @@
-//! The slots that publish one table: whether its shards are complete, and when publishers with
-//! another number of shards may take over.
+//! The slots that publish one table.
 //!
-//! The slots with one number of shards are a *layout*; a slot without shards has number 1. The
-//! number changes by an overlap. The new slots are created while the old publishers run, and are
-//! read only after the old ones have passed their beginnings. Each key then continues with repeats
-//! and without a gap, as after a restart.
+//! The slots with one number of shards are a *layout*; a slot without shards has number 1. One
+//! layout at a time has the *turn* to publish the table, and [`hand_over`](super::hand_over) passes
+//! it to another.
+
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::Deserialize;
-use tokio_postgres::Client;
+use serde_json::Value;
+use tokio_postgres::{Client, types::Type};
 
 use crate::{
     config::Shard,
     core::wal::position::Lsn,
-    error::Failure,
     postgres::{
         client::{error::explain, quote::literal},
-        replication::session::ReplicationSession,
-        slot::{facts::Names, letter_status::OPEN},
+        slot::{facts::Names, health::MISSED_AFTER, position::NOTED},
     },
 };
 
@@ -27,24 +26,61 @@ pub fn own_shard(names: &Names) -> Option<Shard> {
 }
 
 /// A slot that `init` has recorded for the table.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 pub struct Peer {
     pub slot: String,
-    /// The row filter, as the server printed it.
+    /// The table's row filter, as the server printed it.
     pub filter: Option<String>,
+    /// Of all its tables; `None` once its stream has missed rows.
+    pub fingerprint: Option<Value>,
     pub begins: Option<Lsn>,
-    /// How far walpost has confirmed it.
-    pub confirmed: Option<Lsn>,
+    /// Where its publisher would go on. It has published all before it, unless it never had the turn.
+    pub position: Option<Lsn>,
+    /// The progress that a publisher has recorded.
+    pub progress: Option<Lsn>,
+    pub turn: Option<i64>,
     /// It is missing, invalidated or moved, or its creation was interrupted.
     pub is_lost: bool,
     pub is_read: bool,
+    /// Rows of a table are left to be read, or the stream still repeats them.
     pub has_backfill: bool,
+    #[serde(default)]
+    pub takes_messages: bool,
+    /// The options of `init` that chose its beginning.
+    pub init_options: Option<String>,
 }
 
 impl Peer {
     pub fn shard(&self) -> Option<Shard> {
-        let filter = self.filter.as_deref()?;
-        Shard::of_slot(&self.slot).filter(|_| Shard::is_in_printed(filter))
+        let has_hash = self.filter.as_deref().is_some_and(Shard::is_in_printed);
+        Shard::of_slot(&self.slot).filter(|_| has_hash || self.fingerprint.is_none())
+    }
+
+    /// Returns the number of shards of its layout.
+    pub fn count(&self) -> u8 {
+        self.shard().map_or(1, Shard::count)
+    }
+
+    /// Returns the value of `--shard` for its commands.
+    pub fn shard_option(&self) -> String {
+        self.shard().map_or("1/1".into(), |shard| shard.to_string())
+    }
+
+    /// Returns `where` of each of its tables, by their OIDs; `None` if that is not known.
+    pub fn conditions(&self) -> Option<BTreeMap<u64, &str>> {
+        let fingerprint = self.fingerprint.as_ref()?;
+        let prints = fingerprint.as_array().map(Vec::as_slice);
+        let prints = prints.unwrap_or(std::slice::from_ref(fingerprint)).iter();
+        prints
+            .map(|print| {
+                let filter = print["filter"].as_str().unwrap_or_default();
+                let condition = match self.shard() {
+                    Some(shard) => shard.other_part(filter)?,
+                    None => filter,
+                };
+                Some((print["table"].as_u64()?, condition))
+            })
+            .collect()
     }
 }
 
@@ -55,125 +91,150 @@ pub struct Peers {
 }
 
 impl Peers {
+    pub fn new(own: Option<Shard>, all: Vec<Peer>) -> Self {
+        Peers { own, all }
+    }
+
     /// Needs schema `walpost`.
     pub async fn query(client: &Client, names: &Names, table: u32) -> anyhow::Result<Peers> {
         let row = client.query_typed_one(&query(table), &[]).await;
         Peers::parse(names, row.map_err(explain)?.try_get(0)?)
     }
 
-    fn parse(names: &Names, json: &str) -> anyhow::Result<Peers> {
-        Ok(Peers {
-            own: own_shard(names),
-            all: serde_json::from_str(json)?,
-        })
+    pub(super) fn parse(names: &Names, json: &str) -> anyhow::Result<Peers> {
+        Ok(Peers::new(own_shard(names), serde_json::from_str(json)?))
+    }
+
+    pub fn all(&self) -> &[Peer] {
+        &self.all
+    }
+
+    pub fn own(&self) -> Option<Shard> {
+        self.own
+    }
+
+    fn own_count(&self) -> u8 {
+        self.own.map_or(1, Shard::count)
+    }
+
+    /// Returns the slots with this number of shards.
+    pub fn layout(&self, count: u8) -> impl Iterator<Item = &Peer> + Clone {
+        self.all.iter().filter(move |peer| peer.count() == count)
     }
 
     /// Returns the slots of our layout, our own included.
-    pub fn siblings(&self) -> impl Iterator<Item = &Peer> {
-        self.of_layout(count(self.own))
+    pub fn siblings(&self) -> impl Iterator<Item = &Peer> + Clone {
+        self.layout(self.own_count())
     }
 
     /// Returns the slots of all other layouts.
     pub fn strangers(&self) -> impl Iterator<Item = &Peer> {
         let all = self.all.iter();
-        all.filter(|peer| count(peer.shard()) != count(self.own))
+        all.filter(|peer| peer.count() != self.own_count())
+    }
+
+    /// Returns the number of shards that has the turn. An earlier release records none: its layout
+    /// is the one that published last, or else the oldest.
+    pub fn active(&self) -> Option<u8> {
+        let rank = |peer: &&Peer| (peer.turn, peer.progress, Reverse(peer.begins));
+        self.all.iter().max_by_key(rank).map(Peer::count)
+    }
+
+    /// Returns the number of shards that has the turn, if it is not ours.
+    pub fn predecessor(&self) -> Option<u8> {
+        self.active().filter(|count| *count != self.own_count())
+    }
+
+    /// Returns the shards of a layout that have no slot.
+    fn missing_in(&self, count: u8) -> impl Iterator<Item = Shard> {
+        let all = Shard::new(1, count).into_iter().flat_map(Shard::all);
+        all.filter(|shard| !self.all.iter().any(|peer| peer.shard() == Some(*shard)))
+    }
+
+    pub fn is_complete(&self, count: u8) -> bool {
+        self.missing_in(count).next().is_none()
     }
 
     /// Returns the other shards of our layout that have no slot.
     pub fn missing(&self) -> Vec<Shard> {
-        let others = self.own.into_iter().flat_map(Shard::all);
-        let has_slot = |shard| self.siblings().any(|peer| peer.shard() == Some(shard));
-        others
-            .filter(|shard| Some(*shard) != self.own && !has_slot(*shard))
-            .collect()
+        let missing = self.missing_in(self.own_count());
+        missing.filter(|shard| Some(*shard) != self.own).collect()
     }
 
-    fn of_layout(&self, shards: u8) -> impl Iterator<Item = &Peer> {
-        let all = self.all.iter();
-        all.filter(move |peer| count(peer.shard()) == shards)
+    /// Returns the options with which another shard of our layout was initialised.
+    pub fn init_options(&self) -> Option<&str> {
+        self.siblings()
+            .find_map(|peer| peer.init_options.as_deref())
     }
 
-    /// Returns the slots of the layouts that began before ours.
-    fn predecessors(&self) -> Vec<&Peer> {
-        let begins = |shard| self.of_layout(count(shard)).filter_map(|p| p.begins).min();
-        self.strangers()
-            .filter(|peer| begins(peer.shard()) < begins(self.own))
-            .collect()
+    /// Returns where our layout began, if it has published: a shard that is initialised later lacks
+    /// its rows since then.
+    pub fn published_since(&self) -> Option<Lsn> {
+        let has_published = |peer: &Peer| peer.is_read || peer.progress.is_some();
+        let is_late = self.siblings().any(has_published) && self.predecessor().is_none();
+        let begins = self.siblings().filter_map(|peer| peer.begins);
+        begins.min().filter(|_| is_late)
     }
 
-    /// Returns why our layout would leave a gap behind its predecessors.
-    fn gap(&self) -> Option<String> {
-        let predecessors = self.predecessors();
-        let old = &predecessors.first()?.slot;
-        // Once one of our layout publishes, the old publishers can no longer catch up for the others.
-        if let Some(shard) = self.missing().first() {
-            return Some(format!(
-                "shard {shard} is not initialised, and slot {old} publishes its rows until then: run `walpost init` for that shard"
-            ));
+    /// Returns what is wrong and the fix, if shards of our layout have no slot.
+    pub fn missing_shards(&self) -> Option<(String, String)> {
+        let missing = self.missing();
+        let first = missing.first()?;
+        let listed: Vec<_> = missing.iter().map(Shard::to_string).collect();
+        let mut fix = match (self.init_options(), self.published_since()) {
+            (Some(options), _) => format!("run `walpost init {options} --shard {first}`"),
+            (None, None) => format!("run `walpost init --shard {first}`"),
+            (None, Some(since)) => format!(
+                "run `walpost init --shard {first}` and `walpost recover --since {since} --shard {first}`"
+            ),
+        };
+        if missing.len() > 1 {
+            fix += ", and the same for the others";
         }
-        let begins = self.siblings().filter_map(|peer| peer.begins).max()?;
-        let is_behind = |peer: &&Peer| peer.has_backfill || peer.confirmed < Some(begins);
-        let old = &predecessors.into_iter().find(is_behind)?.slot;
-        Some(format!(
-            "slot {old}, which has another number of shards, must first publish everything up to {begins}: run its publisher and \
-             `walpost drain` with its configuration, then stop it"
-        ))
-    }
-}
-
-fn count(shard: Option<Shard>) -> u8 {
-    shard.map_or(1, Shard::count)
-}
-
-/// Returns why the publisher of `names` must not begin yet: events of an older layout of the table
-/// would be overtaken. The answer holds while the session has the table's locks.
-pub async fn obstacle(
-    session: &mut ReplicationSession,
-    names: &Names,
-    table: u32,
-) -> Result<Option<String>, Failure> {
-    let json = value(session, &query(table)).await?.unwrap_or_default();
-    let peers = Peers::parse(names, &json).map_err(Failure::Passing)?;
-    if let Some(gap) = peers.gap() {
-        return Ok(Some(gap));
-    }
-    for Peer { slot: old, .. } in peers.predecessors() {
-        let text = format!(
-            "SELECT id FROM walpost.dead_letter WHERE slot = {} AND {OPEN} LIMIT 1",
-            literal(old)
+        let what = format!(
+            "no slot is recorded for shard {}, so those rows are not published",
+            listed.join(", ")
         );
-        if let Some(id) = value(session, &text).await? {
-            return Ok(Some(format!(
-                "slot {old}, which has another number of shards, has open dead letter {id}, and later events of its key would overtake \
-                 it: replay or ignore it with that slot's configuration"
-            )));
-        }
+        Some((what, fix))
     }
-    Ok(None)
 }
 
-async fn value(session: &mut ReplicationSession, text: &str) -> Result<Option<String>, Failure> {
-    let rows = session.query(text).await?;
-    Ok(rows.first().and_then(|row| row.first()?.clone()))
-}
-
-/// Returns the query for a JSON array of [`Peer`]. A position beyond the reserve is not walpost's.
+/// Returns the query for a JSON array of [`Peer`]. Columns that an earlier schema lacks are read
+/// from `j`. A position beyond the reserve or the note is not walpost's.
 ///
 /// It calls no function that returns a set. The planner would expect a thousand rows of each call,
 /// and compile the query for a second at each take-over.
 pub fn query(table: u32) -> String {
     let print = format!("s.publication, '$[*] ? (@.table == {table})'");
+    let missed = format!("(s.publication ->> '{MISSED_AFTER}' IS NOT NULL)");
     format!(
         "SELECT coalesce(pg_catalog.json_agg(p ORDER BY p.slot), '[]')::text FROM (
-           SELECT s.slot, pg_catalog.jsonb_path_query_first({print}) ->> 'filter' AS filter, s.consistent_point AS begins,
-             greatest(s.confirmed_lsn, CASE WHEN r.confirmed_flush_lsn <= s.reserved_lsn THEN r.confirmed_flush_lsn END) AS confirmed,
-             (s.state = 'ready' AND r.wal_status <> 'lost' AND (r.active OR r.confirmed_flush_lsn <= s.reserved_lsn)) IS NOT TRUE AS is_lost,
+           SELECT s.slot, pg_catalog.jsonb_path_query_first({print}) ->> 'filter' AS filter,
+             CASE WHEN NOT {missed} THEN s.publication END AS fingerprint, s.consistent_point AS begins, at.position, s.confirmed_lsn AS progress,
+             j -> 'turn' AS turn, 
+             -- No other shard can begin at a slot that is gone.
+             CASE WHEN j ->> 'init_options' NOT LIKE '--from-slot %' OR EXISTS (SELECT FROM pg_catalog.pg_replication_slots
+               WHERE '--from-slot ' || slot_name = j ->> 'init_options') THEN j -> 'init_options' END AS init_options,
+             (j -> 'takes_messages' = 'true') IS TRUE AS takes_messages,
+             (s.state = 'ready' AND NOT {missed} AND r.wal_status <> 'lost' AND (r.active OR ours.position IS NOT NULL)) IS NOT TRUE AS is_lost,
              r.active IS TRUE AS is_read,
-             EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to IS NULL) AS has_backfill
-           FROM walpost.slot s
-             LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database
-           WHERE pg_catalog.jsonb_path_exists({print})) p"
+             EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.read_to > at.position)) AS has_backfill
+           FROM walpost.slot s CROSS JOIN pg_catalog.to_jsonb(s) j
+             LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database,
+             LATERAL (SELECT CASE WHEN r.confirmed_flush_lsn <= least(s.reserved_lsn, {NOTED}) THEN r.confirmed_flush_lsn END AS position) ours,
+             LATERAL (SELECT greatest(s.confirmed_lsn, s.consistent_point, ours.position) AS position) at
+           WHERE pg_catalog.jsonb_path_exists({print}) OR {missed} AND j -> 'outboxes' -> '{table}' IS NOT NULL) p"
     )
+}
+
+/// Returns the database's slots that may be shards of `slot`, unless that exists itself.
+pub async fn slots_of_shards(client: &Client, slot: &str) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots
+        WHERE database = pg_catalog.current_database() AND pg_catalog.starts_with(slot_name, $1)
+          AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1)";
+    let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
+    let rows = rows.map_err(explain)?;
+    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
 /// Returns the name of a column's type, the same for types whose equal values have equal hashes.
@@ -191,39 +252,4 @@ pub async fn hashed_type(
     );
     let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Each slot with its beginning and its position.
-    fn gap(own: &str, slots: &[(&str, u64, u64)]) -> Option<String> {
-        let peer = |&(slot, begins, confirmed): &(&str, u64, u64)| Peer {
-            slot: slot.into(),
-            filter: Some("hash_array(ARRAY[key])".into()),
-            begins: Some(Lsn::new(begins)),
-            confirmed: Some(Lsn::new(confirmed)),
-            is_lost: false,
-            is_read: false,
-            has_backfill: false,
-        };
-        let peers = Peers {
-            own: Shard::of_slot(own),
-            all: slots.iter().map(peer).collect(),
-        };
-        peers.gap()
-    }
-
-    #[test]
-    fn a_layout_waits_until_the_older_one_has_passed_all_its_beginnings() {
-        let (first, second) = (("w_shard_1_of_2", 20, 20), ("w_shard_2_of_2", 30, 30));
-        let waits = |slots: &[_], words| gap(first.0, slots).is_some_and(|why| why.contains(words));
-        assert!(waits(&[("w", 10, 40), first], "shard 2/2"));
-        assert!(waits(&[("w", 10, 25), first, second], "up to 0/1E"));
-        assert_eq!(gap(first.0, &[("w", 10, 30), first, second]), None);
-        assert_eq!(gap(first.0, &[first]), None, "nothing came before it");
-        assert_eq!(gap("w", &[("w", 10, 10), first]), None, "it is the older");
-        assert_eq!(gap("v", &[("w", 10, 10), ("v", 20, 20)]), None);
-    }
 }

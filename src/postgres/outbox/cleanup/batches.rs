@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 use tracing::debug;
 
-use super::{Cleaner, Which, coverage::Coverage, hold::Hold};
+use super::{Cleaner, Which, coverage::Coverage, hold::Hold, updates};
 use crate::{
     error::Exit,
     postgres::{
@@ -93,10 +93,11 @@ pub(super) async fn pass(
         }
         return Ok(batches.pass);
     }
+    let is_updated = cleaner.limits.minds_updates && updates::settle(cleaner).await?;
     // Spares reading a table of which no row can go.
     let has_old_rows = "p.above IS DISTINCT FROM 'Infinity' AND (p.old_xid IS NOT NULL OR p.old_number IS NOT NULL)";
     let mut changes = Vec::new();
-    if published_xid(cleaner, has_old_rows).await?.is_some() {
+    if !is_updated && published_xid(cleaner, has_old_rows).await?.is_some() {
         if is_due || cleaner.reader.order() != Order::Indexed {
             if batches.sweep(go).await? {
                 changes.push("swept_at = pg_catalog.now()".to_owned());

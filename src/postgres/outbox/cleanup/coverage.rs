@@ -64,6 +64,7 @@ pub async fn note_before(
             keep: Duration::ZERO,
             batch_rows: 1,
             lock_timeout: Duration::from_secs(1),
+            minds_updates: false,
         };
         let cleaner = Cleaner::new(reader, None, limits).await?;
         cleaner.record_coverage(may_read).await?;

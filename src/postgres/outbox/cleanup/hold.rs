@@ -1,9 +1,10 @@
 //! Finds what keeps published rows in a table beyond `keep`. A pass that is held back is no success.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use tokio_postgres::{Client, Error, types::Type};
 
+use super::{Limits, updates};
 use crate::{config::Shard, postgres::client::quote::table, table_name::TableName};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub enum Hold {
     Unordered(String),
     /// The same with an `order_by` that can, once its highest value is recorded.
     Unrecorded(String),
+    /// The table has `where`, and rows of it were updated.
+    Updated,
 }
 
 /// Why a slot has no position that clean-up can use.
@@ -40,7 +43,7 @@ pub async fn find(
     client: &Client,
     outbox: &TableName,
     order_by: &str,
-    keep: Duration,
+    limits: &Limits,
     slot: &str,
 ) -> Result<Option<Hold>, Error> {
     let text = format!(
@@ -58,7 +61,7 @@ pub async fn find(
            EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = $3 AND b.read_to IS NULL),
            EXISTS (SELECT FROM walpost.slot s WHERE s.slot = $3 AND (s.confirmed_lsn IS NULL
              OR EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to > s.confirmed_lsn)))",
-        keep.as_millis()
+        limits.keep.as_millis()
     );
     let values = [&table(outbox), order_by, slot];
     let values = values.each_ref().map(|value| (value as _, Type::TEXT));
@@ -67,6 +70,8 @@ pub async fn find(
     // What needs an operator comes before what passes by itself.
     Ok(if !has_slot {
         Some(Hold::NoSlot)
+    } else if limits.minds_updates && updates::seen(client, outbox).await? {
+        Some(Hold::Updated)
     } else if let Some(other) = row.try_get::<_, Option<String>>(2)? {
         Some(Shard::of_slot(&other).map_or(Hold::OtherSlot(other), Hold::OtherShard))
     } else if let Some(letter) = row.try_get(3)? {
@@ -110,6 +115,7 @@ impl Hold {
                 "shard {shard} holds published rows back: it is not initialised, no publisher reads it, or it is lost or has a backfill \
                  to finish"
             ),
+            Hold::Updated => "all rows stay, because rows were updated: one that meets `where` only since an UPDATE was never published".into(),
             Hold::Letter(id) => format!(
                 "dead letter {id} holds all rows back: it has no event id and no `order_by` that would identify its row"
             ),
@@ -126,11 +132,12 @@ impl Hold {
             Hold::OwnSlot(_, SlotState::Starting) => "`walpost run` records it within about a minute".into(),
             Hold::OwnSlot(..) => "see `walpost status`".into(),
             Hold::OtherSlot(_) => {
-                "run its publisher, or remove it with `walpost uninstall` and its configuration".into()
+                "run its publisher, or uninstall it with its configuration".into()
             }
             Hold::OtherShard(shard) => {
-                format!("run `walpost check` with WALPOST_POSTGRES__SHARD={shard}")
+                format!("run `walpost check --shard {shard}`")
             }
+            Hold::Updated => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
             Hold::Letter(id) => format!("replay or ignore it; see `walpost dead-letters show {id}`"),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {
                 "remove those rows with `walpost cleanup --before-slot`, or publish them with `walpost init --include-existing`".into()

@@ -2,7 +2,7 @@
 //! if necessary and sets the time limit.
 //!
 //! A new connection may lead to a promoted standby or to a restored copy, whose WAL differs. So
-//! positions are written only on a connection that took the slot over, or that has seen our
+//! progress is written only on a connection that took the slot over, or that has seen our
 //! walsender read the slot.
 
 use std::{pin::Pin, time::Duration};
@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::timeout};
 use tokio_postgres::{Client, Notification};
 use tracing::{debug, warn};
 
-use super::{Seen, statements};
+use super::{Claim, Seen, StreamEnd, statements};
 use crate::{
     core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
     error::Failure,
@@ -27,6 +27,7 @@ use crate::{
             facts::{Names, SlotFacts},
             health::{health, rewritten},
             horizon::{PendingHorizon, PendingHorizons},
+            position::reserve_after_loss,
             query::{Prepared, QueryVariant, facts_in, prepare, variant},
             timeline::History,
         },
@@ -181,12 +182,14 @@ impl SideConnection {
         self.client.as_ref().expect("each attempt connects first")
     }
 
-    pub async fn release(&self, epoch: i64, confirmed: Lsn) -> Result<(), Failure> {
-        // The next publisher then finds the reserve too high, and an older horizon.
-        if !self.is_verified {
-            return Ok(());
-        }
+    pub async fn release(&self, end: StreamEnd) -> Result<(), Failure> {
         let (client, slot) = (self.client(), &self.names.slot);
+        // The next publisher then finds older progress, and an older horizon.
+        if !self.is_verified {
+            let lowered = statements::lower_reserve(client, slot, end).await;
+            return lowered.map_err(|error| self.failure(error));
+        }
+        let (epoch, confirmed) = (end.epoch, end.confirmed);
         let horizon = self.pending_horizons.newest_passed(confirmed);
         let released = statements::release(client, slot, epoch, confirmed, horizon).await;
         released.map_err(|error| self.failure(error))
@@ -212,9 +215,23 @@ impl SideConnection {
         recorded.map_err(|error| self.failure(error))
     }
 
-    pub async fn take_over(&mut self, stands: Lsn, after: i64) -> Result<i64, Failure> {
+    pub async fn take_over(&mut self, claim: Claim) -> Result<i64, Failure> {
         let (client, slot) = (self.client(), &self.names.slot);
-        match statements::take_over(client, slot, stands, after).await {
+        if claim.may_note
+            && let Err(error) = statements::create_sequence(client, slot).await
+        {
+            warn!(
+                "{}. Without it, a move of the slot by less than {} MiB after an unclean stop goes unnoticed: run `walpost run` as the \
+                 owner of schema walpost",
+                of_statement(
+                    error,
+                    "create the sequence of the settled position",
+                    &self.info
+                ),
+                RESERVE >> 20
+            );
+        }
+        match statements::take_over(client, slot, &claim).await {
             Ok(Some(epoch)) => {
                 self.is_verified = true;
                 Ok(epoch)
@@ -237,9 +254,12 @@ impl SideConnection {
     /// Writes the note, then returns the facts if slot and publication are healthy.
     pub async fn check(&mut self, note: Option<Note>) -> Result<SlotFacts, Failure> {
         let walsender = note.as_ref().map(|note| note.pid);
-        let note = note.filter(|_| self.is_verified);
         let mut facts = self.write_and_query(note.as_ref()).await?;
         self.history.complete(&self.info, &mut facts).await?;
+        if let Some((seen, reserve)) = facts.record.as_ref().zip(reserve_after_loss(&facts)) {
+            let recorded = statements::record_loss(self.client(), &self.names.slot, seen, reserve);
+            recorded.await.map_err(|error| self.failure(error))?;
+        }
         let verdict = health(&facts, &self.names);
         if verdict.is_ok() && !facts.server.in_recovery && rewritten(&facts, &self.names).is_some()
         {
@@ -270,8 +290,16 @@ impl SideConnection {
     /// this order: the horizon precedes the WAL of the note, and the facts include the note.
     async fn write_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
         let (client, names) = (self.client(), &self.names);
+        // On any connection, because the position is confirmed once this check has succeeded.
+        let settled = async {
+            let Some((epoch, settled)) = note.and_then(|note| Some((note.epoch, note.settled?)))
+            else {
+                return Ok(());
+            };
+            statements::note_settled(client, &names.slot, epoch, settled).await
+        };
         let written = async {
-            let Some(note) = note else {
+            let Some(note) = note.filter(|_| self.is_verified) else {
                 return Ok((None, NoteOutcome::Skipped));
             };
             let (horizon, outcome) =
@@ -295,8 +323,8 @@ impl SideConnection {
                 (_, prepared) => prepared.clone(),
             }
         };
-        let (written, variant, expected, prepared) =
-            tokio::join!(biased; written, variant, expected, prepared);
+        let (settled, written, variant, expected, prepared) =
+            tokio::join!(biased; settled, written, variant, expected, prepared);
         let (horizon, outcome) = written?;
         let variant = variant.map_err(|error| self.failure(error))?;
         let (facts, prepared) = match expected.filter(|_| self.variant.as_ref() == Some(&variant)) {
@@ -312,7 +340,14 @@ impl SideConnection {
             NoteOutcome::Written => self.lock_warning = None,
             NoteOutcome::Locked(warning) => self.lock_warning = Some(warning),
         }
-        facts.map_err(|error| self.failure(error))
+        let facts = facts.map_err(|error| self.failure(error))?;
+        // Facts that stop the publisher say more than the error of the note that they caused.
+        match settled {
+            Err(error) if !facts.server.in_recovery && health(&facts, &self.names).is_ok() => {
+                Err(self.failure(error))
+            }
+            _ => Ok(facts),
+        }
     }
 
     /// Does not wait for a lock or fail because of one: sending depends on the check.

@@ -2,14 +2,16 @@
 
 use tokio_postgres::{Client, Notification, SimpleQueryMessage, error::SqlState, types::Type};
 
+use super::StreamEnd;
 use crate::{
     core::{Note, ledger::ConfirmedLsn, wal::position::Lsn},
     postgres::{
-        client::quote::literal,
+        client::quote::{ident, literal},
         slot::{
-            facts::SlotFacts,
+            facts::{SlotBookkeeping, SlotFacts},
             health::MISSED_AFTER,
             horizon::{self, PendingHorizon},
+            position,
             timeline::TIMELINE,
         },
     },
@@ -36,16 +38,59 @@ pub(super) fn heard(notification: &Notification, slot: &str) -> Option<i64> {
         .flatten()
 }
 
+/// What a take-over records.
+#[derive(Clone, Debug)]
+pub struct Claim {
+    /// Where the stream begins.
+    pub stands: Lsn,
+    /// The epoch that was seen last.
+    pub after: i64,
+    /// Column `outboxes`, as JSON.
+    pub outboxes: String,
+    pub takes_messages: bool,
+    /// The server has unlogged sequences.
+    pub may_note: bool,
+}
+
+/// Creates the sequence of the settled position unless it exists. It belongs to the owner of the
+/// schema's tables, also if a superuser runs the publisher.
+pub(super) async fn create_sequence(
+    client: &Client,
+    slot: &str,
+) -> Result<(), tokio_postgres::Error> {
+    let name = position::sequence(slot);
+    let text = format!(
+        "SELECT pg_catalog.pg_get_userbyid(relowner)::text FROM pg_catalog.pg_class
+         WHERE oid = 'walpost.slot'::pg_catalog.regclass AND pg_catalog.to_regclass('{name}') IS NULL"
+    );
+    let Some(row) = client.query_typed(&text, &[]).await?.pop() else {
+        return Ok(());
+    };
+    let owner = ident(row.try_get(0)?);
+    let text = format!(
+        "CREATE UNLOGGED SEQUENCE IF NOT EXISTS {name} MINVALUE 0; ALTER SEQUENCE {name} OWNER TO {owner};
+         COMMENT ON SEQUENCE {name} IS {}",
+        literal(&format!("the settled position of slot {slot}"))
+    );
+    client.batch_execute(&text).await
+}
+
 /// Nothing beyond where the slot stands is ours yet: the stream may have to wait for another reader,
 /// and what that one confirms must show. Checks raise the reserve once the stream is open. `None`: the
 /// epoch is not the one that was seen last, so somebody else was faster.
 pub(super) async fn take_over(
     client: &Client,
     slot: &str,
-    stands: Lsn,
-    after: i64,
+    claim: &Claim,
 ) -> Result<Option<i64>, tokio_postgres::Error> {
-    let name = literal(slot);
+    let Claim {
+        stands,
+        after,
+        takes_messages,
+        ..
+    } = claim;
+    let (name, sequence) = (literal(slot), position::sequence(slot));
+    let (outboxes, bytes) = (literal(&claim.outboxes), stands.bytes());
     // The lock first: it waits for the transactions that a predecessor began with proof of its epoch.
     let text = format!(
         "SELECT FROM walpost.slot WHERE slot = {name} FOR UPDATE;
@@ -53,8 +98,11 @@ pub(super) async fn take_over(
              WHERE slot = {name} AND epoch = {after}
            ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline WHERE t.timeline <> excluded.timeline)
          UPDATE walpost.slot SET epoch = epoch + 1, updated_at = pg_catalog.now(),
-           holder = pg_catalog.current_setting('application_name'),
-           reserved_lsn = '{stands}',
+           holder = pg_catalog.current_setting('application_name'), outboxes = {outboxes}, takes_messages = {takes_messages},
+           reserved_lsn = '{stands}', noted_in = '{sequence}',
+           noted_epoch = CASE WHEN pg_catalog.has_sequence_privilege(pg_catalog.to_regclass('{sequence}'), 'UPDATE')
+               AND pg_catalog.has_sequence_privilege(pg_catalog.to_regclass('{sequence}'), 'SELECT')
+             THEN CASE WHEN pg_catalog.setval(pg_catalog.to_regclass('{sequence}'), {bytes}) IS NOT NULL THEN epoch + 1 END END,
            -- What comes behind it comes again: should the slot be lost meanwhile, that begins here.
            confirmed_lsn = CASE WHEN confirmed_lsn > '{stands}' THEN '{stands}' ELSE confirmed_lsn END
          WHERE slot = {name} AND epoch = {after} RETURNING epoch"
@@ -104,6 +152,64 @@ async fn write_horizon(client: &Client) -> Result<(), tokio_postgres::Error> {
     let write = horizon::write_sql(client, &[]).await;
     let write = format!("{write}; {}", horizon::prune());
     client.batch_execute(&soon(&write)).await
+}
+
+/// Notes the settled position, which writes no WAL and takes no lock of a row. It never lowers the
+/// note: a sequence has no transactions, so the statement of a superseded publisher may come late.
+pub(super) async fn note_settled(
+    client: &Client,
+    slot: &str,
+    epoch: i64,
+    settled: Lsn,
+) -> Result<(), tokio_postgres::Error> {
+    let text = "SELECT pg_catalog.setval(pg_catalog.to_regclass(noted_in), greatest($3, pg_catalog.pg_sequence_last_value(pg_catalog.to_regclass(noted_in))))
+        FROM walpost.slot WHERE slot = $1 AND epoch = $2 AND noted_epoch = $2";
+    let bytes = settled.bytes().cast_signed();
+    let values = [
+        (&slot as _, Type::TEXT),
+        (&epoch as _, Type::INT8),
+        (&bytes as _, Type::INT8),
+    ];
+    client.query_typed(text, &values).await.map(drop)
+}
+
+/// Lowers the reserve of a slot that is lost, unless the row has changed since `seen` was read. While
+/// the row is locked, this is left to the next check.
+pub(super) async fn record_loss(
+    client: &Client,
+    slot: &str,
+    seen: &SlotBookkeeping,
+    reserve: Lsn,
+) -> Result<(), tokio_postgres::Error> {
+    let (Some(epoch), Some(was)) = (seen.epoch, seen.reserved_lsn) else {
+        return Ok(());
+    };
+    let text = format!(
+        "UPDATE walpost.slot SET reserved_lsn = '{reserve}' WHERE slot = {} AND epoch = {epoch} AND reserved_lsn = '{was}'",
+        literal(slot)
+    );
+    unless_locked(client.batch_execute(&soon(&text)).await)
+}
+
+/// Lowers the reserve on a server that may not be that of the stream. Unlike progress, an upper
+/// bound of what was confirmed holds there too. After a promotion another publisher may have our
+/// epoch, but not our timeline.
+pub(super) async fn lower_reserve(
+    client: &Client,
+    slot: &str,
+    end: StreamEnd,
+) -> Result<(), tokio_postgres::Error> {
+    let StreamEnd {
+        epoch,
+        timeline,
+        confirmed,
+    } = end;
+    let text = format!(
+        "UPDATE walpost.slot s SET reserved_lsn = '{confirmed}' FROM walpost.timeline t
+         WHERE s.slot = {} AND t.slot = s.slot AND s.epoch = {epoch} AND t.timeline = {timeline} AND s.reserved_lsn > '{confirmed}'",
+        literal(slot)
+    );
+    client.batch_execute(&text).await
 }
 
 /// Writes nothing when there is nothing to write. Fails where it would have to wait for a lock.

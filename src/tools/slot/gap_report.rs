@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::{commands::output::quantity, postgres::outbox::sequence_gaps::SequenceGaps};
+use crate::{postgres::outbox::sequence_gaps::SequenceGaps, terminal::quantity};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]
-pub(in crate::commands) struct GapReport {
+pub struct GapReport {
     pub table: String,
     column: String,
     from: i64,
@@ -64,7 +64,7 @@ pub(super) fn counted(table: &str, gaps: &SequenceGaps, role: &str) -> String {
 }
 
 /// The ranges, as far as they are known.
-pub(in crate::commands) fn named(ranges: &[(i64, i64)], missing: u64) -> String {
+pub fn named(ranges: &[(i64, i64)], missing: u64) -> String {
     let each: Vec<_> = ranges
         .iter()
         .map(|(first, last)| match last - first {

@@ -9,23 +9,28 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use super::{
+    plan::held,
+    setup::{Setup, warn_all},
+};
 use crate::{
-    commands::{
-        setup::{Setup, held, warn_all},
-        slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
-    },
+    audit::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
     config::Config,
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
-        admin::{activity::older_than_publication, install::Place, slot_position, take_over},
+        admin::{
+            activity::older_than_publication,
+            install::Place,
+            slot_position,
+            take_over::{self, PublicationAge},
+        },
         client::quote::literal,
         replication::connect,
         slot::{
             bookkeeping,
             facts::{Names, SlotBookkeeping, SlotFacts},
             health::ours,
-            horizon,
             publication::{covers, wider},
             query::query_facts,
         },
@@ -53,6 +58,8 @@ enum Obstacle {
     Transactions(Vec<String>),
     /// The slot has such changes after its position.
     BeforePublication,
+    /// The slot has changes from before the publication was altered.
+    BeforeAltering,
     /// The process that reads it.
     Reader(String),
 }
@@ -89,12 +96,9 @@ impl<'a> TakeOver<'a> {
                 covers(facts, self.setup.names()).map_err(|stop| with_new_publication(&stop))?;
                 warn_all(wider(publication, self.setup.names()));
             }
-            None => self.setup.ensure_publication(facts, place).await?,
+            None => self.setup.create_publication(place).await?,
         }
-        self.setup.migrate(facts, place).await?;
-        horizon::forget_foreign(self.setup.client()).await?;
-        let before = self.setup.facts().await?;
-        self.setup.check_coverage(&before)?;
+        let before = self.setup.prepare(facts, place).await?;
 
         let (mut at, plugin) = self.wait_for(config, source).await?;
         if source != kept {
@@ -106,7 +110,7 @@ impl<'a> TakeOver<'a> {
         let at = self.copy(&kept, at, name, PGOUTPUT).await?;
         take_over::record(self.setup.client(), name, from, at).await?;
         self.setup.record_ready(&before, at).await?;
-        self.setup.out().print_line(&format!(
+        self.setup.say(&format!(
             "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
         ))?;
         warn_of_kept(&kept, from);
@@ -139,7 +143,7 @@ impl<'a> TakeOver<'a> {
         Err(stop!(
             Exit::Slot,
             "slot {name} was initialised before, at another position ({}) than that of slot {kept} ({}). Nothing was changed. To begin at \
-             the connector's position, run `walpost uninstall`, then `walpost init --from-slot {kept}`",
+             the connector's position, run `walpost uninstall --force`, then `walpost init --from-slot {kept}`",
             shown(begins),
             shown(stands),
         )
@@ -180,13 +184,25 @@ impl<'a> TakeOver<'a> {
                 let older =
                     older_than_publication(self.setup.client(), &self.setup.names().publication)
                         .await?;
-                if older.is_empty() && tried_at.replace(at) != Some(at) {
-                    is_decodable = self.is_decodable(config, source, &facts).await?;
-                }
-                match older.is_empty() {
-                    _ if is_decodable => continue,
-                    true => Obstacle::BeforePublication,
-                    false => Obstacle::Transactions(older),
+                let age = self.publication_age(source, &facts).await?;
+                is_decodable = match age {
+                    // The connector's own publication usually is, however long its backlog.
+                    PublicationAge::Older => true,
+                    PublicationAge::Created
+                        if older.is_empty() && tried_at.replace(at) != Some(at) =>
+                    {
+                        self.is_decodable(config, source, &facts).await?
+                    }
+                    PublicationAge::Created | PublicationAge::Altered => false,
+                };
+                if is_decodable {
+                    continue;
+                } else if age == PublicationAge::Altered {
+                    Obstacle::BeforeAltering
+                } else if older.is_empty() {
+                    Obstacle::BeforePublication
+                } else {
+                    Obstacle::Transactions(older)
                 }
             };
             let (cause, fix) = self.explained(&obstacle, source);
@@ -222,11 +238,29 @@ impl<'a> TakeOver<'a> {
                 ),
                 "Let the connector run (start it again if you stopped it), and wait until it has confirmed an event written from now on",
             ),
+            Obstacle::BeforeAltering => (
+                format!(
+                    "slot {source} retains changes from before publication {publication} was altered, which may be missing from its stream"
+                ),
+                "Let the connector run until it has confirmed events for a minute, or set `postgres.publication` to a new name",
+            ),
             Obstacle::Reader(reader) => (
                 format!("slot {source} is active: {reader} reads it"),
                 "Stop the connector now (a paused one keeps its slot)",
             ),
         }
+    }
+
+    async fn publication_age(
+        &self,
+        source: &str,
+        facts: &SlotFacts,
+    ) -> anyhow::Result<PublicationAge> {
+        let (publication, tables) = (
+            &self.setup.names().publication,
+            Vec::from_iter(facts.oids()),
+        );
+        take_over::publication_age(self.setup.client(), publication, source, &tables).await
     }
 
     /// All changes after the slot's position can be decoded with our publication.
@@ -236,16 +270,6 @@ impl<'a> TakeOver<'a> {
         source: &str,
         facts: &SlotFacts,
     ) -> anyhow::Result<bool> {
-        // The connector's own publication is usually older than all that the slot retains, however long its backlog is.
-        if take_over::publication_precedes_slot(
-            self.setup.client(),
-            &self.setup.names().publication,
-            source,
-        )
-        .await?
-        {
-            return Ok(true);
-        }
         let (server, names) = (
             (self.setup.conninfo(), self.setup.client()),
             self.names_with(source),

@@ -1,40 +1,40 @@
-//! The steps that `walpost init` and `walpost recover` share: publication, schema and slot.
-//!
-//! A slot decodes only with publications that existed when it was created, so it comes last. Its row
-//! in `walpost.slot` has state `creating` from before its creation until [`Setup::record_ready`]. A
-//! command that is interrupted in between leaves that state, and the next one replaces the slot.
+//! The session of `walpost init` and `walpost recover`, which applies the steps of their plans.
 
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
+use super::{
+    Say,
+    plan::{Plan, Step, held},
+    survey::Surveyor,
+};
 use crate::{
-    commands::output::Out,
     config::{Config, mappings},
     core::wal::position::Lsn,
     error::{Exit, Stop},
     postgres::{
         admin::{
             activity::{blamed, blockers},
-            create_slot::{Made, Within, create_slot, make_failover},
+            create_slot::{Within, create_slot, make_failover},
             install::{self, Place},
             server_settings::Session,
         },
         client::{
             conninfo::ConnInfo,
             error::{ON_MANAGED, explain},
-            quote::literal,
             sql,
         },
         outbox::{cleanup, order_by, reader::Reader},
         slot::{
-            backfill::{self, Request},
-            bookkeeping,
-            facts::{Names, Slot, SlotFacts, can_decode},
-            health::{lacks_failover, ours, without_two_phase},
+            backfill, bookkeeping,
+            facts::{Names, SlotFacts, can_decode},
+            hand_over::record_turn,
+            health::{lacks_failover, ours},
             horizon, lock,
-            publication::{covers, create_publication, wider},
+            publication::covers,
             query::{query_facts, query_facts_at_rest},
             schema_version,
             timeline::History,
@@ -52,7 +52,7 @@ pub struct Setup {
     conninfo: ConnInfo,
     client: Client,
     within: Within,
-    out: Out,
+    say: Say,
 }
 
 impl Setup {
@@ -62,7 +62,7 @@ impl Setup {
         conninfo: ConnInfo,
         timeout: Duration,
         command: &'static str,
-        out: Out,
+        say: Say,
     ) -> anyhow::Result<Setup> {
         let application = command.replace(' ', ":");
         let client = sql::connect(&conninfo, &application).await?;
@@ -76,7 +76,7 @@ impl Setup {
                 deadline: Instant::now() + timeout,
                 command,
             },
-            out,
+            say,
         })
     }
 
@@ -97,8 +97,8 @@ impl Setup {
         self.within
     }
 
-    pub fn out(&self) -> Out {
-        self.out
+    pub fn say(&self, line: &str) -> anyhow::Result<()> {
+        (self.say)(line)
     }
 
     /// Waits for other commands. From here on `--timeout` also limits the wait for each of the server's locks.
@@ -131,37 +131,37 @@ impl Setup {
         Ok(readers)
     }
 
-    /// Warns of tables where an operator's request can include rows from before the slot.
-    pub async fn warn_of_old_rows(&self) -> anyhow::Result<()> {
-        for outbox in backfill::cleaned_above_old_rows(&self.client, &self.names).await? {
-            tracing::warn!(
-                "{outbox} may hold rows from before the slot, and clean-up may have removed newer ones. If such a row is published, an old event \
-                 can become the last record of its key: see `walpost docs cleanup`"
-            );
+    pub(super) fn surveyor<'a>(&'a self, config: &'a Config, facts: &'a SlotFacts) -> Surveyor<'a> {
+        Surveyor {
+            client: &self.client,
+            config,
+            names: &self.names,
+            facts,
         }
-        Ok(())
     }
 
-    /// Creates the publication, or checks the one that exists.
-    pub async fn ensure_publication(
-        &self,
-        facts: &SlotFacts,
-        place: &Place<'_>,
-    ) -> anyhow::Result<()> {
-        if let Some(publication) = &facts.publication {
-            warn_all(wider(publication, &self.names));
-            return self.check_coverage(facts);
-        }
+    pub async fn create_publication(&self, place: &Place<'_>) -> anyhow::Result<()> {
         install::make_publication(&self.client, &self.names, place).await?;
-        self.out.print_line(&format!(
+        self.say(&format!(
             "created publication {} for {}, inserts only",
             self.names.publication,
             self.names.listed()
         ))
     }
 
+    /// Carries out [`Step::Prepare`], and returns the facts that the slot is made with.
+    pub async fn prepare(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<SlotFacts> {
+        self.migrate(facts, place).await?;
+        horizon::forget_foreign(&self.client).await?;
+        let before = self.facts().await?;
+        self.check_coverage(&before)?;
+        // While the slots of an earlier release still show which layout has the turn.
+        record_turn(&self.client, &self.names, &before).await?;
+        Ok(before)
+    }
+
     /// Checks that the publication exists and covers the tables.
-    pub fn check_coverage(&self, facts: &SlotFacts) -> anyhow::Result<()> {
+    fn check_coverage(&self, facts: &SlotFacts) -> anyhow::Result<()> {
         if facts.publication.is_none() || facts.tables.iter().any(|found| found.table.is_none()) {
             anyhow::bail!(
                 "a table or the publication was dropped meanwhile: run `walpost init` again"
@@ -174,58 +174,60 @@ impl Setup {
     pub async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
         let made = install::make_schema(&self.client, facts.schema_version, place).await?;
         if let Some(made) = &made {
-            self.out.print_line(made)?;
+            self.say(made)?;
         }
         Ok(made.is_some())
     }
 
-    /// Creates the slot, or takes over one that is there. `requests`: what `run` publishes before it reads the
-    /// slot; `None`: what was requested before. Returns where the slot begins.
-    pub async fn new_slot(
+    /// Says what the plan gives up, refuses it or takes its steps. Returns where the slot begins, if
+    /// that has changed.
+    pub async fn apply(
         &self,
         facts: &SlotFacts,
-        requests: Option<&[Request]>,
-    ) -> anyhow::Result<Lsn> {
+        plan: &Plan,
+        is_forced: bool,
+    ) -> anyhow::Result<Option<Lsn>> {
+        admit(plan, is_forced, self.say)?;
+        let (client, slot) = (&self.client, &self.names.slot);
+        record_forced(client, facts, slot, plan).await?;
         let session = self.session().await?;
         let place = Place {
             role: &session.role,
             database: &facts.database,
         };
-        let begun = facts.record.is_some();
-        let adopted = match &facts.slot {
-            Some(slot) if !begun => Some(self.adopt(slot, facts)?),
-            _ => None,
-        };
-        // In a transaction of its own and before the slot, which knows only what was there before.
-        self.ensure_publication(facts, &place).await?;
-        self.migrate(facts, &place).await?;
-        horizon::forget_foreign(&self.client).await?;
-        let before = self.facts().await?;
-        self.check_coverage(&before)?;
-        let at = match adopted {
-            Some(at) => {
-                if let Some(requests) = requests {
-                    backfill::request(&self.client, &self.names.slot, requests).await?;
+        let (mut before, mut begins) = (facts.clone(), None);
+        for step in &plan.steps {
+            match step {
+                Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
+                Step::CreatePublication => self.create_publication(&place).await?,
+                Step::Prepare => before = self.prepare(facts, &place).await?,
+                Step::Request(requests) => backfill::request(client, slot, requests).await?,
+                Step::MarkCreating(requests) => {
+                    bookkeeping::creating(client, slot, requests.as_deref()).await?;
                 }
-                at
+                Step::DropOld => self.drop_old().await?,
+                Step::CreateSlot => begins = Some(self.create_or_undo(facts).await?),
+                Step::RecordReady(kept) => {
+                    let at = kept
+                        .or(begins)
+                        .expect("a plan creates the slot or keeps it");
+                    self.record_ready(&before, at).await?;
+                    let verb = if kept.is_some() {
+                        "took over"
+                    } else {
+                        "created"
+                    };
+                    self.say(&format!(
+                        "{verb} slot {slot}: rows committed after {at} are published by `walpost run`"
+                    ))?;
+                    begins = Some(at);
+                }
+                Step::BeginAnew => bookkeeping::begin_anew(client, slot).await?,
+                Step::AcceptPublication => bookkeeping::accept(client, facts, &self.names).await?,
+                Step::EnableFailover => self.enable_failover(facts).await?,
             }
-            None => {
-                self.replace_slot(facts, begun, requests)
-                    .await?
-                    .consistent_point
-            }
-        };
-        self.record_ready(&before, at).await?;
-        let verb = if adopted.is_some() {
-            "took over"
-        } else {
-            "created"
-        };
-        self.out.print_line(&format!(
-            "{verb} slot {}: rows committed after {at} are published by `walpost run`",
-            self.names.slot
-        ))?;
-        Ok(at)
+        }
+        Ok(begins)
     }
 
     /// Records the slot, which begins at `at`, as ready. `before`: the facts before it was made.
@@ -241,7 +243,8 @@ impl Setup {
             .into());
         }
         self.enable_failover(&facts).await?;
-        bookkeeping::made(&self.client, &facts, &self.names, at).await
+        bookkeeping::made(&self.client, &facts, &self.names, at).await?;
+        record_turn(&self.client, &self.names, &facts).await
     }
 
     /// Records for clean-up which rows are older than the slot. If that fails, clean-up does it later.
@@ -254,56 +257,14 @@ impl Setup {
         Ok(())
     }
 
-    /// Checks a slot that has no row in `walpost.slot`, such as one that the script of `--print-sql`
-    /// created. Returns its position.
-    fn adopt(&self, slot: &Slot, facts: &SlotFacts) -> Result<Lsn, Stop> {
+    /// Drops our slot, and waits until the server has released it. It may still be creating it.
+    async fn drop_old(&self) -> anyhow::Result<()> {
         let name = &self.names.slot;
-        let or_take_over = |refusal: Stop| {
-            if slot.database.as_ref() == Some(&facts.database) {
-                stop!(
-                    refusal.exit,
-                    "{refusal}. If walpost replaces that program, take over at its position: `walpost init --from-slot {name}`"
-                )
-            } else {
-                refusal
-            }
-        };
-        ours(slot, &facts.database, name).map_err(or_take_over)?;
-        without_two_phase(slot, name)?;
-        if slot.active {
-            return Err(or_take_over(held(name, facts)));
-        }
-        if facts.publication.is_none() {
-            return Err(stop!(
-                Exit::Slot,
-                "slot {name} exists but publication {} does not: rows written since the slot was created cannot be decoded. If no program reads the \
-                 slot, drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again. Patroni creates a slot that is in its \
-                 `slots:` setting again: there, first run `{}`, then drop the slot, and run `walpost init` when it is back",
-                self.names.publication,
-                literal(name),
-                create_publication(&self.names),
-            ));
-        }
-        match (slot.confirmed_flush_lsn, slot.wal_status.as_deref()) {
-            (Some(at), Some("reserved" | "extended" | "unreserved")) => Ok(at),
-            (_, status) => Err(stop!(
-                Exit::Slot,
-                "slot {name} cannot be read from (WAL {}): drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again",
-                status.unwrap_or("not reserved"),
-                literal(name)
-            )),
-        }
-    }
-
-    /// Drops an unusable slot of ours, and waits until the server has released it.
-    async fn drop_old(&self, slot: &Slot, database: &str) -> anyhow::Result<()> {
-        let name = &self.names.slot;
-        ours(slot, database, name)?;
         loop {
             bookkeeping::drop_slot(&self.client, name).await?;
             let facts = self.facts().await?;
             if facts.slot.is_none() {
-                return Ok(());
+                return self.say(&format!("dropped slot {name}, which could not be used"));
             }
             if Instant::now() >= self.within.deadline {
                 return Err(self.explain_remaining_slot(&facts).await?.into());
@@ -327,21 +288,8 @@ impl Setup {
         })
     }
 
-    /// Creates the slot in the place of any old one. `begun`: its row existed before this command.
-    async fn replace_slot(
-        &self,
-        facts: &SlotFacts,
-        begun: bool,
-        requests: Option<&[Request]>,
-    ) -> anyhow::Result<Made> {
-        let name = &self.names.slot;
-        bookkeeping::creating(&self.client, name, requests).await?;
-        if let Some(slot) = &facts.slot {
-            // It is incomplete or unusable. The server may still be creating it.
-            self.drop_old(slot, &facts.database).await?;
-            self.out
-                .print_line(&format!("dropped slot {name}, which could not be used"))?;
-        }
+    async fn create_or_undo(&self, facts: &SlotFacts) -> anyhow::Result<Lsn> {
+        let (name, begun) = (&self.names.slot, facts.record.is_some());
         match self.create(facts).await {
             Ok(made) => Ok(made),
             Err(error) => {
@@ -356,15 +304,15 @@ impl Setup {
         }
     }
 
-    /// Turns the slot into a failover slot, if that is configured. Returns whether it changed.
-    pub async fn enable_failover(&self, facts: &SlotFacts) -> anyhow::Result<bool> {
+    /// Turns the slot into a failover slot, if that is configured.
+    async fn enable_failover(&self, facts: &SlotFacts) -> anyhow::Result<()> {
         let name = &self.names.slot;
         let Some(slot) = facts
             .slot
             .as_ref()
             .filter(|_| lacks_failover(facts, &self.names))
         else {
-            return Ok(false);
+            return Ok(());
         };
         ours(slot, &facts.database, name)?;
         let facts = query_facts_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
@@ -372,12 +320,10 @@ impl Setup {
             return Err(held(name, &facts).into());
         }
         make_failover(&self.conninfo, name).await?;
-        self.out
-            .print_line(&format!("slot {name} is now a failover slot"))?;
-        Ok(true)
+        self.say(&format!("slot {name} is now a failover slot"))
     }
 
-    async fn create(&self, facts: &SlotFacts) -> anyhow::Result<Made> {
+    async fn create(&self, facts: &SlotFacts) -> anyhow::Result<Lsn> {
         // A mark below the slot's first position lets `recover` leave out the rows from before it.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
@@ -388,7 +334,7 @@ impl Setup {
             here == there,
             "two connections reached different clusters, with system identifiers {here} and {there}"
         );
-        Ok(made)
+        Ok(made.consistent_point)
     }
 
     /// Cleans up after a failed creation. `ended`: we cancelled it, so a slot that exists
@@ -430,17 +376,29 @@ pub fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
     }
 }
 
-/// Returns the error for a slot that another process reads.
-pub fn held(slot: &str, facts: &SlotFacts) -> Stop {
-    let holder = facts.holder.as_ref();
-    stop!(
-        Exit::Slot,
-        "slot {slot} is read by pid {} ({}): stop that program, or choose another name (`postgres.slot`)",
-        holder.map_or(0, |h| h.pid),
-        holder
-            .and_then(|h| h.application.as_deref())
-            .unwrap_or("an unknown application")
-    )
+/// Says what a plan gives up, and refuses it if that can be avoided and it is not forced.
+pub fn admit<S>(plan: &Plan<S>, is_forced: bool, say: Say) -> anyhow::Result<()> {
+    for cost in &plan.costs {
+        if is_forced || cost.instead.is_none() {
+            say(&cost.what)?;
+        }
+    }
+    warn_all(plan.warnings.clone());
+    Ok(plan.admit(is_forced)?)
+}
+
+/// Writes what an admitted plan gives up by force to `walpost.audit_log`.
+pub async fn record_forced<S>(
+    client: &Client,
+    facts: &SlotFacts,
+    slot: &str,
+    plan: &Plan<S>,
+) -> anyhow::Result<()> {
+    let forced: Vec<_> = plan.avoidable().map(|cost| &cost.what).collect();
+    if forced.is_empty() || facts.schema_version.is_none() {
+        return Ok(());
+    }
+    bookkeeping::audit(client, "force", &json!({"slot": slot, "gives_up": forced})).await
 }
 
 pub fn warn_all(warnings: impl IntoIterator<Item = String>) {

@@ -1,0 +1,36 @@
+//! Signs that the application deletes rows, which a backfill then cannot publish.
+
+use tokio_postgres::types::Type;
+
+use super::reader::Reader;
+use crate::postgres::client::{error::explain, quote::literal};
+
+/// Returns how many of these values of `order_by` no row has.
+pub async fn among(reader: &Reader, values: &[String]) -> anyhow::Result<u64> {
+    if values.is_empty() {
+        return Ok(0);
+    }
+    let listed: Vec<_> = values.iter().map(|value| literal(value)).collect();
+    let text = format!(
+        "SELECT pg_catalog.count(*) FROM {} WHERE {} IN ({})",
+        reader.table().source(),
+        reader.order_by().quoted(),
+        listed.join(", ")
+    );
+    let there: i64 = reader.read_one(&text).await?.try_get(0)?;
+    Ok((values.len() as u64).saturating_sub(there.cast_unsigned()))
+}
+
+/// Whether the statistics count deletes other than those of clean-up. A crash or a failover resets
+/// them, so an empty table counts too.
+pub async fn is_usual(reader: &Reader) -> anyhow::Result<bool> {
+    let text = "SELECT (SELECT pg_catalog.sum(pg_catalog.pg_stat_get_tuples_deleted(oid))
+          FROM (SELECT $1::pg_catalog.regclass AS oid UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) t)
+        > coalesce((SELECT removed_rows FROM walpost.cleanup WHERE outbox = $2), 0)";
+    let table = reader.table();
+    let names = [table.quoted(), table.name.to_string()];
+    let values = names.each_ref().map(|name| (name as _, Type::TEXT));
+    let counted = reader.client().query_typed_one(text, &values).await;
+    let is_empty = format!("SELECT NOT EXISTS (SELECT FROM {})", table.source());
+    Ok(counted.map_err(explain)?.try_get(0)? || reader.read_one(&is_empty).await?.try_get(0)?)
+}

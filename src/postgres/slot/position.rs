@@ -1,0 +1,93 @@
+//! Which positions of a slot are walpost's own. A slot beyond them was moved or created again by
+//! another program, and has passed events that nothing published.
+//!
+//! A note in a table would chase its own WAL, so the table only has a *reserve*, far ahead of the
+//! slot. Three things narrow it:
+//!
+//! - The check before each confirmation sets an unlogged sequence to the settled position. That
+//!   writes no WAL. It needs PostgreSQL 15, and a crash or a promotion empties it.
+//! - A process whose stream has ended lowers the reserve to what it confirmed.
+//! - A publisher that finds the slot missing, invalidated or moved lowers the reserve to the last
+//!   known position. A slot that is created later begins beyond it.
+
+use super::facts::{SlotBookkeeping, SlotFacts};
+use crate::core::wal::position::Lsn;
+
+/// The first version of PostgreSQL with unlogged sequences.
+pub const FIRST_VERSION: i32 = 150_000;
+
+/// The position in the sequence, as SQL; NULL where there is none. `j` is the row of `walpost.slot`
+/// as jsonb, as its columns depend on the schema's version. A standby cannot read the sequence.
+///
+/// It only rises within an epoch, so it must be read after the slot's position.
+pub const NOTED: &str = "CASE WHEN j -> 'noted_epoch' = j -> 'epoch' AND NOT pg_catalog.pg_is_in_recovery() THEN
+    CASE WHEN pg_catalog.has_sequence_privilege(pg_catalog.to_regclass(j ->> 'noted_in'), 'SELECT')
+      THEN '0/0'::pg_catalog.pg_lsn + pg_catalog.pg_sequence_last_value(pg_catalog.to_regclass(j ->> 'noted_in')) END END";
+
+/// Returns the name of the slot's sequence. The slot's own name may leave no room for a prefix.
+pub fn sequence(slot: &str) -> String {
+    let digest = openssl::sha::sha256(slot.as_bytes());
+    let digits = digest[..8].iter().map(|byte| format!("{byte:02x}"));
+    format!("walpost.settled_{}", digits.collect::<String>())
+}
+
+/// Returns the position before which all that committed was published.
+pub fn lost_position(facts: &SlotFacts, record: &SlotBookkeeping) -> Lsn {
+    let noted = record.confirmed_lsn.max(record.consistent_point);
+    // The slot knows better than our notes, unless it was moved or made again.
+    let stands = facts.confirmed().filter(|_| !is_elsewhere(facts, record));
+    let stands = stands.filter(|stands| Some(*stands) <= facts.reserved());
+    noted.max(stands).unwrap_or(Lsn::ZERO)
+}
+
+/// The database is in another cluster now: upgraded, restored or copied.
+pub fn is_elsewhere(facts: &SlotFacts, record: &SlotBookkeeping) -> bool {
+    let was = record.system_identifier.as_ref();
+    was.is_some_and(|was| *was != facts.server.system_identifier)
+}
+
+/// Returns the reserve to record for a slot that is missing, invalidated or moved, if the recorded
+/// one is higher.
+pub fn reserve_after_loss(facts: &SlotFacts) -> Option<Lsn> {
+    let record = facts.record.as_ref().filter(|r| r.state == "ready")?;
+    let is_lost = facts.slot.as_ref().is_none_or(|slot| {
+        // A reader may be a publisher that has raised the reserve a moment ago.
+        let is_moved = !slot.active && slot.confirmed_flush_lsn > facts.reserved();
+        is_moved || slot.is_invalidated()
+    });
+    let position = lost_position(facts, record);
+    let is_new = Some(position) < record.reserved_lsn && !facts.server.in_recovery;
+    (is_lost && is_new).then_some(position)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::slot::{
+        facts::tests::{facts, names},
+        health::unmoved,
+    };
+
+    #[test]
+    fn a_slot_within_the_reserve_is_moved_beyond_the_note_and_after_it_was_missing() {
+        let mut facts = facts();
+        let stands = facts.confirmed().unwrap();
+        let (before, far) = (Lsn::new(stands.bytes() - 1), Lsn::new(u64::MAX));
+        let mut change = |change: &dyn Fn(&mut SlotBookkeeping)| {
+            change(facts.record.as_mut().unwrap());
+            facts.slot.as_mut().unwrap().active = false;
+            (
+                unmoved(&facts, &names()).is_ok(),
+                reserve_after_loss(&facts),
+            )
+        };
+        let within = change(&|r| (r.reserved_lsn, r.confirmed_lsn) = (Some(far), Some(before)));
+        assert_eq!(within, (true, None));
+        assert_eq!(change(&|r| r.noted_lsn = Some(stands)), (true, None));
+        let moved = change(&|r| r.noted_lsn = Some(before));
+        assert_eq!(moved, (false, Some(before)));
+        change(&|r| r.noted_lsn = None);
+        facts.slot = None;
+        assert_eq!(reserve_after_loss(&facts), Some(before));
+    }
+}

@@ -1,0 +1,3 @@
+//! The programs behind operators' commands. A tool knows no flags, and returns or says what it found.
+
+pub mod slot;

@@ -1,0 +1,327 @@
+//! `walpost init`: publication, schema, slot, in this order; whole or not at all.
+
+use serde::Serialize;
+
+use super::{
+    from_slot::TakeOver,
+    plan::{self, Cost, Step, Survey, init::Options},
+    setup::{Setup, possible, warn_all},
+};
+use crate::{
+    config::{Config, mappings},
+    dead_letters::operator,
+    error::Stop,
+    postgres::{
+        admin::install::{self, Place},
+        client::{
+            error::explain,
+            quote::{literal, table},
+            sql,
+        },
+        outbox::{
+            extent, order_by,
+            read_only::{self, or_more},
+            reader::Reader,
+            table::Order,
+        },
+        slot::{
+            backfill::Since,
+            bookkeeping,
+            facts::SlotFacts,
+            health::{possible_failover, tables},
+            outboxes::former_tables,
+            shards::Peers,
+            tables::check_table,
+        },
+    },
+};
+
+/// What one `init` did.
+#[derive(Default, Serialize)]
+pub struct Report {
+    /// `false`: all was there before.
+    pub changed: bool,
+    /// Rows of the tables that `run` publishes first; `null` when that was not asked for.
+    pub requested_rows: Option<u64>,
+    /// Rows of the tables that are older than the slot and are not published, each table's counted
+    /// to a million; `null` when they were not looked at.
+    pub left_out_rows: Option<i64>,
+    pub gives_up: Vec<Cost>,
+}
+
+pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::Result<Report> {
+    setup.lock().await?;
+    let init = Init {
+        setup,
+        config,
+        options,
+    };
+    let report = init.run().await?;
+    setup.note_before(config).await?;
+    Ok(report)
+}
+
+struct Init<'a> {
+    setup: &'a Setup,
+    config: &'a Config,
+    options: &'a Options,
+}
+
+impl Init<'_> {
+    async fn run(&self) -> anyhow::Result<Report> {
+        let (setup, options) = (self.setup, self.options);
+        let mut facts = setup.facts().await?;
+        let session = setup.session().await?;
+        possible(&facts, &session)?;
+        possible_failover(&facts, setup.names())?;
+        let database = facts.database.clone();
+        let place = Place {
+            role: &session.role,
+            database: &database,
+        };
+        // All that follows expects the current version of the schema.
+        let migrated = facts.schema_version.is_some() && setup.migrate(&facts, &place).await?;
+        if migrated {
+            facts = setup.facts().await?;
+        }
+        plan::init::meant_without_shard(&facts, setup.names(), options)?;
+        if options.create_table {
+            facts = self.create_tables(facts, &place).await?;
+        }
+        tables(&facts, setup.names())?;
+        check_table(&facts, setup.names())?;
+        if let Some(from) = &options.from_slot {
+            let take_over = TakeOver::new(setup, from);
+            let Some(record) = &facts.record else {
+                take_over.run(self.config, &facts, &place).await?;
+                self.after_creation().await?;
+                return Ok(Report {
+                    changed: true,
+                    ..Report::default()
+                });
+            };
+            take_over.check_done(record).await?;
+        }
+        self.plan_and_apply(&facts, migrated).await
+    }
+
+    async fn plan_and_apply(&self, facts: &SlotFacts, migrated: bool) -> anyhow::Result<Report> {
+        let (setup, names, options) = (self.setup, self.setup.names(), self.options);
+        // A table that cannot be backfilled is refused before the slot is created.
+        let readers = if options.include_existing {
+            Some(setup.readers(self.config).await?)
+        } else {
+            None
+        };
+        // An unfinished slot retains WAL, so this check must not stop the `init` that finishes it.
+        if readers.is_none() && facts.record.is_none() && facts.slot.is_none() {
+            self.check_order().await?;
+        }
+        let survey = self.survey(facts, readers.as_deref()).await?;
+        let peers = match facts
+            .oids()
+            .next()
+            .filter(|_| facts.schema_version.is_some())
+        {
+            Some(table) => Some(Peers::query(setup.client(), names, table).await?),
+            None => None,
+        };
+        let plan = plan::init::plan(facts, names, options, (&survey, peers.as_ref()))?;
+        let is_created = setup.apply(facts, &plan, options.force).await?.is_some();
+        let is_accepted = plan.steps.contains(&Step::AcceptPublication);
+        let mut report = Report {
+            changed: migrated || !plan.steps.is_empty(),
+            ..Report::default()
+        };
+        if is_created {
+            self.after_creation().await?;
+            if setup.facts().await?.to_publish().is_none() {
+                report.left_out_rows = self.count_left_out().await?;
+            }
+        } else if is_accepted && options.accept_publication {
+            self.report_accepted(facts).await?;
+        } else if is_accepted || plan.steps.is_empty() {
+            let also = if report.changed {
+                "nothing else"
+            } else {
+                "nothing"
+            };
+            setup.say(&format!("slot {} is ready; {also} was changed", names.slot))?;
+        }
+        report.requested_rows = self.count_requested(readers).await?;
+        report.gives_up = plan.costs;
+        Ok(report)
+    }
+
+    /// `readers`: of the tables to backfill.
+    async fn survey(
+        &self,
+        facts: &SlotFacts,
+        readers: Option<&[Reader]>,
+    ) -> anyhow::Result<Survey> {
+        let surveyor = self.setup.surveyor(self.config, facts);
+        let has_former = !former_tables(facts, self.setup.names()).is_empty();
+        let mut survey = if self.options.accept_publication && has_former {
+            surveyor.with_contents(&[]).await?
+        } else if readers.is_some() {
+            surveyor.bookkeeping().await?
+        } else {
+            Survey::default()
+        };
+        let (readers, mut starts) = (readers.unwrap_or_default(), Vec::new());
+        for reader in readers {
+            starts.push(extent::find_start(reader, Since::ALL, true).await?);
+        }
+        survey.old_rows = surveyor
+            .old_rows(readers, starts.iter().map(Option::as_ref))
+            .await?;
+        Ok(survey)
+    }
+
+    async fn after_creation(&self) -> anyhow::Result<()> {
+        if let Some(options) = self.options.of_beginning() {
+            let slot = &self.setup.names().slot;
+            bookkeeping::record_options(self.setup.client(), slot, &options).await?;
+        }
+        self.warn_of_orphaned_letters().await
+    }
+
+    /// Judges each `order_by`. The stream needs none, but when `recover` needs one, it is too late
+    /// to give the rows a column that rises.
+    async fn check_order(&self) -> anyhow::Result<()> {
+        for mapping in &mappings(self.config)? {
+            let client = sql::connect(self.setup.conninfo(), "walpost:init").await?;
+            sql::without_time_limits(&client).await.map_err(explain)?;
+            sql::set_lock_timeout(&client, self.setup.within().timeout).await?;
+            let reader = Reader::describe_on(client, mapping).await?;
+            if reader.order() == Order::None {
+                continue;
+            }
+            let may_read = order_by::may_hold_uuids(&reader)
+                && match reader.may_read(&self.setup.conninfo().user).await {
+                    // The stream needs no right to read the table.
+                    Err(refusal) if refusal.is::<Stop>() => false,
+                    tried => tried.map(|()| true)?,
+                };
+            warn_all(order_by::check(&reader, may_read).await?);
+        }
+        Ok(())
+    }
+
+    /// Counts and prints the rows that `run` publishes first.
+    async fn count_requested(&self, readers: Option<Vec<Reader>>) -> anyhow::Result<Option<u64>> {
+        let Some(readers) = readers else {
+            return Ok(None);
+        };
+        let rows = extent::count(&readers, Since::ALL).await?;
+        self.setup.say(&format!(
+            "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
+            self.setup.names().listed()
+        ))?;
+        Ok(Some(rows))
+    }
+
+    /// Counts the rows from before the slot, which are not published. Only once the slot is made: rows were
+    /// committed while the server waited to make it.
+    async fn count_left_out(&self) -> anyhow::Result<Option<i64>> {
+        let mut total = None;
+        let (client, names) = (self.setup.client(), self.setup.names());
+        let facts = self.setup.facts().await?;
+        for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+            let rows = read_only::count_events(client, outbox).await?;
+            // In a change of the number of shards, the old slots publish these rows.
+            let is_published = match &found.table {
+                Some(found) => Peers::query(client, names, found.oid)
+                    .await
+                    .is_ok_and(|peers| peers.strangers().any(|peer| !peer.is_lost)),
+                None => false,
+            };
+            if !is_published && let Some(count @ 1..) = rows {
+                tracing::warn!(
+                    "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
+                    table(&outbox.table),
+                    or_more(count),
+                );
+            }
+            total = total.max(rows.map(|rows| rows + total.unwrap_or(0)));
+        }
+        Ok(total)
+    }
+
+    /// Warns of dead letters whose slot is gone. It may be this slot under a former name.
+    async fn warn_of_orphaned_letters(&self) -> anyhow::Result<()> {
+        let known = install::recorded_slots(self.setup.client()).await?;
+        let open = operator::open(self.setup.client()).await.map_err(explain)?;
+        let open = open.into_iter().flatten();
+        for (slot, count) in open.filter(|(slot, _)| !known.contains(slot)) {
+            tracing::warn!(
+                "{count} open dead letters belong to slot {slot}, which no longer exists, so they are not published. To move them to this slot, \
+                 before `walpost run` starts: `UPDATE walpost.dead_letter SET slot = {} WHERE slot = {}`",
+                literal(&self.setup.names().slot),
+                literal(&slot)
+            );
+        }
+        Ok(())
+    }
+
+    /// Makes the tables that are missing.
+    async fn create_tables(
+        &self,
+        facts: SlotFacts,
+        place: &Place<'_>,
+    ) -> anyhow::Result<SlotFacts> {
+        let mappings = mappings(self.config)?;
+        let missing = facts.tables.iter().zip(&mappings);
+        let missing: Vec<_> = missing
+            .filter_map(|(found, mapping)| found.table.is_none().then_some(mapping))
+            .collect();
+        if missing.is_empty() {
+            return Ok(facts);
+        }
+        for mapping in &missing {
+            install::create_table(
+                self.setup.client(),
+                mapping,
+                facts.server.version_num,
+                place,
+            )
+            .await?;
+            self.setup
+                .say(&format!("created table {}", table(&mapping.table)))?;
+        }
+        self.setup.facts().await
+    }
+
+    /// Warns of the rows that a new table had before it joined the publication. `facts`: from before.
+    async fn report_accepted(&self, facts: &SlotFacts) -> anyhow::Result<()> {
+        let (client, names) = (self.setup.client(), self.setup.names());
+        let publication = &names.publication;
+        self.setup
+            .say(&format!("accepted publication {publication} as it is now"))?;
+        let (Some(record), Some(position)) = (&facts.record, facts.confirmed()) else {
+            return Ok(());
+        };
+        let former = former_tables(facts, names);
+        for (outbox, oid) in names.tables.iter().zip(facts.oids()) {
+            if record.has_table(oid) {
+                continue;
+            }
+            let Some(count @ 1..) = read_only::count_events(client, outbox).await? else {
+                continue;
+            };
+            let way = if former.iter().any(|table| outbox.table.is(&table.name)) {
+                format!(
+                    "To publish them, run `walpost drain` while the publisher runs, and then `walpost recover --since {position}`"
+                )
+            } else {
+                "`walpost init --include-existing` publishes the rows of all tables".into()
+            };
+            tracing::warn!(
+                "{} holds {count}{} rows. Those that were committed before the publication had the table are not in the slot. {way}",
+                table(&outbox.table),
+                or_more(count),
+            );
+        }
+        Ok(())
+    }
+}

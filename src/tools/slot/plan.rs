@@ -1,0 +1,157 @@
+//! Decides what a command does to a slot, without I/O.
+//!
+//! A [`Plan`] has steps, and the [`Cost`] of taking them. One rule holds for all commands: a cost
+//! that can be avoided names the way, and the plan is then refused unless it is forced. Any other
+//! cost is said before the first step.
+
+pub mod drain;
+pub mod init;
+mod new_slot;
+pub mod recover;
+mod risks;
+pub mod skip;
+pub mod uninstall;
+
+use serde::Serialize;
+use serde_json::Value;
+
+pub use self::risks::Survey;
+use crate::{
+    core::wal::position::Lsn,
+    error::{Exit, Stop},
+    postgres::slot::{backfill::Request, facts::SlotFacts},
+    stop,
+};
+
+/// What a plan gives up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Cost {
+    pub kind: CostKind,
+    pub what: String,
+    /// How to avoid it; `None`: it has happened already, or is what the operator asked for.
+    pub instead: Option<String>,
+}
+
+/// In the order in which they are said.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CostKind {
+    /// Events are lost, or may be.
+    Events,
+    /// The slot stops publishing a table.
+    Tables,
+    /// Events of a key may change their order, or an old one may stay the last.
+    Order,
+    /// Nothing shows whether events are lost.
+    Unchecked,
+}
+
+impl Cost {
+    pub fn new(kind: CostKind, what: String) -> Self {
+        let instead = None;
+        Cost {
+            kind,
+            what,
+            instead,
+        }
+    }
+
+    /// Names the way that avoids it, as a sentence without its full stop.
+    pub fn instead(self, way: impl Into<Option<String>>) -> Self {
+        let instead = way.into();
+        Cost { instead, ..self }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Plan<S = Step> {
+    pub costs: Vec<Cost>,
+    pub warnings: Vec<String>,
+    pub steps: Vec<S>,
+}
+
+impl<S> Plan<S> {
+    fn new(mut costs: Vec<Cost>, warnings: Vec<String>, steps: Vec<S>) -> Self {
+        costs.sort_by_key(|cost| cost.kind);
+        Plan {
+            costs,
+            warnings,
+            steps,
+        }
+    }
+
+    /// Returns the costs that need `--force`.
+    pub fn avoidable(&self) -> impl Iterator<Item = &Cost> {
+        self.costs.iter().filter(|cost| cost.instead.is_some())
+    }
+
+    /// Refuses a plan with an avoidable cost, unless it is forced.
+    pub fn admit(&self, is_forced: bool) -> Result<(), Stop> {
+        let avoidable: Vec<_> = self.avoidable().filter(|_| !is_forced).collect();
+        let Some(first) = avoidable.first() else {
+            return Ok(());
+        };
+        let what: Vec<_> = avoidable.iter().map(|cost| cost.what.as_str()).collect();
+        Err(stop!(
+            Exit::Slot,
+            "{}. Nothing was changed. {}. With --force this command goes on regardless",
+            what.join("; "),
+            first.instead.as_deref().unwrap_or_default(),
+        ))
+    }
+}
+
+/// One change of `init` or `recover`. A command may be killed before each; the next one goes on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Writes the verb and its detail to `walpost.audit_log`.
+    Audit(&'static str, Value),
+    CreatePublication,
+    /// Creates the schema, and notes the publication as the slot is about to see it.
+    Prepare,
+    /// Requests a backfill beside a slot that stays ready.
+    Request(Vec<Request>),
+    /// From here on no publisher reads the slot. `None` keeps the earlier requests.
+    MarkCreating(Option<Vec<Request>>),
+    DropOld,
+    CreateSlot,
+    /// Records the slot as ready, unless the publication has changed since [`Step::Prepare`].
+    /// It begins at this position, or where it was created.
+    RecordReady(Option<Lsn>),
+    /// Rows from before the requested ones count as never published.
+    BeginAnew,
+    AcceptPublication,
+    EnableFailover,
+}
+
+/// Returns the error for a slot that another process reads.
+pub fn held(slot: &str, facts: &SlotFacts) -> Stop {
+    stop!(
+        Exit::Slot,
+        "slot {slot} is read by {}: stop that program, or choose another name (`postgres.slot`)",
+        reader(facts)
+    )
+}
+
+fn reader(facts: &SlotFacts) -> String {
+    let holder = facts.holder.as_ref();
+    let application = holder.and_then(|holder| holder.application.as_deref());
+    format!(
+        "pid {} ({})",
+        holder.map_or(0, |holder| holder.pid),
+        application.unwrap_or("an unknown application")
+    )
+}
+
+fn on_primary(facts: &SlotFacts, command: &str) -> Result<(), Stop> {
+    if !facts.server.in_recovery {
+        return Ok(());
+    }
+    Err(stop!(
+        Exit::Error,
+        "the server is a standby: run `walpost {command}` against the primary"
+    ))
+}
+
+#[cfg(test)]
+mod tests;

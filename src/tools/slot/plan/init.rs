@@ -1,0 +1,120 @@
+//! Plans `walpost init`, once the schema is migrated and the tables exist.
+
+use super::{Cost, CostKind, Plan, Step, Survey, new_slot, risks};
+use crate::{
+    core::record::row::Reread,
+    error::{Exit, Stop},
+    postgres::slot::{
+        backfill::{Request, Since},
+        facts::{Names, SlotFacts},
+        health::{fit_to_run, forgotten_shard, is_complete, lacks_failover},
+        publication::{covers, wider},
+        shards::Peers,
+    },
+    stop,
+};
+
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    pub create_table: bool,
+    pub accept_publication: bool,
+    pub include_existing: bool,
+    pub from_slot: Option<String>,
+    /// The configuration says which shard is meant, or that none is.
+    pub names_shard: bool,
+    pub force: bool,
+}
+
+impl Options {
+    /// Returns those that choose where the slot begins, as the command line has them.
+    pub fn of_beginning(&self) -> Option<String> {
+        let from = self.from_slot.as_ref();
+        let from = from.map(|slot| format!("{FROM_SLOT}{slot}"));
+        from.or_else(|| self.include_existing.then(|| "--include-existing".into()))
+    }
+}
+
+const FROM_SLOT: &str = "--from-slot ";
+
+/// Refuses a slot beside the shards of its name, unless the operator has asked for no shards.
+pub fn meant_without_shard(
+    facts: &SlotFacts,
+    names: &Names,
+    options: &Options,
+) -> Result<(), Stop> {
+    match forgotten_shard(facts, names).filter(|_| !options.names_shard) {
+        Some((what, fix)) => Err(stop!(Exit::Slot, "{what}, so no slot was created: {fix}")),
+        None => Ok(()),
+    }
+}
+
+/// `peers`: the slots of the first table, if there is a schema.
+pub fn plan(
+    facts: &SlotFacts,
+    names: &Names,
+    options: &Options,
+    (survey, peers): (&Survey, Option<&Peers>),
+) -> Result<Plan, Stop> {
+    let requests = options.include_existing.then(|| all_rows(names));
+    let mut costs = Vec::new();
+    if requests.is_some() {
+        costs.extend(risks::chosen_rows(names, survey));
+    }
+    if facts.record.as_ref().is_none_or(|r| r.state != "ready") {
+        let peers = peers.filter(|_| facts.record.is_none());
+        costs.extend(peers.and_then(|peers| late_shard(peers, options)));
+        let warnings = facts.publication.iter().flat_map(|p| wider(p, names));
+        let steps = new_slot::steps(facts, names, requests)?;
+        return Ok(Plan::new(costs, warnings.collect(), steps));
+    }
+    let mut steps = Vec::new();
+    let mut then = facts.clone();
+    if options.accept_publication {
+        covers(facts, names)?;
+        then = risks::accepted(facts);
+    }
+    let recorded = |facts: &SlotFacts| facts.record.as_ref()?.publication.clone();
+    if recorded(&then) != recorded(facts) {
+        costs.extend(risks::tables_left_out(facts, names, survey));
+        steps.push(Step::AcceptPublication);
+    }
+    let warnings = fit_to_run(&then, names)?;
+    // The publication is as it was recorded, and an earlier release recorded less of it.
+    if steps.is_empty() && !is_complete(facts) {
+        steps.push(Step::AcceptPublication);
+    }
+    steps.extend(requests.map(Step::Request));
+    steps.extend(lacks_failover(facts, names).then_some(Step::EnableFailover));
+    Ok(Plan::new(costs, warnings, steps))
+}
+
+/// A shard that begins later than the others of its layout lacks the rows in between.
+fn late_shard(peers: &Peers, options: &Options) -> Option<Cost> {
+    let shard = peers.own()?;
+    if peers.predecessor().is_some() || peers.siblings().any(|peer| peer.shard() == Some(shard)) {
+        return None;
+    }
+    if let Some(from) = peers.init_options().and_then(|o| o.strip_prefix(FROM_SLOT)) {
+        let what = format!(
+            "the other shards begin at the position of slot {from}, and shard {shard} would lack its events since then"
+        );
+        let way = format!("Run `walpost init {FROM_SLOT}{from}`");
+        return Some(Cost::new(CostKind::Events, what).instead(way));
+    }
+    let since = peers.published_since();
+    let since = since.filter(|_| !options.include_existing)?;
+    let what = format!(
+        "the other shards have published since {since}, and the slot of shard {shard} will lack its rows of that time: `walpost recover \
+         --since {since}` then publishes them"
+    );
+    Some(Cost::new(CostKind::Events, what))
+}
+
+pub fn all_rows(names: &Names) -> Vec<Request> {
+    let all = names.tables.iter().map(|outbox| Request {
+        outbox: outbox.table.to_string(),
+        reason: Reread::Backfill,
+        since: Since::ALL,
+    });
+    all.collect()
+}

@@ -1,0 +1,94 @@
+//! The steps that give `init` and `recover` a ready slot.
+//!
+//! A slot decodes only with publications that existed when it was created, so it comes last. Its row
+//! in `walpost.slot` has state `creating` from before its creation until it is recorded as ready. A
+//! command that is interrupted in between leaves that state, and the next one replaces the slot.
+
+use super::{Step, held};
+use crate::{
+    core::wal::position::Lsn,
+    error::{Exit, Stop},
+    postgres::{
+        client::quote::literal,
+        slot::{
+            backfill::Request,
+            facts::{Names, Slot, SlotFacts},
+            health::{ours, without_two_phase},
+            publication::{covers, create_publication},
+        },
+    },
+    stop,
+};
+
+/// Creates the slot, or takes over one that has no row yet. `requests`: what `run` publishes before
+/// it reads the slot; `None`: what was requested before.
+pub(super) fn steps(
+    facts: &SlotFacts,
+    names: &Names,
+    requests: Option<Vec<Request>>,
+) -> Result<Vec<Step>, Stop> {
+    let adopted = match &facts.slot {
+        Some(slot) if facts.record.is_none() => Some(adopt(slot, facts, names)?),
+        Some(slot) => ours(slot, &facts.database, &names.slot).map(|()| None)?,
+        None => None,
+    };
+    covers(facts, names)?;
+    let mut steps = Vec::new();
+    steps.extend(
+        facts
+            .publication
+            .is_none()
+            .then_some(Step::CreatePublication),
+    );
+    steps.push(Step::Prepare);
+    if adopted.is_some() {
+        steps.extend(requests.map(Step::Request));
+    } else {
+        steps.push(Step::MarkCreating(requests));
+        steps.extend(facts.slot.is_some().then_some(Step::DropOld));
+        steps.push(Step::CreateSlot);
+    }
+    steps.push(Step::RecordReady(adopted));
+    Ok(steps)
+}
+
+/// Checks a slot that has no row in `walpost.slot`, such as one that the script of `--print-sql`
+/// created. Returns its position.
+fn adopt(slot: &Slot, facts: &SlotFacts, names: &Names) -> Result<Lsn, Stop> {
+    let name = &names.slot;
+    let or_take_over = |refusal: Stop| {
+        if slot.database.as_ref() == Some(&facts.database) {
+            stop!(
+                refusal.exit,
+                "{refusal}. If walpost replaces that program, take over at its position: `walpost init --from-slot {name}`"
+            )
+        } else {
+            refusal
+        }
+    };
+    ours(slot, &facts.database, name).map_err(or_take_over)?;
+    without_two_phase(slot, name)?;
+    if slot.active {
+        return Err(or_take_over(held(name, facts)));
+    }
+    if facts.publication.is_none() {
+        return Err(stop!(
+            Exit::Slot,
+            "slot {name} exists but publication {} does not: rows written since the slot was created cannot be decoded. If no program reads the \
+             slot, drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again. Patroni creates a slot that is in its \
+             `slots:` setting again: there, first run `{}`, then drop the slot, and run `walpost init` when it is back",
+            names.publication,
+            literal(name),
+            create_publication(names),
+        ));
+    }
+    match (slot.confirmed_flush_lsn, slot.wal_status.as_deref()) {
+        (Some(at), Some("reserved" | "extended" | "unreserved")) => Ok(at),
+        (_, status) => Err(stop!(
+            Exit::Slot,
+            "slot {name} cannot be read from (WAL {}): drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again",
+            status.unwrap_or("not reserved"),
+            literal(name)
+        )),
+    }
+}

@@ -1,0 +1,109 @@
+//! The costs that several commands share, and the facts behind them.
+
+use super::{Cost, CostKind};
+use crate::{
+    dead_letters::operator::LetterOrder,
+    postgres::{
+        admin::slot_contents::SlotContents,
+        outbox::old_rows::OldRows,
+        slot::{
+            facts::{Names, SlotFacts},
+            health::{OWN_SLOT, health, unmoved},
+            outboxes::{former_tables, left_out},
+        },
+    },
+};
+
+/// What a plan needs besides the [`SlotFacts`]. A command reads only the parts that its plan uses.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// `None`: the slot is in use, or cannot be decoded.
+    pub contents: Option<SlotContents>,
+    /// For each table, how many of the slot's oldest rows it no longer has.
+    pub deleted_in_slot: Vec<(String, u64)>,
+    /// The publication still has a table that the slot publishes and the configuration lacks.
+    pub has_former_table: bool,
+    pub letters: LetterOrder,
+    /// Tables whose chosen rows may begin before the slot, after clean-up has removed rows.
+    pub old_rows: Vec<OldRows>,
+}
+
+/// Returns the facts as they are once the publication is accepted.
+pub(super) fn accepted(facts: &SlotFacts) -> SlotFacts {
+    let mut facts = facts.clone();
+    let fingerprint = facts.fingerprint();
+    // No change of the publication brings back rows that the stream has missed.
+    if let Some(record) = facts.record.as_mut().filter(|r| r.missed_after().is_none()) {
+        (record.publication, record.outboxes) = (fingerprint, None);
+    }
+    facts
+}
+
+/// Whether a publisher could read the slot once the publication is accepted.
+pub(super) fn is_readable_if_accepted(facts: &SlotFacts, names: &Names) -> bool {
+    let facts = accepted(facts);
+    health(&facts, names).is_ok() && unmoved(&facts, names).is_ok()
+}
+
+/// The slot stops publishing the tables that the configuration lacks. That is meant if they are
+/// drained, unless the configuration looks like that of another service.
+pub(super) fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<Cost> {
+    let former = former_tables(facts, names);
+    let tables = left_out(&former)?;
+    let left = former.iter().filter(|table| !table.is_replaced);
+    let contents = survey.contents.as_ref();
+    let events = contents.map_or(0, |contents| contents.rows_of(left.map(|table| table.oid)));
+    let record = facts.record.as_ref()?;
+    let has_common_table = facts.oids().any(|oid| record.has_table(oid))
+        || former.iter().any(|table| table.is_replaced);
+    let is_in_use = facts.holder.is_some() || (survey.has_former_table && !has_common_table);
+    let mut what = format!("slot {} would no longer publish {tables}", names.slot);
+    if events > 0 {
+        what += &format!(", and holds {events} unpublished events of it");
+    }
+    let way = (events > 0 || is_in_use).then(|| {
+        format!(
+            "{OWN_SLOT}. Otherwise first drain the slot with a configuration that has {tables}, stop its publisher, and remove the \
+             table from the publication"
+        )
+    });
+    Some(Cost::new(CostKind::Tables, what).instead(way))
+}
+
+/// An operator has chosen rows that may be of any age.
+pub(super) fn chosen_rows(names: &Names, survey: &Survey) -> Vec<Cost> {
+    let mut costs = Vec::new();
+    for OldRows { table, is_certain } in &survey.old_rows {
+        let (holds, has) = if *is_certain {
+            ("holds", "has")
+        } else {
+            ("may hold", "may have")
+        };
+        let what = format!(
+            "{table} {holds} rows from before the slot, and clean-up {has} removed newer ones. If such a row is published, an old event \
+             can become the last record of its key"
+        );
+        let way = is_certain.then(|| {
+            "Remove the old rows with `walpost cleanup --before-slot`, or begin after them: see `walpost docs cleanup`".to_owned()
+        });
+        costs.push(Cost::new(CostKind::Order, what).instead(way));
+    }
+    // The dead letter of an event without a row has no value of `order_by` either.
+    if survey.letters.has_unranked && !names.messages {
+        let what = "open dead letters have no value of `order_by`, so older rows of their keys would be published after them";
+        costs.push(Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned()));
+    }
+    costs
+}
+
+/// The command ends a backfill, or the repeat that follows it. Dead letters then keep their order
+/// by their values of `order_by` alone.
+pub(super) fn interrupted_repeat(facts: &SlotFacts, survey: &Survey) -> Option<Cost> {
+    let is_repeating = facts.to_publish().is_some() || facts.repeats_to().is_some();
+    let what = "open dead letters of one key have the same value of `order_by`, and can change their order if the backfill is interrupted";
+    let cost = Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned());
+    (is_repeating && survey.letters.has_ties).then_some(cost)
+}
+
+pub(super) const CLOSE_LETTERS: &str =
+    "First have those published or ignored that `walpost dead-letters list` shows";

@@ -1,0 +1,332 @@
+//! `walpost recover`: a usable slot in the place of one that is not, and the request that
+//! `walpost run` publishes the rows of the tables again from the last sure position on.
+
+mod deletions;
+mod start;
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+use self::{
+    deletions::Deletions,
+    start::{Starts, since},
+};
+use super::{
+    gap_report::GapReport,
+    plan::{
+        Cost, Plan,
+        recover::{self as planning, Gap, Marks, Options, Rows},
+    },
+    setup::{Setup, possible, warn_all},
+};
+use crate::{
+    config::Config,
+    core::wal::position::Lsn,
+    postgres::{
+        outbox::reader::Reader,
+        slot::{backfill::Request, facts::SlotFacts, horizon},
+    },
+    sink::profile::Profile,
+    terminal::quantity,
+};
+
+pub async fn recover<'a>(
+    setup: &'a Setup,
+    config: &Config,
+    options: Options,
+) -> anyhow::Result<Recovered<'a>> {
+    setup.lock().await?;
+    let facts = setup.facts().await?;
+    possible(&facts, &setup.session().await?)?;
+    let gap = planning::gap(&facts, setup.names())?;
+    let done = if gap.is_none() && !options.rows.are_chosen() {
+        let slot = &setup.names().slot;
+        let left = facts
+            .to_publish()
+            .map(|request| format!("; {}", request.progress()));
+        let left = left.unwrap_or_default();
+        setup.say(&format!("slot {slot} is ready; nothing to recover{left}"))?;
+        Recovered::of(slot, Outcome::NothingToRecover)
+    } else {
+        let client = setup.client();
+        let marks = Marks {
+            start: horizon::newest(client, Marks::start_position(gap, options.rows)).await?,
+            passed: horizon::newest(client, facts.confirmed().unwrap_or(Lsn::ZERO)).await?,
+        };
+        let recovery = Recovery {
+            setup,
+            config,
+            options,
+            facts: &facts,
+            gap,
+            marks,
+        };
+        if options.rows == Rows::None {
+            recovery.accept_gap().await?
+        } else {
+            recovery.request_rows().await?
+        }
+    };
+    if facts.record.as_ref().is_some_and(|r| r.halted.is_some()) {
+        tracing::warn!(
+            "the publisher is stopped at an event: `walpost status` shows why, and `walpost resume` lets it go on after the repair"
+        );
+    }
+    setup.note_before(config).await?;
+    Ok(done)
+}
+
+/// What `--json` prints. `null` is what is not known, or what does not apply.
+#[derive(Serialize)]
+pub struct Recovered<'a> {
+    slot: &'a str,
+    outcome: Outcome,
+    /// What committed up to here was published before.
+    lost_lsn: Option<Lsn>,
+    /// The horizon from which on rows are published again.
+    since: Option<SinceHorizon>,
+    /// Rows that `run` publishes, or that are left out: at most this many.
+    rows: Option<u64>,
+    /// Of the tables whose numbers could be counted.
+    numbers: Vec<GapReport>,
+    /// Where the new slot begins.
+    consistent_point: Option<Lsn>,
+    gives_up: Vec<Cost>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    NothingToRecover,
+    WouldPublish,
+    Requested,
+    GapAccepted,
+}
+
+#[derive(Serialize)]
+struct SinceHorizon {
+    lsn: Lsn,
+    at: Timestamp,
+}
+
+impl<'a> Recovered<'a> {
+    fn of(slot: &'a str, outcome: Outcome) -> Self {
+        Recovered {
+            slot,
+            outcome,
+            lost_lsn: None,
+            since: None,
+            rows: None,
+            numbers: Vec::new(),
+            consistent_point: None,
+            gives_up: Vec::new(),
+        }
+    }
+
+    /// A publisher has rows to publish now.
+    pub fn is_requested(&self) -> bool {
+        matches!(self.outcome, Outcome::Requested)
+    }
+}
+
+/// Reads what the plan needs, applies it, and reports.
+struct Recovery<'a, 'b> {
+    setup: &'a Setup,
+    config: &'b Config,
+    options: Options,
+    facts: &'b SlotFacts,
+    gap: Option<Gap>,
+    marks: Marks,
+}
+
+impl<'a> Recovery<'a, '_> {
+    fn requests(&self) -> Option<Vec<Request>> {
+        let (names, rows) = (self.setup.names(), self.options.rows);
+        planning::requests(self.facts, names, rows, (self.gap, &self.marks))
+    }
+
+    async fn starts<'r>(&self, readers: &'r [Reader]) -> anyhow::Result<Starts<'r>> {
+        // `run` could not carry out such a request.
+        if let Rows::SinceTime(time) = self.options.rows {
+            start::tell_time(readers, time)?;
+        }
+        let Some(requests) = self.requests() else {
+            return Err(start::without_mark(self.setup, self.facts, readers)
+                .await?
+                .into());
+        };
+        Starts::find(
+            &self.setup.surveyor(self.config, self.facts),
+            readers,
+            requests,
+        )
+        .await
+    }
+
+    /// Only a gap can have lost rows.
+    async fn deletions(&self, readers: &[Reader]) -> anyhow::Result<Deletions> {
+        let readers = if self.gap.is_some() { readers } else { &[] };
+        Deletions::count(
+            readers,
+            self.marks.start.as_ref(),
+            &self.setup.conninfo().user,
+        )
+        .await
+    }
+
+    async fn plan(
+        &self,
+        readers: &[Reader],
+        starts: Option<&Starts<'_>>,
+        deleted: Vec<Cost>,
+    ) -> anyhow::Result<Plan> {
+        let surveyor = self.setup.surveyor(self.config, self.facts);
+        let mut survey = if self.gap.is_some() {
+            surveyor.with_contents(readers).await?
+        } else {
+            surveyor.bookkeeping().await?
+        };
+        if let Some(starts) = starts.filter(|_| self.options.rows.are_chosen()) {
+            survey.old_rows = surveyor.old_rows(readers, starts.firsts()).await?;
+        }
+        let requested = (self.gap, &self.marks, self.requests().unwrap_or_default());
+        let (names, rows) = (self.setup.names(), self.options.rows);
+        Ok(planning::plan(
+            self.facts,
+            names,
+            rows,
+            requested,
+            (&survey, deleted),
+        )?)
+    }
+
+    fn report(&self, outcome: Outcome) -> Recovered<'a> {
+        let lost = self.gap.map(|gap| gap.position);
+        Recovered {
+            lost_lsn: lost.filter(|position| *position > Lsn::ZERO),
+            ..Recovered::of(&self.setup.names().slot, outcome)
+        }
+    }
+
+    /// Requests the rows, and repairs the slot if there is a gap.
+    async fn request_rows(&self) -> anyhow::Result<Recovered<'a>> {
+        let (setup, mark) = (self.setup, self.marks.start.as_ref());
+        let readers = setup.readers(self.config).await?;
+        let starts = self.starts(&readers).await?;
+        if let Some(mark) = mark.filter(|_| self.options.rows == Rows::OfGap) {
+            starts.refuse_rewritten(setup, self.facts, mark).await?;
+        }
+        // Before the slot is made: if this command fails after that, the next one finds nothing to recover.
+        let before = self.deletions(&readers).await?;
+        let plan = self.plan(&readers, Some(&starts), before.costs()).await?;
+        let mut done = self.report(Outcome::Requested);
+        done.since = mark.map(|mark| SinceHorizon {
+            lsn: mark.lsn,
+            at: mark.at,
+        });
+        let deletions = if self.options.dry_run {
+            self.show(&plan)?;
+            done.outcome = Outcome::WouldPublish;
+            before
+        } else {
+            done.consistent_point = setup.apply(self.facts, &plan, self.options.force).await?;
+            // Rows were committed, and perhaps deleted, while the server waited to create the slot.
+            let after = self.deletions(&readers).await?;
+            after
+                .news(&before)
+                .try_for_each(|cost| setup.say(&cost.what))?;
+            after
+        };
+        deletions
+            .reassurances()
+            .try_for_each(|line| setup.say(line))?;
+        if let Some(position) = done.lost_lsn {
+            setup.say(&format!(
+                "The last known position of slot {} is {position}.",
+                done.slot
+            ))?;
+        }
+        let count = starts.count().await?;
+        self.say_rows(count, &since(mark, starts.requests()))?;
+        (done.rows, done.numbers, done.gives_up) = (Some(count), deletions.numbers(), plan.costs);
+        Ok(done)
+    }
+
+    /// Says all that the plan would give up, and what it would need.
+    fn show(&self, plan: &Plan) -> anyhow::Result<()> {
+        plan.costs
+            .iter()
+            .try_for_each(|cost| self.setup.say(&cost.what))?;
+        warn_all(plan.warnings.clone());
+        let way = plan.avoidable().find_map(|cost| cost.instead.as_ref());
+        match way.filter(|_| !self.options.force) {
+            Some(way) => self
+                .setup
+                .say(&format!("Without --force this would be refused. {way}.")),
+            None => Ok(()),
+        }
+    }
+
+    fn say_rows(&self, count: u64, which: &str) -> anyhow::Result<()> {
+        let (setup, rows) = (self.setup, quantity(count, "row"));
+        if self.options.dry_run {
+            setup.say(&format!(
+                "`walpost run` would publish {rows} again: {which}."
+            ))?;
+            return setup.say("Nothing was changed.");
+        }
+        setup.say(&format!(
+            "`walpost run` publishes at most {rows} again: {which}."
+        ))?;
+        let sink = Profile::of(self.config).title;
+        setup.say(&match count {
+            0 => "It goes on with new events.".into(),
+            _ => format!(
+                "Then it goes on with new events. Events that are already in {sink} arrive twice."
+            ),
+        })
+    }
+
+    /// Replaces the slot, and leaves the rows of the gap unpublished. It needs no right on the tables.
+    async fn accept_gap(&self) -> anyhow::Result<Recovered<'a>> {
+        let (setup, names) = (self.setup, self.setup.names());
+        let plan = self.plan(&[], None, Vec::new()).await?;
+        let mut done = self.report(Outcome::GapAccepted);
+        done.consistent_point = setup.apply(self.facts, &plan, self.options.force).await?;
+        done.gives_up = plan.costs;
+        let counted = async {
+            let readers = setup.readers(self.config).await?;
+            let deletions = self.deletions(&readers).await?;
+            for cost in deletions.costs() {
+                setup.say(&cost.what)?;
+                done.gives_up.push(cost);
+            }
+            deletions
+                .reassurances()
+                .try_for_each(|line| setup.say(line))?;
+            done.numbers = deletions.numbers();
+            self.starts(&readers).await?.count().await
+        };
+        let mut left = String::new();
+        match counted.await {
+            Ok(count) => {
+                left = format!(": at most {} of {}", quantity(count, "row"), names.listed());
+                done.rows = Some(count);
+            }
+            Err(error) => tracing::warn!("cannot count the rows that are not published: {error:#}"),
+        }
+        if done.numbers.iter().any(|numbers| numbers.without_row > 0) {
+            left += ", and the deleted rows";
+        }
+        if names.messages {
+            left += ", and events of walpost.emit or message_prefixes";
+        }
+        setup.say(&format!("The gap stays unpublished{left}."))?;
+        if let Some(at) = done.consistent_point {
+            setup.say(&format!(
+                "`walpost run` goes on with events after WAL position {at}."
+            ))?;
+        }
+        Ok(done)
+    }
+}
