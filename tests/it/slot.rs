@@ -1,5 +1,6 @@
 //! The slot, its publication and its bookkeeping.
 
+pub mod advice;
 pub mod halted;
 pub mod health;
 pub mod horizons;

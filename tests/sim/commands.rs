@@ -1,11 +1,11 @@
 //! Commands that take several statements. Publishers and other commands go on between two of them, and a command may be
-//! killed before each.
+//! killed before each. Each runs the real plan of `src/tools/slot/plan`.
 
 mod drain;
 mod init;
-mod new_slot;
 mod recover;
 mod skip;
+mod steps;
 mod uninstall;
 
 use std::{fmt::Debug, time::Duration};
@@ -89,9 +89,11 @@ impl World {
         }
         for _ in 0..1 + usize::from(self.dice.one_in(4)) {
             let command: Box<dyn Command> = match what {
-                What::Init => Box::new(Init::new(self.dice.one_in(2))),
+                What::Init => Box::new(Init::new(self.dice.one_in(2), self.dice.one_in(4))),
                 What::Recover => Box::new(Recover::any(&mut self.dice)),
-                What::Uninstall => Box::new(Uninstall::default()),
+                What::Uninstall => Box::new(Uninstall::Plan {
+                    force: !self.dice.one_in(3),
+                }),
                 _ => Box::new(Drain::default()),
             };
             if self.commands.running.len() < MOST {
@@ -117,10 +119,16 @@ impl World {
         let has_publication = postgres.disk.installed.has_publication;
         let is_useless = postgres.ruin.is_some() || !has_publication;
         let command: Box<dyn Command> = match row {
-            Row::None if postgres.is_there() && is_useless => Box::new(Uninstall::default()),
-            Row::None => Box::new(Init::new(self.dice.one_in(2))),
-            Row::Creating if !has_request || self.dice.one_in(2) => Box::new(Init::new(false)),
-            _ if !has_publication && self.dice.one_in(2) => Box::new(Uninstall::default()),
+            Row::None if postgres.is_there() && is_useless => {
+                Box::new(Uninstall::Plan { force: false })
+            }
+            Row::None => Box::new(Init::new(self.dice.one_in(2), false)),
+            Row::Creating if !has_request || self.dice.one_in(2) => {
+                Box::new(Init::new(false, false))
+            }
+            _ if !has_publication && self.dice.one_in(2) => {
+                Box::new(Uninstall::Plan { force: true })
+            }
             _ => {
                 if !has_publication {
                     postgres.publish();

@@ -40,8 +40,7 @@ impl World {
     }
 
     /// An operator asks for the rows from this one on. An ignored event whose dead letter was removed comes like any other.
-    /// A row from before the slot comes without the later ones of its key that clean-up has removed.
-    pub fn excuse_request(&mut self, since: usize) {
+    pub fn excuse_ignored(&mut self, since: usize) {
         let disk = &self.postgres.disk;
         let mut kafka = self.kafka.borrow_mut();
         for event in since..disk.events {
@@ -50,6 +49,13 @@ impl World {
                 kafka.requested_again.insert(event);
             }
         }
+    }
+
+    /// An operator has forced the request. A row from before the slot comes without the later ones of its key that clean-up
+    /// has removed.
+    pub fn excuse_old_rows(&mut self, since: usize) {
+        let disk = &self.postgres.disk;
+        let mut kafka = self.kafka.borrow_mut();
         let mut has_lost_later = [[false; KEYS.len()]; TOPICS.len()];
         for number in (since..disk.events).rev() {
             let event = kafka.events[number];

@@ -99,6 +99,8 @@ pub struct Disk {
     pub epoch: i64,
     pub generation: i32,
     pub reserved: Lsn,
+    /// The epoch in which the unlogged sequence counts.
+    noted_epoch: Option<i64>,
     noted: Option<Lsn>,
     /// Where the slot began.
     consistent: Lsn,
@@ -176,6 +178,8 @@ pub struct Postgres {
     pub confirmed: Lsn,
     /// The slot's position on disk: a crash goes back to it.
     pub saved: Lsn,
+    /// The unlogged sequence with the settled position.
+    sequence: Option<Lsn>,
     standby: Option<Standby>,
     /// Where the standby's copy of the slot stands.
     synced: Lsn,
@@ -308,6 +312,7 @@ impl Postgres {
                 epoch: 0,
                 generation: 1,
                 reserved: Lsn::new(start),
+                noted_epoch: None,
                 noted: None,
                 consistent: Lsn::new(start),
                 timeline: 1,
@@ -322,6 +327,7 @@ impl Postgres {
             announced: None,
             confirmed: Lsn::new(start),
             saved: Lsn::new(start),
+            sequence: None,
             standby: None,
             synced: Lsn::new(start),
             active: None,
@@ -507,7 +513,9 @@ impl Postgres {
                     || self.confirmed >= end
                 {
                     self.checkpoint();
+                    let kept = self.sequence;
                     self.crash(clock + Duration::from_secs(1));
+                    self.sequence = kept;
                 }
                 false
             }
@@ -524,7 +532,18 @@ impl Postgres {
         self.server = Server::Down(until);
         self.sessions.clear();
         (self.lock, self.active, self.leaves) = (None, None, false);
-        self.confirmed = self.saved;
+        (self.confirmed, self.sequence) = (self.saved, None);
+    }
+
+    /// The settled position, if the publisher of this epoch has noted one.
+    pub fn settled(&self) -> Option<Lsn> {
+        let is_valid = self.disk.noted_epoch == Some(self.disk.epoch);
+        self.sequence.filter(|_| is_valid)
+    }
+
+    /// A publisher has taken the slot over.
+    pub fn begin_notes(&mut self) {
+        (self.disk.noted_epoch, self.sequence) = (Some(self.disk.epoch), Some(self.confirmed));
     }
 
     /// The walsender writes what its client has room for.
@@ -625,6 +644,9 @@ impl Postgres {
     /// A check of the slot, with what is to be noted first.
     pub fn check(&mut self, note: &Note, timeline: u32) -> Checked {
         let disk = &mut self.disk;
+        if note.epoch == disk.epoch {
+            self.sequence = self.sequence.max(note.settled);
+        }
         if (note.epoch, timeline) == disk.term() {
             if let Some(progress) = &note.progress {
                 disk.noted = Some(progress.confirmed);

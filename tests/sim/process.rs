@@ -538,19 +538,21 @@ impl Process {
     }
 
     fn take_over(&mut self, outside: &mut Outside) {
-        let stands = outside.postgres.confirmed;
+        let (stands, settled) = (outside.postgres.confirmed, outside.postgres.settled());
         let disk = &mut outside.postgres.disk;
         if let Some((epoch, confirmed)) = self.left.take()
             && (epoch, self.taken.1) == disk.term()
         {
             disk.reserved = confirmed;
         }
-        let (reserved, timeline) = (disk.reserved, disk.timeline);
+        let reserved = disk.reserved.min(settled.unwrap_or(disk.reserved));
+        let timeline = disk.timeline;
         disk.epoch += 1;
         disk.reserved = stands;
         disk.repeats_from(stands);
         let epoch = disk.epoch;
         outside.postgres.announced = Some(epoch);
+        outside.postgres.begin_notes();
         outside.postgres.write_horizon();
         (self.taken, self.slot) = ((epoch, timeline), outside.postgres.slots);
         if stands > reserved {

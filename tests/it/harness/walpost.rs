@@ -39,6 +39,16 @@ pub static BINARY: LazyLock<PathBuf> = LazyLock::new(|| {
     copy
 });
 
+#[track_caller]
+fn finish(line: String, mut run: Run) -> Output {
+    Output {
+        line,
+        code: run.wait(60),
+        out: run.out(),
+        err: run.log(),
+    }
+}
+
 /// One configuration in one folder.
 pub struct Walpost {
     pub folder: PathBuf,
@@ -171,14 +181,7 @@ impl Walpost {
     /// A command to its end, at most 60 s.
     #[track_caller]
     pub fn command(&self, arguments: &[&str]) -> Output {
-        let mut run = self.spawn(arguments);
-        let code = run.wait(60);
-        Output {
-            line: arguments.join(" "),
-            code,
-            out: run.out(),
-            err: run.log(),
-        }
+        finish(arguments.join(" "), self.spawn(arguments))
     }
 
     /// `init`, which has to work.
@@ -217,6 +220,15 @@ impl Walpost {
             .envs([("TERM", "xterm"), ("SHELL", "/bin/sh")])
             .env("BINARY", &*BINARY);
         self.launch(command)
+    }
+
+    /// A line for a shell that finds the binary as `walpost`, to its end.
+    #[track_caller]
+    pub fn in_shell(&self, line: &str) -> Output {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", line]);
+        command.env("PATH", BINARY.parent().expect("a folder"));
+        finish(line.to_owned(), self.launch(command))
     }
 
     fn launch(&self, mut command: Command) -> Run {

@@ -18,7 +18,7 @@ use walpost::{
         client::conninfo::ConnInfo,
         slot::{
             facts::Names,
-            monitor::{Monitor, Refresh},
+            monitor::{Claim, Monitor, Refresh, StreamEnd},
         },
     },
 };
@@ -76,13 +76,18 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     let (first, stands) = (epoch(), scene.confirmed());
 
     // Another publisher took the slot over since we looked.
-    let after = first - 1;
-    let late = block_on(monitor.take_over(stands, after));
+    let claim = |after| Claim {
+        stands,
+        after,
+        outboxes: "{}".into(),
+        takes_messages: false,
+        may_note: false,
+    };
+    let late = block_on(monitor.take_over(claim(first - 1)));
     let text = format!("{late:?}");
     assert!(text.contains("another publisher"), "{text}");
     assert_eq!(epoch(), first);
-    let after = first;
-    let taken = block_on(monitor.take_over(stands, after));
+    let taken = block_on(monitor.take_over(claim(first)));
     assert!(matches!(taken, Ok(epoch) if epoch == first + 1));
 
     // Who takes it over has its lock, and compares where it stands with what he knows.
@@ -334,6 +339,11 @@ fn a_standby_writes_no_position_over_that_of_the_publisher_before_it() {
     let stands = "SELECT confirmed_lsn, reserved_lsn FROM walpost.slot";
     let before = scene.sql.rows(stands);
     let epoch = scene.sql.number("SELECT epoch FROM walpost.slot");
-    block_on(monitor.release(epoch, Lsn::new(u64::MAX >> 1))).expect("no error");
+    let end = StreamEnd {
+        epoch,
+        timeline: 1,
+        confirmed: Lsn::new(u64::MAX >> 1),
+    };
+    block_on(monitor.release(end)).expect("no error");
     assert_eq!(scene.sql.rows(stands), before);
 }

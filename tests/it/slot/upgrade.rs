@@ -2,6 +2,7 @@
 //! with two events behind it, key `other` an ignored one, and key `broken` one of a row that could not be mapped.
 
 use serde_json::Value;
+use walpost::postgres::slot::schema_version::{MIGRATIONS, migration};
 
 use crate::harness::{Scene, Walpost, sql::Sql, until};
 
@@ -69,8 +70,7 @@ fn arrived(scene: &Scene, key: &str) -> Vec<u64> {
     of_key.filter_map(|record| value(record.value?)).collect()
 }
 
-fn opens_whole(release: (&str, &str), tables: &[&str]) {
-    let (scene, walpost) = stored(release);
+fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
     scene.insert_row(&[("aggregate_id", "'held'"), ("payload", "'{\"seq\": 5}'")]);
     scene.insert("backlog", 2);
     for command in [
@@ -124,26 +124,36 @@ fn opens_whole(release: (&str, &str), tables: &[&str]) {
 
 #[test]
 fn release_b61fc35_opens_whole_on_every_version() {
-    opens_whole(B61FC35, &["dead_letter", "audit_log", "timeline", "mark"]);
+    opens_whole(
+        stored(B61FC35),
+        &["dead_letter", "audit_log", "timeline", "mark"],
+    );
 }
+
+const TABLES: [&str; 10] = [
+    "slot",
+    "dead_letter",
+    "audit_log",
+    "timeline",
+    "mark",
+    "passed",
+    "covered",
+    "inbox",
+    "consumer_position",
+    "consumer_dead_letter",
+];
 
 #[test]
 fn release_ab32535_opens_whole_on_every_version() {
-    opens_whole(
-        AB32535,
-        &[
-            "slot",
-            "dead_letter",
-            "audit_log",
-            "timeline",
-            "mark",
-            "passed",
-            "covered",
-            "inbox",
-            "consumer_position",
-            "consumer_dead_letter",
-        ],
-    );
+    opens_whole(stored(AB32535), &TABLES);
+}
+
+/// Its migrations are released too, so they make what it stored of the same rows.
+#[test]
+fn release_355c14e_opens_whole_on_every_version() {
+    let (scene, walpost) = stored(AB32535);
+    scene.sql.run(&migration(&MIGRATIONS[..4], 1, true));
+    opens_whole((scene, walpost), &TABLES);
 }
 
 #[test]

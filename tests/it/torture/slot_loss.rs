@@ -72,7 +72,7 @@ impl Keeper<'_> {
         let name = &self.scene.tag;
         self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
         self.free_slot();
-        self.command(&["uninstall", "--yes"], 0, dice);
+        self.command(&["uninstall", "--yes", "--force"], 0, dice);
         self.history.pass(dice.between(0, 3_000));
         let kills = *dice.pick(&[0, 0, 1, 2]);
         self.command(&["init", "--include-existing", "--detach"], kills, dice);

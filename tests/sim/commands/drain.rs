@@ -1,7 +1,8 @@
-//! `walpost drain`, as `src/commands/drain.rs`. It has no timeout here: it must end in the quiet hour at the latest.
+//! `walpost drain`. It has no timeout here: it must end in the quiet hour at the latest.
 
 use walpost::{
-    commands::drain::is_drained, core::wal::position::Lsn, postgres::slot::health::health,
+    core::wal::position::Lsn,
+    tools::slot::plan::drain::{is_drained, may_wait},
 };
 
 use super::*;
@@ -23,7 +24,7 @@ impl Command for Drain {
     fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
         let postgres = &mut world.postgres;
         let facts = postgres.facts(world.clock);
-        health(&facts, &NAMES)?;
+        may_wait(&facts, &NAMES)?;
         let Drain::Look { target, events } = *self else {
             // Its message, which is no event.
             postgres.commit(world.clock, &[Change::Other], 0);

@@ -1,20 +1,23 @@
-//! `walpost init`, as `Init::go` of `src/commands/init.rs`.
+//! `walpost init`.
 
-use walpost::postgres::slot::health::health;
+use walpost::tools::slot::plan::init::{Options, plan};
 
-use super::{new_slot::NewSlot, *};
-use crate::postgres::{NAMES, Rows};
+use super::{steps::Steps, *};
+use crate::postgres::NAMES;
 
 #[derive(Debug)]
 pub enum Init {
-    Look { includes_existing: bool },
-    Request,
-    Slot(NewSlot),
+    Plan(Options),
+    Apply(Steps),
 }
 
 impl Init {
-    pub fn new(includes_existing: bool) -> Self {
-        Init::Look { includes_existing }
+    pub fn new(include_existing: bool, force: bool) -> Self {
+        Init::Plan(Options {
+            include_existing,
+            force,
+            ..Options::default()
+        })
     }
 }
 
@@ -24,29 +27,13 @@ impl Command for Init {
     }
 
     fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
-        *self = match self {
-            Init::Look { includes_existing } => {
-                let facts = world.postgres.facts(world.clock);
-                let rows = match includes_existing {
-                    true => Rows::Since(0),
-                    false => Rows::Unchanged,
-                };
-                if facts.record.as_ref().is_none_or(|r| r.state != "ready") {
-                    Init::Slot(NewSlot::new(&facts, rows, true)?)
-                } else {
-                    health(&facts, &NAMES)?;
-                    if !*includes_existing {
-                        return Ok(Then::Done);
-                    }
-                    Init::Request
-                }
-            }
-            Init::Request => {
-                world.request(0);
-                return Ok(Then::Done);
-            }
-            Init::Slot(slot) => return slot.step(world),
+        let options = match self {
+            Init::Plan(options) => options,
+            Init::Apply(steps) => return steps.step(world),
         };
+        let (facts, survey) = (world.postgres.facts(world.clock), world.postgres.survey(0));
+        let plan = plan(&facts, &NAMES, options, (&survey, None))?;
+        *self = Init::Apply(Steps::admit(world, plan, true, options.force)?);
         Ok(Then::Next)
     }
 }

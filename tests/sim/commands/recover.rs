@@ -1,21 +1,17 @@
-//! `walpost recover`, as `src/commands/recover.rs` and `recover/gap.rs`.
+//! `walpost recover`.
 
 use walpost::{
     core::wal::position::Lsn,
     error::Exit,
-    postgres::{
-        outbox::gap::lost_position,
-        slot::{
-            facts::SlotFacts,
-            health::{health, initialised, publication, unfinished, unmoved},
-            publication::covers,
-        },
-    },
     stop,
+    tools::slot::plan::recover::{Marks, Rows, gap, plan, requests},
 };
 
-use super::{new_slot::NewSlot, *};
-use crate::postgres::{NAMES, Rows};
+use super::{
+    steps::{Steps, first_row},
+    *,
+};
+use crate::postgres::NAMES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
@@ -28,21 +24,23 @@ pub enum Flag {
 
 #[derive(Debug)]
 pub enum Recover {
-    Look(Flag),
-    Request(usize),
-    Slot(NewSlot),
+    Plan { flag: Flag, force: bool },
+    Apply(Steps),
 }
 
 impl Default for Recover {
     fn default() -> Self {
-        Recover::Look(Flag::None)
+        let (flag, force) = (Flag::None, false);
+        Recover::Plan { flag, force }
     }
 }
 
 impl Recover {
     pub fn any(dice: &mut Dice) -> Self {
         let since = Flag::Since(dice.below(5000) as u64);
-        Recover::Look(dice.pick(&[Flag::None, since, since, Flag::All, Flag::AcceptGap]))
+        let flag = dice.pick(&[Flag::None, since, since, Flag::All, Flag::AcceptGap]);
+        let force = dice.one_in(4);
+        Recover::Plan { flag, force }
     }
 }
 
@@ -52,54 +50,40 @@ impl Command for Recover {
     }
 
     fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
-        let flag = match self {
-            Recover::Look(flag) => *flag,
-            Recover::Request(since) => {
-                world.request(*since);
-                return Ok(Then::Done);
-            }
-            Recover::Slot(slot) => return slot.step(world),
+        let (flag, force) = match self {
+            Recover::Plan { flag, force } => (*flag, *force),
+            Recover::Apply(steps) => return steps.step(world),
         };
         let postgres = &world.postgres;
         let facts = postgres.facts(world.clock);
-        let gap = gap(&facts)?;
-        let known = gap.or(facts.confirmed()).unwrap_or(Lsn::ZERO);
-        let begun = postgres.disk.request.map(|request| request.since);
-        let since = match flag {
-            Flag::None | Flag::AcceptGap if gap.is_none() => return Ok(Then::Done),
-            Flag::None | Flag::AcceptGap => begun.unwrap_or_else(|| postgres.since(gap)),
-            Flag::All => 0,
-            Flag::Since(back) => postgres.since(Some(Lsn::new(known.bytes().saturating_sub(back)))),
-        };
-        let since = since.min(begun.unwrap_or(since));
+        let gap = gap(&facts, &NAMES)?;
+        let stands = facts.confirmed().unwrap_or(Lsn::ZERO);
+        let known = gap.map_or(stands, |gap| gap.position).bytes();
         let rows = match flag {
+            Flag::None => Rows::OfGap,
+            Flag::All => Rows::All,
+            Flag::Since(back) => Rows::SincePosition(Lsn::new(known.saturating_sub(back))),
             Flag::AcceptGap => Rows::None,
-            _ => Rows::Since(since),
         };
-        *self = match gap {
-            Some(_) => Recover::Slot(NewSlot::new(&facts, rows, flag != Flag::None)?),
-            None => Recover::Request(since),
+        if gap.is_none() && !rows.are_chosen() {
+            return Ok(Then::Done);
+        }
+        let marks = Marks {
+            start: postgres.mark(Marks::start_position(gap, rows)),
+            passed: postgres.mark(stands),
         };
+        let Some(requests) = requests(&facts, &NAMES, rows, (gap, &marks)) else {
+            return Err(stop!(Exit::Usage, "there is no mark"));
+        };
+        let survey = postgres.survey(first_row(&requests[0]));
+        let plan = plan(
+            &facts,
+            &NAMES,
+            rows,
+            (gap, &marks, requests),
+            (&survey, Vec::new()),
+        )?;
+        *self = Recover::Apply(Steps::admit(world, plan, rows.are_chosen(), force)?);
         Ok(Then::Next)
     }
-}
-
-/// The lost position; `None`: the slot is fine.
-fn gap(facts: &SlotFacts) -> Result<Option<Lsn>, Stop> {
-    let Some(record) = &facts.record else {
-        return initialised(facts, &NAMES).map(|_| None);
-    };
-    if record.state == "ready" {
-        if health(facts, &NAMES).and(unmoved(facts, &NAMES)).is_ok() {
-            return Ok(None);
-        }
-    } else if facts.to_publish().is_none() {
-        unfinished(record, &NAMES.slot)?;
-    }
-    publication(facts, &NAMES)?;
-    covers(facts, &NAMES)?;
-    if facts.slot.as_ref().is_some_and(|slot| slot.active) {
-        return Err(stop!(Exit::Slot, "the slot is read"));
-    }
-    Ok(Some(lost_position(facts, record)))
 }

@@ -1,24 +1,20 @@
-//! `walpost uninstall`, as `src/commands/uninstall.rs`. It drops what its first look found.
+//! `walpost uninstall`. It drops what its first look found.
 
-use walpost::{error::Exit, stop};
+use std::collections::VecDeque;
+
+use walpost::{
+    error::Exit,
+    stop,
+    tools::slot::plan::uninstall::{Backlog, Options, Step, plan, possible},
+};
 
 use super::*;
+use crate::postgres::NAMES;
 
 #[derive(Debug)]
-pub enum Statement {
-    DropSlot,
-    /// The slot is gone, or somebody has begun to read it.
-    LookAgain,
-    DropPublication,
-    RemoveRow,
-}
-
-#[derive(Debug, Default)]
 pub enum Uninstall {
-    #[default]
-    Look,
-    /// The last one is next.
-    Plan(Vec<Statement>),
+    Plan { force: bool },
+    Apply(VecDeque<Step>),
 }
 
 impl Command for Uninstall {
@@ -28,36 +24,44 @@ impl Command for Uninstall {
 
     fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
         let postgres = &mut world.postgres;
-        let installed = &postgres.disk.installed;
-        let held = || Err(stop!(Exit::Slot, "the slot is read; nothing was dropped"));
-        let Uninstall::Plan(plan) = self else {
-            if postgres.is_there() && postgres.is_read() {
-                return held();
+        let has_publication = postgres.disk.installed.has_publication;
+        let left = match self {
+            Uninstall::Apply(left) => left,
+            Uninstall::Plan { force } => {
+                let (facts, options) = (postgres.facts(world.clock), Options::default());
+                possible(&facts, &NAMES, options)?;
+                let backlog = Backlog {
+                    events: postgres.events_in_slot(),
+                    ..Backlog::default()
+                };
+                let known = (&postgres.survey(postgres.disk.events), &backlog);
+                let plan = plan(&facts, &NAMES, (options, has_publication), known);
+                plan.admit(*force)?;
+                if !*force && postgres.is_sound() {
+                    let lost = (0..postgres.disk.events).find(|event| world.is_missing(*event));
+                    let text =
+                        lost.map(|event| format!("uninstalled: event {event} could be saved"));
+                    world.fault = world.fault.take().or(text);
+                }
+                *self = Uninstall::Apply(plan.steps.into());
+                return Ok(Then::Next);
             }
-            let plan = [
-                (installed.row != Row::None).then_some(Statement::RemoveRow),
-                installed
-                    .has_publication
-                    .then_some(Statement::DropPublication),
-                postgres.is_there().then_some(Statement::LookAgain),
-                postgres.is_there().then_some(Statement::DropSlot),
-            ];
-            *self = Uninstall::Plan(plan.into_iter().flatten().collect());
-            return Ok(Then::Next);
         };
-        match plan.pop() {
-            Some(Statement::DropSlot) => postgres.drop_slot(),
-            Some(Statement::LookAgain) if postgres.is_there() => return held(),
-            Some(Statement::DropPublication) if !installed.has_publication => {
+        match left.pop_front() {
+            None => return Ok(Then::Done),
+            Some(Step::DropSlot) => {
+                postgres.drop_slot();
+                if postgres.is_there() {
+                    return Err(stop!(Exit::Slot, "the slot is read; nothing was dropped"));
+                }
+            }
+            Some(Step::DropPublication) if !has_publication => {
                 return Err(stop!(Exit::Error, "the publication does not exist"));
             }
-            Some(Statement::DropPublication) => postgres.drop_publication(world.clock),
-            Some(Statement::RemoveRow) => postgres.remove(),
-            Some(Statement::LookAgain) | None => {}
+            Some(Step::DropPublication) => postgres.drop_publication(world.clock),
+            Some(Step::RemoveRow) => postgres.remove(),
+            Some(Step::DropSchema) => unreachable!("without --drop-schema"),
         }
-        Ok(match plan.is_empty() {
-            true => Then::Done,
-            false => Then::Next,
-        })
+        Ok(Then::Next)
     }
 }

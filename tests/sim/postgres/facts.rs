@@ -1,11 +1,18 @@
-//! What `sql/facts.sql` reads, so that commands are decided by the real `health`, `unmoved` and `lost_position`.
+//! What `sql/facts.sql` reads, and what else the real plans of the commands need.
 
 use std::sync::LazyLock;
 
 use serde_json::json;
 use walpost::{
-    postgres::slot::facts::{Names, Outbox, SlotFacts},
+    postgres::{
+        outbox::old_rows::OldRows,
+        slot::{
+            facts::{Names, Outbox, SlotFacts},
+            horizon::Horizon,
+        },
+    },
     table_name::TableName,
+    tools::slot::plan::Survey,
 };
 
 use super::*;
@@ -23,11 +30,16 @@ pub static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
     messages: false,
 });
 
+const TIME: &str = "2027-01-01T00:00:00Z";
+
+fn fingerprint(version: Option<u32>) -> serde_json::Value {
+    json!({"reach": version, "rewritten": null})
+}
+
 /// With all parts that can be missing.
 static WHOLE: LazyLock<SlotFacts> = LazyLock::new(|| {
-    let time = "2027-01-01T00:00:00Z";
     let facts = json!({
-        "now": time, "database": "app",
+        "now": TIME, "database": "app",
         "server": {"version": "17", "version_num": 170_000, "system_identifier": "1", "timeline": 1, "in_recovery": false,
             "synchronous_standby_names": ""},
         "slot": {"plugin": "pgoutput", "database": "app", "active": false, "wal_status": "reserved"},
@@ -37,7 +49,6 @@ static WHOLE: LazyLock<SlotFacts> = LazyLock::new(|| {
         "publication": {"insert": true, "update": false, "delete": false, "truncate": false, "all_tables": false, "via_root": true,
             "generated": false},
         "record": {"state": "ready"},
-        "backfill": [{"outbox": OUTBOX, "reason": "recover", "requested_at": time, "rows_sent": 0}],
     });
     serde_json::from_value(facts).expect("facts")
 });
@@ -62,19 +73,71 @@ impl Postgres {
         published.take_if(|_| !installed.has_publication);
         if let Some(published) = published {
             published.names_table = disk.unpublished.is_none_or(|visible| clock < visible);
-            published.fingerprint = json!(published.names_table.then_some(installed.publication));
+            published.fingerprint =
+                fingerprint(published.names_table.then_some(installed.publication));
         }
         facts.record.take_if(|_| installed.row == Row::None);
         if let Some(record) = &mut facts.record {
             if installed.row == Row::Creating {
                 record.state = "creating".into();
             }
-            record.publication = Some(json!(installed.recorded));
+            record.publication = Some(fingerprint(Some(installed.recorded)));
             record.consistent_point = Some(disk.consistent);
             record.confirmed_lsn = disk.noted;
             record.reserved_lsn = Some(disk.reserved);
+            record.noted_lsn = self.settled();
         }
-        facts.backfill.take_if(|_| disk.request.is_none());
+        if disk.request.is_some() || disk.repeats_to.is_some() {
+            let since = disk
+                .request
+                .map(|request| request.since)
+                .filter(|since| *since > 0);
+            let backfill = json!([{
+                "outbox": OUTBOX, "reason": "recover", "requested_at": TIME, "rows_sent": 0,
+                "since_xid": since.map(|since| since.to_string()), "read_to": disk.repeats_to,
+            }]);
+            facts.backfill = serde_json::from_value(backfill).expect("a request");
+        }
         facts
+    }
+
+    /// The newest horizon at or below a position. Its transaction is the number of its first event.
+    pub fn mark(&self, position: Lsn) -> Option<Horizon> {
+        let mut horizons = self.disk.horizons.iter().rev();
+        let (lsn, events) = *horizons.find(|(lsn, _)| *lsn <= position)?;
+        Some(Horizon {
+            lsn,
+            xid: events as u64,
+            at: WHOLE.now,
+            numbers: None,
+        })
+    }
+
+    /// For a request of the rows from `since` on, as `src/postgres/outbox/old_rows.rs` judges it.
+    pub fn survey(&self, since: usize) -> Survey {
+        let disk = &self.disk;
+        let first = (since..disk.events).find(|row| !disk.removed.contains(row));
+        let is_old = |first: &usize| {
+            disk.installed
+                .covered
+                .is_none_or(|covered| *first < covered)
+                && disk.removed.last() > Some(first)
+        };
+        let old_rows = first.filter(is_old).map(|_| OldRows {
+            table: OUTBOX.into(),
+            is_certain: true,
+        });
+        Survey {
+            old_rows: Vec::from_iter(old_rows),
+            ..Survey::default()
+        }
+    }
+
+    /// `None`: the slot cannot be decoded.
+    pub fn events_in_slot(&self) -> Option<u64> {
+        let log = self.disk.log.iter().rev();
+        let later = log.take_while(|t| t.at >= self.confirmed.bytes());
+        let events = later.map(|t| t.events.len() as u64).sum();
+        (self.has_slot && self.disk.installed.has_publication).then_some(events)
     }
 }

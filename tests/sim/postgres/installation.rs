@@ -1,6 +1,8 @@
-//! What `init`, `recover` and `uninstall` change, one statement each: `src/postgres/record.rs`, slot and publication.
+//! What `init`, `recover` and `uninstall` change, one statement each: `src/postgres/slot/bookkeeping.rs`, slot and publication.
 
 use std::ops::Range;
+
+use walpost::postgres::slot::{health::unmoved, position::reserve_after_loss};
 
 use super::*;
 
@@ -70,16 +72,22 @@ impl Postgres {
         self.has_slot || self.ruin.is_some()
     }
 
-    /// The server invalidates the slot, or a DBA who needs disk space moves it. `docs/incidents.md` says that a move within the
-    /// reserve goes unnoticed, so the log is first written beyond that.
+    /// The server invalidates the slot, or a DBA who needs disk space moves it. Without a note of the settled position a move
+    /// within the reserve goes unnoticed, so then the log is first written beyond that.
     pub fn ruin_slot(&mut self, moves: bool) -> Option<Ruin> {
         if self.disk.installed.row != Row::Ready || !self.lose_slot() {
             return None;
         }
         self.ruin = Some(Ruin::Invalid);
         if moves {
-            self.disk.end = self.disk.end.max(self.disk.reserved.bytes()) + 8;
+            let unnoticed = self.settled().map_or(self.disk.reserved, |_| Lsn::ZERO);
+            self.disk.end = self.disk.end.max(unnoticed.bytes()) + 8;
             self.ruin = Some(Ruin::Moved(Lsn::new(self.disk.end)));
+            // A publisher's check records the move at once, so that a crash cannot hide it.
+            let mut facts = self.facts(Duration::ZERO);
+            facts.slot.as_mut().expect("a slot").active = false;
+            assert!(unmoved(&facts, &NAMES).is_err(), "the move is not noticed");
+            self.disk.reserved = reserve_after_loss(&facts).unwrap_or(self.disk.reserved);
         }
         self.ruin
     }
@@ -137,6 +145,16 @@ impl Postgres {
     pub fn made(&mut self, at: Lsn, publication: u32, clock: Duration) -> Range<usize> {
         if self.disk.installed.row == Row::None {
             self.insert_row(clock);
+        }
+        // The slot stays where another program has left it.
+        if self
+            .ruin
+            .take_if(|ruin| matches!(ruin, Ruin::Moved(to) if *to == at))
+            .is_some()
+        {
+            (self.confirmed, self.saved, self.has_slot) = (at, at, true);
+            self.passed = self.disk.log.partition_point(|t| t.at < at.bytes());
+            self.slots += 1;
         }
         // From here on the gap's own excuse applies.
         self.note_cut(false);

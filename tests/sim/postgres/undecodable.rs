@@ -32,7 +32,7 @@ impl Postgres {
 
     pub fn record_skip(&mut self, at: u64) {
         self.disk.epoch += 1;
-        self.disk.reserved = self.disk.reserved.max(Lsn::new(at + 1));
+        self.disk.reserved = Lsn::new(at + 1);
     }
 
     pub fn advance_past(&mut self, at: u64) {

@@ -1,1 +1,190 @@
+use serde_json::json;
 
+use super::{recover::Rows, uninstall::Backlog, *};
+use crate::postgres::{
+    admin::slot_contents::SlotContents,
+    outbox::old_rows::OldRows,
+    slot::{
+        facts::tests::{good, names},
+        hand_over::tests::peer,
+        horizon::Horizon,
+        shards::Peers,
+    },
+};
+
+const OURS: u32 = 16387;
+
+/// A slot that no process reads, and that was recorded for this table.
+fn recorded(oid: u32, name: &str) -> SlotFacts {
+    let mut facts = good();
+    (facts["holder"], facts["slot"]["active"]) = (Value::Null, false.into());
+    facts["slot"]["active_pid"] = Value::Null;
+    let print = |oid| json!({"table": oid, "reach": [], "rewritten": null});
+    facts["tables"][0]["published"]["fingerprint"] = print(OURS);
+    facts["record"]["publication"] = print(oid);
+    facts["record"]["outboxes"] = json!({oid.to_string(): name});
+    facts["record"]["reserved_lsn"] = "0/1000100".into();
+    serde_json::from_value(facts).unwrap()
+}
+
+fn healthy() -> SlotFacts {
+    recorded(OURS, "public.outbox")
+}
+
+fn holding(oid: u32, rows: u64) -> Survey {
+    let contents = SlotContents {
+        rows: [(oid, rows)].into(),
+        ..SlotContents::default()
+    };
+    Survey {
+        contents: Some(contents),
+        ..Survey::default()
+    }
+}
+
+fn recovery(facts: &SlotFacts, rows: Rows, survey: &Survey) -> Plan {
+    let mark = Horizon {
+        lsn: Lsn::ZERO,
+        xid: 7,
+        at: facts.now,
+        numbers: None,
+    };
+    let marks = recover::Marks {
+        start: Some(mark),
+        passed: None,
+    };
+    let gap = recover::gap(facts, &names()).unwrap();
+    let requests = recover::requests(facts, &names(), rows, (gap, &marks)).unwrap();
+    let requested = (gap, &marks, requests);
+    recover::plan(facts, &names(), rows, requested, (survey, Vec::new())).unwrap()
+}
+
+#[track_caller]
+fn is_refused<S>(plan: &Plan<S>, words: &str) {
+    let refusal = plan.admit(false).expect_err(words);
+    assert!(
+        refusal.exit == Exit::Slot && refusal.to_string().contains(words),
+        "{refusal}"
+    );
+    plan.admit(true).unwrap();
+}
+
+#[test]
+fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
+    let replaced = recovery(&recorded(5, "public.outbox"), Rows::OfGap, &holding(5, 2));
+    is_refused(
+        &replaced,
+        "2 rows of the table that public.outbox has replaced",
+    );
+    let mut changed = healthy();
+    changed.record.as_mut().unwrap().publication = Some(json!({"reach": [1]}));
+    let mut survey = holding(OURS, 3);
+    let plan = recovery(&changed, Rows::OfGap, &survey);
+    assert!(plan.costs.is_empty() && plan.steps.contains(&Step::DropOld));
+    survey.deleted_in_slot.push(("t".into(), 3));
+    is_refused(
+        &recovery(&changed, Rows::OfGap, &survey),
+        "--accept-publication",
+    );
+    let given_up = recovery(&changed, Rows::None, &survey);
+    assert!(given_up.admit(false).is_ok() && given_up.costs.len() == 1);
+}
+
+#[test]
+fn recover_keeps_a_slot_that_was_only_moved() {
+    let mut moved = healthy();
+    moved.record.as_mut().unwrap().noted_lsn = Some(Lsn::new(1));
+    let steps = recovery(&moved, Rows::OfGap, &Survey::default()).steps;
+    assert_eq!(steps.last(), Some(&Step::RecordReady(moved.confirmed())));
+    assert!(!steps.contains(&Step::DropOld));
+    let skipped = skip::plan(&moved, &names(), Lsn::new(u64::MAX), &Survey::default());
+    assert!(skipped.unwrap_err().to_string().contains("was moved"));
+}
+
+#[test]
+fn only_chosen_rows_are_refused_for_their_order() {
+    let mut survey = Survey::default();
+    survey.old_rows.push(OldRows {
+        table: "t".into(),
+        is_certain: true,
+    });
+    is_refused(&recovery(&healthy(), Rows::All, &survey), "--before-slot");
+    survey.old_rows.clear();
+    survey.letters.has_unranked = true;
+    is_refused(&recovery(&healthy(), Rows::All, &survey), "dead-letters");
+    let mut lost = healthy();
+    lost.slot = None;
+    assert!(recovery(&lost, Rows::OfGap, &survey).costs.is_empty());
+}
+
+#[test]
+fn a_repeat_is_not_interrupted_while_dead_letters_could_change_their_order() {
+    let mut facts = healthy();
+    let repeat = json!([{"outbox": "t", "reason": "recover", "requested_at": facts.now, "rows_sent": 0, "read_to": "1/0"}]);
+    facts.backfill = serde_json::from_value(repeat).unwrap();
+    let mut survey = Survey::default();
+    (survey.letters.open, survey.letters.has_ties) = (2, true);
+    let at = Lsn::new(0x200_0000);
+    is_refused(
+        &skip::plan(&facts, &names(), at, &survey).unwrap(),
+        "overtake",
+    );
+    is_refused(&recovery(&facts, Rows::All, &survey), "same value");
+    let known = (&survey, &Backlog::default());
+    is_refused(
+        &uninstall::plan(&facts, &names(), Default::default(), known),
+        "same value",
+    );
+}
+
+#[test]
+fn a_table_is_left_out_only_if_it_is_drained_and_no_other_service_needs_it() {
+    let options = init::Options {
+        accept_publication: true,
+        ..init::Options::default()
+    };
+    let facts = recorded(5, "public.orders");
+    let plan = |survey: &Survey| init::plan(&facts, &names(), &options, (survey, None)).unwrap();
+    let drained = plan(&Survey::default());
+    assert!(drained.admit(false).is_ok() && drained.costs[0].what.contains("public.orders"));
+    is_refused(&plan(&holding(5, 4)), "4 unpublished events");
+    let has_former_table = true;
+    is_refused(
+        &plan(&Survey {
+            has_former_table,
+            ..Survey::default()
+        }),
+        "postgres.slot",
+    );
+}
+
+#[test]
+fn uninstall_counts_only_what_no_other_layout_has() {
+    let shared = |old_turn, new: &[&str]| {
+        let new = new
+            .iter()
+            .zip([20, 30])
+            .map(|(slot, at)| peer(slot, at, Some(2)));
+        let all = new.chain([peer("w", 10, Some(old_turn))]).collect();
+        let shared = uninstall::shared("w", &[(OURS, Peers::new(None, all))]);
+        (!shared.tables.is_empty()).then_some(shared.from.bytes())
+    };
+    let both = ["w_shard_1_of_2", "w_shard_2_of_2"];
+    assert_eq!(shared(1, &both), Some(0), "it has handed over");
+    assert_eq!(shared(3, &both), Some(30), "the others begin there");
+    assert_eq!(shared(3, &both[..1]), None);
+    let plan = |events| {
+        let backlog = Backlog {
+            events,
+            ..Backlog::default()
+        };
+        uninstall::plan(
+            &healthy(),
+            &names(),
+            Default::default(),
+            (&Survey::default(), &backlog),
+        )
+    };
+    is_refused(&plan(Some(16)), "16 events");
+    assert!(plan(Some(0)).admit(false).is_ok() && plan(None).admit(false).is_ok());
+}

@@ -108,3 +108,28 @@ fn a_dead_letter_keeps_its_row_among_many_and_a_nameless_one_keeps_all() {
     let done = ["removed 2 rows; left: 1 with an open dead letter"];
     walpost.command(&["cleanup"]).expect(0, &done);
 }
+
+#[test]
+fn a_row_that_meets_where_only_after_an_update_is_not_removed() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = scene.walpost();
+    walpost
+        .set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "")
+        .set("outbox.where", "event_type = 'T'");
+    walpost.init();
+    scene.insert_row(&[("event_type", "'draft'")]);
+    scene.sql.run("UPDATE outbox SET event_type = 'T'");
+    publish(&scene, &walpost);
+    let cause = ["rows were updated", "cleanup.where_is_constant"];
+    walpost.command(&["cleanup"]).expect(0, &cause);
+    scene.sql.run("SELECT pg_stat_reset()");
+    walpost.command(&["cleanup"]).expect(0, &cause);
+    walpost.command(&["check"]).expect(0, &cause);
+    assert_eq!(rows(&scene), 1);
+    walpost.set("cleanup.where_is_constant", true);
+    assert_eq!(clean(&walpost)["removed_rows"], 1);
+}

@@ -1,6 +1,6 @@
 //! The manual's way to another number of shards, and what happens when a step is left out.
 
-use super::{base, drain, findings, judged, shards, start, write};
+use super::{base, drain, findings, judged, publish, shards, start, write};
 use crate::harness::{
     Run, Scene, Walpost,
     load::{Kind, Load, Plan},
@@ -51,7 +51,10 @@ fn from_none_to_two_to_three_and_back_under_load_nothing_is_lost() {
     }
     load.stop();
     drain(&old);
-    assert!(judged(&scene).repeats > 0, "the load covered no change");
+    judged(&scene);
+    let begins =
+        "SELECT count(detail ->> 'begins') FROM walpost.audit_log WHERE verb = 'hand-over'";
+    assert_eq!(scene.sql.number(begins), 3);
     let slots =
         "SELECT slot_name::text FROM pg_replication_slots WHERE database = current_database()";
     assert_eq!(scene.sql.column(slots), [scene.tag.as_str()]);
@@ -76,6 +79,9 @@ fn new_shards_wait_until_they_can_overtake_nothing() {
     first.wait_says("must first publish everything", 60);
     assert_eq!(findings(&old[0]), ["fail shard.doubled"]);
     assert!(scene.records().is_empty());
+    // Not the last ones, which the new shards have too.
+    let uninstall = old[0].command(&["uninstall", "--yes"]);
+    uninstall.expect(4, &["49 events", "--force"]);
 
     let mut runs = start(&old);
     drain(&old);
@@ -92,7 +98,14 @@ fn new_shards_wait_until_they_can_overtake_nothing() {
     drain(&new);
     let delete = format!("DELETE FROM outbox WHERE event_id = '{poison}'");
     scene.sql.run(&delete);
-    judged(&scene);
+    assert_eq!(judged(&scene).repeats, 0);
+    old[0]
+        .command(&["uninstall", "--yes"])
+        .expect(0, &["other slots have the events"]);
+    for line in ["init", "dead-letters list", "uninstall --yes"] {
+        let said = base.command(&Vec::from_iter(line.split(' ')));
+        said.expect(4, &["exists only as shards 1/2, 2/2"]);
+    }
 
     // The same shard under another name.
     let mut double = new[1].twin();
@@ -100,4 +113,39 @@ fn new_shards_wait_until_they_can_overtake_nothing() {
     double.init().expect(0, &["shard 2/2 has several slots"]);
     let mut third = double.start();
     third.wait_says("is published by another walpost", 60);
+}
+
+/// With another `where` the new slots overlap the old one, and do not continue its coverage.
+#[test]
+fn a_wider_condition_repeats_no_ignored_event_and_removes_no_unpublished_row() {
+    let scene = Scene::new();
+    let Some(mut base) = base(&scene) else { return };
+    scene.create_topic("order", 1, &[]);
+    base.set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "")
+        .set("cleanup.where_is_constant", true)
+        .set("outbox.where", "event_type = 'T'");
+    let mut old = shards(&base, 1);
+    old[0].set("outbox.topic", "{aggregate_id}");
+    old[0].init();
+    scene.insert_row(&[("event_type", "'U'")]);
+    base.set("outbox.where", "event_type IN ('T', 'U')");
+    let new = shards(&base, 2);
+    new.iter().for_each(|shard| drop(shard.init()));
+    scene.insert_row(&[("aggregate_id", "'no topic'")]);
+    publish(&scene, &old);
+    let ignore = ["dead-letters", "ignore", "1", "--reason", "a test"];
+    old[0].command(&ignore).expect(0, &[]);
+    let published = scene.insert_row(&[("event_type", "'U'")]);
+    let mut runs = start(&new);
+    drain(&new);
+    runs.iter_mut().for_each(|run| run.stop(0));
+    let records = scene.records();
+    assert_eq!(
+        Vec::from_iter(records.iter().map(|r| r.event_id())),
+        [published]
+    );
+    new[0].command(&["cleanup"]).expect(0, &["removed 1 row"]);
+    assert_eq!(scene.sql.number("SELECT min(seq) FROM outbox"), 1);
 }

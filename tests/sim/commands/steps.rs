@@ -1,0 +1,126 @@
+//! Applies the steps of a real plan of `init` or `recover` to the model, as `src/tools/slot/setup.rs` does to a server.
+
+use std::collections::VecDeque;
+
+use walpost::{
+    core::wal::position::Lsn,
+    error::Exit,
+    postgres::slot::{backfill::Request, publication::covers},
+    stop,
+    tools::slot::plan::{Plan, Step},
+};
+
+use super::*;
+use crate::postgres::{NAMES, Rows};
+
+#[derive(Debug)]
+pub struct Steps {
+    left: VecDeque<Step>,
+    /// An operator chose the rows, not a lost position.
+    choice: Option<Choice>,
+    publication: u32,
+    created: Option<Lsn>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Choice {
+    is_forced: bool,
+    /// How many rows clean-up had removed when the plan was made.
+    removed: usize,
+}
+
+impl Steps {
+    pub fn admit(
+        world: &World,
+        plan: Plan,
+        are_chosen: bool,
+        is_forced: bool,
+    ) -> Result<Self, Stop> {
+        plan.admit(is_forced)?;
+        let removed = world.postgres.disk.removed.len();
+        Ok(Steps {
+            left: plan.steps.into(),
+            choice: are_chosen.then_some(Choice { is_forced, removed }),
+            publication: 0,
+            created: None,
+        })
+    }
+
+    pub(super) fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
+        let Some(step) = self.left.front() else {
+            return Ok(Then::Done);
+        };
+        let (clock, postgres) = (world.clock, &mut world.postgres);
+        match step {
+            Step::Audit(..) | Step::BeginAnew => {}
+            Step::AcceptPublication | Step::EnableFailover => unreachable!("{step:?}"),
+            Step::CreatePublication if postgres.disk.installed.has_publication => {
+                return Err(stop!(Exit::Error, "the publication exists"));
+            }
+            Step::CreatePublication => postgres.publish(),
+            Step::Prepare => self.publication = publication(world)?,
+            Step::Request(requests) => {
+                let since = first_row(&requests[0]);
+                self.excuse(world, since);
+                world.postgres.request_rows(since);
+                world.announce_request();
+            }
+            Step::MarkCreating(requests) => {
+                let rows = match requests.as_deref() {
+                    None => Rows::Unchanged,
+                    Some([]) => Rows::None,
+                    Some([request, ..]) => Rows::Since(first_row(request)),
+                };
+                postgres.creating(rows, clock);
+                if let Rows::Since(since) = rows {
+                    self.excuse(world, since);
+                }
+            }
+            Step::DropOld => {
+                postgres.drop_slot();
+                if postgres.is_there() {
+                    return Ok(Then::Wait);
+                }
+            }
+            Step::CreateSlot => {
+                postgres.write_horizon();
+                self.created = Some(postgres.create_slot());
+            }
+            Step::RecordReady(kept) => {
+                if publication(world)? != self.publication {
+                    return Err(stop!(Exit::Slot, "the publication was changed meanwhile"));
+                }
+                let at = kept.or(self.created).expect("a slot");
+                let gap = world.postgres.made(at, self.publication, clock);
+                world.excuse_gap(gap);
+            }
+        }
+        self.left.pop_front();
+        Ok(Then::Next)
+    }
+
+    fn excuse(&self, world: &mut World, since: usize) {
+        let Some(Choice { is_forced, removed }) = self.choice else {
+            return;
+        };
+        world.excuse_ignored(since);
+        if is_forced || world.postgres.disk.removed.len() != removed {
+            world.excuse_old_rows(since);
+        }
+    }
+}
+
+/// A transaction has the number of its first event here.
+pub fn first_row(request: &Request) -> usize {
+    request.since.transaction.unwrap_or(0) as usize
+}
+
+/// Its fingerprint, if it covers the table.
+fn publication(world: &World) -> Result<u32, Stop> {
+    let facts = world.postgres.facts(world.clock);
+    if facts.publication.is_none() {
+        return Err(stop!(Exit::Error, "the publication was dropped meanwhile"));
+    }
+    covers(&facts, &NAMES)?;
+    Ok(world.postgres.disk.installed.publication)
+}
