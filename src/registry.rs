@@ -5,6 +5,7 @@
 mod api;
 mod by_id;
 pub mod folder;
+mod subject;
 
 use std::{
     sync::Arc,
@@ -18,7 +19,7 @@ use tokio::{
     task::{block_in_place, spawn_blocking},
 };
 
-use self::{api::Api, by_id::ById};
+use self::{api::Api, by_id::ById, subject::Subject};
 use crate::{
     config::Config,
     core::{
@@ -29,7 +30,7 @@ use crate::{
             row::{Origin as ReadFrom, OutboxRow},
             schemas::{
                 PENDING,
-                cache::{Answer, Failure, Kind, Loaded, Lookup},
+                cache::{Answer, Failure, Kind, Lookup},
                 rule::Origin,
             },
         },
@@ -78,7 +79,20 @@ impl Source {
 
     pub async fn look_up(&self, lookup: Lookup) -> Answer {
         let result = match &lookup.rule.origin {
-            Origin::Registry { format, options } => self.fetch(&lookup, *format, options).await,
+            Origin::Registry {
+                format,
+                options,
+                ignores_encryption,
+            } => {
+                let subject = Subject {
+                    api: &self.api,
+                    lookup: &lookup,
+                    format: *format,
+                    options,
+                    ignores_encryption: *ignores_encryption,
+                };
+                subject.fetch().await
+            }
             Origin::Folder(path) => {
                 let (path, name) = (path.clone(), folder::name(&lookup.subject, &lookup.version));
                 compiling(move || folder::load(&path, &name).map(Arc::new)).await
@@ -87,40 +101,10 @@ impl Source {
         Answer { lookup, result }
     }
 
-    async fn fetch(
-        &self,
-        lookup: &Lookup,
-        format: codec::Format,
-        options: &codec::Options,
-    ) -> Result<Arc<Loaded>, Failure> {
-        let found = self.api.version(&lookup.subject, &lookup.version).await?;
-        let (id, version, subject) = (found.id, found.version, &lookup.subject);
-        let title = format!("version {version} of subject {subject} (id {id})");
-        if let Some(known) = lookup.known.as_ref().filter(|known| known.title == title) {
-            return Ok(known.clone());
-        }
-        let schema = self.api.compile(found.text, &title).await?;
-        if schema.format() != format {
-            let (actual, key) = (schema.format(), &lookup.rule.key);
-            return Err(Kind::Invalid.because(format!(
-                "{title} is {actual}, not {format}: correct the format, or `{key}`"
-            )));
-        }
-        let encoder = codec::Encoder::new(&schema, id, options).map_err(|why| {
-            Kind::Invalid.because(format!(
-                "{title} cannot be used: {why}; correct the [[outbox]], or register another version"
-            ))
-        })?;
-        Ok(Arc::new(Loaded {
-            title,
-            schema,
-            encoder: Some(encoder),
-        }))
-    }
-
-    /// Returns the schema with this id, from memory if it was found before. Cancel-safe.
-    pub async fn by_id(&self, id: u32) -> Result<Schema, Failure> {
-        self.by_id.get(&self.api, id).await
+    /// Returns the schema with this id, from memory if it was found before. An id is unique only in
+    /// a context, which the registry finds by the record's `subject`. Cancel-safe.
+    pub async fn by_id(&self, id: u32, subject: Option<&Arc<str>>) -> Result<Schema, Failure> {
+        self.by_id.get(&self.api, id, subject).await
     }
 
     /// Gives a command's mapper the schemas of this row. Blocks if it has to fetch them, and fails
@@ -144,6 +128,12 @@ impl Source {
             let schemas = mapper.schemas_mut();
             for lookup in schemas.lookups(now(), 0, Duration::MAX) {
                 let answer = wait(self.look_up(lookup));
+                // For `to_json`: the id alone could lead to a schema of another context.
+                let versions = answer.result.iter().flat_map(|found| found.versions());
+                for encoder in versions.filter_map(|version| version.encoder.as_ref()) {
+                    self.by_id
+                        .put(encoder.id(), None, Ok(encoder.schema().clone()));
+                }
                 schemas.on_answer(now(), answer);
             }
         }
@@ -156,8 +146,8 @@ impl Source {
             return Ok(None);
         };
         let mut json = Vec::new();
-        match wait(self.by_id(id)) {
-            Ok(schema) => Ok(schema.decode(value, &mut json).ok().map(|()| json)),
+        match wait(self.by_id(id, None)) {
+            Ok(schema) => Ok(schema.decode(value, &mut json).ok().map(|_| json)),
             Err(failure) if failure.kind == Kind::Unavailable => Err(failure.into()),
             Err(_) => Ok(None),
         }

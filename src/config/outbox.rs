@@ -10,7 +10,7 @@ use serde::{
 
 use super::{
     Shard,
-    schemas::{self, KeyFormat, UnknownFields},
+    schemas::{self, EncryptionRules, KeyFormat, TimePrecision, UnknownFields},
     units,
 };
 use crate::{
@@ -44,11 +44,13 @@ pub struct Outbox {
     pub format: Format,
     /// Template of the subject in the registry; `{topic}` is the record's topic.
     pub subject: String,
-    /// `latest`, a number, or `{column}`.
+    /// `latest`, `newest-fitting`, a number, or `{column}`.
     pub subject_version: String,
     /// Fields of a payload that its schema lacks.
     pub unknown_fields: UnknownFields,
-    /// Instead of the first message of the schema.
+    pub time_precision: TimePrecision,
+    pub encryption_rules: EncryptionRules,
+    /// Template of the message's name, instead of the subject's or the schema's first one.
     pub protobuf_message: String,
     pub key_format: KeyFormat,
     pub key_subject: String,
@@ -195,6 +197,10 @@ struct Written {
     subject_version: String,
     #[serde(default)]
     unknown_fields: UnknownFields,
+    #[serde(default)]
+    time_precision: TimePrecision,
+    #[serde(default)]
+    encryption_rules: EncryptionRules,
     #[serde(default)]
     protobuf_message: String,
     #[serde(default)]
@@ -355,6 +361,8 @@ impl TryFrom<Written> for Outbox {
             subject: written.subject,
             subject_version: written.subject_version,
             unknown_fields: written.unknown_fields,
+            time_precision: written.time_precision,
+            encryption_rules: written.encryption_rules,
             protobuf_message: written.protobuf_message,
             key_format: written.key_format,
             key_subject: written.key_subject,

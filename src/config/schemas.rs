@@ -19,6 +19,8 @@ use crate::core::{
 
 pub(super) const NO_FEATURE: &str = "this build of walpost lacks the feature `schemas`: use a release, or build with `--features schemas`";
 
+const NEWEST_FITTING: &str = "newest-fitting";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnknownFields {
@@ -38,6 +40,27 @@ pub enum KeyFormat {
     JsonSchema,
 }
 
+/// What becomes of a time with more digits than its Avro type has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TimePrecision {
+    /// It is refused.
+    #[default]
+    Exact,
+    Truncate,
+}
+
+/// What a rule of a data contract that encrypts leads to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EncryptionRules {
+    /// The schema cannot be used.
+    #[default]
+    Error,
+    /// Events are sent in the clear.
+    Ignore,
+}
+
 /// The parts of a record that a consumer turns from the wire format into JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -55,7 +78,7 @@ pub(super) fn version<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stri
     impl Visitor<'_> for Text {
         type Value = String;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("\"latest\", a number, or a column such as \"{schema_version}\"")
+            f.write_str("\"latest\", \"newest-fitting\", a number, or a column such as \"{schema_version}\"")
         }
         fn visit_str<E: Error>(self, text: &str) -> Result<String, E> {
             Ok(text.into())
@@ -76,15 +99,30 @@ pub(super) fn rules(outbox: &Outbox, path: &str) -> Result<Option<Rules>, Proble
         Format::JsonSchema => codec::Format::JsonSchema,
         _ => return Ok(files(outbox, path)),
     };
+    let origin = |format, options| Origin::Registry {
+        format,
+        options: codec::Options {
+            truncate_times: outbox.time_precision == TimePrecision::Truncate,
+            ..options
+        },
+        ignores_encryption: outbox.encryption_rules == EncryptionRules::Ignore,
+    };
+    let message = Some(&outbox.protobuf_message).filter(|name| !name.is_empty());
+    let template = message.map(|name| Template::parse(name)).transpose();
+    let template = template
+        .map_err(|why| Problem::new(format!("{path}.protobuf_message"), why.to_string()))?
+        .filter(|template| template.columns().next().is_some());
     let options = codec::Options {
-        message: Some(outbox.protobuf_message.clone()).filter(|name| !name.is_empty()),
+        message: message.filter(|_| template.is_none()).cloned(),
         drop_unknown_fields: outbox.unknown_fields == UnknownFields::Ignore,
+        ..codec::Options::default()
     };
     let value = registered(
         format!("{path}.subject"),
-        Origin::Registry { format, options },
+        origin(format, options),
         or(&outbox.subject, "{topic}-value"),
         &outbox.subject_version,
+        template,
     )?;
     let format = match outbox.key_format {
         KeyFormat::Text => return Ok(Some(Rules { value, key: None })),
@@ -92,12 +130,12 @@ pub(super) fn rules(outbox: &Outbox, path: &str) -> Result<Option<Rules>, Proble
         KeyFormat::Protobuf => codec::Format::Protobuf,
         KeyFormat::JsonSchema => codec::Format::JsonSchema,
     };
-    let options = codec::Options::default();
     let key = Some(registered(
         format!("{path}.key_subject"),
-        Origin::Registry { format, options },
+        origin(format, codec::Options::default()),
         or(&outbox.key_subject, "{topic}-key"),
         &outbox.key_subject_version,
+        None,
     )?);
     Ok(Some(Rules { value, key }))
 }
@@ -111,6 +149,7 @@ fn registered(
     origin: Origin,
     subject: &str,
     version: &str,
+    message: Option<Template>,
 ) -> Result<Arc<Rule>, Problem> {
     if subject.contains(char::is_control) {
         return Err(Problem::new(key, "cannot have control characters"));
@@ -119,10 +158,11 @@ fn registered(
     let template = Template::parse(version).ok();
     let version = match (version, template.as_ref().map(Template::parts)) {
         ("" | "latest", _) => Version::Latest,
+        (NEWEST_FITTING, _) => Version::NewestFitting,
         _ if is_version(version) => Version::Fixed(version.into()),
         (_, Some([Part::Column(name)])) => Version::Column(name.clone()),
         _ => {
-            let why = "write \"latest\", a number from 1 on, or a column in braces, such as \"{schema_version}\"";
+            let why = "write \"latest\", \"newest-fitting\", a number from 1 on, or a column in braces, such as \"{schema_version}\"";
             return Err(Problem::new(format!("{key}_version"), why));
         }
     };
@@ -131,6 +171,7 @@ fn registered(
         origin,
         subject,
         version,
+        message,
     }))
 }
 
@@ -143,6 +184,7 @@ fn files(outbox: &Outbox, path: &str) -> Option<Rules> {
         origin: Origin::Folder(outbox.schemas.clone().into()),
         subject: Template::column(event_type),
         version: version.map_or(Version::Latest, Version::Column),
+        message: None,
     });
     Some(Rules { value, key: None })
 }
@@ -184,6 +226,23 @@ fn check(outbox: &Outbox) -> Result<(), (&'static str, &'static str)> {
                 && !matches!(outbox.format, Format::Avro | Format::Protobuf),
             "unknown_fields",
             "applies only to formats avro and protobuf; a JSON Schema decides by its `additionalProperties`: remove it",
+        ),
+        (
+            outbox.key_subject_version == NEWEST_FITTING,
+            "key_subject_version",
+            "cannot be \"newest-fitting\", as the version decides a key's partition: write a number",
+        ),
+        (
+            outbox.time_precision == TimePrecision::Truncate
+                && outbox.format != Format::Avro
+                && outbox.key_format != KeyFormat::Avro,
+            "time_precision",
+            "applies only to format avro: remove it",
+        ),
+        (
+            !is_registered && outbox.encryption_rules == EncryptionRules::Ignore,
+            "encryption_rules",
+            REGISTERED,
         ),
         (
             is_set(&outbox.protobuf_message) && outbox.format != Format::Protobuf,

@@ -1,11 +1,13 @@
 //! Turns a record in Confluent's wire format into JSON before a handler gets it. Any other record
 //! passes unchanged, so a topic may change its format while it is read.
 
+use std::sync::Arc;
+
 use super::core::Record;
 use crate::{
     config::{self, Config, schemas::Decode},
     core::{
-        codec::schema_id,
+        codec::{TypeNames, schema_id},
         dead_letter::messages::Fault,
         record::schemas::cache::{Failure, Kind},
     },
@@ -14,14 +16,24 @@ use crate::{
 
 const UNDECODABLE: &str = "schema_undecodable";
 
+/// The headers with the names that a value's JSON lacks.
+const MESSAGE_HEADER: &str = "walpost_message";
+const BRANCH_HEADER: &str = "walpost_branch";
+
 #[derive(Clone)]
 pub struct Decoder {
     source: Source,
     decodes_keys: bool,
+    /// The topic's subjects, by which the registry finds the context of an id. A queue has none.
+    key_subject: Option<Arc<str>>,
+    value_subject: Option<Arc<str>>,
 }
 
 /// The JSON, or why the record becomes a dead letter.
 type Decoded = Result<Vec<u8>, Fault>;
+
+/// A part that was in the wire format.
+type Part = Option<(Decoded, TypeNames)>;
 
 impl Decoder {
     /// Returns `None` if this consumer decodes nothing.
@@ -30,7 +42,15 @@ impl Decoder {
         decodes.then(|| Decoder {
             source: Source::new(config),
             decodes_keys: one.decode == Decode::KeyAndValue,
+            key_subject: None,
+            value_subject: None,
         })
+    }
+
+    /// Sets the topic whose records it decodes.
+    pub fn set_topic(&mut self, topic: &str) {
+        self.key_subject = Some(format!("{topic}-key").into());
+        self.value_subject = Some(format!("{topic}-value").into());
     }
 
     /// Verifies that the registry answers.
@@ -66,14 +86,14 @@ impl Decoder {
     async fn key_and_value(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
         let key = self.part(key, true).await?;
-        let value = self.value(record.value.as_deref()).await?;
+        let value = self.part(record.value.as_deref(), false).await?;
         let of_key = replace(&mut record.key, key);
         Ok(replace_value(record, value).or(of_key))
     }
 
     /// The same for a dead letter. Its key stays as it is stored, as others wait behind that key.
     pub async fn decode_again(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
-        let value = self.value(record.value.as_deref()).await?;
+        let value = self.part(record.value.as_deref(), false).await?;
         let of_key = self.has_encoded_key(record).then(|| {
             let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
             Fault::event(UNDECODABLE, text.into())
@@ -83,40 +103,60 @@ impl Decoder {
 
     /// Returns `None` for a value that is not in the wire format.
     pub async fn value(&self, value: Option<&[u8]>) -> Result<Option<Decoded>, Failure> {
-        self.part(value, false).await
+        Ok(self.part(value, false).await?.map(|(json, _)| json))
     }
 
-    async fn part(&self, bytes: Option<&[u8]>, is_key: bool) -> Result<Option<Decoded>, Failure> {
+    async fn part(&self, bytes: Option<&[u8]>, is_key: bool) -> Result<Part, Failure> {
         let Some((bytes, id)) = bytes.zip(bytes.and_then(schema_id)) else {
             return Ok(None);
         };
-        let schema = match self.source.by_id(id).await {
+        let (part, subject) = if is_key {
+            ("key", &self.key_subject)
+        } else {
+            ("value", &self.value_subject)
+        };
+        let fault = |text| Some((Err(Fault::event(UNDECODABLE, text)), TypeNames::default()));
+        let schema = match self.source.by_id(id, subject.as_ref()).await {
             Ok(schema) => schema,
             Err(failure) if failure.kind == Kind::Unavailable => return Err(failure),
-            Err(Failure { text, .. }) => return Ok(Some(Err(Fault::event(UNDECODABLE, text)))),
+            Err(Failure { text, .. }) => return Ok(fault(text)),
         };
         let mut json = Vec::new();
-        let (part, decoded) = if is_key {
-            ("key", schema.decode_key(bytes, &mut json))
+        let decoded = if is_key {
+            let decoded = schema.decode_key(bytes, &mut json);
+            decoded.map(|()| TypeNames::default())
         } else {
-            ("value", schema.decode(bytes, &mut json))
+            schema.decode(bytes, &mut json)
         };
-        Ok(Some(decoded.map(|()| json).map_err(|why| {
-            let text = format!("the {part} does not fit the schema with id {id}: {why}");
-            Fault::event(UNDECODABLE, text)
-        })))
+        Ok(match decoded {
+            Ok(names) => Some((Ok(json), names)),
+            Err(why) => fault(format!(
+                "the {part} does not fit the schema with id {id}: {why}"
+            )),
+        })
     }
 }
 
-/// Also drops the encoded value's media type, which handler `http` would pass on.
-fn replace_value(record: &mut Record, decoded: Option<Decoded>) -> Option<Fault> {
-    if matches!(decoded, Some(Ok(_))) {
+/// Also names the value's types in headers, and drops the encoded value's media type, which handler
+/// `http` would pass on.
+fn replace_value(record: &mut Record, decoded: Part) -> Option<Fault> {
+    if let Some((Ok(_), names)) = &decoded {
         let headers = &mut record.headers;
         headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        for (header, name) in [
+            (MESSAGE_HEADER, &names.message),
+            (BRANCH_HEADER, &names.branch),
+        ] {
+            // A service may have copied it from the event that caused this one.
+            headers.retain(|(other, _)| other != header);
+            // PostgreSQL stores no text with a zero byte.
+            let name = name.as_deref().filter(|name| !name.contains('\0'));
+            headers.extend(name.map(|name| (header.into(), Some(name.into()))));
+        }
     }
     replace(&mut record.value, decoded)
 }
 
-fn replace(part: &mut Option<Vec<u8>>, decoded: Option<Decoded>) -> Option<Fault> {
-    decoded?.map(|json| *part = Some(json)).err()
+fn replace(part: &mut Option<Vec<u8>>, decoded: Part) -> Option<Fault> {
+    decoded?.0.map(|json| *part = Some(json)).err()
 }

@@ -156,6 +156,9 @@ impl Subscription {
             consumer.name = consumer.name_with(topic);
             consumer.topic = topic.to_owned();
         }
+        if let (Some(decoder), None) = (&mut consumer.decoder, &consumer.queue) {
+            decoder.set_topic(topic);
+        }
         consumer
     }
 }

@@ -11,6 +11,7 @@
 
 mod avro;
 mod error;
+mod event;
 mod json;
 #[cfg(feature = "schemas")]
 mod json_schema;
@@ -29,8 +30,9 @@ use std::{cell::RefCell, sync::Arc};
 
 pub use self::{
     error::{Mismatch, SchemaError},
+    event::{Doubt, Event, TypeNames},
     limits::{MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_REFERENCES, MAX_SCHEMA_BYTES, MAX_VALUES},
-    source::{Format, Reference},
+    source::{Format, Purpose, Reference},
 };
 use self::{
     json::{Kind, Tape},
@@ -72,11 +74,23 @@ enum Compiled {
     Protobuf(protobuf::ProtoFile),
     #[cfg(feature = "schemas")]
     Json(Arc<json_schema::JsonSchema>),
+    /// A JSON Schema that was compiled for decoding, which needs only its title.
+    #[cfg(feature = "schemas")]
+    JsonTitle(Option<Arc<str>>),
 }
 
 impl Schema {
     /// Compiles a registry's schema. `references` has all that it refers to, also indirectly.
     pub fn compile(
+        format: Format,
+        text: &str,
+        references: &[Reference],
+    ) -> Result<Schema, SchemaError> {
+        Schema::compile_for(Purpose::Encoding, format, text, references)
+    }
+
+    pub fn compile_for(
+        purpose: Purpose,
         format: Format,
         text: &str,
         references: &[Reference],
@@ -87,11 +101,15 @@ impl Schema {
         let text = source::without_bom(text);
         Ok(Schema(match format {
             Format::Avro if AVAILABLE => {
-                Compiled::Avro(Arc::new(avro::compile(text, &references)?))
+                Compiled::Avro(Arc::new(avro::compile(purpose, text, &references)?))
             }
             #[cfg(feature = "schemas")]
             Format::Protobuf => {
-                Compiled::Protobuf(protobuf::ProtoFile::compile(text, &references)?)
+                Compiled::Protobuf(protobuf::ProtoFile::compile(purpose, text, &references)?)
+            }
+            #[cfg(feature = "schemas")]
+            Format::JsonSchema if purpose == Purpose::Decoding => {
+                Compiled::JsonTitle(json_schema::title(text))
             }
             #[cfg(feature = "schemas")]
             Format::JsonSchema => Compiled::Json(Arc::new(json_schema::JsonSchema::of_registry(
@@ -121,7 +139,19 @@ impl Schema {
             #[cfg(feature = "schemas")]
             Compiled::Protobuf(_) => Format::Protobuf,
             #[cfg(feature = "schemas")]
-            Compiled::Json(_) => Format::JsonSchema,
+            Compiled::Json(_) | Compiled::JsonTitle(_) => Format::JsonSchema,
+        }
+    }
+
+    /// Returns the full name of the Protobuf message that a subject names, as those of Confluent's
+    /// record name strategies do.
+    pub fn message_of_subject(&self, subject: &str) -> Option<String> {
+        let is_of_topic = subject.ends_with("-value") || subject.ends_with("-key");
+        match &self.0 {
+            _ if is_of_topic => None,
+            #[cfg(feature = "schemas")]
+            Compiled::Protobuf(file) => protobuf::Messages::full_name(file, subject),
+            _ => None,
         }
     }
 
@@ -132,19 +162,23 @@ impl Schema {
     }
 
     /// Appends a record in the wire format as JSON. After an error `out` is as before.
-    pub fn decode(&self, record: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
-        let body = body(record)?;
+    pub fn decode(&self, record: &[u8], out: &mut Vec<u8>) -> Result<TypeNames, Mismatch> {
+        let (body, mut names) = (body(record)?, TypeNames::default());
         append(out, |out| match &self.0 {
-            Compiled::Avro(types) => avro::decode(types, body, out),
+            Compiled::Avro(types) => avro::decode(types, body, out, &mut names),
             #[cfg(feature = "schemas")]
-            Compiled::Protobuf(file) => file.decode(body, out),
+            Compiled::Protobuf(file) => file.decode(body, out, &mut names),
             #[cfg(feature = "schemas")]
-            Compiled::Json(_) => {
+            json @ (Compiled::Json(_) | Compiled::JsonTitle(_)) => {
                 Tape::default().parse(body)?;
                 out.extend_from_slice(body);
+                if let Compiled::JsonTitle(title) = json {
+                    names.message = title.as_deref().map(str::to_owned);
+                }
                 Ok(())
             }
-        })
+        })?;
+        Ok(names)
     }
 
     /// Appends a key's text: like [`Schema::decode`], but a string has no quotes.
@@ -176,6 +210,8 @@ pub struct Options {
     pub message: Option<String>,
     /// Leaves out the fields that an Avro or Protobuf schema lacks, instead of refusing them.
     pub drop_unknown_fields: bool,
+    /// Cuts off the digits of a time that its Avro type lacks, instead of refusing it.
+    pub truncate_times: bool,
 }
 
 /// Writes records of one registered schema.
@@ -188,13 +224,14 @@ pub struct Encoder {
     /// The name of the field, if the schema is a record or a message with exactly one.
     only_field: Option<String>,
     drop_unknown_fields: bool,
+    truncate_times: bool,
 }
 
 #[derive(Clone, Debug)]
 enum Target {
     Avro(Arc<avro::Types>),
     #[cfg(feature = "schemas")]
-    Protobuf(prost_reflect::MessageDescriptor),
+    Protobuf(Arc<protobuf::Messages>),
     #[cfg(feature = "schemas")]
     Json(Arc<json_schema::JsonSchema>),
 }
@@ -218,13 +255,16 @@ impl Encoder {
             Compiled::Avro(types) => (Target::Avro(types.clone()), types.only_field()),
             #[cfg(feature = "schemas")]
             Compiled::Protobuf(file) => {
-                let message = file.message(options.message.as_deref())?;
-                file.write_indexes(&message, &mut header);
-                let only_field = protobuf::only_field(&message);
-                (Target::Protobuf(message), only_field)
+                let messages = protobuf::Messages::new(file, options.message.as_deref())?;
+                let only_field = protobuf::only_field(messages.usual());
+                (Target::Protobuf(Arc::new(messages)), only_field)
             }
             #[cfg(feature = "schemas")]
             Compiled::Json(json) => (Target::Json(json.clone()), json.only_field()),
+            #[cfg(feature = "schemas")]
+            Compiled::JsonTitle(_) => {
+                return Err(SchemaError::new("the schema was compiled for decoding"));
+            }
         };
         Ok(Encoder {
             schema: schema.clone(),
@@ -232,21 +272,80 @@ impl Encoder {
             header,
             only_field,
             drop_unknown_fields: options.drop_unknown_fields,
+            truncate_times: options.truncate_times,
         })
+    }
+
+    pub fn id(&self) -> u32 {
+        schema_id(&self.header).unwrap_or_default()
     }
 
     pub fn schema(&self) -> &Schema {
         &self.schema
     }
 
+    /// Returns the full name of the Protobuf message that is sent unless an event selects another.
+    pub fn message(&self) -> Option<&str> {
+        match &self.target {
+            #[cfg(feature = "schemas")]
+            Target::Protobuf(messages) => Some(messages.usual().full_name()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether an event of this type becomes an Avro record of that name.
+    pub fn has_record_for(&self, event_type: &str) -> bool {
+        matches!(&self.target, Target::Avro(types) if types.has_record_for(event_type))
+    }
+
+    /// Returns what is doubtful, and the fix.
+    pub fn describe(&self, doubt: Doubt) -> Option<(String, &'static str)> {
+        match (&self.target, doubt) {
+            (Target::Avro(types), Doubt::Unit { id, unit }) => Some((
+                types.describe_other_unit(id, unit),
+                "write the time as text, such as 2026-01-31T12:30:00Z (with Jackson, disable \
+                 WRITE_DATES_AS_TIMESTAMPS), or as a number in the schema's unit",
+            )),
+            #[cfg(feature = "schemas")]
+            (Target::Protobuf(messages), Doubt::Message(index)) => Some((
+                messages.describe_unsent(index),
+                "set `protobuf_message` to the column with the event's type, such as \
+                 \"{event_type}\", or to the one message that all events are",
+            )),
+            _ => None,
+        }
+    }
+
     /// Appends the record for a JSON payload. After an error `out` is as before.
     pub fn encode(&self, json: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
-        self.attempt(json, false, out).or_else(|mismatch| {
-            if mismatch.is_explained() {
-                return Err(mismatch);
+        self.encode_event(Event::default(), json, out, &mut Vec::new())
+    }
+
+    /// Encodes a payload as the type that its event names, and replaces `doubts` with its own.
+    pub fn encode_event(
+        &self,
+        event: Event<'_>,
+        json: &[u8],
+        out: &mut Vec<u8>,
+        doubts: &mut Vec<Doubt>,
+    ) -> Result<(), Mismatch> {
+        match self.attempt(event, json, false, out, doubts) {
+            Err(mismatch) if !mismatch.is_explained() => {
+                self.attempt(event, json, true, out, doubts)
             }
-            self.attempt(json, true, out)
-        })
+            result => result,
+        }
+    }
+
+    /// Does the same if the payload fits, and spends nothing on the reason if it does not.
+    pub fn try_event(
+        &self,
+        event: Event<'_>,
+        json: &[u8],
+        out: &mut Vec<u8>,
+        doubts: &mut Vec<Doubt>,
+    ) -> bool {
+        self.attempt(event, json, false, out, doubts).is_ok()
     }
 
     /// Appends the record for a key, which is text and not JSON. The text counts as the first of
@@ -264,12 +363,12 @@ impl Encoder {
         if is_object && self.only_field.is_some() {
             return self.encode(key, out);
         }
-        if is_object && self.attempt(key, false, out).is_ok() {
+        if is_object && self.fits_key(key, out) {
             return Ok(());
         }
         KEY.with_borrow_mut(|json| {
             self.key_as_json(text, Kind::String, json);
-            if self.attempt(json, false, out).is_ok() {
+            if self.fits_key(json, out) {
                 return Ok(());
             }
             if is_object {
@@ -280,6 +379,10 @@ impl Encoder {
             }
             self.encode(json, out)
         })
+    }
+
+    fn fits_key(&self, json: &[u8], out: &mut Vec<u8>) -> bool {
+        self.try_event(Event::default(), json, out, &mut Vec::new())
     }
 
     fn key_as_json(&self, key: &str, kind: Kind, json: &mut Vec<u8>) {
@@ -300,7 +403,15 @@ impl Encoder {
     }
 
     /// Encodes once. Unless it must `explain`, Avro spends nothing on the text of an error.
-    fn attempt(&self, json: &[u8], explain: bool, out: &mut Vec<u8>) -> Result<(), Mismatch> {
+    fn attempt(
+        &self,
+        event: Event<'_>,
+        json: &[u8],
+        explain: bool,
+        out: &mut Vec<u8>,
+        doubts: &mut Vec<Doubt>,
+    ) -> Result<(), Mismatch> {
+        doubts.clear();
         MEMORY.with_borrow_mut(|memory| {
             let (tape, stack) = memory;
             let result = append(out, |out| {
@@ -311,13 +422,16 @@ impl Encoder {
                     Target::Avro(types) => {
                         let mode = avro::Mode {
                             drop_unknown_fields: self.drop_unknown_fields,
+                            truncate_times: self.truncate_times,
+                            event_type: event.event_type,
                             explain,
                             is_default: false,
                         };
-                        avro::encode(types, types.root(), value, mode, stack, out)
+                        avro::encode(types, types.root(), value, mode, stack, out, doubts)
                     }
                     #[cfg(feature = "schemas")]
-                    Target::Protobuf(message) => {
+                    Target::Protobuf(messages) => {
+                        let message = messages.select(event, out, doubts)?;
                         protobuf::encode(message, value, self.drop_unknown_fields, out)
                     }
                     #[cfg(feature = "schemas")]

@@ -340,6 +340,9 @@ impl<S: Sink> Engine<S> {
     /// Returns the lookups of schemas that are to start now. Called after each turn, if a table has
     /// schemas. `refresh`: the interval at which a cached one is looked up again.
     pub fn schema_lookups(&mut self, now: Now, refresh: Duration) -> Vec<Lookup> {
+        for warning in self.rows.mapper.take_schema_warnings() {
+            warn!("{}; {}", warning.text, warning.fix);
+        }
         let next_row = self.rows.ledger.next_seq().0;
         let schemas = self.rows.mapper.schemas_mut();
         schemas.lookups(now, next_row, refresh)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{
-    Request,
+    Request, StatusCode,
     header::{ACCEPT, AUTHORIZATION, HeaderValue},
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -17,7 +17,7 @@ use super::compiling;
 use crate::{
     config::Registry,
     core::{
-        codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Reference, Schema},
+        codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
         record::schemas::cache::{Failure, Kind},
     },
     env::Secret,
@@ -52,18 +52,78 @@ pub struct Version {
     pub version: u32,
     #[serde(flatten)]
     pub text: Text,
+    #[serde(rename = "ruleSet")]
+    rule_set: Option<RuleSet>,
+}
+
+impl Version {
+    /// Iterates over the enabled rules of its data contract.
+    pub fn rules(&self) -> impl Iterator<Item = &ContractRule> {
+        let sets = self.rule_set.iter();
+        let lists = sets.flat_map(|it| [&it.domain_rules, &it.encoding_rules, &it.migration_rules]);
+        let rules = lists.flatten().flatten();
+        rules.filter(|rule| rule.disabled != Some(true))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuleSet {
+    domain_rules: Option<Vec<ContractRule>>,
+    encoding_rules: Option<Vec<ContractRule>>,
+    migration_rules: Option<Vec<ContractRule>>,
+}
+
+#[derive(Deserialize)]
+pub struct ContractRule {
+    name: Option<String>,
+    /// Selects the code that executes it, such as `CEL`, `ENCRYPT` or `ENCRYPT_PAYLOAD`.
+    #[serde(rename = "type")]
+    executor: Option<String>,
+    disabled: Option<bool>,
+}
+
+impl ContractRule {
+    pub fn name(&self) -> String {
+        one_line(self.name.as_deref().unwrap_or("without a name"))
+    }
+
+    pub fn encrypts(&self) -> bool {
+        let executor = self.executor.as_deref().unwrap_or_default();
+        executor.to_ascii_uppercase().contains("ENCRYPT")
+    }
 }
 
 /// A schema as it is registered.
 #[derive(Deserialize)]
 pub struct Text {
     schema: String,
+    /// With its context, unless that is the default one.
+    subject: Option<String>,
     #[serde(rename = "schemaType")]
     schema_type: Option<String>,
     references: Option<Vec<Link>>,
 }
 
 impl Text {
+    /// Adds the context of the subject that was asked for, if the answer names none.
+    fn asked_as(mut self, subject: &str) -> Text {
+        if self.subject.as_deref().and_then(context).is_none() {
+            self.subject = Some(subject.into());
+        }
+        self
+    }
+
+    /// Takes the references. A plain name is one of this schema's context.
+    fn take_links(&mut self) -> Vec<Link> {
+        let own = self.subject.as_deref().and_then(context);
+        let mut links = self.references.take().unwrap_or_default();
+        for link in links.iter_mut().filter(|it| context(&it.subject).is_none()) {
+            link.subject.insert_str(0, own.unwrap_or_default());
+        }
+        links
+    }
+
     /// A missing type means Avro, but some registries leave out every type.
     fn format(&self) -> Option<Format> {
         if self.schema_type.is_some() {
@@ -122,15 +182,33 @@ impl Api {
 
     /// An empty `version` is the latest.
     pub async fn version(&self, subject: &str, version: &str) -> Result<Version, Failure> {
+        self.version_with(subject, version, "").await
+    }
+
+    /// Returns the numbers of the versions that are not deleted.
+    pub async fn versions(&self, subject: &str) -> Result<Vec<u32>, Failure> {
+        let name = utf8_percent_encode(subject, RESERVED);
+        let numbers = self.get(&format!("subjects/{name}/versions")).await?;
+        Ok(numbers.unwrap_or_default())
+    }
+
+    async fn version_with(
+        &self,
+        subject: &str,
+        version: &str,
+        query: &str,
+    ) -> Result<Version, Failure> {
         let name = utf8_percent_encode(subject, RESERVED);
         let number = if version.is_empty() {
             "latest"
         } else {
             version
         };
-        let found = self
-            .get(&format!("subjects/{name}/versions/{number}"))
-            .await?;
+        let path = format!("subjects/{name}/versions/{number}{query}");
+        let found = self.get(&path).await?.map(|found: Version| Version {
+            text: found.text.asked_as(subject),
+            ..found
+        });
         found.ok_or_else(|| {
             let what = match version {
                 "" => format!("subject {subject}"),
@@ -141,27 +219,50 @@ impl Api {
         })
     }
 
-    pub async fn schema(&self, id: u32) -> Result<Schema, Failure> {
-        let Some(text) = self.get(&format!("schemas/ids/{id}")).await? else {
+    /// Returns a schema for decoding. With a `subject` the registry looks in the context that has it.
+    pub async fn schema(&self, id: u32, subject: Option<&str>) -> Result<Schema, Failure> {
+        let (path, mut text) = (format!("schemas/ids/{id}"), None);
+        if let Some(subject) = subject {
+            let name = utf8_percent_encode(subject, RESERVED);
+            let response = self.send(&format!("{path}?subject={name}")).await?;
+            // The producer may use other subjects, and the login may have no right on this one.
+            let status = response.status;
+            if !status.is_client_error() || status == StatusCode::TOO_MANY_REQUESTS {
+                text = self.read(response)?;
+            }
+        }
+        if text.is_none() {
+            text = self.get(&path).await?;
+        }
+        let Some(text) = text else {
             return Err(Kind::Missing.because(format!(
                 "registry {} has no schema with id {id}: set `registry.url` to the producer's registry",
                 self.url()
             )));
         };
-        self.compile(text, &format!("the schema with id {id}"))
+        self.compile(Purpose::Decoding, text, &format!("the schema with id {id}"))
             .await
     }
 
     /// Fetches all that the schema refers to, and compiles it. `title` names it in messages.
-    pub async fn compile(&self, text: Text, title: &str) -> Result<Schema, Failure> {
+    pub async fn compile(
+        &self,
+        purpose: Purpose,
+        mut text: Text,
+        title: &str,
+    ) -> Result<Schema, Failure> {
         let title = title.to_owned();
+        let fix = match purpose {
+            Purpose::Encoding => "register another version",
+            Purpose::Decoding => "have the producer send the event with another schema",
+        };
         let invalid = move |why: &str| {
-            let text = format!("{title} cannot be used: {why}; register another version");
+            let text = format!("{title} cannot be used: {why}; {fix}");
             Kind::Invalid.because(text)
         };
         let format = text.format();
         let format = format.ok_or_else(|| invalid("it is not Avro, Protobuf or JSON Schema"))?;
-        let (mut links, schema) = (text.references.unwrap_or_default(), text.schema);
+        let (mut links, schema) = (text.take_links(), text.schema);
         let (mut references, mut bytes) = (Vec::<Reference>::new(), schema.len());
         // Nearer references come first, so they win if two have the same name.
         while !links.is_empty() {
@@ -175,8 +276,10 @@ impl Api {
                     )));
                 }
                 let version = (link.version > 0).then(|| link.version.to_string());
-                let found = match self
-                    .version(&link.subject, &version.unwrap_or_default())
+                // Records outlive the versions that their schema refers to.
+                let query = version.as_ref().map_or("", |_| "?deleted=true");
+                let mut found = match self
+                    .version_with(&link.subject, &version.unwrap_or_default(), query)
                     .await
                 {
                     Err(failure) if failure.kind == Kind::Missing => {
@@ -187,7 +290,7 @@ impl Api {
                     found => found?.text,
                 };
                 bytes += found.schema.len();
-                links.extend(found.references.unwrap_or_default());
+                links.extend(found.take_links());
                 references.push(Reference {
                     name: link.name,
                     text: found.schema,
@@ -195,17 +298,21 @@ impl Api {
             }
         }
         compiling(move || {
-            Schema::compile(format, &schema, &references).map_err(|why| invalid(&why.to_string()))
+            Schema::compile_for(purpose, format, &schema, &references)
+                .map_err(|why| invalid(&why.to_string()))
         })
         .await
     }
 
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+        self.read(self.send(path).await?)
+    }
+
     /// Returns `None` only if the registry itself says that it has no such thing. Any other 404 is
     /// that of a wrong path or of a proxy.
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+    fn read<T: DeserializeOwned>(&self, response: Response) -> Result<Option<T>, Failure> {
         const LOGIN: &str = "correct the login in [registry], or let it read the subject";
         const ADDRESS: &str = "correct `registry.url`, with the path of Confluent's API";
-        let response = self.send(path).await?;
         let status = response.status;
         let body = response.body.map_err(|why| {
             let why =
@@ -220,8 +327,7 @@ impl Api {
         if status.is_client_error() && NOT_FOUND.contains(&refusal.error_code) {
             return Ok(None);
         }
-        let message = refusal.message.chars().filter(|c| !c.is_control());
-        let why = match message.take(LONGEST_MESSAGE).collect::<String>().as_str() {
+        let why = match one_line(&refusal.message).as_str() {
             "" => format!("it answers {status}"),
             message => format!("it answers {status} ({message})"),
         };
@@ -275,6 +381,18 @@ impl Api {
     fn unavailable(&self, why: &str, fix: &str) -> Failure {
         Kind::Unavailable.because(format!("cannot read registry {}: {why}; {fix}", self.url()))
     }
+}
+
+/// Returns the `:.team:` of `:.team:orders`.
+fn context(subject: &str) -> Option<&str> {
+    let end = subject.strip_prefix(":.")?.find(':')?;
+    Some(&subject[..end + 3])
+}
+
+/// Makes a text of the registry fit into a message.
+fn one_line(text: &str) -> String {
+    let printable = text.chars().filter(|c| !c.is_control());
+    printable.take(LONGEST_MESSAGE).collect()
 }
 
 /// Reads a file each time, so that a secret can be replaced while walpost runs.

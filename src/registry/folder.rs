@@ -63,11 +63,7 @@ fn compile(files: &Files, name: &str) -> Result<Loaded, Failure> {
     }
     texts.push(own);
     let schema = Schema::compile_file(name, &texts).map_err(|why| invalid(why.to_string()))?;
-    Ok(Loaded {
-        title,
-        schema,
-        encoder: None,
-    })
+    Ok(Loaded::new(title, schema, None))
 }
 
 fn read(name: &str, path: &Path) -> io::Result<Reference> {

@@ -9,7 +9,7 @@ use crate::core::{
         mapper::Mapper,
         relation::Shape,
         row::{Origin, OutboxRow},
-        schemas::cache::is_of_schema,
+        schemas::{cache::is_of_schema, warnings::Warning},
     },
     wal::{
         pgoutput::Tuple,
@@ -33,6 +33,8 @@ pub struct Outcome {
     /// A unit other than milliseconds that the times seem to have, and their column.
     pub unit: Option<(&'static str, String)>,
     pub paths: Paths,
+    /// About rows that are published with their schemas all the same.
+    pub warnings: Vec<Warning>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -43,7 +45,8 @@ pub struct Fault {
 }
 
 impl Trial {
-    pub fn finish(self) -> Outcome {
+    pub fn finish(mut self) -> Outcome {
+        self.outcome.warnings = self.mapper.take_schema_warnings();
         self.outcome
     }
 

@@ -12,8 +12,9 @@ use crate::{
         schemas::{
             cache::{Kind, Lookup},
             rule::{Origin, Rule, Version},
+            warnings::Warning,
         },
-        topic_template::Part,
+        topic_template::{Part, Template},
     },
     finding::{Findings, split},
     registry::{Source, folder},
@@ -100,7 +101,7 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
             subject: subject.clone(),
             version: match &rule.version {
                 Version::Fixed(version) => version.clone(),
-                Version::Latest | Version::Column(_) => String::new(),
+                Version::Latest | Version::NewestFitting | Version::Column(_) => String::new(),
             },
             known: None,
         };
@@ -116,9 +117,19 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
             findings.fail("registry.subject", &subject, split(&failure.text).0, &fix);
             continue;
         }
-        findings.judge("registry.subject", &subject, found, |schema| {
+        let usable = findings.judge("registry.subject", &subject, found, |schema| {
             format!("{} is usable {}", schema.title, schema.schema.format())
         });
+        if let Some(warning) = usable.and_then(|schema| Warning::of_rules(&schema)) {
+            warn_once(&subject, &warning, findings);
+        }
+    }
+}
+
+/// Adds the warning unless a row or another table has led to it already.
+pub fn warn_once(subject: &str, warning: &Warning, findings: &mut Findings) {
+    if !findings.found().iter().any(|it| it.message == warning.text) {
+        findings.warn("registry.subject", subject, &warning.text, warning.fix);
     }
 }
 
@@ -148,7 +159,7 @@ pub fn without_rows(table: &str, mapping: &Mapping, findings: &mut Findings) {
     }
 }
 
-/// Returns the fix if a subject names the only column that the table lacks.
+/// Returns the fix if a subject or a message names the only column that the table lacks.
 pub fn misspelt(mapping: &Mapping, columns: &[String]) -> Option<String> {
     let exists = |name: &str| columns.iter().any(|column| column == name);
     let lacking: Vec<&str> = mapping.lacking(exists).collect();
@@ -156,14 +167,19 @@ pub fn misspelt(mapping: &Mapping, columns: &[String]) -> Option<String> {
         return None;
     };
     let mut rules = registered(mapping).into_iter();
-    let rule = rules.find(|rule| rule.subject.columns().any(|column| column == name))?;
+    let has_name = |template: &Template| template.columns().any(|column| column == name);
+    let key = rules.find_map(|rule| match &rule.message {
+        _ if has_name(&rule.subject) => Some(rule.key.as_str()),
+        Some(message) if has_name(message) => Some("protobuf_message"),
+        _ => None,
+    })?;
     let alike = columns
         .iter()
         .map(|column| (strsim::jaro_winkler(name, column), column));
     let nearest = alike.max_by(|(a, _), (b, _)| a.total_cmp(b));
     Some(match nearest.filter(|(likeness, _)| *likeness > 0.8) {
-        Some((_, column)) => format!("correct `{}`: did you mean {{{column}}}?", rule.key),
-        None => format!("correct `{}`, or add the column", rule.key),
+        Some((_, column)) => format!("correct `{key}`: did you mean {{{column}}}?"),
+        None => format!("correct `{key}`, or add the column"),
     })
 }
 

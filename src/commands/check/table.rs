@@ -479,6 +479,9 @@ impl One<'_> {
             schemas::without_rows(name, self.mapping, findings);
         }
         tried.paths.judge(name, self.mapping, findings);
+        for warning in &tried.warnings {
+            schemas::warn_once(name, warning, findings);
+        }
         if let Some((unit, column)) = &tried.unit {
             let message = format!(
                 "table {name}: column {column} seems to hold {unit} since 1970, but is read as milliseconds, so records get a wrong time, and \

@@ -2,6 +2,7 @@
 
 mod decode;
 mod encode;
+mod outer;
 mod parse;
 mod scalar;
 #[cfg(all(test, feature = "schemas"))]

@@ -3,6 +3,7 @@
 
 mod bounds;
 mod metered;
+mod patterns;
 #[cfg(test)]
 mod tests;
 
@@ -180,7 +181,15 @@ fn locate(mismatch: Mismatch, error: &ValidationError<'_>) -> Mismatch {
 }
 
 fn parse(text: &str) -> Result<serde_json::Value, Mismatch> {
-    to_serde(Tape::default().parse(without_bom(text).as_bytes())?.root())
+    let mut schema = to_serde(Tape::default().parse(without_bom(text).as_bytes())?.root())?;
+    patterns::escape_hyphens(&mut schema);
+    Ok(schema)
+}
+
+pub fn title(text: &str) -> Option<Arc<str>> {
+    let mut tape = Tape::default();
+    let document = tape.parse(text.as_bytes()).ok()?;
+    document.root().get("title")?.string().map(Arc::from)
 }
 
 /// Refuses a repeated key: a consumer might read another of its values than was validated.

@@ -6,6 +6,7 @@
 mod compile;
 mod decode;
 mod encode;
+mod messages;
 mod scalar;
 #[cfg(test)]
 mod tests;
@@ -13,11 +14,12 @@ mod well_known;
 
 use prost_reflect::{FileDescriptor, MessageDescriptor};
 
-pub use self::encode::encode;
+pub use self::{encode::encode, messages::Messages};
 use super::{
     error::{Mismatch, SchemaError, list},
-    source::Reference,
-    wire::{Reader, write_long},
+    event::TypeNames,
+    source::{Purpose, Reference},
+    wire::Reader,
 };
 
 /// A compiled `.proto` file.
@@ -30,16 +32,20 @@ pub struct ProtoFile {
 }
 
 impl ProtoFile {
-    pub fn compile(text: &str, references: &[&Reference]) -> Result<ProtoFile, SchemaError> {
+    pub fn compile(
+        purpose: Purpose,
+        text: &str,
+        references: &[&Reference],
+    ) -> Result<ProtoFile, SchemaError> {
         Ok(ProtoFile {
-            file: compile::compile(text, references)?,
+            file: compile::compile(purpose, text, references)?,
             lists_map_entries: text.contains("option map_entry")
                 || compile::descriptor(text).is_some(),
         })
     }
 
     /// Finds a message of this file, by default the first.
-    pub fn message(&self, name: Option<&str>) -> Result<MessageDescriptor, SchemaError> {
+    fn message(&self, name: Option<&str>) -> Result<MessageDescriptor, SchemaError> {
         let Some(name) = name else {
             let first = self.file.messages().next();
             return first.ok_or_else(|| SchemaError::new("the schema defines no message"));
@@ -67,25 +73,13 @@ impl ProtoFile {
         }
     }
 
-    /// Appends the path to a message: a count and the indexes, or one zero for the first message.
-    pub fn write_indexes(&self, message: &MessageDescriptor, out: &mut Vec<u8>) {
-        let outwards = std::iter::successors(Some(message.clone()), |m| m.parent_message());
-        let indexes = outwards.map(|message| {
-            let siblings = self.children(message.parent_message().as_ref());
-            siblings.iter().take_while(|m| **m != message).count()
-        });
-        let mut indexes: Vec<_> = indexes.collect();
-        if indexes == [0] {
-            indexes.clear();
-        }
-        write_long(out, indexes.len() as i64);
-        for index in indexes.into_iter().rev() {
-            write_long(out, index as i64);
-        }
-    }
-
     /// Appends message indexes and a message as JSON.
-    pub fn decode(&self, body: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
+    pub fn decode(
+        &self,
+        body: &[u8],
+        out: &mut Vec<u8>,
+        names: &mut TypeNames,
+    ) -> Result<(), Mismatch> {
         let unknown = || Mismatch::damaged("its message indexes name no message");
         let mut reader = Reader::new(body);
         let count = u64::try_from(reader.long()?).map_err(|_| unknown())?;
@@ -95,6 +89,7 @@ impl ProtoFile {
             let children = self.children((level > 0).then_some(&message));
             message = children.into_iter().nth(index).ok_or_else(unknown)?;
         }
+        names.message = Some(message.full_name().to_owned());
         decode::decode(&message, reader.rest(), out)
     }
 }

@@ -36,6 +36,14 @@ impl fmt::Display for Format {
     }
 }
 
+/// What a schema is compiled for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    Encoding,
+    /// Its records exist already, so no part that decoding does not need is a reason to refuse it.
+    Decoding,
+}
+
 /// A schema that another may refer to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {

@@ -352,6 +352,7 @@ fn options_that_a_format_lacks_are_refused() {
         let options = Options {
             message,
             drop_unknown_fields,
+            ..Options::default()
         };
         assert_has(
             &Encoder::new(&schema, 1, &options).unwrap_err().to_string(),

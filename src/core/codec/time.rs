@@ -25,6 +25,14 @@ impl Unit {
         }
     }
 
+    pub fn name(self) -> &'static str {
+        match self {
+            Unit::Millis => "milliseconds",
+            Unit::Micros => "microseconds",
+            Unit::Nanos => "nanoseconds",
+        }
+    }
+
     pub fn per_second(self) -> i64 {
         10_i64.pow(self.digits() as u32)
     }

@@ -16,7 +16,7 @@ use super::{
     payload::{Content, Payload, Tools, bytes, payload},
     relation::{Field, Role, Slot},
     row::{Origin, OutboxRow, Reread, Unmappable},
-    schemas::{Schemas, cache::Cache},
+    schemas::{Schemas, cache::Cache, warnings::Warning},
     tracing_context,
 };
 use crate::core::record::{
@@ -106,6 +106,11 @@ impl Mapper {
 
     pub fn schemas_mut(&mut self) -> &mut Cache {
         self.tools.schemas.cache_mut()
+    }
+
+    /// Returns the warnings about schemas that are new since the last call.
+    pub fn take_schema_warnings(&mut self) -> Vec<Warning> {
+        self.tools.schemas.take_warnings()
     }
 
     /// The record of a row; one of the stream stands at `position`, one of the table has none.

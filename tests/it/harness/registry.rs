@@ -28,6 +28,8 @@ struct State {
     schemas: Vec<Value>,
     /// The ids of each subject's versions.
     subjects: HashMap<String, Vec<usize>>,
+    /// Subjects that are soft-deleted.
+    deleted: Vec<String>,
     is_down: bool,
     authorization: Option<String>,
     has_ended: bool,
@@ -84,6 +86,11 @@ impl Registry {
         id.try_into().expect("few schemas")
     }
 
+    /// Soft-deletes a subject: its versions are found only by a request for deleted ones.
+    pub fn delete(&self, subject: &str) {
+        self.state().deleted.push(subject.into());
+    }
+
     /// While it is down, it ends each connection without an answer.
     pub fn set_down(&self, is_down: bool) {
         self.state().is_down = is_down;
@@ -131,12 +138,29 @@ fn converse(stream: impl Read + Write, state: &Mutex<State>) -> Option<()> {
 
 impl State {
     fn find(&self, path: &str) -> Option<Value> {
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
         match path.split('/').collect::<Vec<_>>()[..] {
             ["schemas", "types"] => Some(json!(["AVRO", "PROTOBUF", "JSON"])),
-            ["schemas", "ids", id] => self.schemas.get(id.parse::<usize>().ok()? - 1).cloned(),
+            ["schemas", "ids", id] => {
+                let id = id.parse::<usize>().ok()?;
+                let mut found = self.schemas.get(id - 1)?.clone();
+                let (subject, _) = self.subjects.iter().find(|(_, ids)| ids.contains(&id))?;
+                // A schema of another context is found only by the name of its subject.
+                if let Some((_, name)) = subject.rsplit_once(':') {
+                    (query.strip_prefix("subject=")? == name).then_some(())?;
+                    found["subject"] = subject.as_str().into();
+                }
+                Some(found)
+            }
+            ["subjects", subject, "versions"] => {
+                let subject = percent_decode_str(subject).decode_utf8().ok()?;
+                Some((1..=self.subjects.get(&*subject)?.len()).collect())
+            }
             ["subjects", subject, "versions", version] => {
                 let subject = percent_decode_str(subject).decode_utf8().ok()?;
-                let ids = self.subjects.get(&*subject)?;
+                let is_deleted = self.deleted.iter().any(|other| *other == subject);
+                let ids = self.subjects.get(&*subject);
+                let ids = ids.filter(|_| !is_deleted || query == "deleted=true")?;
                 let version = version.parse().unwrap_or(ids.len());
                 let id = *ids.get(version - 1)?;
                 let mut found = self.schemas[id - 1].clone();

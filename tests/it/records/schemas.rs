@@ -1,6 +1,7 @@
 //! Payloads that are encoded with a registry's schemas, or checked against files.
 
 mod commands;
+mod selection;
 
 use std::fs;
 

@@ -3,29 +3,42 @@
 use super::types::{Id, Shape, Types};
 use crate::core::codec::{
     error::Mismatch,
+    event::TypeNames,
     number::{write_decimal, write_float, write_integer},
     text::{write_base64, write_boolean, write_comma, write_key, write_string, write_uuid},
     time,
     wire::{Budget, Reader, utf8},
 };
 
-pub fn decode(types: &Types, body: &[u8], out: &mut Vec<u8>) -> Result<(), Mismatch> {
+pub fn decode(
+    types: &Types,
+    body: &[u8],
+    out: &mut Vec<u8>,
+    names: &mut TypeNames,
+) -> Result<(), Mismatch> {
     if types.is_bytes() {
         write_base64(out, body);
         return Ok(());
     }
     let mut decoder = Decoder {
         types,
+        event: None,
         reader: Reader::new(body),
         budget: Budget::new(out),
         out,
     };
     decoder.value(types.root())?;
+    let records = [Some(types.root()), decoder.event].into_iter().flatten();
+    let records = records.map(|id| types.node(id)).filter(|it| it.is_record());
+    let mut found = records.map(|record| record.name.clone());
+    (names.message, names.branch) = (found.next(), found.next());
     decoder.reader.finish()
 }
 
 struct Decoder<'a> {
     types: &'a Types,
+    /// The branch that was taken first in the union that holds the event.
+    event: Option<Id>,
     reader: Reader<'a>,
     budget: Budget,
     out: &'a mut Vec<u8>,
@@ -35,7 +48,11 @@ impl<'a> Decoder<'a> {
     fn value(&mut self, id: Id) -> Result<(), Mismatch> {
         let mut shape = &self.types.node(id).shape;
         if let Shape::Union(branches) = shape {
-            shape = &self.types.node(*self.one_of(branches)?).shape;
+            let branch = *self.one_of(branches)?;
+            if self.types.event_union() == Some(id) {
+                self.event.get_or_insert(branch);
+            }
+            shape = &self.types.node(branch).shape;
         }
         self.budget.count_value(self.out)?;
         match shape {

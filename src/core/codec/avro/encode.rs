@@ -6,14 +6,15 @@
 use std::fmt;
 
 use super::{
+    outer::Named,
     scalar,
     types::{Field, Id, Names, Shape, Types},
 };
 use crate::core::codec::{
     error::{CAST_TO_TEXT, MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
+    event::Doubt,
     json::{Kind, Value},
     limits::MAX_PAYLOAD_BYTES,
-    time::{self, Unit},
     wire::{write_long, write_sized},
 };
 
@@ -27,8 +28,11 @@ const MAX_STEPS: usize = 32_000_000;
 const DROPPED_FIELD: u64 = 1 << 32;
 
 #[derive(Clone, Copy)]
-pub struct Mode {
+pub struct Mode<'a> {
     pub drop_unknown_fields: bool,
+    pub truncate_times: bool,
+    /// Selects the branch of the union that holds the event.
+    pub event_type: &'a str,
     /// Whether an error gets text and path. Branches of unions fail all the time, so the first
     /// walk does without.
     pub explain: bool,
@@ -41,16 +45,19 @@ pub fn encode(
     types: &Types,
     id: Id,
     value: Value<'_>,
-    mode: Mode,
+    mode: Mode<'_>,
     stack: &mut Vec<u32>,
     out: &mut Vec<u8>,
+    doubts: &mut Vec<Doubt>,
 ) -> Result<(), Mismatch> {
     stack.clear();
     let start = out.len();
     let mut walk = Walk {
         types,
         mode,
+        named: types.named(mode.event_type),
         stack,
+        doubts,
         end: start + MAX_PAYLOAD_BYTES,
         out,
         steps: (STEPS + STEPS_PER_BYTE * value.text().len()).min(MAX_STEPS),
@@ -68,7 +75,10 @@ pub fn encode(
 
 struct Walk<'a> {
     types: &'a Types,
-    mode: Mode,
+    mode: Mode<'a>,
+    /// `None` inside a union, an array or a map.
+    named: Option<Named<'a>>,
+    doubts: &'a mut Vec<Doubt>,
     /// For each field of each open record, the index of its value; 0 if it has none.
     stack: &'a mut Vec<u32>,
     out: &'a mut Vec<u8>,
@@ -110,19 +120,21 @@ impl Walk<'_> {
         }
     }
 
-    /// Returns advice for the usual mistakes of a payload that is built in SQL, or nothing.
+    /// Returns advice for the usual mistakes of a payload, or nothing.
     fn hint(&self, id: Id, value: Value<'_>) -> &'static str {
-        let is_string = |id: &Id| matches!(self.types.node(*id).shape, Shape::String);
-        match (&self.types.node(id).shape, value.kind()) {
+        let shape = &self.types.node(id).shape;
+        match shape {
             _ if self.mode.is_default => "",
-            (Shape::String, Kind::Number) => CAST_TO_TEXT,
-            (Shape::Union(branches), Kind::Number) if branches.iter().any(is_string) => {
-                CAST_TO_TEXT
+            Shape::Union(branches) => {
+                let mut hints = branches.iter().map(|id| self.hint(*id, value));
+                hints.find(|hint| !hint.is_empty()).unwrap_or_default()
             }
-            (Shape::Timestamp(Unit::Millis, zone), Kind::String)
-                if time::timestamp(value.text(), Unit::Micros, *zone).is_some() =>
-            {
-                ", which has more digits; use timestamp-micros in the schema, or write date_trunc('milliseconds', ...)"
+            Shape::String if value.kind() == Kind::Number => CAST_TO_TEXT,
+            _ if scalar::other_unit(shape, value).is_some() => {
+                ", which seems to count in another unit; write the time as text"
+            }
+            _ if scalar::encode_truncated(shape, value, &mut Vec::new()).is_some() => {
+                ", which has more digits; cut them off with `time_precision = \"truncate\"` in [[outbox]], or use a finer type in the schema"
             }
             _ => "",
         }
@@ -152,16 +164,31 @@ impl Walk<'_> {
     fn value(&mut self, id: Id, value: Value<'_>) -> Result<(), Mismatch> {
         let shape = &self.types.node(id).shape;
         match (shape, value.kind()) {
+            (Shape::Union(_) | Shape::Array(_) | Shape::Map(_), _)
+                if self.named.is_some_and(|named| named.union != id) =>
+            {
+                let named = self.named.take();
+                let encoded = self.value(id, value);
+                self.named = named;
+                encoded
+            }
             (Shape::Union(branches), _) => self.union(id, branches, value),
             (Shape::Record(fields, names), Kind::Object) => self.record(fields, names, value),
             (Shape::Array(items), Kind::Array) => self.array(*items, value),
             (Shape::Map(values), Kind::Object) => self.map(*values, value),
             _ => {
-                let encoded = if self.mode.is_default {
+                let mut encoded = if self.mode.is_default {
                     scalar::encode_default(shape, value, self.out)
                 } else {
                     scalar::encode(shape, value, self.out)
                 };
+                if encoded.is_none() && self.mode.truncate_times {
+                    encoded = scalar::encode_truncated(shape, value, self.out);
+                    self.distance += 1;
+                }
+                if let Some(unit) = scalar::other_unit(shape, value) {
+                    self.doubts.push(Doubt::Unit { id, unit });
+                }
                 let mut steps = 1;
                 if self.is_comparing {
                     self.distance += scalar::distance(shape, value) as u64;
@@ -251,6 +278,8 @@ impl Walk<'_> {
         let (types, kind) = (self.types, value.kind());
         let plain = branches.iter().enumerate();
         let plain = plain.filter(|(_, id)| types.node(**id).shape.takes(kind));
+        let named = self.named.take().filter(|_| kind == Kind::Object);
+        let plain = plain.filter(|(_, id)| named.is_none_or(|it| it.allows(types.node(**id))));
         let plain = plain.map(|(branch, id)| Reading {
             branch,
             id: *id,
@@ -291,6 +320,12 @@ impl Walk<'_> {
         })
     }
 
+    /// Discards what a reading has added to the bytes and the doubts.
+    fn undo(&mut self, bytes: usize, doubts: usize) {
+        self.out.truncate(bytes);
+        self.doubts.truncate(doubts);
+    }
+
     /// Writes the reading with the least distance, and of those the first. Two records that are
     /// equally near are refused: they are different things, such as two types of event.
     fn nearest<'v>(
@@ -300,6 +335,7 @@ impl Walk<'_> {
         value: Value<'v>,
     ) -> Result<(), Mismatch> {
         let (start, height, before) = (self.out.len(), self.stack.len(), self.distance);
+        let earlier_doubts = self.doubts.len();
         let was_comparing = std::mem::replace(&mut self.is_comparing, true);
         // The bytes of the best reading so far stay at `start`, and the next is tried after them.
         let mut best: Option<u64> = None;
@@ -308,14 +344,15 @@ impl Walk<'_> {
         let (mut record, mut rival) = (None, None);
         let mut has_tag = false;
         for reading in readings {
-            let kept = self.out.len();
+            let (kept, kept_doubts) = (self.out.len(), self.doubts.len());
             let is_record = matches!(self.types.node(reading.id).shape, Shape::Record(..));
             self.distance = 0;
             match self.branch(reading) {
                 // The named branch did not fit. Dropping its name as a field would lose the value.
-                Ok(()) if has_tag && self.distance >= DROPPED_FIELD => self.out.truncate(kept),
+                Ok(()) if has_tag && self.distance >= DROPPED_FIELD => self.undo(kept, kept_doubts),
                 Ok(()) if best.is_none_or(|best| self.distance < best) => {
                     self.out.drain(start..kept);
+                    self.doubts.drain(earlier_doubts..kept_doubts);
                     best = Some(self.distance);
                     (record, rival) = (is_record.then_some(reading.id), None);
                     let is_settled = self.distance == 0 && !is_record;
@@ -325,7 +362,7 @@ impl Walk<'_> {
                     }
                 }
                 Ok(()) => {
-                    self.out.truncate(kept);
+                    self.undo(kept, kept_doubts);
                     if is_record && best == Some(self.distance) {
                         rival = Some(reading.id);
                     }
@@ -333,7 +370,7 @@ impl Walk<'_> {
                 Err(mismatch) if self.steps == 0 => return Err(mismatch),
                 Err(mismatch) => {
                     has_tag |= reading.tag.is_some();
-                    self.out.truncate(kept);
+                    self.undo(kept, kept_doubts);
                     self.stack.truncate(height);
                     // The branch that was meant most likely has the right names, at least.
                     let has_names = ![UNKNOWN_FIELD, MISSING_FIELD].contains(&mismatch.problem());

@@ -11,7 +11,7 @@ use crate::core::codec::{
     json::{Kind, Tape, Value},
     limits::{MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_PRECISION, MAX_SCHEMA_BYTES},
     number::integer,
-    source::{Reference, without_bom},
+    source::{Purpose, Reference, without_bom},
     time::{Unit, Zone},
     wire::write_long,
 };
@@ -19,7 +19,11 @@ use crate::core::codec::{
 /// Bytes of a full name. Each type repeats its namespace, so this bounds a schema's memory.
 const MAX_NAME_BYTES: usize = 500;
 
-pub fn compile(text: &str, references: &[&Reference]) -> Result<Types, SchemaError> {
+pub fn compile(
+    purpose: Purpose,
+    text: &str,
+    references: &[&Reference],
+) -> Result<Types, SchemaError> {
     let mut texts = vec![("the schema".to_owned(), text)];
     texts.extend(references.iter().map(|other| {
         let what = format!("the reference {}", other.name);
@@ -33,7 +37,10 @@ pub fn compile(text: &str, references: &[&Reference]) -> Result<Types, SchemaErr
     for ((what, text), tape) in texts.iter().zip(&mut tapes) {
         documents.push(tape.parse(text.as_bytes()).map_err(|e| invalid(what, e))?);
     }
-    let mut parser = Parser::default();
+    let mut parser = Parser {
+        is_for_decoding: purpose == Purpose::Decoding,
+        ..Parser::default()
+    };
     let mut roots = Vec::new();
     for ((what, _), document) in texts.iter().zip(&documents) {
         parser.defined_here.clear();
@@ -45,6 +52,7 @@ pub fn compile(text: &str, references: &[&Reference]) -> Result<Types, SchemaErr
 
 #[derive(Default)]
 struct Parser<'a> {
+    is_for_decoding: bool,
     /// A type that is named before its definition is `None` until then.
     nodes: Vec<Option<Node>>,
     named: HashMap<String, Id>,
@@ -111,7 +119,7 @@ impl<'a> Parser<'a> {
             ("long", "local-timestamp-millis") => Shape::Timestamp(Unit::Millis, Zone::Local),
             ("long", "local-timestamp-micros") => Shape::Timestamp(Unit::Micros, Zone::Local),
             ("long", "local-timestamp-nanos") => Shape::Timestamp(Unit::Nanos, Zone::Local),
-            ("bytes", "decimal") => decimal(schema, None)?,
+            ("bytes", "decimal") => self.decimal(schema, None)?,
             ("bytes", "big-decimal") => Shape::BigDecimal,
             ("string", "uuid") => Shape::Uuid(None),
             ("null", _) => Shape::Null,
@@ -143,7 +151,7 @@ impl<'a> Parser<'a> {
             "fixed" => {
                 let size = count(schema, "size", MAX_PAYLOAD_BYTES)?;
                 match logical_type(schema) {
-                    "decimal" => decimal(schema, Some(size))?,
+                    "decimal" => self.decimal(schema, Some(size))?,
                     "uuid" if size == 16 => Shape::Uuid(Some(size)),
                     _ => Shape::Bytes(Some(size)),
                 }
@@ -179,6 +187,15 @@ impl<'a> Parser<'a> {
         }
         names.extend(aliases);
         Ok(Shape::Record(fields, Names::new(names)))
+    }
+
+    /// The specification treats an invalid decimal as bytes. An encoder would then read `"1234"` as
+    /// base64, so only a decoder does that. It also takes any precision, which limits no value.
+    fn decimal(&self, schema: Value<'_>, size: Option<usize>) -> Result<Shape, Mismatch> {
+        if self.is_for_decoding {
+            return Ok(decimal(schema, size, usize::MAX).unwrap_or(Shape::Bytes(size)));
+        }
+        decimal(schema, size, MAX_PRECISION)
     }
 
     fn finish(mut self, root: Id) -> Result<Types, SchemaError> {
@@ -223,7 +240,9 @@ impl<'a> Parser<'a> {
             *id = targets[*id];
         }
         let mut types = Types::new(nodes, targets[root]);
-        set_defaults(&mut types, self.fields)?;
+        if !self.is_for_decoding {
+            set_defaults(&mut types, self.fields)?;
+        }
         Ok(types)
     }
 }
@@ -244,6 +263,8 @@ fn set_defaults(
     }
     let mode = Mode {
         drop_unknown_fields: true,
+        truncate_times: false,
+        event_type: "",
         explain: false,
         is_default: true,
     };
@@ -253,7 +274,15 @@ fn set_defaults(
         let before = pending.len();
         for (record, position, id, default) in std::mem::take(&mut pending) {
             let mut bytes = Vec::new();
-            let result = encode(types, id, default, mode, &mut stack, &mut bytes);
+            let result = encode(
+                types,
+                id,
+                default,
+                mode,
+                &mut stack,
+                &mut bytes,
+                &mut Vec::new(),
+            );
             size += bytes.len();
             // Only a limit explains itself here.
             if size > MAX_SCHEMA_BYTES || result.as_ref().is_err_and(Mismatch::is_explained) {
@@ -293,12 +322,14 @@ fn enumeration(schema: Value<'_>) -> Result<Shape, Mismatch> {
     Ok(Shape::Enum(symbols, names))
 }
 
-/// The specification treats an invalid decimal as bytes. That would read `"1234"` as base64, so
-/// it is an error here.
-fn decimal(schema: Value<'_>, size: Option<usize>) -> Result<Shape, Mismatch> {
-    let precision = count(schema, "precision", MAX_PRECISION)?;
+fn decimal(
+    schema: Value<'_>,
+    size: Option<usize>,
+    max_precision: usize,
+) -> Result<Shape, Mismatch> {
+    let precision = count(schema, "precision", max_precision)?;
     let scale = match schema.get("scale") {
-        Some(_) => count(schema, "scale", precision)?,
+        Some(_) => count(schema, "scale", precision.min(MAX_PRECISION))?,
         None => 0,
     };
     Ok(Shape::Decimal {

@@ -6,21 +6,29 @@ use crate::core::codec::{
     limits::MAX_PRECISION,
     number::{Number, float, integer, is_not_finite, write_decimal},
     text::{read_bytes, read_uuid},
-    time,
+    time::{self, Unit},
     wire::{insert_varint, write_long, write_sized, zigzag},
 };
+
+/// The seconds from 2001 to 2100. In each unit this is a range of its own.
+const RECENT: std::ops::Range<i128> = 1_000_000_000..4_102_444_800;
 
 /// Appends a value, if it fits. Otherwise the caller discards what was appended.
 #[inline]
 pub fn encode(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Option<()> {
-    let (kind, text, start) = (value.kind(), value.text(), out.len());
+    encode_text(shape, value.kind(), value.text(), out)
+}
+
+#[inline]
+fn encode_text(shape: &Shape, kind: Kind, text: &str, out: &mut Vec<u8>) -> Option<()> {
+    let start = out.len();
     if !shape.takes(kind) {
         return None;
     }
     let is_number = kind == Kind::Number;
     match *shape {
         Shape::Null => {}
-        Shape::Boolean => out.push(value.boolean()?.into()),
+        Shape::Boolean => out.push((kind == Kind::True).into()),
         Shape::Int => write_long(out, integer::<i32>(text)?.into()),
         Shape::Long => write_long(out, integer(text)?),
         Shape::Float | Shape::Double if !is_number && !is_not_finite(text) => return None,
@@ -75,6 +83,51 @@ pub fn encode(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Option<()> 
         Shape::Array(_) | Shape::Map(_) | Shape::Union(_) | Shape::Record(..) => return None,
     }
     Some(())
+}
+
+/// Appends a time without the digits that its type lacks, if it fits then.
+#[cold]
+pub fn encode_truncated(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Option<()> {
+    let (Shape::Time(unit) | Shape::Timestamp(unit, _)) = shape else {
+        return None;
+    };
+    if value.kind() == Kind::Number {
+        // The fraction of a number of seconds is no excess: the whole number is wrong.
+        let units = whole_part(value).filter(|_| other_unit(shape, value).is_none())?;
+        return encode_text(shape, Kind::Number, itoa::Buffer::new().format(units), out);
+    }
+    let (text, mut buffer) = (value.string()?, [0; 64]);
+    let copy = buffer.get_mut(..text.len())?;
+    copy.copy_from_slice(text.as_bytes());
+    let fraction = copy[text.find('.')? + 1..].iter_mut();
+    let digits = fraction.take_while(|byte| byte.is_ascii_digit());
+    digits.skip(unit.digits()).for_each(|digit| *digit = b'0');
+    encode_text(shape, Kind::String, str::from_utf8(copy).ok()?, out)
+}
+
+/// Returns the unit, other than its type's, in which a number would be a recent time.
+#[inline]
+pub fn other_unit(shape: &Shape, value: Value<'_>) -> Option<&'static str> {
+    let own = match (shape, value.kind()) {
+        (Shape::Timestamp(unit, _), Kind::Number) => Some(unit.per_second()),
+        (Shape::Date, Kind::Number) => None,
+        _ => return None,
+    };
+    let number = whole_part(value)?;
+    let finer = [Unit::Millis, Unit::Micros, Unit::Nanos].map(|it| (it.name(), it.per_second()));
+    let mut units = [("seconds", 1)].into_iter().chain(finer);
+    let (name, per_second) = units.find(|(_, per_second)| {
+        let per_second = i128::from(*per_second);
+        (RECENT.start * per_second..RECENT.end * per_second).contains(&number)
+    })?;
+    (Some(per_second) != own).then_some(name)
+}
+
+/// Rounds a number down, as cutting off the digits of a time's text does.
+fn whole_part(value: Value<'_>) -> Option<i128> {
+    const DIGITS: u32 = 18;
+    let scaled = || Number::parse(value.text())?.to_integer(DIGITS as usize);
+    integer(value.text()).or_else(|| Some(scaled()?.div_euclid(10_i128.pow(DIGITS))))
 }
 
 /// Appends a schema's default. There, a string stands for bytes with one character for each.

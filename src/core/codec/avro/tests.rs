@@ -128,7 +128,10 @@ fn the_usual_mistakes_of_sql_get_advice() {
     let millis = logical("long", "timestamp-millis");
     for schema in [format!(r#"["null",{millis}]"#), millis] {
         let now = r#""2026-01-31T12:30:00.123456+00:00""#;
-        assert_has(&refusal(&avro(&schema), now), "use timestamp-micros");
+        assert_has(
+            &refusal(&avro(&schema), now),
+            "time_precision = \"truncate\"",
+        );
     }
     for schema in [r#""string""#, r#"["null","string"]"#] {
         assert_has(&refusal(&avro(schema), "12"), "cast it to text");

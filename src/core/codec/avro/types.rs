@@ -1,5 +1,6 @@
 //! A compiled Avro schema. Types refer to each other by index, so that they can be recursive.
 
+use super::outer::{self, Named, Outer};
 use crate::core::codec::{
     error::list,
     json::Kind,
@@ -14,6 +15,7 @@ pub type Id = usize;
 pub struct Types {
     nodes: Vec<Node>,
     root: Id,
+    outer: Outer,
 }
 
 #[derive(Clone, Debug)]
@@ -83,6 +85,12 @@ impl Names {
     }
 }
 
+impl Node {
+    pub fn is_record(&self) -> bool {
+        matches!(self.shape, Shape::Record(..))
+    }
+}
+
 impl Shape {
     /// Whether some JSON value of this kind fits.
     pub fn takes(&self, kind: Kind) -> bool {
@@ -102,7 +110,22 @@ impl Shape {
 
 impl Types {
     pub fn new(nodes: Vec<Node>, root: Id) -> Self {
-        Types { nodes, root }
+        let outer = Outer::new(&nodes, root);
+        Types { nodes, root, outer }
+    }
+
+    /// Returns the union that holds the event, if there is only one that can.
+    pub fn event_union(&self) -> Option<Id> {
+        self.outer.only_union()
+    }
+
+    #[inline]
+    pub fn named<'a>(&self, event_type: &'a str) -> Option<Named<'a>> {
+        self.outer.named(&self.nodes, event_type)
+    }
+
+    pub fn has_record_for(&self, event_type: &str) -> bool {
+        self.named(event_type).is_some() || outer::rate(event_type, self.node(self.root)).is_some()
     }
 
     pub fn root(&self) -> Id {
@@ -128,6 +151,34 @@ impl Types {
         match &self.node(self.root).shape {
             Shape::Record(fields, _) if fields.len() == 1 => Some(fields[0].name.clone()),
             _ => None,
+        }
+    }
+
+    /// Says that the numbers for a date or a timestamp seem to count `unit`, and names its field.
+    pub fn describe_other_unit(&self, id: Id, unit: &str) -> String {
+        let expected = match self.node(id).shape {
+            Shape::Timestamp(unit, _) => unit.name(),
+            _ => "days",
+        };
+        let field = self.nodes.iter().find_map(|node| {
+            let Shape::Record(fields, _) = &node.shape else {
+                return None;
+            };
+            let field = fields.iter().find(|field| self.holds(field.id, id))?;
+            Some(format!("field {} of {}", field.name, node.name))
+        });
+        let field = field.unwrap_or_else(|| "the payload".into());
+        format!(
+            "{field} seems to hold {unit} since 1970, but is read as {expected}, so consumers get a wrong time"
+        )
+    }
+
+    /// Returns whether `outer` is `inner`, or contains it outside of any record.
+    fn holds(&self, outer: Id, inner: Id) -> bool {
+        match &self.node(outer).shape {
+            Shape::Array(id) | Shape::Map(id) => self.holds(*id, inner),
+            Shape::Union(ids) => ids.iter().any(|id| self.holds(*id, inner)),
+            _ => outer == inner,
         }
     }
 

@@ -4,7 +4,10 @@ use std::collections::HashMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use prost::Message as _;
-use prost_reflect::{FileDescriptor, prost_types::FileDescriptorProto};
+use prost_reflect::{
+    FileDescriptor,
+    prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, UninterpretedOption},
+};
 use protox::{
     Compiler,
     file::{File, FileResolver, GoogleFileResolver},
@@ -13,7 +16,7 @@ use protox::{
 use crate::core::codec::{
     error::SchemaError,
     limits::MAX_DEPTH,
-    source::{Reference, without_bom},
+    source::{Purpose, Reference, without_bom},
 };
 
 /// The name of the schema among its imports, and in errors.
@@ -26,7 +29,11 @@ const META: &str = "confluent/meta.proto";
 /// Each begins with `// file: NAME`.
 const BUILT_IN: &str = include_str!("built_in.txt");
 
-pub fn compile(text: &str, references: &[&Reference]) -> Result<FileDescriptor, SchemaError> {
+pub fn compile(
+    purpose: Purpose,
+    text: &str,
+    references: &[&Reference],
+) -> Result<FileDescriptor, SchemaError> {
     let references = references.iter();
     let mut texts: HashMap<_, _> = references
         .map(|other| (other.name.clone(), without_bom(&other.text).to_owned()))
@@ -37,7 +44,7 @@ pub fn compile(text: &str, references: &[&Reference]) -> Result<FileDescriptor, 
             "the schema is nested deeper than the limit of {MAX_DEPTH} levels"
         )));
     }
-    let mut compiler = Compiler::with_file_resolver(Imports(texts));
+    let mut compiler = Compiler::with_file_resolver(Imports(texts, purpose));
     if let Err(error) = compiler.open_file(ROOT) {
         let hint = if error.is_file_not_found() {
             "; register the schema with a reference of that name"
@@ -60,7 +67,7 @@ pub fn descriptor(text: &str) -> Option<FileDescriptorProto> {
     FileDescriptorProto::decode(bytes.as_slice()).ok()
 }
 
-struct Imports(HashMap<String, String>);
+struct Imports(HashMap<String, String>, Purpose);
 
 impl FileResolver for Imports {
     fn open_file(&self, name: &str) -> Result<File, protox::Error> {
@@ -80,6 +87,13 @@ impl FileResolver for Imports {
                 file.name = Some(name.to_owned());
                 Ok(file.into())
             }
+            None if self.1 == Purpose::Decoding => {
+                let mut file = File::from_source(name, text)?
+                    .file_descriptor_proto()
+                    .clone();
+                strip_file(&mut file);
+                Ok(file.into())
+            }
             None if lacks_meta_import(text) && name != META => {
                 // At the end, so that errors have the right lines.
                 File::from_source(name, &format!("{text}\nimport \"{META}\";"))
@@ -87,6 +101,41 @@ impl FileResolver for Imports {
             None => File::from_source(name, text),
         }
     }
+}
+
+/// Removes services and custom options. Decoding needs neither, and the registry accepts options
+/// that no import defines.
+fn strip_file(file: &mut FileDescriptorProto) {
+    file.service.clear();
+    file.options = None;
+    file.message_type.iter_mut().for_each(strip_message);
+    file.enum_type.iter_mut().for_each(strip_enum);
+}
+
+fn strip_message(message: &mut DescriptorProto) {
+    let own = message.options.iter_mut();
+    let fields = message.field.iter_mut().flat_map(|it| &mut it.options);
+    own.map(|it| &mut it.uninterpreted_option)
+        .chain(fields.map(|it| &mut it.uninterpreted_option))
+        .for_each(strip_options);
+    for oneof in &mut message.oneof_decl {
+        oneof.options = None;
+    }
+    message.nested_type.iter_mut().for_each(strip_message);
+    message.enum_type.iter_mut().for_each(strip_enum);
+}
+
+fn strip_enum(enumeration: &mut EnumDescriptorProto) {
+    if let Some(options) = &mut enumeration.options {
+        strip_options(&mut options.uninterpreted_option);
+    }
+    for value in &mut enumeration.value {
+        value.options = None;
+    }
+}
+
+fn strip_options(options: &mut Vec<UninterpretedOption>) {
+    options.retain(|option| option.name.iter().all(|part| !part.is_extension));
 }
 
 /// Kafka Connect's converter uses Confluent's options without their import, for example for each

@@ -4,7 +4,7 @@ use prost_reflect::DynamicMessage;
 
 use super::ProtoFile;
 use crate::core::codec::{
-    Encoder, Format, Options, Schema,
+    Encoder, Format, Options, Purpose, Schema,
     tests::{
         Dice, assert_has, body, decoded, dropping, encoder, references, refusal, round_trip,
         schema_error,
@@ -136,7 +136,7 @@ fn a_record_names_its_message_by_indexes() {
     );
     assert_eq!(decoded(&inner, &[2, 0]).unwrap(), "{}");
     assert_has(&decoded(&inner, &[2, 4]).unwrap_err(), "name no message");
-    let file = ProtoFile::compile(ALL, &[]).unwrap();
+    let file = ProtoFile::compile(Purpose::Encoding, ALL, &[]).unwrap();
     let imported = file.message(Some("google.protobuf.Any")).unwrap_err();
     assert_has(&imported.to_string(), "it has shop.All, shop.Lists");
     let descriptor = STANDARD.encode(file.file.encode_to_vec());
@@ -238,7 +238,10 @@ fn decoder_merges_as_the_encoding_demands() {
 #[test]
 fn random_values_have_the_bytes_of_prost_and_damage_never_panics() {
     let (mut dice, all) = (Dice::new(), encoder(Format::Protobuf, ALL));
-    let descriptor = ProtoFile::compile(ALL, &[]).unwrap().message(None).unwrap();
+    let descriptor = ProtoFile::compile(Purpose::Encoding, ALL, &[])
+        .unwrap()
+        .message(None)
+        .unwrap();
     for _ in 0..300 {
         let at = jiff::Timestamp::from_nanosecond((dice.long() | 1).into()).unwrap();
         let members = [

@@ -19,11 +19,8 @@ const REFRESH: Duration = Duration::from_secs(5);
 fn schema(below: u64) -> Arc<Loaded> {
     let text = format!("{{\"exclusiveMaximum\": {below}}}");
     let schema = Schema::compile(Format::JsonSchema, &text, &[]).unwrap();
-    Arc::new(Loaded {
-        title: text,
-        encoder: Some(Encoder::new(&schema, 1, &Options::default()).unwrap()),
-        schema,
-    })
+    let encoder = Encoder::new(&schema, 1, &Options::default()).unwrap();
+    Arc::new(Loaded::new(text, schema, Some(encoder)))
 }
 
 struct Shop {

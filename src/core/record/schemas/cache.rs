@@ -12,7 +12,8 @@
 //! # Invariants
 //!
 //! - An entry has at most one lookup running, and is not removed meanwhile.
-//! - Only an answer that the subject or the file is gone takes a schema from its entry.
+//! - Only an answer that the subject or the file is gone, or that events must be encrypted, takes a
+//!   schema from its entry.
 //!
 //! # Example
 //!
@@ -58,9 +59,33 @@ pub struct Loaded {
     pub schema: Schema,
     /// `None` for a file.
     pub encoder: Option<Encoder>,
+    /// The names of the rules of its data contract. None of them is applied.
+    pub rules: Vec<String>,
+    /// The numbers of the subject's earlier versions that were tried for `earlier`.
+    pub earlier_numbers: Vec<u32>,
+    /// The usable ones of those, the newest first.
+    pub earlier: Vec<Loaded>,
+    pub is_first_version: bool,
 }
 
 impl Loaded {
+    pub fn new(title: String, schema: Schema, encoder: Option<Encoder>) -> Loaded {
+        Loaded {
+            title,
+            schema,
+            encoder,
+            rules: Vec::new(),
+            earlier_numbers: Vec::new(),
+            earlier: Vec::new(),
+            is_first_version: true,
+        }
+    }
+
+    /// Iterates over this version and the earlier ones that a payload may get instead.
+    pub fn versions(&self) -> impl Iterator<Item = &Loaded> + Clone {
+        [self].into_iter().chain(&self.earlier)
+    }
+
     pub(super) fn encoder(&self) -> &Encoder {
         let encoder = self.encoder.as_ref();
         encoder.expect("a registry's schema has an encoder")
@@ -99,6 +124,8 @@ pub enum Kind {
     /// The registry lacks the subject or the version.
     Missing,
     Invalid,
+    /// A rule of the data contract encrypts events, so no cached version may be used either.
+    Encrypted,
     /// The event's own fault: the folder lists all types that may be published.
     NoFile,
 }
@@ -109,7 +136,7 @@ impl Kind {
         match self {
             Kind::Unavailable => "schema_unavailable",
             Kind::Missing => "schema_missing",
-            Kind::Invalid => "schema_invalid",
+            Kind::Invalid | Kind::Encrypted => "schema_invalid",
             Kind::NoFile => "schema_file_missing",
         }
     }
@@ -364,7 +391,7 @@ impl Cache {
                 })
             }
             Err(failure) => {
-                if matches!(failure.kind, Kind::Missing | Kind::NoFile) {
+                if matches!(failure.kind, Kind::Missing | Kind::Encrypted | Kind::NoFile) {
                     entry.lookup.known = None;
                 }
                 let is_new = before

@@ -21,12 +21,13 @@ impl Rules {
         rules.flat_map(|rule| {
             let version = match &rule.version {
                 Version::Column(name) => Some(name.as_str()),
-                Version::Latest | Version::Fixed(_) => None,
+                Version::Latest | Version::NewestFitting | Version::Fixed(_) => None,
             };
             let subject = rule.subject.columns();
             subject
                 .filter(|name| !rule.means_topic(name))
                 .chain(version)
+                .chain(rule.message.iter().flat_map(Template::columns))
         })
     }
 }
@@ -40,6 +41,8 @@ pub struct Rule {
     /// Of files: the event type.
     pub subject: Template,
     pub version: Version,
+    /// The Protobuf message, if columns select it.
+    pub message: Option<Template>,
 }
 
 impl Rule {
@@ -58,6 +61,8 @@ pub enum Origin {
     Registry {
         format: codec::Format,
         options: codec::Options,
+        /// Events go out in the clear although a rule of their data contract encrypts them.
+        ignores_encryption: bool,
     },
     /// JSON Schema files. The payload is only checked.
     Folder(PathBuf),
@@ -67,6 +72,8 @@ pub enum Origin {
 pub enum Version {
     /// Of files: the one whose name has no version.
     Latest,
+    /// The latest, or for a payload that does not fit it, the newest earlier one that it fits.
+    NewestFitting,
     Fixed(String),
     Column(String),
 }

@@ -39,11 +39,11 @@ impl World {
         for lookup in lookups.iter().cloned() {
             let result = match failure {
                 Some(kind) => Err(kind.because("it fails".into())),
-                None => Ok(Arc::new(Loaded {
-                    title: "a schema".into(),
-                    schema: Schema::compile(Format::Avro, "\"string\"", &[]).unwrap(),
-                    encoder: None,
-                })),
+                None => Ok(Arc::new(Loaded::new(
+                    "a schema".into(),
+                    Schema::compile(Format::Avro, "\"string\"", &[]).unwrap(),
+                    None,
+                ))),
             };
             self.cache.on_answer(self.now, Answer { lookup, result });
         }
@@ -80,6 +80,18 @@ fn an_outage_keeps_the_schema_and_delays_the_blame() {
     assert_eq!(world.judge(20, false), Verdict::Doubt);
     world.answer(REFRESH, 30, Some(Kind::Missing));
     assert!(!world.has("s"), "consumers may no longer find its id");
+}
+
+#[test]
+fn a_rule_that_encrypts_ends_the_use_of_the_cached_version() {
+    let mut world = World::new();
+    world.has("s");
+    world.answer(TICK, 1, None);
+    world.answer(REFRESH, 2, Some(Kind::Invalid));
+    assert!(world.has("s"));
+    world.answer(REFRESH, 3, Some(Kind::Encrypted));
+    assert!(!world.has("s"));
+    assert_eq!(world.judge(2, false), Verdict::Blocked);
 }
 
 #[test]
