@@ -217,6 +217,7 @@ impl One<'_> {
         self.order(&reader, may_read, findings).await;
         self.types(&reader, findings).await;
         self.messages(findings);
+        event_ids::warn_if_absent(self.mapping, findings);
         let uniqueness = self.event_ids(&reader, may_read, findings).await;
         if self.config.cleanup.mode == Mode::Delete {
             let cleaned = cleanup::Cleaned {

@@ -19,6 +19,17 @@ const CONSEQUENCE: &str = "a consumer drops an event as a duplicate if it has se
 const ADD_UUID: &str = "set `event_id` in `[outbox.columns]` to a column of uuids (`ALTER TABLE … ADD event_uuid uuid; ALTER TABLE … ALTER \
                         event_uuid SET DEFAULT gen_random_uuid()`)";
 
+pub fn warn_if_absent(mapping: &Mapping, findings: &mut Findings) {
+    if mapping.column(Role::EventId).is_none() {
+        let name = table(&mapping.table);
+        let message = format!(
+            "table {name}: its records have no event id, so a consumer cannot recognise an event that is sent again"
+        );
+        let fix = format!("{ADD_UUID}; if consumers find an id in the payload, name its path");
+        findings.warn(ID, &name, message, &fix);
+    }
+}
+
 /// `tables`: those that have event ids.
 pub fn check(tables: &[(&Mapping, Uniqueness)], findings: &mut Findings) {
     for (mapping, uniqueness) in tables {
