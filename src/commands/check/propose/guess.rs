@@ -5,7 +5,10 @@ use std::fmt::Write as _;
 use super::{GUESSED, Table, kept, plain, text, topic_of};
 use crate::{
     config::Outbox,
-    core::record::{column_types::Form, mapping::Role},
+    core::record::{
+        column_types::Form,
+        mapping::{Preset, Role},
+    },
     postgres::{admin::catalogue::Described, client::quote},
 };
 
@@ -17,6 +20,17 @@ const OTHER_TIMES: [&str; 14] = [
     "publish", "process", "sent", "deliver", "dispatch", "complet", "updat", "modif", "delet",
     "lock", "expir", "next", "last", "schedul",
 ];
+
+/// Ends of the names of columns by which a library writes an event once for each of its receivers.
+const RECEIVERS: [&str; 4] = ["handler", "listener", "subscriber", "subscription"];
+
+/// The columns that Debezium's event router reads by default.
+const ROUTER_COLUMNS: [&str; 5] = ["id", "aggregatetype", "aggregateid", "type", "payload"];
+
+/// Returns a column's name as the lists of this file spell it.
+fn spelling(column: &Described) -> String {
+    plain(&column.name).replace("identifier", "id")
+}
 
 /// What columns of each role are called elsewhere, the surest name first, without case and `_`.
 fn names(role: Role) -> &'static [&'static str] {
@@ -54,6 +68,8 @@ fn names(role: Role) -> &'static [&'static str] {
             "partitionkey",
             "messagekey",
             "recordkey",
+            "eventkey",
+            "orderingkey",
             "key",
         ],
         Role::AggregateVersion => &[
@@ -67,6 +83,8 @@ fn names(role: Role) -> &'static [&'static str] {
             "eventtype",
             "eventname",
             "messagetype",
+            "recordtype",
+            "payloadtype",
             "type",
             "kind",
             "name",
@@ -131,10 +149,10 @@ fn suits(role: Role, column: &Described) -> bool {
     }
 }
 
-/// A part of the column's name suggests the role. No part suggests the key: a column that ends in
+/// A part of the column's name suggests the role. Few parts suggest the key: a column that ends in
 /// `id` may as well be a tenant, a listener or a transaction.
 fn is_suggested(role: Role, column: &Described) -> bool {
-    let name = plain(&column.name);
+    let name = spelling(column);
     let ends = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
     let is_headers = ends(&["metadata", "headers"]);
     match role {
@@ -142,6 +160,18 @@ fn is_suggested(role: Role, column: &Described) -> bool {
             !is_headers && ends(&["payload", "body", "data", "content", "json", "base64"])
         }
         Role::Headers => is_headers,
+        // One that is not unique refers to another event, such as the cause.
+        Role::EventId => column.is_unique && ends(&["eventid", "messageid", "uuid", "guid"]),
+        Role::AggregateId => ends(&[
+            "aggregateid",
+            "aggregateuuid",
+            "aggregatekey",
+            "aggregaterootid",
+            "partitionkey",
+            "messagekey",
+            "eventkey",
+            "kafkakey",
+        ]),
         Role::OccurredAt => {
             let parts = ["occur", "creat", "insert", "added", "enqueue"];
             parts.iter().any(|part| name.contains(part))
@@ -200,11 +230,9 @@ impl<'a> Guess<'a> {
             .collect();
         for role in &wanted {
             guess.fill(*role, |guess| {
-                names(*role).iter().find_map(|name| {
-                    guess
-                        .free(*role)
-                        .find(|column| plain(&column.name) == **name)
-                })
+                names(*role)
+                    .iter()
+                    .find_map(|name| guess.free(*role).find(|column| spelling(column) == **name))
             });
         }
         for role in &wanted {
@@ -281,6 +309,8 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
         toml +=
             "format = \"envelope\"  # no column was found for the payload, so records have none\n";
     }
+    toml += &tracing(outbox, columns);
+    toml += &advice(outbox, table);
     toml += "[outbox.columns]\n";
     for role in Role::ALL {
         let column = column_of(role).map_or("false".into(), text);
@@ -311,6 +341,57 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
         }
     }
     Some(toml)
+}
+
+/// Returns the lines that turn columns with a trace context into headers.
+fn tracing(outbox: &Outbox, columns: &[Described]) -> String {
+    let named = |name: &str| {
+        let mut texts = columns.iter().filter(|column| column.form == Form::Text);
+        let column = texts.find(|column| plain(&column.name) == name)?;
+        Some(text(&column.name))
+    };
+    let mut toml = String::new();
+    if let Some(column) = named("tracingspancontext").filter(|_| outbox.tracing_column.is_empty()) {
+        let _ = writeln!(toml, "tracing_column = {column}{GUESSED}");
+    }
+    let headers = ["traceparent", "tracestate"]
+        .into_iter()
+        .filter_map(|name| {
+            let column = named(name)?;
+            Some(format!(
+                "{{ column = {column}, placement = \"header\", as = \"{name}\" }}"
+            ))
+        });
+    let headers: Vec<_> = headers.collect();
+    if !headers.is_empty() && outbox.additional.is_empty() {
+        let _ = writeln!(toml, "additional = [{}]{GUESSED}", headers.join(", "));
+    }
+    toml
+}
+
+/// Returns comments on the choices that only the user can make.
+fn advice(outbox: &Outbox, table: &Table) -> String {
+    let mut toml = String::new();
+    let is_receiver = |column: &&Described| {
+        let name = spelling(column);
+        let ends = ["id", "name", "type"].into_iter();
+        let stem = ends.filter_map(|end| name.strip_suffix(end)).next();
+        RECEIVERS
+            .iter()
+            .any(|end| stem.unwrap_or(&name).ends_with(end))
+    };
+    let receiver = table.columns.iter().find(is_receiver);
+    if let Some(column) = receiver.filter(|_| outbox.condition.is_empty()) {
+        let name = column.name.escape_debug();
+        let _ = writeln!(
+            toml,
+            "# if an event has a row for each {name}, select one with `where`, or it is published once for each"
+        );
+    }
+    if outbox.preset != Preset::Debezium && ROUTER_COLUMNS.iter().all(|it| table.has_column(it)) {
+        toml += "# this is the table of Debezium's router: for its records, with header id, add preset = \"debezium\", or see `walpost docs move`\n";
+    }
+    toml
 }
 
 #[cfg(test)]
@@ -420,6 +501,44 @@ mod tests {
             text.contains("\n# columns without a role: theme, theme_no, what\n# aggregate_id is the record's key"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn ids_keys_traces_and_receivers_are_found_or_named() {
+        for (columns, parts) in [
+            (
+                "event_identifier text unique, aggregate_identifier text, payload bytea",
+                &[
+                    "event_id = \"event_identifier\"",
+                    "aggregate_id = \"aggregate_identifier\"",
+                ][..],
+            ),
+            (
+                "cause_event_id text, outbox_event_id text unique, n int unique, event_key text, payload jsonb",
+                &[
+                    "event_id = \"outbox_event_id\"",
+                    "aggregate_id = \"event_key\"",
+                ],
+            ),
+            (
+                "id text unique, payload text, handler_id text",
+                &["a row for each handler_id, select one with `where`"],
+            ),
+            (
+                "id uuid, aggregatetype text, aggregateid text, type text, payload text, tracingspancontext text",
+                &[
+                    "preset = \"debezium\"",
+                    "\ntracing_column = \"tracingspancontext\"",
+                ],
+            ),
+            (
+                "body text, TraceParent text",
+                &["{ column = \"TraceParent\", placement = \"header\", as = \"traceparent\" }"],
+            ),
+        ] {
+            let text = proposed("table = \"public.events\"", columns);
+            assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+        }
     }
 
     #[test]
