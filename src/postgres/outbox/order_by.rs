@@ -22,6 +22,8 @@ use crate::{
 /// uuid, text, varchar and char.
 const MAY_HOLD_UUIDS: [u32; 4] = [2950, 25, 1043, 1042];
 
+const UUID: u32 = MAY_HOLD_UUIDS[0];
+
 const SAMPLE_ROWS: usize = 1000;
 
 const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
@@ -54,6 +56,12 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
         doubt
     } else if let Some((first, second)) = sample.misplaced_number() {
         format!("sorts its numbers as text, {first:?} before {second:?}: {CONSEQUENCE}")
+    } else if has_collation(reader) && sample.rises_only_as_bytes() {
+        format!(
+            "rises as bytes, but its collation sorts it in another way: {CONSEQUENCE}. `ALTER TABLE {name} ALTER {} TYPE text \
+             COLLATE \"C\"` corrects that",
+            reader.order_by().quoted()
+        )
     } else if sample.is_disordered() {
         format!("does not rise in the order in which they were written: {CONSEQUENCE}")
     } else if !reader.order_by().is_unique {
@@ -70,6 +78,10 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
 /// Whether the type of the column can hold uuids. Only then can its values be a reason to refuse it.
 pub fn may_hold_uuids(reader: &Reader) -> bool {
     MAY_HOLD_UUIDS.contains(&reader.order_by().type_oid)
+}
+
+fn has_collation(reader: &Reader) -> bool {
+    may_hold_uuids(reader) && reader.order_by().type_oid != UUID
 }
 
 /// Prefers the highest values, which are the newest rows if the column rises. If it is random,

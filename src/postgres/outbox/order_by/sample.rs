@@ -39,16 +39,21 @@ pub struct Sample {
     pairs: usize,
     /// Pairs whose later row has the lower value, as indexes.
     inverted: Vec<(usize, usize)>,
+    /// The number of pairs whose later row has a text that is lower as bytes, or has none.
+    inverted_as_bytes: usize,
 }
 
 impl Sample {
     pub fn new(rows: Vec<Row>) -> Sample {
-        let (mut pairs, mut inverted) = (0, Vec::new());
+        let (mut pairs, mut inverted, mut inverted_as_bytes) = (0, Vec::new(), 0);
         for (i, early) in rows.iter().enumerate() {
             let later = rows.iter().enumerate().skip(i + 1);
             for (j, late) in later.take_while(|(_, late)| late.page == early.page) {
                 if early.writer <= late.writer && early.time <= late.time {
                     pairs += 1;
+                    let texts = early.text.as_ref().zip(late.text.as_ref());
+                    inverted_as_bytes +=
+                        usize::from(texts.is_none_or(|(early, late)| late < early));
                     if late.rank < early.rank {
                         inverted.push((i, j));
                     }
@@ -59,6 +64,7 @@ impl Sample {
             rows,
             pairs,
             inverted,
+            inverted_as_bytes,
         }
     }
 
@@ -73,6 +79,11 @@ impl Sample {
     pub fn is_disordered(&self) -> bool {
         let (early, late): (HashSet<_>, HashSet<_>) = self.inverted.iter().copied().unzip();
         self.has_many_inversions() && early.len().min(late.len()) >= MISPLACED_ROWS
+    }
+
+    /// Whether most disorder is that of a collation, as with ids in base 62 that begin with a time.
+    pub fn rises_only_as_bytes(&self) -> bool {
+        self.inverted.len() > 2 * self.inverted_as_bytes
     }
 
     fn texts(&self) -> impl Iterator<Item = &str> {
@@ -205,6 +216,18 @@ mod tests {
         assert!(uuids((0..20).map(|n| n << 96 | 1 << 76)).has_random_uuids(now));
         assert!(!uuids((0..2).map(|n| v4(millis + n))).has_random_uuids(now));
         assert!(!uuids((0..20).map(v4)).has_random_uuids(now));
+    }
+
+    #[test]
+    fn a_collation_can_sort_rising_ids_in_another_way() {
+        let ids = ["1Y", "1Z", "1a", "1b", "2A", "2B", "3A"];
+        assert!(!sample(ids.into_iter()).rises_only_as_bytes());
+        assert!(!sample(ids.into_iter().rev()).rises_only_as_bytes());
+        let mut collated = rows(&ids.map(str::to_lowercase));
+        for (row, id) in collated.iter_mut().zip(ids) {
+            row.text = Some(id.into());
+        }
+        assert!(Sample::new(collated).rises_only_as_bytes());
     }
 
     #[test]
