@@ -217,6 +217,7 @@ impl One<'_> {
         self.order(&reader, may_read, findings).await;
         self.types(&reader, findings).await;
         self.messages(findings);
+        event_ids::warn_if_absent(self.mapping, findings);
         let uniqueness = self.event_ids(&reader, may_read, findings).await;
         if self.config.cleanup.mode == Mode::Delete {
             let cleaned = cleanup::Cleaned {
@@ -479,6 +480,9 @@ impl One<'_> {
             schemas::without_rows(name, self.mapping, findings);
         }
         tried.paths.judge(name, self.mapping, findings);
+        for warning in &tried.warnings {
+            schemas::warn_once(name, warning, findings);
+        }
         if let Some((unit, column)) = &tried.unit {
             let message = format!(
                 "table {name}: column {column} seems to hold {unit} since 1970, but is read as milliseconds, so records get a wrong time, and \
