@@ -56,6 +56,10 @@ use crate::{
 /// The most messages that are alone at a time, each of another lane. Each takes a channel.
 const MOST_ALONE: usize = 16;
 
+/// RabbitMQ's words for a limit on the channels of a user or a node. Neither is negotiated: the broker
+/// closes the connection that exceeds it.
+const CHANNEL_LIMIT: &str = "number of channels opened";
+
 const CONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 /// The pauses between connections start again from the shortest after one has lasted this long.
@@ -115,6 +119,8 @@ pub struct RabbitMqSink {
     destinations: Vec<Destination>,
     in_flight: HashMap<Seq, Sent>,
     alone_in_flight: usize,
+    /// [`MOST_ALONE`], or less once the broker has refused a channel.
+    most_alone: usize,
     /// Records that were removed and are not reported yet.
     dropped: Vec<Seq>,
     /// Records were dropped, and no later ones are taken before the rewind.
@@ -143,6 +149,7 @@ impl RabbitMqSink {
             destinations: Vec::new(),
             in_flight: HashMap::new(),
             alone_in_flight: 0,
+            most_alone: MOST_ALONE,
             dropped: Vec::new(),
             must_rewind: false,
             may_send: true,
@@ -165,7 +172,7 @@ impl RabbitMqSink {
         let mut batch = Vec::new();
         for (lane, destination) in (0..).map(LaneId::new).zip(&mut self.destinations) {
             while let Some((entry, is_alone)) =
-                destination.next(now, self.alone_in_flight < MOST_ALONE)
+                destination.next(now, self.alone_in_flight < self.most_alone)
             {
                 let (seq, message) = (entry.seq, entry.message.clone());
                 batch.push(Outgoing {
@@ -192,6 +199,9 @@ impl RabbitMqSink {
             if now.since(at) >= BACKOFF_RESET_AFTER {
                 self.backoff.reset();
             }
+        }
+        if reason.contains(CHANNEL_LIMIT) {
+            self.most_alone = self.most_alone.div_ceil(4);
         }
         let trouble = if is_refused {
             Trouble::Refused
@@ -465,5 +475,29 @@ fn rejection(topic: &str, outcome: &Outcome) -> String {
         _ => format!(
             "nack for topic {topic}; a queue that it goes to is at its length limit, or is down"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_limit_on_channels_lowers_their_number() {
+        let now = Now {
+            instant: Instant::now(),
+            time: jiff::Timestamp::UNIX_EPOCH,
+        };
+        let settings = Settings {
+            address: String::new(),
+            routing: Routing::parse("outbox", "{topic}").unwrap(),
+            max_message_size: 1,
+        };
+        let mut sink = RabbitMqSink::new(now, settings, 0);
+        let limit = "NOT_ALLOWED - number of channels opened for user 'a' has reached the maximum";
+        for (reason, expected) in [("closed", 16), (limit, 4), (limit, 1), (limit, 1)] {
+            sink.on_disconnected(now, reason, false);
+            assert_eq!(sink.most_alone, expected);
+        }
     }
 }

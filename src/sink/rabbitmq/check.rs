@@ -25,7 +25,7 @@ use crate::{
         ClosureKind,
         rabbitmq::{
             Routing,
-            outcome::{ACCESS_REFUSED, NOT_FOUND},
+            outcome::{ACCESS_REFUSED, NOT_FOUND, refuses_routing_key},
             routing::SHORT_STRING,
         },
     },
@@ -196,7 +196,21 @@ impl Routes<'_> {
             self.routing.routing_key.show(topic)
         );
         let fix = |kind| format!("`{}`", self.tools.open(topic, kind).unwrap_or_default());
-        let Some((kind, text)) = self.obstacle_of(topic).await? else {
+        let permit_keys = format!("`{}`", self.tools.permit_routing_keys(topic));
+        let mut obstacle = self.obstacle_of(topic).await?;
+        // The key that was tried has placeholders, so its refusal says nothing about real ones.
+        let varies = self.routing.routing_key.varies();
+        if obstacle
+            .take_if(|(_, text)| varies && refuses_routing_key(text))
+            .is_some()
+        {
+            let message = format!(
+                "{route}: the user has a topic permission, and an event whose routing key it refuses becomes a dead letter"
+            );
+            let fix = format!("if that happens: {permit_keys}");
+            findings.warn("rabbitmq.topic_permission", topic, message, &fix);
+        }
+        let Some((kind, text)) = obstacle else {
             let message = format!(
                 "{route}: the exchange exists and may be written to; bindings were not tested"
             );
@@ -227,10 +241,15 @@ impl Routes<'_> {
             _ => "rabbitmq.exchange",
         };
         let message = format!("{route}: its events would wait: {text}");
-        if is_certain {
-            findings.fail(id, topic, message, &fix(kind));
+        let fix = if refuses_routing_key(&text) {
+            permit_keys
         } else {
-            findings.warn(id, topic, message, &fix(kind));
+            fix(kind)
+        };
+        if is_certain {
+            findings.fail(id, topic, message, &fix);
+        } else {
+            findings.warn(id, topic, message, &fix);
         }
         Ok(())
     }

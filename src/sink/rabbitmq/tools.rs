@@ -28,7 +28,10 @@ impl Tools {
         let routing_key = self.routing.routing_key.show_with(topic, |_| "#".into());
         match kind {
             ClosureKind::Missing => Some(self.declare_exchange(&exchange)),
-            ClosureKind::Denied => Some(self.permit(&exchange)),
+            ClosureKind::Denied => Some(format!(
+                "{}. If the reason is a topic permission, use set_topic_permissions instead",
+                self.permit(&exchange)
+            )),
             ClosureKind::Unbound if exchange.is_empty() => Some(self.declare_queue(&routing_key)),
             // A command that made up a queue would send the events where no consumer reads.
             ClosureKind::Unbound => Some(format!(
@@ -53,6 +56,16 @@ impl Tools {
     pub fn declare_queue(&self, name: &str) -> String {
         let (declare, name) = (self.declare(), quote(name));
         format!("{declare} queue --name {name} --type quorum --durable true")
+    }
+
+    /// Returns the command that lets the user write any routing key to the exchange of a topic.
+    pub fn permit_routing_keys(&self, topic: &str) -> String {
+        let exchange = quote(&self.routing.exchange.show(topic));
+        format!(
+            "rabbitmqctl set_topic_permissions -p {} {} {exchange} '.*' '^$'  # or a pattern that \
+             matches all its routing keys",
+            self.vhost, self.user
+        )
     }
 
     pub fn permit(&self, exchange: &str) -> String {

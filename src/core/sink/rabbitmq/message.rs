@@ -225,9 +225,14 @@ pub fn too_large(size: usize, limit: usize) -> Fault {
 }
 
 fn headers_too_large(size: usize, frame_max: usize) -> Fault {
+    let fix = if frame_max < FRAME_MAX as usize {
+        "make them smaller, or raise the broker's frame_max to 131072"
+    } else {
+        "make them smaller, as walpost uses no larger frames"
+    };
     let text = format!(
         "its key and headers have {size} bytes, and must fit with its properties in one AMQP \
-         frame of {frame_max} bytes: raise the broker's frame_max"
+         frame of {frame_max} bytes: {fix}"
     );
     Fault::event("headers_too_large", text)
 }

@@ -43,8 +43,19 @@ const NO_ROUTE: Closure = Closure {
 const DENIED: Closure = Closure {
     kind: ClosureKind::Denied,
     code: "ACCESS_REFUSED",
-    text: "the user lacks the write permission for its exchange or routing key, or the exchange is internal",
+    text: "the user lacks the write permission for its exchange, or the exchange is internal",
 };
+
+const KEY_DENIED: Closure = Closure {
+    kind: ClosureKind::Denied,
+    code: "ACCESS_REFUSED",
+    text: "the user's topic permission does not allow its routing key (`rabbitmqctl set_topic_permissions`)",
+};
+
+/// Whether the text of an [`ACCESS_REFUSED`] is about the routing key, and not the exchange.
+pub fn refuses_routing_key(text: &str) -> bool {
+    text.contains("access to topic '")
+}
 
 /// What the failure of a message that was alone on its channel means.
 pub enum Verdict {
@@ -76,6 +87,7 @@ impl Outcome {
             Outcome::Unroutable => (&NO_ROUTE, routing.varies()),
             Outcome::ChannelClosed { code, text } => match *code {
                 NOT_FOUND => (&NO_EXCHANGE, routing.exchange.varies()),
+                ACCESS_REFUSED if refuses_routing_key(text) => (&KEY_DENIED, routing.varies()),
                 ACCESS_REFUSED => (&DENIED, routing.exchange.varies()),
                 PRECONDITION_FAILED => {
                     let is_size = text.contains("message size");
@@ -100,5 +112,20 @@ impl Outcome {
                 closure.text
             ),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_permission_is_told_from_that_of_the_exchange() {
+        let refusal =
+            |what| format!("ACCESS_REFUSED - write access to {what} in vhost '/' refused");
+        assert!(refuses_routing_key(&refusal(
+            "topic 'a.b' in exchange 'outbox'"
+        )));
+        assert!(!refuses_routing_key(&refusal("exchange 'outbox'")));
     }
 }
