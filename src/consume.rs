@@ -16,6 +16,7 @@ mod deadlocks;
 pub mod decoder;
 pub mod driver;
 pub mod feed;
+mod first_start;
 pub mod group;
 pub mod guard;
 pub mod launcher;

@@ -1,1 +1,64 @@
 -- Version 5 of schema walpost: consumers.
+
+ALTER TABLE walpost.inbox ADD scope text;
+COMMENT ON COLUMN walpost.inbox.scope IS 'the event''s aggregate type, or in a queue otherwise its topic; NULL: not known, so it matches any';
+
+ALTER TABLE walpost.consumer_dead_letter ADD scope text, ADD shared_id text;
+COMMENT ON COLUMN walpost.consumer_dead_letter.scope IS 'as in walpost.inbox; a dead letter holds its key only in this scope';
+COMMENT ON COLUMN walpost.consumer_dead_letter.shared_id IS 'the id that the handler gets, if another event had it first and event_id has a suffix';
+
+ALTER TABLE walpost.consumer_version ADD scope text;
+COMMENT ON COLUMN walpost.consumer_version.scope IS 'the aggregate type that uses the row of a plain key; NULL: any';
+
+-- After a dead letter is closed: the next one of its aggregate no longer waits.
+CREATE OR REPLACE FUNCTION walpost.consumer_release(letter_id bigint) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  closed record;
+  following record;
+  candidates bigint[];
+BEGIN
+  SELECT d.consumer, d.key, d.scope INTO closed FROM walpost.consumer_dead_letter d WHERE d.id = letter_id;
+  SELECT o.id, o.scope INTO following FROM walpost.consumer_dead_letter o
+  WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND coalesce(o.scope = closed.scope, true)
+  ORDER BY o.id LIMIT 1;
+  candidates := ARRAY[following.id];
+  -- One without a scope has held the key in every scope. Only this case reads all dead letters of the key.
+  IF closed.scope IS NULL AND following.scope IS NOT NULL THEN
+    candidates := ARRAY(SELECT min(o.id) FROM walpost.consumer_dead_letter o
+      WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+        AND o.status IN ('pending', 'replaying', 'held', 'dead') GROUP BY o.scope);
+  END IF;
+  UPDATE walpost.consumer_dead_letter n SET status = 'replaying', replaying_since = clock_timestamp(), held_behind = NULL
+  WHERE n.status = 'held' AND n.id = ANY (candidates) AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
+    WHERE o.consumer = n.consumer AND sha256(o.key) = sha256(n.key) AND o.key = n.key
+      AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.id < n.id AND coalesce(o.scope = n.scope, true));
+END $$;
+
+CREATE TABLE walpost.consumer_first_start (
+  consumer text PRIMARY KEY,
+  -- The brokers and the topic. A start with others is a new first start.
+  source text NOT NULL,
+  started_at timestamptz NOT NULL,
+  topic_was_missing boolean NOT NULL DEFAULT false
+);
+COMMENT ON TABLE walpost.consumer_first_start IS 'consumers with from = "latest" that were started, and have no positions yet';
+
+-- Not columns of walpost.consumer_position, whose row is locked for as long as a function runs.
+CREATE TABLE walpost.consumer_subscription (
+  consumer text PRIMARY KEY,
+  -- The queue may have this many messages that were returned to it.
+  prefetch integer NOT NULL,
+  -- Subscriptions that got messages while the position stood at next_offset.
+  attempts integer NOT NULL,
+  next_offset bigint NOT NULL
+);
+COMMENT ON TABLE walpost.consumer_subscription IS 'the last subscription of walpost consume to each RabbitMQ queue';
+
+REVOKE ALL ON walpost.consumer_first_start, walpost.consumer_subscription FROM PUBLIC;
+
+-- Under SERIALIZABLE a sequential scan locks the whole table, so requests with different keys would fail each other.
+ALTER FUNCTION walpost.idempotency_begin SET enable_seqscan = off;
+ALTER FUNCTION walpost.idempotency_finish SET enable_seqscan = off;
+ALTER FUNCTION walpost.idempotency_must_finish SET enable_seqscan = off;

@@ -78,6 +78,11 @@ pub async fn check(
         }
         if let Some(source) = &consumer.queue {
             queue::check::check(name, source, findings).await;
+            if let Some(client) = client.filter(|_| is_ready) {
+                let gap = queue::gap::check(client, &consumer).await;
+                let well = |(): &()| format!("consumer {name}: no gap is recorded");
+                findings.judge("consumer.gap", name, gap, well);
+            }
             continue;
         }
         let found = topic(config, &consumer).await;

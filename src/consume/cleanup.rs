@@ -13,10 +13,11 @@ use tokio_postgres::{
 };
 use tracing::{info, warn};
 
-use super::{consumer::Consumer, progress::Progress, start::connect};
+use super::{
+    consumer::Consumer, core::identity::scope_headers, progress::Progress, start::connect,
+};
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
-    core::sink::rabbitmq::message::SCOPES,
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
@@ -64,7 +65,7 @@ const FORGET: &str = r#"WITH mine AS MATERIALIZED (
     WHERE p.consumer = $1 AND p.partition = $2 AND newest.rows > 0 RETURNING newest.rows"#;
 
 /// The version of a key with an open letter stays, because a replay is compared with it.
-/// `$4`: the headers that can be the scope of a key, none for a topic.
+/// `$4`: the headers that can be the scope of a key.
 fn forget_versions() -> &'static str {
     statement!(
         "WITH old AS (
@@ -74,7 +75,7 @@ fn forget_versions() -> &'static str {
               AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d
                 WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = v.key_sha256 AND d.{OPEN})
               AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d, pg_catalog.jsonb_array_elements(d.headers) AS h (pair)
-                WHERE pg_catalog.cardinality($4) > 0 AND d.consumer = $1 AND d.{OPEN} AND pair ->> 0 = ANY ($4)
+                WHERE d.consumer = $1 AND d.{OPEN} AND pair ->> 0 = ANY ($4)
                   AND pg_catalog.sha256(pg_catalog.convert_to(pair ->> 1, 'UTF8') || pg_catalog.decode('00', 'hex') || d.key) = v.key_sha256)
             ORDER BY v.applied_at LIMIT $3 FOR UPDATE SKIP LOCKED))
           RETURNING 1)
@@ -102,6 +103,13 @@ async fn ask(
     asked
         .context("PostgreSQL does not answer")?
         .map_err(explain)
+}
+
+/// Counts the events that `max_held_rows` limits.
+pub async fn count_held(client: &Client, consumer: &Consumer) -> anyhow::Result<u64> {
+    let rows = ask(client, count_stuck(), &[(&consumer.name, Type::TEXT)]).await?;
+    let held: i64 = rows.first().context("no answer")?.try_get(0)?;
+    Ok(held.unsigned_abs())
 }
 
 /// An error that lasts is logged once.
@@ -172,10 +180,9 @@ impl Cleanup {
             let count: i64 = row.try_get(1)?;
             letters = letters.plus(row.try_get(0)?, count.unsigned_abs());
         }
-        let rows = ask(client, count_stuck(), &values).await?;
-        let stuck: i64 = rows.first().context("no answer")?.try_get(0)?;
+        let stuck = count_held(client, &self.consumer).await?;
         let mut seen = self.progress.lock();
-        (seen.letters, seen.stuck) = (Some(letters), stuck.unsigned_abs());
+        (seen.letters, seen.stuck) = (Some(letters), stuck);
         Ok(())
     }
 
@@ -205,10 +212,7 @@ impl Cleanup {
 
     async fn forget_versions(&self, client: &Client) -> anyhow::Result<i64> {
         let keep = self.consumer.keep_versions.as_secs_f64();
-        let scopes: Vec<&str> = match self.consumer.queue {
-            Some(_) => SCOPES.to_vec(),
-            None => Vec::new(),
-        };
+        let scopes = scope_headers(self.consumer.queue.is_some());
         let values = [
             (&self.consumer.name as _, Type::TEXT),
             (&keep as _, Type::FLOAT8),

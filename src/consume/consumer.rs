@@ -60,6 +60,8 @@ pub struct Consumer {
     pub queue: Option<Queue>,
     /// The handler gets the events of several topics, so each record gets a header with its topic.
     pub adds_topic_header: bool,
+    /// A pattern has found the topic, which may be the one for copies of a publisher's dead letters.
+    pub skips_copies: bool,
     pub from: From,
     pub event_id: Attribute,
     pub event_type: Attribute,
@@ -122,6 +124,7 @@ impl Consumer {
             topic: one.source().clone(),
             queue,
             adds_topic_header: one.has_several_topics(),
+            skips_copies: false,
             // A queue begins with the messages that it has.
             from: one.from.unwrap_or(From::Earliest),
             event_id: Attribute::new(&one.event_id),
@@ -152,7 +155,12 @@ impl Consumer {
 pub fn reader(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
     let mut properties = consumer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
-    let settings = member(&config.kafka.brokers, &properties, &consumer.name);
+    let mut settings = member(&config.kafka.brokers, &properties, &consumer.name);
+    // The group learns of added partitions only by this, and the default is five minutes.
+    let refresh = "topic.metadata.refresh.interval.ms";
+    if settings.get(refresh).is_none() {
+        settings.set(refresh, "30000");
+    }
     check_properties(&settings)?;
     Ok(Factory::new(settings, &config.kafka))
 }

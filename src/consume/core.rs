@@ -14,11 +14,12 @@
 //! | reading starts at the position in the database, not at the group's offset in Kafka | [`Session::take_over`] |
 //! | a transaction locks the partition's row, needs the token that the owner's last one left there, and leaves another one | [`Session::begin`], [`Session::commit`] |
 //! | an owner with nothing to do needs it, too, from time to time: a database put back to a backup has forgotten letters | [`Session::rest`] |
+//! | ids and keys count within their scope | [`identity`] |
 //! | an event whose id is in the inbox is a duplicate, also the second of two in a batch | [`Session::claim`] |
 //! | claims, effects, letters and position are committed together | [`Session::commit`] |
 //! | what the inbox has forgotten is read after the claim; an older event, or a repeat of unknown age, is not applied | [`Known::decide`] |
 //! | an event is remembered until the time at which it claims to occur, should that be later | `FORGET` in `cleanup.rs` |
-//! | later events of a key with an open letter become letters | [`Known::decide`] |
+//! | later events of an aggregate with an open letter become letters | [`Known::decide`] |
 //! | an event or a letter with a lower version than its key's last applied one is passed over | [`Versions`] |
 //! | a letter claims its event's id | [`Session::commit`] |
 //! | only the first open letter of a key is run, locked and with its status read again | [`Session::letter`] |
@@ -29,6 +30,7 @@ pub mod batch;
 pub mod blame;
 pub mod decision;
 pub mod http;
+pub mod identity;
 pub mod record;
 pub mod session;
 pub mod sql;
@@ -39,6 +41,7 @@ mod window;
 pub use self::{
     batch::{Done, Settings},
     decision::{Cause, Known, NewDeadLetter},
+    identity::Aggregate,
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session, Token},
     versions::Versions,

@@ -1,11 +1,12 @@
-//! The consumer's database as a [`Session`]: the transactions of a partition, its position, and the
-//! versions of keys. The inbox, dead letters and the handler's function each have a module.
+//! The consumer's database as a [`Session`]: the transactions of a partition, and its position.
+//! The inbox, dead letters, versions and the handler's function each have a module.
 
 pub mod function;
 mod inbox;
 mod letters;
 mod link;
 pub mod statements;
+mod versions;
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -14,15 +15,19 @@ use tokio_postgres::types::Type;
 use tracing::info;
 
 pub use self::link::Lost;
-use self::link::{Link, Typed};
+use self::{
+    letters::ChangedId,
+    link::{Link, Typed},
+};
 use super::{
     consumer::Consumer,
     core::{
-        Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record, Session,
-        Token,
+        Aggregate, Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
+        Session, Token, identity::EventIdentity,
     },
     deadlocks::Deadlocks,
-    start,
+    group::offsets::Offsets,
+    queue, start,
 };
 use crate::{
     error::{Exit, Failure},
@@ -39,6 +44,8 @@ pub struct Connection {
     consumer: Arc<Consumer>,
     /// The partition of the transaction that is open.
     open: Option<i32>,
+    /// [`Known::names`] of that transaction's claim.
+    names: HashMap<i64, String>,
     deadlocks: Arc<Deadlocks>,
 }
 
@@ -53,6 +60,7 @@ impl Connection {
             link,
             consumer,
             open: None,
+            names: HashMap::new(),
             deadlocks,
         })
     }
@@ -76,6 +84,22 @@ impl Connection {
             .map(drop)
     }
 
+    /// Whether the partition was added to the topic after the consumer's first start.
+    pub async fn was_added(&self, partition: i32) -> Result<bool, Lost> {
+        let values: [Typed<'_>; 2] = [(&self.consumer.name, Type::TEXT), (&partition, Type::INT4)];
+        let rows = self.link.query(statements::WAS_ADDED, &values).await?;
+        Ok(!rows.is_empty())
+    }
+
+    /// Reads the positions of all partitions.
+    pub async fn positions(&self) -> Result<Offsets, Lost> {
+        let values: [Typed<'_>; 1] = [(&self.consumer.name, Type::TEXT)];
+        let rows = self.link.query(statements::POSITIONS, &values).await?;
+        rows.iter()
+            .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
+            .collect()
+    }
+
     /// Gives open dead letters the ids that `consumer.event_id` names today. It happens before any
     /// record is read, so that a repeat of such an event finds its claim.
     async fn update_ids(&mut self, owned: &Owned) -> Result<(), Lost> {
@@ -92,16 +116,30 @@ impl Connection {
     }
 
     /// Gives dead letters these event ids, in order. One whose event is known already is a repeat, and is resolved.
-    async fn rename(&mut self, owned: &Owned, changed: &[(i64, String)]) -> Result<(), Lost> {
+    async fn rename(&mut self, owned: &Owned, changed: &[ChangedId]) -> Result<(), Lost> {
         if !self.begin(owned).await? {
             return Ok(());
         }
         let mut repeats = 0;
-        for (id, event_id) in changed {
-            let values: [Typed<'_>; 2] = [(id, Type::INT8), (event_id, Type::TEXT)];
+        for one in changed {
+            let event = EventIdentity {
+                id: &one.event_id,
+                scope: one.scope.as_deref(),
+                key_hash: one.key_hash,
+                is_from_queue: self.consumer.queue.is_some(),
+            };
+            let other = inbox::find_other_name(&self.link, &self.consumer, event).await?;
+            let name = other.as_deref().unwrap_or(event.id);
+            let shared_id = other.is_some().then_some(event.id);
+            let values: [Typed<'_>; 4] = [
+                (&one.letter, Type::INT8),
+                (&name, Type::TEXT),
+                (&shared_id, Type::TEXT),
+                (&one.key_hash, Type::INT4),
+            ];
             let renamed = self.link.query(statements::RENAME, &values).await?;
             if renamed.is_empty() {
-                letters::resolve_all(&self.link, &[*id]).await?;
+                letters::resolve_all(&self.link, &[one.letter]).await?;
                 self.link.query(statements::RELEASE, &values[..1]).await?;
                 repeats += 1;
             }
@@ -150,6 +188,13 @@ impl Session for Connection {
         };
         let row = rows.first().ok_or_else(gone)?;
         if row.try_get(1)? {
+            if self.consumer.queue.is_some() {
+                let checked = queue::gap::check(self.link.client(), &self.consumer);
+                self.link.answer(1, checked).await?.map_err(Lost)?;
+                return Err(Lost(anyhow::anyhow!(
+                    "a gap was accepted during the take-over"
+                )));
+            }
             let why = format!("partition {partition}{}", start::REFUSED);
             return Err(Lost(start::missing(&self.consumer, &why, start::GO_ON)));
         }
@@ -201,38 +246,22 @@ impl Session for Connection {
 
     async fn claim(&mut self, records: &[&Record]) -> Result<Known, Lost> {
         let partition = self.open.unwrap_or_default();
-        inbox::claim(&self.link, &self.consumer, partition, records).await
+        let known = inbox::claim(&self.link, &self.consumer, partition, records).await?;
+        self.names.clone_from(&known.names);
+        Ok(known)
     }
 
     async fn unclaim(&mut self, records: &[&Record]) -> Result<(), Lost> {
-        inbox::unclaim(&self.link, &self.consumer, records).await
+        let names = records.iter().map(|it| inbox::name(&self.names, it));
+        inbox::unclaim(&self.link, &self.consumer, &names.collect::<Vec<_>>()).await
     }
 
-    async fn versions(&mut self, keys: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Lost> {
-        let values: [Typed<'_>; 2] = [
-            (&self.consumer.name, Type::TEXT),
-            (&keys, Type::BYTEA_ARRAY),
-        ];
-        if self.open.is_some() {
-            self.link.query(statements::LOCK_VERSIONS, &values).await?;
-        }
-        let rows = self.link.query(statements::VERSIONS, &values).await?;
-        rows.iter()
-            .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
-            .collect()
+    async fn versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
+        versions::read(&self.link, &self.consumer, of, self.open.is_some()).await
     }
 
-    async fn raise_versions(&mut self, versions: &HashMap<Vec<u8>, i64>) -> Result<(), Lost> {
-        let (keys, versions): (Vec<&Vec<u8>>, Vec<&i64>) = versions.iter().unzip();
-        let values: [Typed<'_>; 3] = [
-            (&self.consumer.name, Type::TEXT),
-            (&keys, Type::BYTEA_ARRAY),
-            (&versions, Type::INT8_ARRAY),
-        ];
-        self.link
-            .query(statements::RAISE_VERSIONS, &values)
-            .await
-            .map(drop)
+    async fn raise_versions(&mut self, raised: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
+        versions::raise(&self.link, &self.consumer, raised).await
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
@@ -289,7 +318,10 @@ impl Session for Connection {
 
     async fn commit(&mut self, owned: &Owned, new: &[NewDeadLetter<'_>]) -> Result<Token, Lost> {
         let (link, consumer) = (&self.link, &self.consumer);
-        for written in join_all(new.iter().map(|one| letters::insert(link, consumer, one))).await {
+        let inserts = new
+            .iter()
+            .map(|one| letters::insert(link, consumer, one, inbox::name(&self.names, one.record)));
+        for written in join_all(inserts).await {
             written?;
         }
         let token: i64 = rand::random();

@@ -44,6 +44,11 @@ pub fn count(guard: &mut Guard, done: &Done) -> Result<(), Stop> {
 /// Ends the process if more than `most` events wait behind dead letters of their keys.
 pub fn count_held(progress: &Progress, most: u64) -> Result<(), Stop> {
     let held = progress.lock().stuck;
+    limit_held(held, most)
+}
+
+/// The same for a number that was just counted.
+pub fn limit_held(held: u64, most: u64) -> Result<(), Stop> {
     if held <= most {
         return Ok(());
     }

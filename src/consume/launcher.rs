@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use tokio::{
-    sync::mpsc::{Sender, channel},
+    sync::{
+        mpsc::{Sender, channel},
+        watch,
+    },
     task::{JoinError, JoinSet},
     time::sleep,
 };
@@ -39,6 +42,8 @@ pub struct Launcher {
     /// In the roster, and not started yet.
     waiting: Vec<Supervisor>,
     patterns: Vec<Subscription>,
+    /// Has a receiver for each consumer that has yet to check itself.
+    unchecked: watch::Sender<()>,
 }
 
 impl Launcher {
@@ -62,13 +67,6 @@ impl Launcher {
             // A file that is missing at the start is a configuration error, not an outage.
             match &subscription.template().queue {
                 None => drop(reader(config, subscription.template())?),
-                Some(_) if accept_gap => {
-                    return Err(stop!(
-                        Exit::Usage,
-                        "--accept-gap is for a topic, and a queue has no gaps: leave it out"
-                    )
-                    .into());
-                }
                 Some(queue) => queue::check_files(&queue.broker)
                     .map_err(|error| stop!(Exit::Usage, "{error:#}"))?,
             }
@@ -92,6 +90,7 @@ impl Launcher {
             roster: Arc::new(roster),
             waiting: Vec::new(),
             patterns,
+            unchecked: watch::Sender::new(()),
         };
         launcher.add(consumers, accept_gap);
         Ok(launcher)
@@ -143,8 +142,13 @@ impl Launcher {
 
     fn add(&mut self, consumers: Vec<Consumer>, accept_gap: bool) {
         for consumer in consumers {
-            let supervisor =
-                Supervisor::new(self.config.clone(), self.info.clone(), consumer, accept_gap);
+            let supervisor = Supervisor::new(
+                self.config.clone(),
+                self.info.clone(),
+                consumer,
+                accept_gap,
+                &self.unchecked,
+            );
             if self.roster.add(supervisor.handle()) {
                 self.waiting.push(supervisor);
             }

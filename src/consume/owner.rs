@@ -1,5 +1,6 @@
 //! One partition while it is ours: taken over in the database, read from the position there, and applied.
 
+mod backlog;
 mod work;
 
 use std::{
@@ -237,6 +238,7 @@ impl Owner {
         self.progress.works(Source::Registry(partition));
         let mut waits = Waiting::new(owned.position);
         let mut work = Work::new(owned, &self.consumer);
+        let mut may_be_new = partition > 0 && owned.position == 0 && owned.gaps_accepted == 0;
         while !self.stop.is_cancelled() {
             waits.window.keep(work.waiting());
             self.take_ready(&mut work, &mut waits).await?;
@@ -245,6 +247,15 @@ impl Owner {
             }
             self.progress
                 .moves(partition, work.position(), waits.window.oldest());
+            if may_be_new
+                && work.waiting() > 0
+                && let Feed::Topic(records) = &self.records
+            {
+                let wait = backlog::wait(partition, records, &self.pool, &self.consumer);
+                until(&self.stop, wait).await.transpose()?;
+                may_be_new = false;
+                continue;
+            }
             let began = Instant::now();
             let stepped = match self.pool.borrow().await {
                 Ok(mut session) => work.step(&mut session).await,
@@ -278,6 +289,7 @@ impl Owner {
                     if done != Done::default() {
                         self.progress.works(Source::Handler(partition));
                         self.progress.has_done(&done);
+                        done.log_passed_over(partition);
                         let _ = self.news.send(News::Settled(done));
                     }
                     self.keep_rate(applied, began).await;
@@ -328,11 +340,10 @@ impl Owner {
         while work.finish().await {
             let mut session = self.pool.borrow().await?;
             let written = work.step(&mut session).await;
-            if matches!(
-                written.map_err(|lost| Failure::Passing(lost.0))?,
-                Next::Fenced
-            ) {
-                break;
+            match written.map_err(|lost| Failure::Passing(lost.0))? {
+                Next::Fenced => break,
+                Next::Again(done) => done.log_passed_over(partition),
+                Next::Rest | Next::Wait(..) => {}
             }
             self.records.acknowledge(work.position());
             self.progress.moves(partition, work.position(), None);

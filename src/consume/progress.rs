@@ -100,8 +100,8 @@ impl Progress {
         let mut seen = self.lock();
         seen.kafka_error = None;
         seen.applied += done.applied;
-        seen.duplicates += done.duplicates;
-        seen.stale += done.stale;
+        seen.duplicates += done.duplicates.count() + done.copies.count();
+        seen.stale += done.stale.count();
         seen.held += done.held;
         seen.failed += done.failed.len() as u64;
     }

@@ -9,15 +9,22 @@
 //! | one process at a time subscribes, because AMQP does not tell a consumer whether it is the active one | `lock.rs` |
 //! | it subscribes only after a take-over, so a database that is down costs no delivery | `driver.rs` |
 //! | it subscribes first only when the schema registry answers, for the same reason | `amqp/reader.rs` |
-//! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/reader.rs` |
+//! | it subscribes only when no other consumer of the process is about to stop it | `../supervisor.rs` |
+//! | subscriptions that settle nothing are counted, and end before the delivery limit | `admission.rs` |
+//! | a subscription takes all returned messages, also after `prefetch` was lowered | `admission.rs`, `amqp/pump.rs` |
+//! | a queue that was deleted is a gap | [`gap`] |
+//! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/pump.rs` |
 //! | after a lost channel, the messages in hand are settled before the next subscription | `amqp/reader.rs` |
 //! | a message that nears a quorum queue's delivery limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
 //! | if such a message cannot be decoded yet, its dead letter waits for a replay | `../decoder.rs` |
 
 #[cfg(feature = "rabbitmq")]
+mod admission;
+#[cfg(feature = "rabbitmq")]
 mod amqp;
 pub mod check;
 pub mod driver;
+pub mod gap;
 mod lock;
 
 use std::{
@@ -33,7 +40,12 @@ pub use self::amqp::{arguments, check_files, depth, is_stream, read};
 use super::{
     attribute::Attribute, consumer::Consumer, core::Record, feed::Inlet, progress::Progress,
 };
-use crate::{config::RabbitMq, error::Exit, postgres::client::error::explain, stop};
+use crate::{
+    config::RabbitMq,
+    error::Exit,
+    postgres::client::{conninfo::ConnInfo, error::explain},
+    stop,
+};
 
 /// The partition that stands for the queue in tables, status and metrics.
 pub const PARTITION: i32 = 0;
@@ -93,6 +105,7 @@ pub type Arguments = BTreeMap<String, String>;
 pub struct Reading {
     pub consumer: Arc<Consumer>,
     pub queue: Queue,
+    pub info: ConnInfo,
     pub progress: Arc<Progress>,
     pub inlet: Inlet,
     /// The offset of the first message.
@@ -101,8 +114,35 @@ pub struct Reading {
     pub stop: CancellationToken,
 }
 
+/// Verifies the queue before the consumer begins. With `accept_gap` it goes on after a gap.
+pub async fn agree(
+    client: &Client,
+    consumer: &Consumer,
+    queue: &Queue,
+    accept_gap: bool,
+) -> anyhow::Result<()> {
+    // A standby does not subscribe, and must not be ready with a wrong login.
+    let found = depth(queue).await;
+    if !accept_gap {
+        if found.as_ref().is_err_and(|it| it.is::<gap::QueueDeleted>()) {
+            gap::record(client, consumer).await?;
+        }
+        gap::check(client, consumer).await?;
+    }
+    found?;
+    // The reader reports what keeps the broker from answering.
+    if matches!(is_stream(queue).await, Ok(true)) {
+        let name = &queue.name;
+        return Err(stop!(Exit::Usage, "queue {name} {IS_STREAM}; use a quorum queue").into());
+    }
+    if accept_gap {
+        gap::accept(client, consumer).await?;
+    }
+    register(client, consumer).await
+}
+
 /// Writes the consumer's position at its first start.
-pub async fn register(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+async fn register(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let text = "INSERT INTO walpost.consumer_position (consumer, partition, topic, topic_id, next_offset, token)
         VALUES ($1, $2, $3, $4, 0, 0) ON CONFLICT DO NOTHING";
     let values = [
@@ -161,7 +201,7 @@ mod amqp {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn read(_: Reading) {
+    pub async fn read(_: Reading) -> Result<(), crate::error::Stop> {
         unreachable!("{ABSENT}")
     }
 }

@@ -3,11 +3,13 @@
 
 use std::{
     borrow::Cow,
+    ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
+use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use jiff::Timestamp;
 use rdkafka::{
@@ -17,17 +19,17 @@ use rdkafka::{
     message::{BorrowedMessage, Headers as _},
     types::RDKafkaErrorCode as Code,
 };
+use tokio::task::spawn_blocking;
 
 use super::{
     attribute::Attribute,
     consumer::Consumer,
-    core::Record,
-    group::{Context, Member},
+    core::{Record, identity::scope_headers},
+    group::{Context, Member, offsets::Offsets},
 };
 use crate::core::{
     dead_letter::messages::{Class, Fault},
     record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
-    sink::rabbitmq::message::SCOPES,
 };
 use crate::{
     error::{Exit, Stop},
@@ -42,6 +44,9 @@ const TOPIC_HEADER: &str = "walpost_topic";
 
 /// PostgreSQL knows later times, and people don't: 9999-12-31, in milliseconds.
 const LAST_TIME: i64 = 253_402_300_799_999;
+
+/// How long Kafka may take to say where a partition ends.
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Errors at which the client library skips a damaged batch. Reading on would lose its events.
 pub fn is_final(error: &KafkaError) -> bool {
@@ -89,6 +94,17 @@ impl Records {
         self.next().now_or_never()
     }
 
+    /// Asks Kafka where these partitions of the topic end.
+    pub async fn ends_of(&self, partitions: Range<i32>) -> anyhow::Result<Offsets> {
+        let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
+        let end = move |partition| {
+            let ends = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
+            let what = || format!("ask Kafka where partition {partition} ends");
+            Ok((partition, ends.with_context(what)?.1))
+        };
+        spawn_blocking(move || partitions.map(end).collect()).await?
+    }
+
     /// No record comes before this offset but those that were returned. It may be behind the last one: markers of transactions
     /// are no records.
     pub fn position(&self) -> Option<i64> {
@@ -134,8 +150,25 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         value: message.payload().map(<[u8]>::to_vec),
         ..Record::default()
     };
+    if consumer.skips_copies && is_copy(&record, &consumer.topic) {
+        // Under its place, so that it never claims the id of its event.
+        return Record {
+            partition,
+            offset,
+            event_id: format!("{partition}/{offset}"),
+            at: record.at.min(LAST_TIME),
+            is_copy: true,
+            ..Record::default()
+        };
+    }
     let record = read_attributes(record, &consumer.event_id, &consumer.event_type);
     complete(record, consumer)
+}
+
+/// Whether it is the publisher's copy of a dead letter. One that was sent on to the event's own
+/// topic is that event.
+fn is_copy(record: &Record, topic: &str) -> bool {
+    record.header("dead_letter_id").is_some() && record.header("dead_letter_topic") != Some(topic)
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
@@ -189,6 +222,8 @@ pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record 
 
 /// The last step for a record or a dead letter, after its id was read.
 pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
+    let mut scopes = scope_headers(consumer.queue.is_some()).iter();
+    record.scope = scopes.find_map(|name| Some(record.header(name)?.to_owned()));
     let Some(queue) = &consumer.queue else {
         return read_version(record, consumer.version.as_ref());
     };
@@ -199,7 +234,6 @@ pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
         record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
     }
     let mut record = read_version(record, consumer.version.as_ref());
-    record.scoped_key = scoped_key(&record);
     if let Some(fault) = &mut record.fault
         && fault.code == "no_event_id"
         && consumer.event_id.name() == "event_id"
@@ -209,14 +243,6 @@ pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
             .push_str(", and property message_id counts if that header is missing");
     }
     record
-}
-
-/// Returns the scope, a zero byte and the key. The clean-up of versions builds the same in SQL.
-fn scoped_key(record: &Record) -> Option<Box<[u8]>> {
-    let key = record.key.as_deref().filter(|_| record.version.is_some())?;
-    let scope = SCOPES.iter().find_map(|name| record.header(name))?;
-    let parts: [&[u8]; 3] = [scope.as_bytes(), &[0], key];
-    Some(parts.concat().into_boxed_slice())
 }
 
 /// Fills in the version of a record that has a key. Without one no handler may take the record: a
@@ -295,6 +321,13 @@ mod tests {
         let record = read_attributes(record, &Attribute::new("id"), &Attribute::new("type"));
         let event = (&*record.event_id, record.event_type.as_deref(), record.at);
         assert_eq!(event, ("own", Some("Paid"), 2000));
+    }
+
+    #[test]
+    fn a_dead_letter_is_a_copy_everywhere_but_in_its_own_topic() {
+        let copy = with(&[("dead_letter_id", "1"), ("dead_letter_topic", "orders")]);
+        assert!(is_copy(&copy, "dead") && !is_copy(&copy, "orders"));
+        assert!(!is_copy(&with(&[]), "dead"));
     }
 
     #[test]

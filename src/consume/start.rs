@@ -3,13 +3,17 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context as _;
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::{
+    consumer::{BaseConsumer, Consumer as _},
+    types::RDKafkaRespErr,
+};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_postgres::{Client, error::SqlState, types::Type};
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::{
     consumer::{Consumer, Handler},
+    first_start::{self, Attempts, Beginning},
     group::{LastFailure, offsets},
     guard,
     progress::Progress,
@@ -61,8 +65,17 @@ pub struct Topic {
     pub partitions: Vec<Ends>,
 }
 
+/// Kafka lists no partitions of a topic.
+#[derive(Debug, thiserror::Error)]
+#[error("topic {topic} doesn't exist, or may not be read")]
+struct NoPartitions {
+    topic: String,
+    /// Kafka says that it doesn't exist.
+    is_missing: bool,
+}
+
 /// Makes a client for questions about topics. Blocks.
-fn client_without_group(
+pub(super) fn client_without_group(
     factory: &Factory,
 ) -> anyhow::Result<factory::Client<BaseConsumer<LastFailure>>> {
     factory.wait_for_token()?;
@@ -97,10 +110,12 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
     let metadata = metadata.context("ask Kafka for the topic's partitions")?;
     let found = metadata.topics().iter().find(|found| found.name() == topic);
     let partitions = found.map_or(&[][..], |found| found.partitions());
-    anyhow::ensure!(
-        !partitions.is_empty(),
-        "topic {topic} doesn't exist, or may not be read"
-    );
+    if partitions.is_empty() {
+        let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
+        let is_missing = found.and_then(|found| found.error()) == Some(unknown);
+        let topic = topic.to_owned();
+        return Err(NoPartitions { topic, is_missing }.into());
+    }
     let ends = partitions.iter().map(|partition| {
         let partition = partition.id();
         let (beginning, end) = client
@@ -380,20 +395,34 @@ pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
 }
 
 /// Makes sure that there are positions, and that the topic has what comes next. With `accept` the consumer goes on without that.
-pub async fn agree(
+pub(super) async fn agree(
     client: &Client,
     settings: &Factory,
     consumer: &Consumer,
     accept: bool,
+    attempts: Attempts,
 ) -> anyhow::Result<()> {
-    let compared = compare(client, settings, consumer).await?;
+    let mut beginning = first_start::note(client, settings, consumer, attempts).await?;
+    let compared = compare(client, settings, consumer).await;
+    let error = compared.as_ref().err();
+    if let Some(NoPartitions {
+        is_missing: true, ..
+    }) = error.and_then(|error| error.downcast_ref())
+    {
+        first_start::note_missing_topic(client, consumer).await?;
+    }
+    let compared = compared?;
     if !accept {
         compared.store(client, consumer).await?;
         compared.check(consumer)?;
     }
     let topic = &compared.topic;
     if compared.is_first {
-        begin(client, consumer, topic).await?;
+        if compared.missing.is_some() {
+            // The operator has accepted that the real first start is not known.
+            beginning = Beginning::End;
+        }
+        first_start::begin(client, settings, consumer, topic, beginning).await?;
     }
     if let Some((why, _)) = compared.missing {
         return pass(client, consumer, topic, &compared.gaps, &why).await;
@@ -406,32 +435,6 @@ pub async fn agree(
     ];
     let known = client.query_typed(text, &values).await;
     known.map(drop).map_err(explain)
-}
-
-/// The first start writes a position for each partition, and no later one does.
-async fn begin(client: &Client, consumer: &Consumer, topic: &Topic) -> anyhow::Result<()> {
-    let ends = &topic.partitions;
-    let partitions: Vec<_> = ends.iter().map(|ends| ends.partition).collect();
-    let from = |ends: &Ends| match consumer.from {
-        From::Earliest => ends.beginning,
-        From::Latest => ends.end,
-    };
-    let offsets: Vec<_> = ends.iter().map(from).collect();
-    // Of several processes that start at once, one does it.
-    let text = "INSERT INTO walpost.consumer_position (consumer, partition, topic, topic_id, next_offset, token)
-        SELECT $1, p.partition, $2, $5, p.next_offset, 0
-        FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4)) AS p (partition, next_offset) ORDER BY 2
-        ON CONFLICT DO NOTHING";
-    let values = [
-        (&consumer.name as _, Type::TEXT),
-        (&consumer.topic as _, Type::TEXT),
-        (&partitions as _, Type::INT4_ARRAY),
-        (&offsets as _, Type::INT8_ARRAY),
-        (&topic.id as _, Type::TEXT),
-    ];
-    client.query_typed(text, &values).await.map_err(explain)?;
-    info!(consumer = consumer.name, from = ?consumer.from, partitions = partitions.len(), "first start");
-    Ok(())
 }
 
 /// What is between a position and the topic is lost, or the topic was recreated.

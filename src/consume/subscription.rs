@@ -70,9 +70,12 @@ impl Subscription {
             let all = Self::new(config, one)?;
             if one.topics.iter().any(|listed| listed == topic) || all.matches(topic) {
                 return Ok(Subscription {
+                    template: Consumer {
+                        skips_copies: all.matches(topic),
+                        ..all.template
+                    },
                     listed: vec![topic.to_owned()],
                     pattern: None,
-                    ..all
                 });
             }
         }
@@ -155,6 +158,7 @@ impl Subscription {
         if consumer.topic != topic {
             consumer.name = consumer.name_with(topic);
             consumer.topic = topic.to_owned();
+            consumer.skips_copies |= self.matches(topic);
         }
         if let (Some(decoder), None) = (&mut consumer.decoder, &consumer.queue) {
             decoder.set_topic(topic);
@@ -180,6 +184,10 @@ mod tests {
         let consumers = all.listed().into_iter().chain(all.matching(&topics));
         let names: Vec<_> = consumers.map(|one| one.name).collect();
         assert_eq!(names, ["c", "c:b", "c:d", "c:x"]);
+        for (name, skips_copies) in [("c", false), ("c:b", false), ("c:d", true)] {
+            let one = Subscription::one_topic(&config, Some(name)).unwrap();
+            assert_eq!(one.skips_copies, skips_copies, "{name}");
+        }
         for (name, expected) in [
             (Some("c"), Ok("a")),
             (Some("c:b"), Ok("b")),

@@ -3,19 +3,24 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use rdkafka::consumer::{BaseConsumer, DefaultConsumerContext};
 use tokio::{
-    sync::mpsc::{Sender, channel},
+    sync::{
+        mpsc::{Sender, channel},
+        watch,
+    },
     task::{JoinSet, block_in_place},
     time::{sleep, timeout},
 };
 use tracing::{Instrument as _, info};
 
 use super::{
-    cleanup::Cleanup,
+    cleanup::{Cleanup, count_held},
     consumer::{Consumer, reader},
     driver::{Driver, Ended},
-    guard::persist,
+    first_start::Attempts,
+    guard::{self, persist},
     progress::{Progress, Source},
     queue,
     start::{self, agree, check, connect},
@@ -45,6 +50,11 @@ pub struct Supervisor {
     consumer: Arc<Consumer>,
     progress: Arc<Progress>,
     accept_gap: bool,
+    attempts: Attempts,
+    /// Closes when each consumer of the process has made one attempt at its checks.
+    unchecked: watch::Sender<()>,
+    /// Keeps `unchecked` open.
+    first_check: Option<watch::Receiver<()>>,
 }
 
 /// What the HTTP server needs to report on a consumer and to manage its dead letters.
@@ -56,7 +66,13 @@ pub struct ConsumerHandle {
 }
 
 impl Supervisor {
-    pub fn new(config: Arc<Config>, info: ConnInfo, consumer: Consumer, accept_gap: bool) -> Self {
+    pub fn new(
+        config: Arc<Config>,
+        info: ConnInfo,
+        consumer: Consumer,
+        accept_gap: bool,
+        unchecked: &watch::Sender<()>,
+    ) -> Self {
         let progress = Arc::<Progress>::default();
         progress.lock().is_queue = consumer.queue.is_some();
         Supervisor {
@@ -65,6 +81,12 @@ impl Supervisor {
             consumer: Arc::new(consumer),
             progress,
             accept_gap,
+            attempts: Attempts {
+                since: Timestamp::now(),
+                has_failed: false,
+            },
+            unchecked: unchecked.clone(),
+            first_check: Some(unchecked.subscribe()),
         }
     }
 
@@ -121,6 +143,14 @@ impl Supervisor {
         let guard = config.dead_letters.guard;
         let mut guard = Guard::new(guard.count, guard.within);
         if let Some(queue) = &consumer.queue {
+            // A consumer that stops the process would cost this one's messages a delivery at each start.
+            if shutdown
+                .until_requested(self.unchecked.closed())
+                .await
+                .is_none()
+            {
+                return Ok(());
+            }
             let driver = queue::driver::Driver {
                 consumer,
                 queue,
@@ -170,12 +200,12 @@ impl Retried for Supervisor {
             let client = connect(info, consumer).await?;
             check(&client, info, consumer).await?;
             if let Some(source) = &consumer.queue {
-                // A standby does not subscribe, and must not be ready with a wrong login.
-                queue::depth(source).await?;
-                return queue::register(&client, consumer).await;
+                let held = count_held(&client, consumer).await?;
+                guard::limit_held(held, self.config.dead_letters.max_held_rows)?;
+                return queue::agree(&client, consumer, source, self.accept_gap).await;
             }
             let kafka = reader(&self.config, consumer)?;
-            agree(&client, &kafka, consumer, self.accept_gap).await
+            agree(&client, &kafka, consumer, self.accept_gap, self.attempts).await
         };
         let verified = timeout(start::PATIENCE, verify).await;
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
@@ -186,11 +216,15 @@ impl Retried for Supervisor {
             }
             stop => stop,
         })?;
+        self.first_check = None;
         self.progress.works(Source::Start);
         Ok(ControlFlow::Break(()))
     }
 
     fn failed(&mut self, error: &str) -> bool {
+        // An outage of one consumer must not hold up the others.
+        self.first_check = None;
+        self.attempts.has_failed = true;
         self.progress.fails(Source::Start, error.into())
     }
 }

@@ -4,6 +4,7 @@ mod crashes;
 mod function;
 mod http;
 mod ids;
+mod late;
 mod pooler;
 #[cfg(feature = "rabbitmq")]
 mod queue;

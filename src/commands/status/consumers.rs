@@ -37,6 +37,9 @@ pub struct Seen {
     topic: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<String>,
+    /// The events that a queue has lost, with the repair.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gap: Option<String>,
     /// Empty before the first start.
     partitions: Vec<Partition>,
     dead_letters: DeadLetterCounts,
@@ -108,6 +111,10 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     let client = connect(info, consumer).await?;
     let positions = positions(&client, &consumer.name).await?;
     let dead_letters = count_dead_letters(&client, &consumer.name).await?;
+    let gap = match consumer.queue {
+        Some(_) => queue::gap::describe(&client, consumer).await?,
+        None => None,
+    };
     let ends = match &consumer.queue {
         Some(queue) => end_of_queue(queue, &positions).await,
         None => ends_of(config, consumer).await,
@@ -115,6 +122,13 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     let broker = config.broker_title();
     let ends = ends.inspect_err(|error| tracing::warn!("{broker} doesn't answer: {error:#}"));
     let ends = ends.unwrap_or_default();
+    let mut positions = BTreeMap::from_iter(positions);
+    if !positions.is_empty() {
+        // A partition that was added has no position until a process takes it over.
+        for partition in ends.keys() {
+            positions.entry(*partition).or_insert(0);
+        }
+    }
     let mut partitions = Vec::new();
     for (partition, position) in positions {
         let end = ends.get(&partition).copied();
@@ -130,6 +144,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         consumer: consumer.name.clone(),
         topic: consumer.topic.clone(),
         queue: consumer.queue.as_ref().map(|queue| queue.name.clone()),
+        gap,
         partitions,
         dead_letters,
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
@@ -179,8 +194,8 @@ pub fn text(all: &[Seen]) -> String {
             dead_letters,
             ..
         } = seen;
-        let state = match (seen.ready, reason) {
-            (Some(true), _) => "running".to_owned(),
+        let state = match (seen.ready, seen.gap.as_ref().or(reason.as_ref())) {
+            (Some(true), _) if seen.gap.is_none() => "running".to_owned(),
             (_, Some(reason)) => format!("not ready: {reason}"),
             _ => "no process answers at http.listen".to_owned(),
         };

@@ -2,6 +2,8 @@
 
 use std::{collections::HashSet, time::Duration};
 
+use tracing::info;
+
 use super::{
     decision::{Cause, Decision, Known, NewDeadLetter, Wait},
     record::Record,
@@ -39,15 +41,56 @@ impl Settings {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Done {
     pub applied: u64,
-    pub duplicates: u64,
+    pub duplicates: PassedOver,
+    /// Copies of a publisher's dead letters.
+    pub copies: PassedOver,
     /// Events and letters that the version guard passed over.
-    pub stale: u64,
+    pub stale: PassedOver,
     pub held: u64,
     /// Events that became letters other than held ones, and why.
     pub failed: Vec<(String, Fault)>,
     /// Ids of those of `failed` that were replayed and are older than the inbox. That is no sign of a
     /// fault, so the guard does not count them.
     pub old_replays: HashSet<String>,
+}
+
+impl Done {
+    /// Logs one line for each reason for which events got no call.
+    pub fn log_passed_over(&self, partition: i32) {
+        for (passed, why) in [
+            (&self.duplicates, "duplicates"),
+            (&self.copies, "copies of the publisher's dead letters"),
+            (&self.stale, "stale: a higher version was applied"),
+        ] {
+            if passed.count > 0 {
+                let (events, first_ids) = (passed.count, passed.first_ids.join(", "));
+                info!(partition, events, first_ids, "events passed over as {why}");
+            }
+        }
+    }
+}
+
+/// Events that were settled without an effect or a dead letter, for one reason.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PassedOver {
+    count: u64,
+    first_ids: Vec<String>,
+}
+
+impl PassedOver {
+    /// Ids in a line of the log.
+    const SHOWN: usize = 10;
+
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    fn add(&mut self, event_id: &str) {
+        self.count += 1;
+        if self.first_ids.len() < Self::SHOWN {
+            self.first_ids.push(event_id.to_owned());
+        }
+    }
 }
 
 /// What a transaction settles.
@@ -72,8 +115,8 @@ impl<'a> Batch<'a> {
         self.versions.merge(version);
     }
 
-    pub fn count_stale(&mut self) {
-        self.done.stale += 1;
+    pub fn count_stale(&mut self, event_id: &str) {
+        self.done.stale.add(event_id);
     }
 
     pub fn versions(&self) -> &Versions {
@@ -96,10 +139,14 @@ impl<'a> Batch<'a> {
     /// A record that isn't called.
     pub fn settle(&mut self, decision: Decision, record: &'a Record, known: &mut Known) {
         match decision {
-            Decision::Duplicate => self.done.duplicates += 1,
-            Decision::Stale => self.count_stale(),
+            Decision::Duplicate => self.done.duplicates.add(&record.event_id),
+            Decision::Stale => self.count_stale(&record.event_id),
+            Decision::Copy => {
+                self.done.copies.add(&record.event_id);
+                self.repeated.push(record);
+            }
             Decision::Repeated => {
-                self.done.duplicates += 1;
+                self.done.duplicates.add(&record.event_id);
                 self.repeated.push(record);
             }
             Decision::Keep(wait) => {

@@ -1,8 +1,8 @@
 //! What becomes of a record, short of calling the handler.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
-use super::{record::Record, versions::Versions};
+use super::{identity::may_equal, record::Record, versions::Versions};
 use crate::core::dead_letter::{
     messages::{Class, Fault},
     rule,
@@ -14,10 +14,12 @@ use crate::core::dead_letter::{
 pub struct Known {
     /// Offsets of those whose event ids are in the inbox already, or come a second time.
     pub duplicates: HashSet<i64>,
-    /// Event ids with a dead letter, open or closed.
+    /// By offset, the names of those that are not stored under their ids.
+    pub names: HashMap<i64, String>,
+    /// Names with a dead letter, open or closed.
     pub with_letter: HashSet<String>,
-    /// Keys with an open letter.
-    pub held: HashSet<Vec<u8>>,
+    /// Keys with an open letter, and the scopes of those letters.
+    pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
     /// The inbox may have forgotten events up to this time: those of this partition, and of any. In milliseconds
     /// since 1970.
     pub forgotten: Option<i64>,
@@ -32,7 +34,9 @@ pub enum Decision {
     /// The inbox has forgotten whether it had its event, but that has a letter. It must leave no claim:
     /// without a key, the record that it repeats may still be to come in another partition.
     Repeated,
-    /// A higher version of its key was applied, so it is passed over.
+    /// It is the copy of a publisher's dead letter. It leaves no claim either.
+    Copy,
+    /// A higher version of its aggregate was applied, so it is passed over.
     Stale,
     /// It becomes a letter without a call.
     Keep(Wait),
@@ -90,6 +94,9 @@ impl NewDeadLetter<'_> {
 
 impl Known {
     pub fn decide(&self, record: &Record) -> Decision {
+        if record.is_copy {
+            return Decision::Copy;
+        }
         if self.duplicates.contains(&record.offset) {
             return Decision::Duplicate;
         }
@@ -104,7 +111,8 @@ impl Known {
         };
         if forgotten.is_some_and(|forgotten| record.is_undated || record.at <= forgotten) {
             // An event has one letter, ever.
-            return match self.with_letter.contains(&record.event_id) {
+            let name = self.names.get(&record.offset).unwrap_or(&record.event_id);
+            return match self.with_letter.contains(name) {
                 true => Decision::Repeated,
                 false => Decision::Keep(Wait::OlderThanInbox),
             };
@@ -112,15 +120,22 @@ impl Known {
         if record.fault.is_some() {
             return Decision::Refuse;
         }
-        match rule::behind(record.key.as_deref(), |key| self.held.get(key)) {
+        let holds = |scope: &&Option<String>| may_equal(scope.as_ref(), record.scope.as_ref());
+        let holder = |key: &[u8]| self.held.get(key)?.iter().find(holds);
+        match rule::behind(record.key.as_deref(), holder) {
             Some(_) => Decision::Keep(Wait::Held),
             None if record.must_be_stored => Decision::Keep(Wait::Held),
             None => Decision::Call,
         }
     }
 
-    /// The record becomes a letter: later ones of its key wait behind it.
+    /// The record becomes a letter: later ones of its aggregate wait behind it.
     pub fn hold(&mut self, record: &Record) {
-        self.held.extend(record.key.clone());
+        if let Some(key) = &record.key {
+            let scopes = self.held.entry(key.clone()).or_default();
+            if !scopes.contains(&record.scope) {
+                scopes.push(record.scope.clone());
+            }
+        }
     }
 }

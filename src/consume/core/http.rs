@@ -96,8 +96,8 @@ struct Running {
     end: Option<DeadLetterEnd>,
     /// Its version, to be stored if it is applied.
     version: Versions,
-    /// It is resolved without a call.
-    is_stale: bool,
+    /// The id of its event, if it is stale and so resolved without a call.
+    stale_id: Option<String>,
 }
 
 /// What follows from an answer.
@@ -285,6 +285,8 @@ impl Lane {
             match entry.state {
                 State::New(until) if until.is_none_or(|until| until <= now) => {
                     if busy.has(&entry.record) {
+                        // It may wait for another event with its id, and its key must not pass it.
+                        busy.add_key(&entry.record);
                         continue;
                     }
                     found.push(at);
@@ -324,10 +326,14 @@ impl Lane {
                     busy.add(&entry.record);
                     if calls.len() < free {
                         entry.state = State::Calling(self.health.begin());
-                        calls.push((For::Offset(entry.record.offset), entry.record.clone()));
+                        let mut record = entry.record.clone();
+                        record.stored_as = known.names.get(&record.offset).cloned();
+                        calls.push((For::Offset(record.offset), record));
                     }
                 }
-                Decision::Duplicate | Decision::Repeated => entry.state = State::Waits(decision),
+                Decision::Duplicate | Decision::Repeated | Decision::Copy => {
+                    entry.state = State::Waits(decision)
+                }
                 Decision::Stale | Decision::Keep(_) | Decision::Refuse => {
                     entry.state = State::Waits(decision);
                     if decision != Decision::Stale {
@@ -362,7 +368,7 @@ impl Lane {
             }
             if !matches!(
                 entry.state,
-                State::Waits(Decision::Duplicate | Decision::Repeated)
+                State::Waits(Decision::Duplicate | Decision::Repeated | Decision::Copy)
             ) {
                 claims.push(record);
             }
@@ -373,8 +379,8 @@ impl Lane {
         for (id, letter) in &self.letters {
             if let Some(end) = &letter.end {
                 session.end_letter(*id, end).await?;
-                if letter.is_stale {
-                    batch.count_stale();
+                if let Some(event_id) = &letter.stale_id {
+                    batch.count_stale(event_id);
                 } else if *end == DeadLetterEnd::Resolved {
                     batch.apply_letter(&letter.version);
                 }
@@ -445,7 +451,7 @@ impl Lane {
             attempts: letter.attempts,
             end,
             version,
-            is_stale,
+            stale_id: is_stale.then(|| letter.record.event_id.clone()),
         };
         self.letters.insert(letter.id, running);
         if has_ended {
@@ -579,8 +585,14 @@ impl Busy {
         key.is_some_and(|key| self.keys.contains(key)) || self.events.contains(&record.event_id)
     }
 
+    fn add_key(&mut self, record: &Record) {
+        if let Some(key) = record.key.as_ref().filter(|key| !self.keys.contains(*key)) {
+            self.keys.insert(key.clone());
+        }
+    }
+
     fn add(&mut self, record: &Record) {
-        self.keys.extend(record.key.clone());
+        self.add_key(record);
         self.events.insert(record.event_id.clone());
     }
 }

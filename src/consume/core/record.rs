@@ -1,20 +1,23 @@
 //! A record of the topic as its effect needs it.
 
+use super::identity::Aggregate;
 use crate::core::{dead_letter::messages::Fault, record::stored::Header};
 
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     pub partition: i32,
     pub offset: i64,
-    /// Unique in the topic.
+    /// Unique in the topic and the scope.
     pub event_id: String,
+    /// The name under which it is stored, if another event has its id. Set only for a call.
+    pub stored_as: Option<String>,
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
     pub key: Option<Vec<u8>>,
     /// The version of the key's aggregate, if the consumer guards versions.
     pub version: Option<i64>,
-    /// What the version belongs to, if not to the key alone: a queue can carry several topics.
-    pub scoped_key: Option<Box<[u8]>>,
+    /// What its key and its id belong to: see [`super::identity`].
+    pub scope: Option<String>,
     /// When the event occurred, in milliseconds since 1970.
     pub at: i64,
     /// `at` is only when it was sent again: the event may be of any age.
@@ -23,6 +26,8 @@ pub struct Record {
     pub is_replay: bool,
     /// The broker may drop it soon, so it becomes a dead letter that is due at once.
     pub must_be_stored: bool,
+    /// It is the publisher's copy of a dead letter, whose event has a topic of its own.
+    pub is_copy: bool,
     pub headers: Vec<Header>,
     pub value: Option<Vec<u8>>,
     /// Why no handler can take it.
@@ -31,10 +36,10 @@ pub struct Record {
 
 impl Record {
     /// Returns both if the version guard applies to this record.
-    pub fn key_and_version(&self) -> Option<(&[u8], i64)> {
+    pub fn aggregate_and_version(&self) -> Option<(Aggregate, i64)> {
         let version = self.version?;
-        let key = self.scoped_key.as_deref().or(self.key.as_deref())?;
-        Some((key, version))
+        let (key, scope) = (self.key.clone()?, self.scope.clone());
+        Some((Aggregate { key, scope }, version))
     }
 
     /// Returns the text of a header. Of several with one name the last counts, as in Kafka's Java

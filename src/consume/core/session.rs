@@ -7,6 +7,7 @@ use tracing::warn;
 
 use super::{
     decision::{Known, NewDeadLetter},
+    identity::Aggregate,
     record::Record,
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Change};
@@ -114,12 +115,15 @@ pub trait Session {
     /// Takes back claims of this transaction.
     async fn unclaim(&mut self, records: &[&Record]) -> Result<(), Self::Lost>;
 
-    /// Reads the highest applied version of each of these distinct keys that has one. In a transaction it locks them
+    /// Reads the highest applied version of each of these distinct aggregates that has one. In a transaction it locks them
     /// all: after partitions were added, two owners may have events of one key.
-    async fn versions(&mut self, keys: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Self::Lost>;
+    async fn versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Self::Lost>;
 
-    /// Stores that these versions of keys are applied. A stored version never goes down.
-    async fn raise_versions(&mut self, versions: &HashMap<Vec<u8>, i64>) -> Result<(), Self::Lost>;
+    /// Stores that these versions are applied. A stored version never goes down.
+    async fn raise_versions(
+        &mut self,
+        versions: &HashMap<Aggregate, i64>,
+    ) -> Result<(), Self::Lost>;
 
     /// Calls the handler for these records, in order. Unless all is done, no effect is left.
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Self::Lost>;

@@ -5,6 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tracing::warn;
+
 use super::{
     batch::{Batch, Done, PAUSE, Settings},
     blame::{Health, Suspect},
@@ -26,6 +28,9 @@ const SINGLY: usize = 50;
 /// Transactions of letters that succeed, for each one of records. A busy key's new events are held
 /// until its last letter is applied, so with equal shares it would never catch up.
 const LETTER_STEPS: u32 = 4;
+
+/// The SQLSTATE of a statement that has run into `consumer.timeout`.
+const TIMED_OUT: &str = "57014";
 
 /// What a step came to.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,6 +56,8 @@ pub struct Lane {
     suspects: HashMap<i64, Suspect>,
     random: Random,
     backoff: Backoff,
+    /// Events in one call. It is below `batch_rows` after a call of several ran out of time.
+    call_rows: usize,
     /// Up to this offset events are called one by one: one of them fails.
     singly_to: Option<i64>,
     /// The next batch ends before a record that failed: its place is at the head.
@@ -70,6 +77,7 @@ impl Lane {
         let backoff = Backoff::new(PAUSE.0, PAUSE.1);
         Lane {
             owned,
+            call_rows: settings.batch_rows,
             settings,
             queue: VecDeque::new(),
             health: Health::default(),
@@ -120,7 +128,9 @@ impl Lane {
         session: &mut S,
         now: impl Fn() -> Instant,
     ) -> Result<Step, S::Lost> {
-        let may_run = self.letters.may_run(now());
+        // Records that the broker may drop need no call, so they wait for none.
+        let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
+        let may_run = urgent == 0 && self.letters.may_run(now());
         if self.queue.is_empty() {
             match session.rest(&self.owned).await? {
                 None => return Ok(Step::Fenced),
@@ -137,7 +147,7 @@ impl Lane {
         {
             let left = std::mem::take(&mut self.letter_steps);
             let step = self.run(session, letter, now()).await?;
-            if matches!(&step, Step::Worked(done) if done.applied + done.stale > 0) {
+            if matches!(&step, Step::Worked(done) if done.applied + done.stale.count() > 0) {
                 self.letter_steps = left.saturating_sub(1);
             }
             return Ok(step);
@@ -148,15 +158,16 @@ impl Lane {
             return Ok(Step::Idle);
         }
         let most = match self.singly_to {
+            _ if urgent > 0 => urgent.min(self.settings.batch_rows),
             Some(_) => SINGLY.min(self.settings.batch_rows),
-            None => self.settings.batch_rows,
+            None => self.call_rows,
         };
         let count = self.cut.unwrap_or(most).min(most).min(self.queue.len());
         let mut queue = std::mem::take(&mut self.queue);
         let records = &queue.make_contiguous()[..count];
         let settled = match self.singly_to {
             Some(_) => self.singly(session, records, now).await,
-            None => self.together(session, records).await,
+            None => self.together(session, records, now).await,
         };
         if let Ok((_, true)) = settled {
             queue.drain(..count);
@@ -170,6 +181,7 @@ impl Lane {
         &mut self,
         session: &mut S,
         records: &[Record],
+        now: impl Fn() -> Instant,
     ) -> Result<(Step, bool), S::Lost> {
         let mut known = claim(session, records).await?;
         let (mut batch, mut calls) = (Batch::default(), Vec::new());
@@ -185,8 +197,10 @@ impl Lane {
             }
         }
         if !calls.is_empty() {
-            let call = self.health.begin();
-            if session.call(&calls).await? != Answer::Done {
+            let (call, began) = (self.health.begin(), now());
+            let answer = session.call(&calls).await?;
+            self.resize_calls(calls.len(), &answer, now().saturating_duration_since(began));
+            if answer != Answer::Done {
                 session.rollback().await?;
                 self.singly_to = records.last().map(|last| last.offset);
                 return Ok((Step::Worked(Done::default()), false));
@@ -194,6 +208,24 @@ impl Lane {
             self.health.answers(call);
         }
         self.commit(session, records, batch).await
+    }
+
+    /// Halves the next calls after one that ran out of time, and doubles them while they are quick.
+    fn resize_calls(&mut self, rows: usize, answer: &Answer, took: Duration) {
+        let is_quick = took < self.settings.transaction / 4;
+        match answer {
+            Answer::Passing(fault) if fault.code == TIMED_OUT && rows > 1 && !is_quick => {
+                self.call_rows = rows / 2;
+                warn!(
+                    "a batch of {rows} events took longer than consumer.timeout, so the next ones are smaller; \
+                     if this recurs, lower consumer.batch_rows or raise consumer.timeout"
+                );
+            }
+            Answer::Done if is_quick => {
+                self.call_rows = (2 * rows).clamp(self.call_rows, self.settings.batch_rows);
+            }
+            _ => {}
+        }
     }
 
     /// Each has a call of its own, and what comes before a failure is committed without it.
@@ -346,7 +378,7 @@ impl Lane {
         records.retain(|record| {
             let is_stale = versions.is_stale(record);
             if is_stale {
-                batch.count_stale();
+                batch.count_stale(&record.event_id);
             } else {
                 versions.raise(record);
                 batch.apply(record);

@@ -1,4 +1,4 @@
-//! The version guard: an event is stale if a higher version of its key was applied. An equal one
+//! The version guard: an event is stale if a higher version of its aggregate was applied. An equal one
 //! is not, because one change of an aggregate can have several events.
 //!
 //! Versions are read before the handler is called, and stored in the transaction that settles the
@@ -6,25 +6,24 @@
 
 use std::collections::HashMap;
 
-use super::{record::Record, session::Session};
+use super::{identity::Aggregate, record::Record, session::Session};
 
-/// The highest version of some keys.
+/// The highest version of some aggregates.
 #[derive(Clone, Debug, Default)]
-pub struct Versions(HashMap<Vec<u8>, i64>);
+pub struct Versions(HashMap<Aggregate, i64>);
 
 impl Versions {
-    /// Reads the stored versions of these records' keys.
+    /// Reads the stored versions of these records' aggregates.
     pub async fn read<S: Session>(session: &mut S, records: &[&Record]) -> Result<Self, S::Lost> {
-        let keys = records.iter().filter_map(|record| record.key_and_version());
-        let mut keys: Vec<_> = keys.map(|(key, _)| key).collect();
-        if keys.is_empty() {
+        let guarded = records.iter().filter_map(|it| it.aggregate_and_version());
+        let mut aggregates: Vec<_> = guarded.map(|(aggregate, _)| aggregate).collect();
+        if aggregates.is_empty() {
             return Ok(Versions::default());
         }
-        keys.sort_unstable();
-        keys.dedup();
-        Ok(Versions(
-            session.versions(&keys).await?.into_iter().collect(),
-        ))
+        aggregates.sort_unstable();
+        aggregates.dedup();
+        let stored = session.versions(&aggregates).await?;
+        Ok(Versions(stored.into_iter().collect()))
     }
 
     /// Stores these versions as applied.
@@ -36,27 +35,26 @@ impl Versions {
     }
 
     pub fn is_stale(&self, record: &Record) -> bool {
-        let highest = |key: &[u8]| self.0.get(key).copied();
         record
-            .key_and_version()
-            .is_some_and(|(key, version)| highest(key) > Some(version))
+            .aggregate_and_version()
+            .is_some_and(|(aggregate, version)| self.0.get(&aggregate) > Some(&version))
     }
 
     /// Takes the record's version into account.
     pub fn raise(&mut self, record: &Record) {
-        if let Some((key, version)) = record.key_and_version() {
-            self.raise_key(key, version);
+        if let Some((aggregate, version)) = record.aggregate_and_version() {
+            self.raise_to(aggregate, version);
         }
     }
 
     pub fn merge(&mut self, other: &Versions) {
-        for (key, version) in &other.0 {
-            self.raise_key(key, *version);
+        for (aggregate, version) in &other.0 {
+            self.raise_to(aggregate.clone(), *version);
         }
     }
 
-    fn raise_key(&mut self, key: &[u8], version: i64) {
-        let highest = self.0.entry(key.to_vec()).or_insert(version);
+    fn raise_to(&mut self, aggregate: Aggregate, version: i64) {
+        let highest = self.0.entry(aggregate).or_insert(version);
         *highest = version.max(*highest);
     }
 }

@@ -24,10 +24,12 @@ const PAGE: i64 = 1000;
 /// If the ids are in their values, a page ends with the dead letter that reaches this many bytes.
 const PAGE_BYTES: i64 = 1 << 20;
 
+/// `name`: under which its event was claimed.
 pub(super) async fn insert(
     link: &Link,
     consumer: &Consumer,
     letter: &NewDeadLetter<'_>,
+    name: &str,
 ) -> Result<(), Lost> {
     let record = letter.record;
     let headers = headers_to_json(&record.headers);
@@ -41,11 +43,12 @@ pub(super) async fn insert(
     let text = fault.as_ref().map(|fault| &fault.text);
     let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
     let status = letter.status().name();
+    let shared_id = Some(&record.event_id).filter(|id| *id != name);
     link.query(
         statements::insert_letter(),
         &[
             (&consumer.name, Type::TEXT),
-            (&record.event_id, Type::TEXT),
+            (&name, Type::TEXT),
             (&record.event_type, Type::TEXT),
             (&record.partition, Type::INT4),
             (&record.offset, Type::INT8),
@@ -59,6 +62,8 @@ pub(super) async fn insert(
             (&text, Type::TEXT),
             (&retry_after, Type::FLOAT8),
             (&status, Type::TEXT),
+            (&record.scope, Type::TEXT),
+            (&shared_id, Type::TEXT),
         ],
     )
     .await
@@ -73,10 +78,16 @@ pub(super) async fn from_row(
 ) -> Result<DeadLetter, Lost> {
     let headers: Value = row.try_get("headers")?;
     let attempts: i32 = row.try_get("attempts")?;
+    let name: String = row.try_get("event_id")?;
+    let (event_id, stored_as) = match row.try_get("shared_id")? {
+        Some(shared_id) => (shared_id, Some(name)),
+        None => (name, None),
+    };
     let mut record = Record {
         partition,
         offset: row.try_get("offset")?,
-        event_id: row.try_get("event_id")?,
+        event_id,
+        stored_as,
         event_type: row.try_get("event_type")?,
         key: row.try_get("key")?,
         at: row.try_get("at")?,
@@ -129,8 +140,15 @@ pub(super) async fn resolve_all(link: &Link, ids: &[i64]) -> Result<(), Lost> {
 pub(super) struct IdPage {
     /// The next page begins after this dead letter.
     pub(super) last: i64,
-    /// Those whose event has another id today, with that id.
-    pub(super) changed: Vec<(i64, String)>,
+    pub(super) changed: Vec<ChangedId>,
+}
+
+/// A dead letter whose event has another id today.
+pub(super) struct ChangedId {
+    pub(super) letter: i64,
+    pub(super) event_id: String,
+    pub(super) scope: Option<String>,
+    pub(super) key_hash: Option<i32>,
 }
 
 /// Compares the stored event ids of the page after dead letter `after` with those that
@@ -171,7 +189,14 @@ pub(super) async fn changed_ids(
             _ => attribute.in_payload(value?),
         });
         let today = today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
-        changed.extend(today.map(|event_id| (last, event_id.into_owned())));
+        if let Some(event_id) = today {
+            changed.push(ChangedId {
+                letter: last,
+                event_id: event_id.into_owned(),
+                scope: row.try_get("scope")?,
+                key_hash: row.try_get("key_hash")?,
+            });
+        }
     }
     Ok(Some(IdPage { last, changed }))
 }

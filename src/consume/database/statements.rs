@@ -20,6 +20,11 @@ pub const TAKE_OVER: &str = r#"INSERT INTO walpost.consumer_position AS p (consu
 pub const REFUSED: &str = "UPDATE walpost.consumer_position SET has_gap = true
     WHERE consumer = $1 AND partition = $2 AND next_offset <= $3 AND gaps_accepted = $4";
 
+pub const POSITIONS: &str =
+    "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1";
+
+pub const WAS_ADDED: &str = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND added_at IS NOT NULL";
+
 pub const LOCK: &str = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $3 FOR UPDATE";
 
 /// Waits for the transactions of the consumer's other processes that take turns, too.
@@ -35,17 +40,27 @@ pub fn rest() -> &'static str {
 }
 
 /// In the same order everywhere: events without a key may be claimed in several partitions at once.
-pub const CLAIM: &str = r#"INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at, key_hash)
-    SELECT $1, e.id, $2, e."offset", pg_catalog.to_timestamp(e.at / 1000.0), e.key_hash
-    FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4), pg_catalog.unnest($5), pg_catalog.unnest($6)) AS e (id, "offset", at, key_hash)
+pub const CLAIM: &str = r#"INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at, key_hash, scope)
+    SELECT $1, e.id, $2, e."offset", pg_catalog.to_timestamp(e.at / 1000.0), e.key_hash, e.scope
+    FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4), pg_catalog.unnest($5), pg_catalog.unnest($6), pg_catalog.unnest($7))
+      AS e (id, "offset", at, key_hash, scope)
     ORDER BY e.id, e."offset"
     ON CONFLICT DO NOTHING RETURNING "offset""#;
 
-/// Records whose ids were claimed with another key, each with the place of that claim.
-pub const OTHER_KEY: &str = r#"SELECT e.id, e."offset", i.partition, i."offset"
-    FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4)) AS e (id, "offset", key_hash)
-      JOIN walpost.inbox i ON i.consumer = $1 AND i.event_id = e.id
-    WHERE i.key_hash <> e.key_hash ORDER BY 2"#;
+/// The inbox's `key_hash` of a dead letter.
+pub const KEY_HASH: &str = "('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer";
+
+/// What the inbox and the dead letters have under names `$2`.
+pub fn stored() -> &'static str {
+    statement!(
+        r#"SELECT event_id, coalesce(d.scope, i.scope) AS scope, coalesce(d.key_hash, i.key_hash) AS key_hash,
+          coalesce(d.partition, i.partition) AS partition, coalesce(d."offset", i."offset") AS "offset",
+          i.partition IS NOT NULL AS is_in_inbox, d.partition IS NOT NULL AS has_letter
+        FROM (SELECT * FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($2)) AS i
+          FULL JOIN (SELECT event_id, scope, {KEY_HASH} AS key_hash, partition, "offset"
+            FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = ANY ($2)) AS d USING (event_id)"#
+    )
+}
 
 pub const UNCLAIM: &str = "DELETE FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($2)";
 
@@ -57,17 +72,18 @@ pub fn known() -> &'static str {
           AND (p.partition = $2 OR EXISTS (SELECT FROM walpost.consumer_position o WHERE o.consumer = $1 AND o.added_at IS NOT NULL))),
         (SELECT (extract(epoch FROM pg_catalog.max(forgotten)) * 1000)::bigint FROM walpost.consumer_position WHERE consumer = $1),
         ARRAY(SELECT event_id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = ANY ($3)),
-        ARRAY(SELECT DISTINCT key FROM walpost.consumer_dead_letter
+        held.keys, held.scopes
+        FROM (SELECT pg_catalog.array_agg(key) AS keys, pg_catalog.array_agg(scope) AS scopes FROM (
+          SELECT DISTINCT key, scope FROM walpost.consumer_dead_letter
           WHERE consumer = $1 AND {OPEN} AND key = ANY ($4)
-            AND pg_catalog.sha256(key) = ANY (ARRAY(SELECT pg_catalog.sha256(k) FROM pg_catalog.unnest($4) AS k)))"
+            AND pg_catalog.sha256(key) = ANY (ARRAY(SELECT pg_catalog.sha256(k) FROM pg_catalog.unnest($4) AS k))) AS letters) AS held"
     )
 }
 
-/// The same without a claim, and which events are in the inbox; nothing if the partition isn't as its owner left it.
+/// The same without a claim; nothing if the partition isn't as its owner left it.
 pub fn look_up() -> &'static str {
     statement!(
-        "{known}, ARRAY(SELECT event_id FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($3))
-    FROM walpost.consumer_position mine WHERE mine.consumer = $1 AND mine.partition = $2 AND mine.token = $5",
+        "{known}, walpost.consumer_position mine WHERE mine.consumer = $1 AND mine.partition = $2 AND mine.token = $5",
         known = known()
     )
 }
@@ -78,14 +94,14 @@ pub fn insert_letter() -> &'static str {
     statement!(
         r#"INSERT INTO walpost.consumer_dead_letter
           (consumer, event_id, event_type, partition, "offset", key, headers, value, record_at, status, replaying_since, held_behind,
-           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at)
+           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, scope, shared_id)
         SELECT $1, $2, $3, $4, $5, $6, $7, $8, pg_catalog.to_timestamp($9 / 1000.0),
           CASE WHEN NOT $10 THEN $15 WHEN first.id IS NULL THEN {released} ELSE {held} END, pg_catalog.clock_timestamp(),
           CASE WHEN $10 THEN first.id END,
           $11, $12, $13, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END,
-          pg_catalog.clock_timestamp() + $14 * interval '1 second'
+          pg_catalog.clock_timestamp() + $14 * interval '1 second', $16, $17
         FROM (SELECT (SELECT id FROM walpost.consumer_dead_letter
-          WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($6) AND key = $6
+          WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($6) AND key = $6 AND coalesce(scope = $16, true)
             AND {OPEN} ORDER BY id LIMIT 1 FOR SHARE) AS id) AS first
         ON CONFLICT (consumer, event_id) DO NOTHING"#,
         released = target(Change::Release),
@@ -94,7 +110,7 @@ pub fn insert_letter() -> &'static str {
 }
 
 /// What a call needs of letter `d`.
-const LETTER: &str = r#"d.id, d.attempts, d.event_id, d.event_type, d."offset", d.key, d.headers, d.value,
+const LETTER: &str = r#"d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
     (extract(epoch FROM d.record_at) * 1000)::bigint AS at"#;
 
 /// A held one becomes `replaying` when the one before it is closed.
@@ -108,22 +124,26 @@ pub fn letter() -> &'static str {
             AND (d.{REPLAYING} OR d.next_retry_at <= pg_catalog.clock_timestamp())
             AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
               WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
-                AND o.{OPEN} AND o.id < d.id)
+                AND o.{OPEN} AND o.id < d.id AND coalesce(o.scope = d.scope, true))
           ORDER BY d.id LIMIT 1 FOR UPDATE SKIP LOCKED)
         RETURNING {LETTER}",
         to = target(Change::Due)
     )
 }
 
-/// Up to `$5` letters of key `$3` behind letter `$4`, with up to `$6` bytes.
+/// Up to `$5` letters of key `$3` behind letter `$4`, with up to `$6` bytes. They have its scope: any
+/// other may also wait for a letter of another aggregate.
 pub fn followers() -> &'static str {
     statement!(
-        "SELECT {LETTER} FROM walpost.consumer_dead_letter d WHERE d.{MAY_RUN} AND d.id = ANY (ARRAY(
+        "WITH head AS (SELECT scope FROM walpost.consumer_dead_letter WHERE id = $4)
+        SELECT {LETTER} FROM walpost.consumer_dead_letter d WHERE d.{MAY_RUN} AND d.id = ANY (ARRAY(
           SELECT id FROM (
-            SELECT id, pg_catalog.bool_and({MAY_RUN} AND partition = $2) OVER so_far AS may_run, pg_catalog.sum(bytes) OVER so_far AS bytes
-            FROM (SELECT id, status, partition, coalesce(pg_catalog.octet_length(value), 0) + pg_catalog.pg_column_size(headers) AS bytes
+            SELECT id, pg_catalog.bool_and({MAY_RUN} AND partition = $2 AND scope IS NOT DISTINCT FROM (TABLE head)) OVER so_far AS may_run,
+              pg_catalog.sum(bytes) OVER so_far AS bytes
+            FROM (SELECT id, status, partition, scope, coalesce(pg_catalog.octet_length(value), 0) + pg_catalog.pg_column_size(headers) AS bytes
               FROM walpost.consumer_dead_letter
               WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($3) AND key = $3 AND {OPEN} AND id > $4
+                AND coalesce(scope = (TABLE head), true)
               ORDER BY id LIMIT $5) AS behind
             WINDOW so_far AS (ORDER BY id)) AS summed
           WHERE may_run AND bytes <= $6))
@@ -167,9 +187,10 @@ pub fn fail() -> &'static str {
 /// `$6` also their values, until those have `$7` bytes.
 pub fn letter_ids() -> &'static str {
     statement!(
-        "SELECT id, event_id, CASE WHEN pg_catalog.jsonb_typeof(header) = 'string' THEN header #>> '{{}}' END, value
+        "SELECT id, event_id, CASE WHEN pg_catalog.jsonb_typeof(header) = 'string' THEN header #>> '{{}}' END, value, scope, key_hash
         FROM (SELECT *, pg_catalog.sum(pg_catalog.octet_length(value)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING EXCLUDE CURRENT ROW) AS bytes_before
-            FROM (SELECT id, event_id, headers, CASE WHEN $6 THEN value END AS value FROM walpost.consumer_dead_letter
+            FROM (SELECT id, coalesce(shared_id, event_id) AS event_id, headers, CASE WHEN $6 THEN value END AS value, scope, {KEY_HASH} AS key_hash
+              FROM walpost.consumer_dead_letter
               WHERE consumer = $1 AND partition = $2 AND {OPEN} AND id > $4 ORDER BY id LIMIT $5) AS letters) AS page
           LEFT JOIN LATERAL (SELECT pair -> 1 AS header FROM pg_catalog.jsonb_array_elements(headers) WITH ORDINALITY AS h (pair, n)
             WHERE pair ->> 0 = $3 ORDER BY n DESC LIMIT 1) AS last ON true
@@ -177,18 +198,18 @@ pub fn letter_ids() -> &'static str {
     )
 }
 
-/// Moves letter `$1` and its claim to event id `$2`. Returns no row if that event is in the inbox or has a letter.
+/// Moves letter `$1` and its claim to name `$2`, with `shared_id` `$3` and `key_hash` `$4`. Returns no row if that event is in the inbox or has a letter.
 pub const RENAME: &str = r#"WITH letter AS MATERIALIZED (
-      SELECT consumer, event_id, partition, "offset", record_at FROM walpost.consumer_dead_letter WHERE id = $1
+      SELECT consumer, event_id, partition, "offset", record_at, scope FROM walpost.consumer_dead_letter WHERE id = $1
     ), claimed AS (
-      INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at)
-      SELECT l.consumer, $2, l.partition, l."offset", l.record_at FROM letter l
+      INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at, scope, key_hash)
+      SELECT l.consumer, $2, l.partition, l."offset", l.record_at, l.scope, $4 FROM letter l
       WHERE NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o WHERE o.consumer = l.consumer AND o.event_id = $2)
       ON CONFLICT DO NOTHING RETURNING 1
     ), unclaimed AS (
       DELETE FROM walpost.inbox i USING letter l, claimed WHERE i.consumer = l.consumer AND i.event_id = l.event_id
     )
-    UPDATE walpost.consumer_dead_letter SET event_id = $2 FROM claimed WHERE id = $1 RETURNING id"#;
+    UPDATE walpost.consumer_dead_letter SET event_id = $2, shared_id = $3 FROM claimed WHERE id = $1 RETURNING id"#;
 
 pub const MOVE: &str = "UPDATE walpost.consumer_position SET next_offset = $3, token = $4, updated_at = pg_catalog.clock_timestamp()
     WHERE consumer = $1 AND partition = $2";
@@ -210,16 +231,3 @@ pub const PAYLOAD: &str = "SELECT pg_catalog.convert_from($1, 'UTF8')::pg_catalo
 /// that gives each constraint its own mode again for the next event.
 pub const CHECK_CONSTRAINTS: &str = "SAVEPOINT walpost_check; SET CONSTRAINTS ALL IMMEDIATE;
     ROLLBACK TO SAVEPOINT walpost_check; RELEASE SAVEPOINT walpost";
-
-/// Locks the versions of keys `$2` without writing them. All transactions take these locks in one order.
-pub const LOCK_VERSIONS: &str = "INSERT INTO walpost.consumer_version (consumer, key_sha256)
-    SELECT $1, pg_catalog.sha256(key) FROM pg_catalog.unnest($2) AS key ORDER BY 2
-    ON CONFLICT (consumer, key_sha256) DO UPDATE SET version = NULL WHERE false";
-
-pub const VERSIONS: &str = "SELECT key, v.version FROM pg_catalog.unnest($2) AS key
-    JOIN walpost.consumer_version v ON v.consumer = $1 AND v.key_sha256 = pg_catalog.sha256(key) WHERE v.version IS NOT NULL";
-
-pub const RAISE_VERSIONS: &str = "INSERT INTO walpost.consumer_version AS v (consumer, key_sha256, version)
-    SELECT $1, pg_catalog.sha256(e.key), e.version
-    FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) AS e (key, version) ORDER BY 2
-    ON CONFLICT (consumer, key_sha256) DO UPDATE SET version = greatest(v.version, excluded.version), applied_at = excluded.applied_at";

@@ -2,6 +2,7 @@
 
 mod arguments;
 mod message;
+mod pump;
 mod reader;
 
 use std::time::Duration;
@@ -10,12 +11,13 @@ use anyhow::{Context as _, anyhow};
 use lapin::{
     Connection,
     options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions},
+    protocol::constants::REPLY_SUCCESS,
     types::{AMQPValue, FieldTable},
 };
 use tokio::time::timeout;
 
 pub use self::{arguments::arguments, reader::read};
-use super::{Depth, Queue};
+use super::{Depth, Queue, gap::QueueDeleted};
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::sink::rabbitmq::connect::{Client, connect, describe, reply_code};
 
@@ -49,10 +51,14 @@ async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<D
     let declared =
         channel.queue_declare(queue.name.as_str().into(), passive, FieldTable::default());
     match declared.await {
-        Ok(found) => Ok(Some(Depth {
-            ready: found.message_count().into(),
-            consumers: found.consumer_count(),
-        })),
+        Ok(found) => {
+            // A dropped channel closes in the background, and would race with its connection.
+            channel.close(REPLY_SUCCESS, "OK".into()).await?;
+            Ok(Some(Depth {
+                ready: found.message_count().into(),
+                consumers: found.consumer_count(),
+            }))
+        }
         Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => Ok(None),
         Err(error) => Err(error),
     }
@@ -103,5 +109,10 @@ fn explain(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
         Some(ACCESS_REFUSED) => "; give this user the permission `read` on it",
         _ => "",
     };
-    anyhow!("queue {}: {}{fix}", queue.name, describe(error))
+    let text = format!("queue {}: {}{fix}", queue.name, describe(error));
+    // A queue whose node is down has the same code, and other words.
+    if reply_code(error) == Some(NOT_FOUND) && text.contains("no queue '") {
+        return QueueDeleted(text).into();
+    }
+    anyhow!(text)
 }

@@ -79,10 +79,17 @@ fn judge(name: &str, what: &str, arguments: &Arguments, findings: &mut Findings)
     let limit = arguments
         .get("x-delivery-limit")
         .and_then(|text| text.parse::<i64>().ok());
-    if let Some(limit) = limit.filter(|limit| (0..2 * STORE_AFTER_RETURNS).contains(limit)) {
-        let message = format!(
+    let fix = "switch the limit off, as walpost has dead letters of its own: `walpost docs consume-rabbitmq` shows the argument and a policy. \
+               Not needed if a policy does that already";
+    let message = match limit {
+        Some(..0) => return,
+        None if !has("x-queue-type", "quorum") => return,
+        Some(limit) if limit < 2 * STORE_AFTER_RETURNS => format!(
             "{what} has x-delivery-limit = {limit}: a few restarts during an outage can make RabbitMQ drop messages"
-        );
-        findings.warn("consumer.queue_limit", name, message, CREATE);
-    }
+        ),
+        _ => format!(
+            "{what} lacks x-delivery-limit = -1: RabbitMQ 4 drops a message that is returned too often, and walpost stops reading before that"
+        ),
+    };
+    findings.warn("consumer.queue_limit", name, message, fix);
 }

@@ -14,7 +14,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, warn};
 
-use super::{IS_STREAM, PARTITION, Queue, Reading, is_stream, lock::Lock, read};
+use super::{PARTITION, Queue, Reading, lock::Lock, read};
 use crate::{
     consume::{
         consumer::Consumer,
@@ -56,22 +56,13 @@ pub struct Driver<'a> {
 struct Tasks {
     owner: JoinSet<()>,
     stop_owner: CancellationToken,
-    reader: JoinSet<()>,
+    reader: JoinSet<Result<(), Stop>>,
     stop_reader: CancellationToken,
 }
 
 impl Driver<'_> {
     /// Applies events until a signal or a fatal error.
     pub async fn run(&self, guard: &mut Guard, shutdown: &Shutdown) -> Result<(), Stop> {
-        // The reader reports what keeps the broker from answering.
-        let probed = shutdown.until_requested(is_stream(self.queue)).await;
-        if matches!(probed, Some(Ok(true))) {
-            let name = &self.queue.name;
-            return Err(stop!(
-                Exit::Usage,
-                "queue {name} {IS_STREAM}; use a quorum queue"
-            ));
-        }
         let pool = Arc::new(Pool::new(self.info, self.consumer.clone()));
         loop {
             let mut lock = Lock::new(self.info, self.consumer, self.progress);
@@ -123,6 +114,7 @@ impl Driver<'_> {
                         let reading = Reading {
                             consumer: self.consumer.clone(),
                             queue: self.queue.clone(),
+                            info: self.info.clone(),
                             progress: self.progress.clone(),
                             inlet,
                             position,
@@ -136,6 +128,7 @@ impl Driver<'_> {
                     News::Ends(stop) => Err(stop),
                     News::Refused(error) => unreachable!("a queue's feed returned {error}"),
                 },
+                Some(Ok(ended)) = tasks.reader.join_next() => ended,
                 _ = count.tick() => guard::count_held(self.progress, self.max_held),
             };
             if next.is_err() {

@@ -103,8 +103,9 @@ impl Requests {
         headers
             .entry(CONTENT_TYPE)
             .or_insert(HeaderValue::from_static("application/json"));
-        let event_id = record.event_id.as_bytes();
-        headers.insert("idempotency-key", encoded(event_id, UNSAFE)?);
+        // A receiver would drop an event whose key another one has used.
+        let name = record.stored_as.as_ref().unwrap_or(&record.event_id);
+        headers.insert("idempotency-key", encoded(name.as_bytes(), UNSAFE)?);
         if let Some(key) = &record.key {
             headers.insert("walpost-key", encoded(key, UNSAFE)?);
         }

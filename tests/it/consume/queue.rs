@@ -1,5 +1,7 @@
 //! A consumer of a RabbitMQ queue.
 
+mod restarts;
+
 use std::collections::HashMap;
 
 use lapin::{
@@ -256,6 +258,42 @@ fn aggregates_with_equal_keys_have_versions_of_their_own() {
 }
 
 #[test]
+fn equal_ids_and_keys_of_two_aggregate_types_are_other_events_and_hold_no_other() {
+    let depot = Depot::with(FUNCTION);
+    let (sql, fails) = (&depot.scene.sql, r#"{"fails": "P0001"}"#);
+    let send = |id, kind, key, body: &str| {
+        let headers = [
+            ("event_id", id),
+            ("aggregate_type", kind),
+            ("walpost_key", key),
+        ];
+        let vhost = depot.scene.vhost();
+        vhost.publish("", QUEUE, body.as_bytes(), properties(&headers));
+    };
+    for _ in 0..2 {
+        send("1", "order", "a", "{}");
+        send("1", "payment", "a", fails);
+        send("2", "payment", "a", "{}");
+        send("2", "order", "a", "{}");
+        send("1", "order", "b", "{}");
+    }
+    let mut run = depot.consume();
+    run.wait_says("passed over as duplicates", 60);
+    depot.wait_duplicates(5.0);
+    assert_eq!(depot.effects(), ["1", "2", "1"]);
+    run.stop(0);
+
+    // A take-over must not resolve the dead letter as a repeat, and its name outlasts the inbox.
+    sql.run("INSERT INTO mended VALUES ('1'); DELETE FROM walpost.inbox WHERE event_id = '1'");
+    sql.run("SELECT walpost.consumer_replay(min(id)) FROM walpost.consumer_dead_letter");
+    send("1", "payment", "a", "{}");
+    let mut run = depot.consume();
+    depot.wait_effects(&["1", "2", "1", "1", "2"]);
+    depot.wait_duplicates(1.0);
+    run.stop(0);
+}
+
+#[test]
 fn a_failed_message_is_acknowledged_as_a_dead_letter_and_holds_its_key() {
     let depot = Depot::with(FUNCTION);
     depot.send("1", "a", r#"{"fails": "P0001"}"#);
@@ -435,7 +473,7 @@ fn a_receiver_gets_no_message_twice_when_the_broker_is_lost_during_its_outage() 
 }
 
 #[test]
-fn a_consumer_outlasts_an_outage_of_its_database_and_a_deleted_queue() {
+fn a_consumer_outlasts_an_outage_of_its_database_and_stops_at_a_deleted_queue() {
     let mut depot = Depot::with(FUNCTION);
     let proxy = depot.database_proxy();
     let mut run = depot.consume();
@@ -447,9 +485,15 @@ fn a_consumer_outlasts_an_outage_of_its_database_and_a_deleted_queue() {
     depot.wait_effects(&["1"]);
     assert_eq!(run.log().matches("subscribed to the queue").count(), 1);
     depot.scene.vhost().delete_queue(QUEUE);
-    depot.wait_not_ready("create and bind it");
     depot.scene.vhost().queue(QUEUE);
+    let ended = run.ended_within(60).and_then(|status| status.code());
+    assert_eq!(ended, Some(4), "{}", run.log());
+    let repair = ["was deleted", "walpost replay --from 2", "--accept-gap"];
+    for (command, code) in [("consume", 4), ("status", 0)] {
+        depot.walpost.command(&[command]).expect(code, &repair);
+    }
     depot.send("2", "a", "{}");
+    let mut run = depot.walpost.spawn(&["consume", "--accept-gap"]);
     depot.wait_effects(&["1", "2"]);
     depot.walpost.wait_ready();
     run.stop(0);
@@ -565,7 +609,13 @@ fn a_stream_is_not_consumed() {
 fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
     let mut depot = Depot::with(FUNCTION);
     let check = depot.walpost.command(&["check", "--all"]);
-    check.expect(0, &["queue orders has a single active consumer"]);
+    check.expect(
+        0,
+        &[
+            "queue orders has a single active consumer",
+            "lacks x-delivery-limit = -1",
+        ],
+    );
     let vhost = depot.scene.vhost();
     vhost.queue_with(
         "plain",
@@ -618,10 +668,6 @@ fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
         .walpost
         .command(&["check"])
         .expect(0, &["cannot tell", "`configure`"]);
-    depot
-        .walpost
-        .command(&["consume", "--accept-gap"])
-        .expect(2, &["has no gaps"]);
     depot.send("1", "a", "{}");
     let mut run = depot.consume();
     depot.wait_effects(&["1"]);

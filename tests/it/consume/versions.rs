@@ -80,6 +80,35 @@ fn a_receiver_gets_no_older_version() {
     passes_over_older_versions(shop, |_| receiver.events(), |_| receiver.set("a3", 204));
 }
 
+#[test]
+fn each_aggregate_type_of_a_topic_has_its_own_versions() {
+    let shop = Shop::with(1, &format!("{FUNCTION}\nversion = \"v\""));
+    let (sql, name) = (&shop.scene.sql, &shop.scene.tag);
+    // As an earlier release has stored it.
+    sql.run(&format!(
+        "INSERT INTO walpost.consumer_version VALUES ('{name}', sha256('a'), 4)"
+    ));
+    let send = |ids: [&str; 2]| {
+        for id in ids {
+            let headers = [
+                ("event_id", id),
+                ("aggregate_type", &id[..1]),
+                ("v", &id[1..]),
+            ];
+            shop.send_raw(b"a", &headers);
+        }
+    };
+    send(["o3", "o6"]);
+    let mut run = shop.consume();
+    shop.wait_effects(&["o6"]);
+    send(["o5", "c2"]);
+    shop.wait_effects(&["o6", "c2"]);
+    send(["c1", "c3"]);
+    shop.wait_effects(&["o6", "c2", "c3"]);
+    run.wait_says("passed over as stale", 60);
+    run.stop(0);
+}
+
 /// After partitions were added, two owners can have events of one key at the same time.
 #[test]
 fn a_function_waits_for_the_transaction_of_another_version() {

@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
-        Session, Token, decision::Wait,
+        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned,
+        Record, Session, Token, decision::Wait,
     },
     core::dead_letter::{
         messages::{Class, Fault},
@@ -228,7 +228,9 @@ impl World {
         Known {
             duplicates,
             with_letter: letters.keys().map(usize::to_string).collect(),
-            held: keys.map(|key| key.as_bytes().to_vec()).collect(),
+            held: keys
+                .map(|key| (key.as_bytes().to_vec(), vec![None]))
+                .collect(),
             forgotten: forgotten[part].max(moved).filter(|_| forgets),
             forgotten_anywhere: anywhere.filter(|_| forgets),
             ..Known::default()
@@ -452,11 +454,11 @@ impl Session for Connection {
         .await
     }
 
-    async fn versions(&mut self, _: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, Lost> {
+    async fn versions(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
         unreachable!("events without versions cause no statement")
     }
 
-    async fn raise_versions(&mut self, _: &HashMap<Vec<u8>, i64>) -> Result<(), Lost> {
+    async fn raise_versions(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
         unreachable!("events without versions cause no statement")
     }
 

@@ -11,8 +11,8 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
-            Session, Settings, Token, Window, http, sql,
+            Aggregate, Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned,
+            Record, Session, Settings, Token, Window, http, sql,
         },
         progress::{Progress, Source},
     },
@@ -52,6 +52,8 @@ struct Bench {
     fails_below: i64,
     /// The function fails with this SQLSTATE, and passes over events at odd offsets.
     lacks: Option<&'static str>,
+    /// What the function takes for each event.
+    each: Duration,
     calls: usize,
     due: Vec<i64>,
     new_letters: Vec<i64>,
@@ -63,6 +65,7 @@ impl Bench {
             clock: Rc::new(Cell::new(Instant::now())),
             fails_below,
             lacks: None,
+            each: Duration::ZERO,
             calls: 0,
             due: due.to_vec(),
             new_letters: Vec::new(),
@@ -140,11 +143,11 @@ impl Session for Bench {
         Ok(())
     }
 
-    async fn versions(&mut self, _: &[&[u8]]) -> Result<Vec<(Vec<u8>, i64)>, ()> {
+    async fn versions(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, ()> {
         unreachable!("events without versions cause no statement")
     }
 
-    async fn raise_versions(&mut self, _: &HashMap<Vec<u8>, i64>) -> Result<(), ()> {
+    async fn raise_versions(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), ()> {
         unreachable!("events without versions cause no statement")
     }
 
@@ -158,6 +161,11 @@ impl Session for Bench {
                 code: code.into(),
                 text: String::new(),
             }));
+        }
+        let takes = self.each * records.len() as u32;
+        self.pass(takes.min(TIMEOUT));
+        if takes > TIMEOUT {
+            return Ok(Answer::Passing(Fault::event("57014", String::new())));
         }
         let answer = self.answer(records[0]);
         if answer != Answer::Done {
@@ -216,6 +224,17 @@ fn slow_events_become_letters_long_before_the_limit() {
         assert_eq!(bench.new_letters, Vec::from_iter(0..slow));
         assert_eq!(lane.position(), 5);
     }
+}
+
+#[test]
+fn a_batch_that_outlasts_the_timeout_is_not_repeated() {
+    let mut bench = Bench::new(0, &[]);
+    bench.each = TIMEOUT / 400;
+    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    (0..4000).for_each(|offset| lane.push(record(offset)));
+    // Ten timeouts of work, and one that is wasted.
+    bench.run_sql(&mut lane, 345);
+    assert_eq!(lane.position(), 4000);
 }
 
 #[test]

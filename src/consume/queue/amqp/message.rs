@@ -22,7 +22,7 @@ use crate::{
 /// How often a message was returned to its quorum queue.
 const DELIVERY_COUNT: &str = "x-delivery-count";
 
-/// Property `timestamp` has seconds, but many producers write milliseconds. As seconds this is
+/// Property `timestamp` has seconds, but many producers write a finer unit. As seconds this is
 /// the year 5138, and as milliseconds 1973.
 const MOST_SECONDS: i64 = 100_000_000_000;
 
@@ -173,8 +173,24 @@ fn to_json(value: &AMQPValue) -> Value {
 }
 
 fn milliseconds(timestamp: u64) -> i64 {
-    match i64::try_from(timestamp).unwrap_or(i64::MAX) {
-        seconds @ ..MOST_SECONDS => seconds * 1000,
-        milliseconds => milliseconds,
+    let mut time = i64::try_from(timestamp).unwrap_or(i64::MAX);
+    if time < MOST_SECONDS {
+        return time * 1000;
+    }
+    while time >= MOST_SECONDS * 1000 {
+        time /= 1000;
+    }
+    time
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timestamp_may_have_any_unit_from_seconds_to_nanoseconds() {
+        for factor in [1, 1000, 1_000_000, 1_000_000_000] {
+            assert_eq!(milliseconds(1_700_000_000 * factor), 1_700_000_000_000);
+        }
     }
 }

@@ -1,39 +1,32 @@
-//! Subscribes to a queue, hands its messages to the owner, and acknowledges those that are committed.
+//! Subscribes to a queue, again and again, and decides what the end of a subscription means.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
-use anyhow::{anyhow, bail};
-use futures_util::{StreamExt as _, stream::unfold};
-use lapin::{
-    Channel, Connection, ErrorKind,
-    options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions},
-    protocol::constants::REPLY_SUCCESS,
-    types::FieldTable,
-};
-use tokio::time::sleep;
+use anyhow::{Context as _, bail};
+use lapin::protocol::constants::REPLY_SUCCESS;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Client as Database;
 use tracing::{error, info, warn};
 
-use super::{ask, count, explain, message::record, open};
+use super::{
+    PATIENCE, ask, count, open,
+    pump::{Ended, Pump, Unreadable},
+};
 use crate::{
     backoff::Backoff,
     consume::{
         progress::Source,
-        queue::{PARTITION, Queue, Reading},
+        queue::{
+            Reading,
+            admission::Admission,
+            gap::{self, QueueDeleted},
+        },
+        start::{connect, sorted},
     },
+    error::{Failure, Stop},
     shutdown::{Vital, until},
     sink::rabbitmq::connect::Client,
 };
-
-/// How often the messages that wait in the queue are counted.
-const COUNT_EVERY: Duration = Duration::from_secs(2);
-
-/// The client drops its connection at a message that it cannot parse.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "queue {0} has a message that the AMQP client cannot read, probably with a property or a header's name that is not UTF-8: \
-     move that message to another queue, and start walpost again"
-)]
-struct Unreadable(String);
 
 struct Reader {
     reading: Reading,
@@ -44,8 +37,8 @@ struct Reader {
     host: usize,
 }
 
-/// Reads until `reading.stop`, over as many connections as that takes.
-pub async fn read(reading: Reading) {
+/// Reads until `reading.stop`, over as many connections as that takes. Fails at a gap.
+pub async fn read(reading: Reading) -> Result<(), Stop> {
     let _vital = Vital;
     let stop = reading.stop.clone();
     let mut reader = Reader {
@@ -56,22 +49,48 @@ pub async fn read(reading: Reading) {
     };
     loop {
         let first = reader.next;
-        let Err(error) = reader.connect_and_read().await else {
-            return;
+        let error = match reader.connect_and_read().await {
+            Ok(Ended::Stopped) => return Ok(()),
+            Ok(Ended::Drained) => continue,
+            Err(error) => error,
         };
         let why = format!("{error:#}");
         let is_news = reader.reading.progress.fails(Source::Queue, why.clone());
         if error.is::<Unreadable>() {
             // Each attempt would count towards the delivery limit of all messages behind it.
             error!("{why}");
-            return;
+            return Ok(());
+        }
+        if error.is::<QueueDeleted>() {
+            until(&stop, reader.stop_at_gap(first)).await.transpose()?;
         }
         if is_news {
             warn!("{why}; trying again");
         }
         if until(&stop, reader.pause(first)).await.is_none() {
-            return;
+            return Ok(());
         }
+    }
+}
+
+/// Opens a connection of its own, so that it does not wait for a worker.
+async fn database(reading: &Reading) -> anyhow::Result<Database> {
+    Ok(connect(&reading.info, &reading.consumer).await?)
+}
+
+async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let answer = timeout(PATIENCE, work).await;
+    answer.ok().context("PostgreSQL does not answer")?
+}
+
+/// Stores a subscription that has begun. A failure does not end it, which would return its messages.
+pub(super) async fn store(reading: &Reading, admission: Admission, has_messages: bool) {
+    let stored = in_time(async {
+        let client = database(reading).await?;
+        (admission.store(&client, &reading.consumer, has_messages)).await
+    });
+    if let Err(error) = stored.await {
+        warn!("cannot store the subscription: {error:#}");
     }
 }
 
@@ -79,7 +98,7 @@ impl Reader {
     /// Waits until the messages from offset `first` on are settled, although they can no longer
     /// be acknowledged. So an outage of any length costs them one delivery, also where the broker
     /// closes the channel after its `consumer_timeout`.
-    async fn pause(&mut self, first: i64) {
+    async fn settle(&mut self, first: i64) {
         let next = self.next;
         if next > first {
             let committed = &mut self.reading.inlet.committed;
@@ -93,32 +112,58 @@ impl Reader {
             }
             self.pauses.reset();
         }
+    }
+
+    async fn pause(&mut self, first: i64) {
+        self.settle(first).await;
         sleep(self.pauses.pause()).await;
     }
 
-    /// `Ok`: it was told to stop.
-    async fn connect_and_read(&mut self) -> anyhow::Result<()> {
-        let stop = self.reading.stop.clone();
-        let Some(subscribed) = until(&stop, self.subscribe()).await else {
-            return Ok(());
-        };
-        let (client, channel, mut deliveries) = subscribed?;
-        info!(host = client.host(), "subscribed to the queue");
-        self.reading.progress.joins();
-        self.reading.progress.works(Source::Queue);
-        // Closing the channel returns all its messages at once. Dropping `deliveries` earlier
-        // would cancel the subscription, and the next consumer could pass them.
-        let ended = self
-            .pump(client.connection(), &channel, &mut deliveries)
-            .await;
-        if ended.is_ok() {
-            let _ = channel.close(REPLY_SUCCESS, "OK".into()).await;
+    /// Records the gap, and fails once the messages in hand are settled: no other copy of them is
+    /// left. It returns if the queue was never read.
+    async fn stop_at_gap(&mut self, first: i64) -> Result<(), Stop> {
+        loop {
+            let (reading, consumer) = (&self.reading, &self.reading.consumer);
+            let recorded = in_time(async {
+                let client = database(reading).await?;
+                gap::record(&client, consumer).await?;
+                gap::check(&client, consumer).await
+            });
+            match recorded.await.map_err(sorted) {
+                Ok(()) => return Ok(()),
+                Err(Failure::Stop(stop)) => {
+                    reading.progress.fails(Source::Queue, stop.to_string());
+                    self.settle(first).await;
+                    return Err(stop);
+                }
+                Err(Failure::Passing(error)) => {
+                    let why = format!(
+                        "queue {} was deleted, which cannot be recorded yet: {error:#}",
+                        consumer.topic
+                    );
+                    if reading.progress.fails(Source::Queue, why.clone()) {
+                        warn!("{why}; trying again");
+                    }
+                }
+            }
+            sleep(self.pauses.pause()).await;
         }
+    }
+
+    async fn connect_and_read(&mut self) -> anyhow::Result<Ended> {
+        let stop = self.reading.stop.clone();
+        let Some(client) = until(&stop, self.connect()).await.transpose()? else {
+            return Ok(Ended::Stopped);
+        };
+        let mut pump = None;
+        let ended = self.subscribe_and_read(&client, &mut pump).await;
+        // Closing the connection returns all its messages at once. Dropping the pump earlier would
+        // cancel the subscription, and the next consumer could pass them.
         client.close().await;
         ended
     }
 
-    async fn subscribe(&mut self) -> anyhow::Result<(Client, Channel, lapin::Consumer)> {
+    async fn connect(&mut self) -> anyhow::Result<Client> {
         let Reading {
             consumer, queue, ..
         } = &self.reading;
@@ -135,91 +180,45 @@ impl Reader {
         let client = open(queue, &name, self.host).await?;
         // Should this node fail, the next one is tried first.
         self.host = client.host_index() + 1;
-        let (channel, deliveries) = ask(queue, consume(client.connection(), queue)).await?;
-        Ok((client, channel, deliveries))
+        Ok(client)
     }
 
-    async fn pump(
+    /// Leaves the subscription in `pump`.
+    async fn subscribe_and_read(
         &mut self,
-        connection: &Connection,
-        channel: &Channel,
-        deliveries: &mut lapin::Consumer,
-    ) -> anyhow::Result<()> {
-        let Reading {
-            consumer,
-            queue,
-            progress,
-            inlet,
-            stop,
-            ..
-        } = &mut self.reading;
-        let queue = &*queue;
-        // A channel numbers its deliveries from 1, so the message at offset `first` has tag 1.
-        let first = self.next;
-        let mut acknowledged = first;
-        let suffix: u64 = rand::random();
-        let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
-            sleep(pause).await;
-            let depth = ask(queue, count(connection, queue)).await;
-            Some((depth.ok().flatten(), COUNT_EVERY))
-        }));
-        loop {
-            // In this order, so that the last commit is acknowledged before the stop.
-            let is_stopping = stop.is_cancelled();
-            let position = *inlet.committed.borrow_and_update();
-            if position > acknowledged {
-                assert!(
-                    position <= self.next,
-                    "position {position} is beyond {}",
-                    self.next
-                );
-                let tag = (position - first).cast_unsigned();
-                let sent = channel
-                    .basic_ack(tag, BasicAckOptions { multiple: true })
-                    .await;
-                // The deliveries end with the reason why the channel is closed.
-                if sent.is_ok() {
-                    acknowledged = position;
-                }
-            }
-            if is_stopping {
-                return Ok(());
-            }
-            tokio::select! {
-                () = stop.cancelled() => {}
-                Ok(()) = inlet.committed.changed() => {}
-                Some(depth) = depths.next() => {
-                    progress.sets_end(PARTITION, depth.map(|depth| self.next + depth.ready));
-                }
-                delivery = deliveries.next() => match delivery {
-                    Some(Ok(delivery)) => {
-                        let tag = (self.next - first + 1).cast_unsigned();
-                        anyhow::ensure!(delivery.delivery_tag == tag, "RabbitMQ skipped delivery tag {tag}");
-                        let _ = inlet.records.send(record(consumer, queue, delivery, self.next, suffix));
-                        self.next += 1;
-                    }
-                    Some(Err(error)) if matches!(error.kind(), ErrorKind::ParsingError(_)) => {
-                        return Err(Unreadable(queue.name.clone()).into());
-                    }
-                    Some(Err(error)) => return Err(explain(queue, &error)),
-                    None => return Err(anyhow!("queue {}: RabbitMQ has cancelled the subscription", queue.name)),
-                },
-            }
+        client: &Client,
+        pump: &mut Option<Pump>,
+    ) -> anyhow::Result<Ended> {
+        let (reading, connection) = (&self.reading, client.connection());
+        let (consumer, queue) = (&reading.consumer, &reading.queue);
+        let admitted = until(&reading.stop, async {
+            let depth = ask(queue, count(connection, queue)).await?;
+            let database = in_time(database(reading)).await?;
+            let asked = Admission::ask(&database, consumer, queue.prefetch, depth);
+            anyhow::Ok((in_time(asked).await?, depth, database))
+        });
+        let Some((admission, depth, database)) = admitted.await.transpose()? else {
+            return Ok(Ended::Stopped);
+        };
+        // No stop may come between the subscription and its count.
+        let subscribed = Pump::subscribe(connection, queue, admission, self.next);
+        let pump = pump.insert(ask(queue, subscribed).await?);
+        let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
+        let stored = in_time(admission.store(&database, consumer, has_messages)).await;
+        drop(database);
+        info!(host = client.host(), "subscribed to the queue");
+        reading.progress.joins();
+        reading.progress.works(Source::Queue);
+        let is_counted = has_messages && stored.is_ok();
+        let ended = pump.run(connection, &mut self.reading, is_counted).await;
+        self.next = pump.next_offset();
+        if ended.is_ok() {
+            let _ = pump.channel().close(REPLY_SUCCESS, "OK".into()).await;
         }
+        if matches!(ended, Ok(Ended::Drained)) {
+            let lowered = admission.lowered_to(self.reading.queue.prefetch);
+            store(&self.reading, lowered, false).await;
+        }
+        ended
     }
-}
-
-async fn consume(
-    connection: &Connection,
-    queue: &Queue,
-) -> lapin::Result<(Channel, lapin::Consumer)> {
-    let channel = connection.create_channel().await?;
-    channel
-        .basic_qos(queue.prefetch, BasicQosOptions::default())
-        .await?;
-    let (name, options) = (queue.name.as_str().into(), BasicConsumeOptions::default());
-    let deliveries = channel
-        .basic_consume(name, "walpost".into(), options, FieldTable::default())
-        .await?;
-    Ok((channel, deliveries))
 }

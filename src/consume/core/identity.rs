@@ -1,0 +1,135 @@
+//! What "the same aggregate" and "the same event" mean, for the inbox, the version guard and held keys.
+//!
+//! Keys and ids are unique only within a *scope*: the record's header `aggregate_type`, or in a
+//! queue, which can carry several topics, otherwise its header `walpost_topic`.
+//!
+//! - Two records are of the same aggregate if key and scope are equal.
+//! - They are the same event if id and scope are equal. Two topics in one queue can have the same
+//!   aggregate type, so there a record with a scope must also have the same key.
+//! - What is not known matches anything. So state that was stored without a scope stays valid.
+//!
+//! The tables have one row for each id. The first event with an id is stored under that id, and any
+//! other under a longer name: order 7 is `7`, and payment 7 then `7@@payment`.
+
+use std::collections::HashMap;
+
+use super::record::Record;
+use crate::core::sink::rabbitmq::message::SCOPES;
+
+/// Characters of a scope in a name, which must fit into an index entry.
+const SCOPE_IN_NAME: usize = 200;
+
+/// Returns the headers that can be a record's scope; the first that it has counts.
+pub fn scope_headers(is_queue: bool) -> &'static [&'static str] {
+    if is_queue { &SCOPES } else { &SCOPES[..1] }
+}
+
+/// Whether two scopes, or two keys, can be equal. In SQL it is `coalesce(a = b, true)`.
+pub fn may_equal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
+    one.zip(other).is_none_or(|(one, other)| one == other)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Aggregate {
+    pub key: Vec<u8>,
+    pub scope: Option<String>,
+}
+
+/// What tells an event from others.
+#[derive(Clone, Copy, Debug)]
+pub struct EventIdentity<'a> {
+    pub id: &'a str,
+    pub scope: Option<&'a str>,
+    pub key_hash: Option<i32>,
+    pub is_from_queue: bool,
+}
+
+impl EventIdentity<'_> {
+    /// Returns the name under which it is stored if another event has its id.
+    pub fn longer_name(&self) -> Option<String> {
+        let scope = self.scope?;
+        let end = scope.char_indices().nth(SCOPE_IN_NAME);
+        let (id, scope) = (self.id, end.map_or(scope, |(end, _)| &scope[..end]));
+        Some(match self.key_hash.filter(|_| self.is_from_queue) {
+            Some(hash) => format!("{id}@@{scope}@@{hash:x}"),
+            None => format!("{id}@@{scope}"),
+        })
+    }
+
+    fn is(&self, stored: &StoredEvent) -> bool {
+        may_equal(self.scope, stored.scope.as_deref())
+            && (!self.is_from_queue || may_equal(self.key_hash, stored.key_hash))
+    }
+}
+
+/// What the inbox or a dead letter has under a name.
+#[derive(Clone, Debug, Default)]
+pub struct StoredEvent {
+    pub scope: Option<String>,
+    pub key_hash: Option<i32>,
+    pub partition: i32,
+    pub offset: i64,
+    pub is_in_inbox: bool,
+    pub has_letter: bool,
+}
+
+impl StoredEvent {
+    /// Describes a record that is about to be stored.
+    pub fn of(record: &Record, key_hash: Option<i32>) -> Self {
+        StoredEvent {
+            scope: record.scope.clone(),
+            key_hash,
+            partition: record.partition,
+            offset: record.offset,
+            ..StoredEvent::default()
+        }
+    }
+}
+
+/// Returns the event's longer name if it is, or has to be, stored under that one. `stored` must
+/// have what exists under both of its names.
+pub fn other_name(
+    event: &EventIdentity<'_>,
+    stored: &HashMap<String, StoredEvent>,
+) -> Option<String> {
+    let longer = event.longer_name()?;
+    let is_id_taken = stored.get(event.id).is_some_and(|first| !event.is(first));
+    // The inbox may have forgotten the first event, and still have this one.
+    (is_id_taken || stored.contains_key(&longer)).then_some(longer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_shared_only_by_events_that_are_known_to_differ() {
+        let (order, payment) = (Some("order"), Some("payment"));
+        for (name, first, scope, key, is_from_queue, expected) in [
+            ("7", order, order, 1, true, None),
+            ("7", order, payment, 1, false, Some("7@@payment")),
+            ("7", order, payment, 1, true, Some("7@@payment@@1")),
+            ("7", order, order, 2, false, None),
+            ("7", order, order, 2, true, Some("7@@order@@2")),
+            ("7", order, None, 2, true, None),
+            ("7", None, payment, 1, true, None),
+            ("7", None, payment, 2, true, Some("7@@payment@@2")),
+            ("7@@payment", payment, payment, 1, false, Some("7@@payment")),
+            ("7@@payment", payment, order, 1, false, None),
+        ] {
+            let stored = StoredEvent {
+                scope: first.map(Into::into),
+                key_hash: Some(1),
+                ..StoredEvent::default()
+            };
+            let event = EventIdentity {
+                id: "7",
+                scope,
+                key_hash: Some(key),
+                is_from_queue,
+            };
+            let found = other_name(&event, &HashMap::from([(name.into(), stored)]));
+            assert_eq!(found.as_deref(), expected, "{event:?} after {first:?}");
+        }
+    }
+}
