@@ -24,6 +24,7 @@ mod owner;
 pub mod pool;
 pub mod progress;
 pub mod queue;
+pub mod queue_gap;
 pub mod rate_limit;
 pub mod receiver;
 pub mod records;

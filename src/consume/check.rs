@@ -17,7 +17,7 @@ use crate::{
     consume::{
         consumer::{Consumer, Handler, reader},
         group::LastFailure,
-        queue,
+        queue, queue_gap,
         start::{self, Topic, compare},
         subscription::Subscription,
     },
@@ -79,7 +79,7 @@ pub async fn check(
         if let Some(source) = &consumer.queue {
             queue::check::check(name, source, findings).await;
             if let Some(client) = client.filter(|_| is_ready) {
-                let gap = queue::gap::check(client, &consumer).await;
+                let gap = queue_gap::check(client, &consumer).await;
                 let well = |(): &()| format!("consumer {name}: no gap is recorded");
                 findings.judge("consumer.gap", name, gap, well);
             }

@@ -27,7 +27,7 @@ use super::{
     },
     deadlocks::Deadlocks,
     group::offsets::Offsets,
-    queue, start,
+    queue_gap, start,
 };
 use crate::{
     error::{Exit, Failure},
@@ -189,7 +189,7 @@ impl Session for Connection {
         let row = rows.first().ok_or_else(gone)?;
         if row.try_get(1)? {
             if self.consumer.queue.is_some() {
-                let checked = queue::gap::check(self.link.client(), &self.consumer);
+                let checked = queue_gap::check(self.link.client(), &self.consumer);
                 self.link.answer(1, checked).await?.map_err(Lost)?;
                 return Err(Lost(anyhow::anyhow!(
                     "a gap was accepted during the take-over"

@@ -12,7 +12,7 @@
 //! | it subscribes only when no other consumer of the process is about to stop it | `../supervisor.rs` |
 //! | subscriptions that settle nothing are counted, and end before the delivery limit | `admission.rs` |
 //! | a subscription takes all returned messages, also after `prefetch` was lowered | `admission.rs`, `amqp/pump.rs` |
-//! | a queue that was deleted is a gap | [`gap`] |
+//! | a queue that was deleted is a gap | `../queue_gap.rs` |
 //! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/pump.rs` |
 //! | after a lost channel, the messages in hand are settled before the next subscription | `amqp/reader.rs` |
 //! | a message that nears a quorum queue's delivery limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
@@ -24,7 +24,6 @@ mod admission;
 mod amqp;
 pub mod check;
 pub mod driver;
-pub mod gap;
 mod lock;
 
 use std::{
@@ -39,6 +38,7 @@ use tracing::warn;
 pub use self::amqp::{arguments, check_files, depth, is_stream, read};
 use super::{
     attribute::Attribute, consumer::Consumer, core::Record, feed::Inlet, progress::Progress,
+    queue_gap,
 };
 use crate::{
     config::RabbitMq,
@@ -124,10 +124,13 @@ pub async fn agree(
     // A standby does not subscribe, and must not be ready with a wrong login.
     let found = depth(queue).await;
     if !accept_gap {
-        if found.as_ref().is_err_and(|it| it.is::<gap::QueueDeleted>()) {
-            gap::record(client, consumer).await?;
+        if found
+            .as_ref()
+            .is_err_and(|it| it.is::<queue_gap::QueueDeleted>())
+        {
+            queue_gap::record(client, consumer).await?;
         }
-        gap::check(client, consumer).await?;
+        queue_gap::check(client, consumer).await?;
     }
     found?;
     // The reader reports what keeps the broker from answering.
@@ -136,7 +139,7 @@ pub async fn agree(
         return Err(stop!(Exit::Usage, "queue {name} {IS_STREAM}; use a quorum queue").into());
     }
     if accept_gap {
-        gap::accept(client, consumer).await?;
+        queue_gap::accept(client, consumer).await?;
     }
     register(client, consumer).await
 }

@@ -16,6 +16,7 @@ use crate::{
     consume::{
         consumer::{Consumer, reader},
         queue::{self, Queue},
+        queue_gap,
         start::{self, connect},
         subscription::Subscription,
     },
@@ -112,7 +113,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     let positions = positions(&client, &consumer.name).await?;
     let dead_letters = count_dead_letters(&client, &consumer.name).await?;
     let gap = match consumer.queue {
-        Some(_) => queue::gap::describe(&client, consumer).await?,
+        Some(_) => queue_gap::describe(&client, consumer).await?,
         None => None,
     };
     let ends = match &consumer.queue {

@@ -17,7 +17,8 @@ use lapin::{
 use tokio::time::timeout;
 
 pub use self::{arguments::arguments, reader::read};
-use super::{Depth, Queue, gap::QueueDeleted};
+use super::{Depth, Queue};
+use crate::consume::queue_gap::QueueDeleted;
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::sink::rabbitmq::connect::{Client, connect, describe, reply_code};
 

@@ -22,7 +22,10 @@ use tokio::time::sleep;
 
 use super::{ask, count, explain, message::record, reader::store};
 use crate::{
-    consume::queue::{PARTITION, Queue, Reading, admission::Admission, gap::QueueDeleted},
+    consume::{
+        queue::{PARTITION, Queue, Reading, admission::Admission},
+        queue_gap::QueueDeleted,
+    },
     sink::rabbitmq::connect::describe,
 };
 

@@ -16,11 +16,8 @@ use crate::{
     backoff::Backoff,
     consume::{
         progress::Source,
-        queue::{
-            Reading,
-            admission::Admission,
-            gap::{self, QueueDeleted},
-        },
+        queue::{Reading, admission::Admission},
+        queue_gap::{self, QueueDeleted},
         start::{connect, sorted},
     },
     error::{Failure, Stop},
@@ -126,8 +123,8 @@ impl Reader {
             let (reading, consumer) = (&self.reading, &self.reading.consumer);
             let recorded = in_time(async {
                 let client = database(reading).await?;
-                gap::record(&client, consumer).await?;
-                gap::check(&client, consumer).await
+                queue_gap::record(&client, consumer).await?;
+                queue_gap::check(&client, consumer).await
             });
             match recorded.await.map_err(sorted) {
                 Ok(()) => return Ok(()),
