@@ -3,6 +3,7 @@
 //!
 //! Must not import `postgres`, `observe` or `pipeline`. A record is known by its sequence number.
 
+pub mod contact;
 pub mod kafka;
 pub mod profile;
 #[cfg(feature = "rabbitmq")]
@@ -11,7 +12,7 @@ pub mod sample;
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
-use self::{profile::Profile, sample::Sample};
+use self::{contact::OnContact, profile::Profile, sample::Sample};
 use crate::{
     config::Config,
     core::{
@@ -94,9 +95,9 @@ pub trait SinkIo: Sized + Send + 'static {
     /// Returns once no further record can be dropped because of [`Self::suspend`].
     fn resume(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Returns a future that ends once a broker has accepted the login. A standby sends nothing,
-    /// so nothing else would show a wrong address or password.
-    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    /// Returns a future that runs [`contact::watch`] on a connection of its own. A standby sends nothing, so nothing else
+    /// would show a wrong password or a silent broker.
+    fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
     fn fixes(&self) -> Fixes;
 

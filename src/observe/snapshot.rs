@@ -71,8 +71,10 @@ pub struct Snapshot {
     /// Why the sink accepts no records; cleared by the next delivery or reply.
     pub sink_error: Option<String>,
     pub sink_error_since: Option<Instant>,
-    /// Until a broker has answered this process for the first time: why none does.
+    /// Why no broker answers this process; cleared by the next answer.
     pub sink_unanswered: Option<String>,
+    /// For how long, if one has answered before.
+    pub sink_silent_seconds: Option<u64>,
     /// The last trouble and when it was, for `status`; stays when it is over.
     pub last_error: Option<(String, Timestamp)>,
     /// The result of the last check, and its time; `None` while the side connection is down.
@@ -166,6 +168,7 @@ impl Default for State {
             sink_error: None,
             sink_error_since: None,
             sink_unanswered: None,
+            sink_silent_seconds: None,
             last_error: None,
             slot: None,
             behind: Behind::default(),
@@ -259,7 +262,10 @@ impl Snapshot {
             *text = short("does not accept records");
         }
         if let Some(text) = &mut state.sink_unanswered {
-            *text = short(UNANSWERED);
+            *text = match state.sink_silent_seconds {
+                Some(seconds) => short(&format!("no answer for {seconds} s")),
+                None => short(UNANSWERED),
+            };
         }
         if let Some((text, _)) = &mut state.last_error {
             *text = "the publisher's log has it".into();
@@ -350,10 +356,17 @@ impl Snapshot {
         }
         let since = self.sink_error_since.map(|since| since.elapsed());
         let lasts = since.is_some_and(|since| since >= SINK_ERROR_LIMIT);
-        let unanswered = self.sink_unanswered.as_ref();
-        let error = self.sink_error.as_ref().or(unanswered)?;
-        let counts = lasts || stream.in_flight_rows > 0 || unanswered.is_some();
+        let error = self.broker_error()?;
+        let counts = lasts || stream.in_flight_rows > 0 || self.sink_unanswered.is_some();
         counts.then(|| format!("{} {error}", self.sink_name))
+    }
+
+    /// Returns why the brokers take no records, or do not answer.
+    pub fn broker_error(&self) -> Option<String> {
+        match (&self.sink_error, self.sink_silent_seconds) {
+            (Some(error), Some(seconds)) => Some(format!("{error}; no answer for {seconds} s")),
+            (error, _) => error.clone().or_else(|| self.sink_unanswered.clone()),
+        }
     }
 
     /// How far the table is that is published before the stream.

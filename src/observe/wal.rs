@@ -100,7 +100,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
         let why = state.not_ready(not_ready_after).unwrap_or_default();
         return Some(format!("publisher stopped: {why}"));
     };
-    if let Some(error) = &state.sink_error {
+    if let Some(error) = state.broker_error() {
         return Some(format!("{} {error}", state.sink_name));
     }
     if let Some(trouble) = &stream.dead_letter_error {

@@ -58,7 +58,7 @@ pub struct Driver<Io: SinkIo> {
     schemas: Option<Source>,
     /// Lookups of schemas and conversions of giant payloads, also those that earlier streams left.
     tasks: JoinSet<Event>,
-    /// The task that waits for the first reply of a broker. It is never removed from the set.
+    /// The task that asks whether the brokers answer. It is never removed from the set.
     contact: JoinSet<()>,
     /// The highest position that the last stream may have confirmed.
     confirmed: Lsn,
@@ -103,21 +103,15 @@ impl<Io: SinkIo> Driver<Io> {
         })
     }
 
-    /// Starts to verify the login at the brokers, once. Until that succeeds, the process is neither
-    /// ready nor a healthy standby.
+    /// Starts to watch the brokers, once. While none answers, the process is neither ready nor a
+    /// healthy standby.
     pub fn contact_brokers(&mut self) {
         if !self.contact.is_empty() {
             return;
         }
-        let contact = Arc::new(self.observer.contact(Io::address(&self.config)));
-        let failures = contact.clone();
-        let reply = self
-            .io
-            .contact(Box::new(move |reason| failures.on_failure(reason)));
-        self.contact.spawn(async move {
-            reply.await;
-            contact.on_reply();
-        });
+        let contact = self.observer.contact(Io::address(&self.config));
+        let watch = self.io.contact(Box::new(move |news| contact.report(news)));
+        self.contact.spawn(watch);
     }
 
     /// Publishes until the source fails, a stop has drained, or a table is done. Returns the slot's

@@ -16,7 +16,7 @@ use std::{
 use tracing::{debug, info, warn};
 
 use self::{
-    closed_lanes::ClosedLanes, contact::Contact, notices::Notices, rate::Rate, stalls::Stalls,
+    closed_lanes::ClosedLanes, contact::ContactReport, notices::Notices, rate::Rate, stalls::Stalls,
 };
 use crate::{
     core::{
@@ -98,9 +98,9 @@ impl Observer {
         self.closed_lanes.announce_no_dead_letters();
     }
 
-    /// Reports that no broker has replied yet, and returns the handle that ends this state.
-    pub fn contact(&self, address: &str) -> Contact {
-        Contact::begin(self.state.clone(), address)
+    /// Reports that no broker has replied yet, and returns the handle that reports from then on.
+    pub fn contact(&self, address: &str) -> ContactReport {
+        ContactReport::begin(self.state.clone(), address)
     }
 
     /// Starts a stream. `ledger` still has the rows of the last one: those in the sink, and those

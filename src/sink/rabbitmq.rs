@@ -3,6 +3,7 @@
 mod channel;
 pub mod check;
 pub mod connect;
+pub mod contact;
 mod copies;
 mod io;
 mod profile;

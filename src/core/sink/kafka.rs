@@ -364,6 +364,9 @@ impl<P: Enqueue> KafkaSink<P> {
             }
             ClientReport::Down(reason) => self.health.on_trouble(now, Trouble::Down, &reason),
             ClientReport::Refused(reason) => self.health.on_trouble(now, Trouble::Refused, &reason),
+            ClientReport::Throttled { broker, pause } => {
+                self.health.on_throttled(now, &broker, pause)
+            }
         }
     }
 
@@ -624,7 +627,15 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
     }
 
     fn stall(&self, now: Instant, lane: LaneId) -> Option<Stall> {
-        self.topics.get(lane.index())?.stall(now)
+        let mut stall = self.topics.get(lane.index())?.stall(now)?;
+        // A broker that throttles also keeps back the metadata that any other reason comes from.
+        if let Some(throttling) = self.health.throttling(now) {
+            let other = stall
+                .reason
+                .map_or_else(String::new, |reason| format!("; {reason}"));
+            stall.reason = Some(format!("{throttling}{other}"));
+        }
+        Some(stall)
     }
 
     fn locate(&self, lane: LaneId, key: Option<&[u8]>, partition: Option<i32>) -> Option<String> {

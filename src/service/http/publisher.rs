@@ -177,7 +177,7 @@ impl Reviewed for PublisherApi {
             "shard": config.postgres.shard.map(|shard| shard.to_string()),
             "database": facts.map(|facts| &facts.database),
             "broker": config.broker_title(),
-            "broker_error": state.sink_error.as_ref().or(state.sink_unanswered.as_ref()),
+            "broker_error": state.broker_error(),
             "in_flight_limit": { "rows": config.delivery.in_flight_rows, "bytes": config.delivery.in_flight_bytes },
             "warn_before_seconds": config.wal.warn_before.as_secs(),
             "tables": config.outbox.iter().map(table).collect::<Vec<_>>(),

@@ -113,7 +113,7 @@ impl Clients {
     }
 
     /// What a client that only logs in is made of, read again for each.
-    pub fn contact_settings(&self) -> impl Fn() -> anyhow::Result<Factory> + Clone + Send + use<> {
+    pub fn contact_settings(&self) -> impl Fn() -> anyhow::Result<Factory> + Send + Sync + use<> {
         let recipe = self.recipe.clone();
         move || {
             let (properties, client_id) = (recipe.properties()?, recipe.client_id());

@@ -141,7 +141,11 @@ impl Cluster {
 
     /// Whether a broker answers at its advertised address.
     pub fn reach(&self, timeout: Duration) -> anyhow::Result<()> {
-        reach_with(&self.producer, &self.configured, timeout)
+        match call(&self.producer, &self.configured, timeout) {
+            Ok(()) => Ok(()),
+            Err(Some(cause)) => bail!(cause),
+            Err(None) => bail!("no answer within {} s", timeout.as_secs()),
+        }
     }
 
     /// What the client library finds odd in the configuration.
@@ -193,27 +197,40 @@ impl Cluster {
     }
 }
 
-/// Whether a client with these settings can log in at an advertised address.
-pub fn reach(factory: &Factory, timeout: Duration) -> anyhow::Result<()> {
-    factory.wait_for_token()?;
-    let producer = factory.create(Ear::default());
-    let producer: Client<BaseProducer<Ear>> = producer.map_err(no_producer)?;
-    reach_with(&producer, configured(&factory.settings), timeout)
+/// A client that only asks whether the brokers answer.
+pub struct Caller {
+    producer: Client<BaseProducer<Ear>>,
+    configured: String,
 }
 
-fn reach_with(
+impl Caller {
+    pub fn new(factory: &Factory) -> anyhow::Result<Caller> {
+        factory.wait_for_token()?;
+        Ok(Caller {
+            producer: factory.create(Ear::default()).map_err(no_producer)?,
+            configured: configured(&factory.settings).to_owned(),
+        })
+    }
+
+    /// Asks a broker at its advertised address. The error is the cause, if the client has seen one.
+    pub fn call(&self, timeout: Duration) -> Result<(), Option<String>> {
+        call(&self.producer, &self.configured, timeout)
+    }
+}
+
+fn call(
     producer: &BaseProducer<Ear>,
     configured: &str,
     timeout: Duration,
-) -> anyhow::Result<()> {
-    if reaches(producer.client(), timeout) {
+) -> Result<(), Option<String>> {
+    let is_reached = reaches(producer.client(), timeout);
+    hear(producer);
+    // After an answer, an earlier failure explains nothing.
+    let failure = producer.context().lock().failure.take();
+    if is_reached {
         return Ok(());
     }
-    hear(producer);
-    match producer.context().lock().failure.take() {
-        Some(failure) => bail!(with_origin(failure, configured)),
-        None => bail!("no answer within {} s", timeout.as_secs()),
-    }
+    Err(failure.map(|failure| with_origin(failure, configured)))
 }
 
 fn configured(settings: &ClientConfig) -> &str {

@@ -1,28 +1,54 @@
-//! Whether this process can reach the brokers and log in. A standby sends nothing and neither does an idle publisher, so
-//! nothing else would show a wrong address or password.
+//! Asks Kafka whether it answers, for [`crate::sink::contact`]. The client sends no records, so a quota does not hold it back.
 
-use std::time::Duration;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
-use super::{cluster::reach, factory::Factory};
+use tokio::{sync::Notify, task::spawn_blocking};
 
-/// Of one attempt. Less than the client library's longest pause between two connections, so brokers that come back are
-/// noticed soon.
-const ATTEMPT: Duration = Duration::from_secs(8);
+use super::{
+    cluster::Caller,
+    factory::Factory,
+    log_line::{with_login_hint, without_guess},
+};
+use crate::{
+    config::Kafka,
+    sink::contact::{self, ANSWER_WITHIN, OnContact},
+};
 
-const PAUSE: Duration = Duration::from_millis(500);
-
-/// Returns once a broker has answered. Each attempt has a new client, which reads the files of credentials again.
-pub async fn wait_for_answer(
-    settings: impl Fn() -> anyhow::Result<Factory> + Clone + Send + 'static,
-    mut failed: impl FnMut(String),
+/// Watches the brokers for ever. `settings` makes those of a producer. It is called after each failure, so that the files of
+/// credentials are read again.
+pub async fn watch(
+    kafka: Kafka,
+    settings: impl Fn() -> anyhow::Result<Factory> + Send + Sync + 'static,
+    answered: Arc<Notify>,
+    report: OnContact,
 ) {
-    loop {
-        let settings = settings.clone();
-        let attempt = tokio::task::spawn_blocking(move || reach(&settings()?, ATTEMPT));
-        match attempt.await.unwrap_or_else(|error| Err(error.into())) {
-            Ok(()) => return,
-            Err(error) => failed(format!("{error:#}")),
+    let has_worked = AtomicBool::new(false);
+    let call = Arc::new(move |kept: Option<Caller>| {
+        let caller = kept.map_or_else(|| Caller::new(&settings()?), Ok);
+        let caller = caller.map_err(|error| Some(format!("{error:#}")));
+        let called = caller.and_then(|caller| caller.call(ANSWER_WITHIN).map(|()| caller));
+        let has_worked = has_worked.fetch_or(called.is_ok(), Relaxed);
+        let explain = |cause: String| {
+            with_login_hint(
+                if has_worked {
+                    without_guess(cause)
+                } else {
+                    cause
+                },
+                &kafka,
+            )
+        };
+        called.map_err(|cause| cause.map(explain))
+    });
+    let ask = move |kept| {
+        let call = call.clone();
+        async move {
+            let called = spawn_blocking(move || call(kept)).await;
+            called.unwrap_or_else(|error| Err(Some(error.to_string())))
         }
-        tokio::time::sleep(PAUSE).await;
-    }
+    };
+    contact::watch(ask, answered, report).await;
 }

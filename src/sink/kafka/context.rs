@@ -20,7 +20,10 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::log_line::{LogLine, failure, learned_broker};
+use super::{
+    log_line::{LogLine, failure, learned_broker, without_guess},
+    throttle,
+};
 use crate::core::{
     ledger::Seq,
     record::GIANT,
@@ -45,9 +48,19 @@ struct Inbox {
     failures: HashMap<i32, (Instant, String)>,
     /// Warnings about the configuration, each told once: every new producer repeats them.
     warned: HashSet<String>,
+    /// A record or an answer has arrived, so protocol and login are right.
+    has_worked: bool,
 }
 
 impl Inbox {
+    fn explain(&self, failure: String) -> String {
+        if self.has_worked {
+            without_guess(failure)
+        } else {
+            failure
+        }
+    }
+
     fn report(&mut self, new: ClientReport) {
         let is_same = |old: &ClientReport| match (old, &new) {
             (ClientReport::Error(old), ClientReport::Error(new)) => old == new,
@@ -73,7 +86,7 @@ impl Deliveries {
     fn settled(&self, settled: Settled) {
         let mut inbox = self.lock();
         if settled.outcome == Outcome::Delivered {
-            inbox.last_error = None;
+            (inbox.last_error, inbox.has_worked) = (None, true);
         }
         inbox.settled.push(settled);
         // One wake-up for all that arrives before the driver looks.
@@ -91,7 +104,8 @@ impl Deliveries {
 
     /// The brokers answered: what was wrong before explains nothing any more.
     pub fn answered(&self) {
-        self.lock().last_error = None;
+        let mut inbox = self.lock();
+        (inbox.last_error, inbox.has_worked) = (None, true);
     }
 
     /// Swaps `settled`, which must be empty, for what was reported; both keep their memory.
@@ -153,7 +167,10 @@ impl ClientContext for Context {
                 }
                 return;
             }
-            LogLine::Failure(text) => self.deliveries.lock().last_error = Some(text.into_owned()),
+            LogLine::Failure(text) => {
+                let mut inbox = self.deliveries.lock();
+                inbox.last_error = Some(inbox.explain(text.into_owned()));
+            }
             LogLine::Detail => {}
         }
         // The library repeats itself with every attempt to connect, and each new producer repeats a fatal error; the core
@@ -163,6 +180,15 @@ impl ClientContext for Context {
                 warn!(facility, "{message}");
             }
             _ => debug!(facility, "{message}"),
+        }
+    }
+
+    fn stats_raw(&self, statistics: &[u8]) {
+        if let Some((broker, pause)) = throttle::longest(statistics) {
+            self.deliveries
+                .lock()
+                .report(ClientReport::Throttled { broker, pause });
+            self.deliveries.wake.notify_one();
         }
     }
 
@@ -177,7 +203,7 @@ impl ClientContext for Context {
                 ))
             }
             code => {
-                let text = failure(reason).into_owned();
+                let text = inbox.explain(failure(reason).into_owned());
                 if let Some((_, broker)) = learned_broker(reason) {
                     inbox
                         .failures
@@ -284,6 +310,23 @@ mod tests {
             context.error(DOWN, "1/1 brokers are down");
             assert_eq!(down(&deliveries).unwrap(), "1/1 brokers are down");
         }
+    }
+
+    #[test]
+    fn settings_that_have_worked_are_not_blamed() {
+        let deliveries = Arc::new(Deliveries::default());
+        let context = Context::new(Source::Main, deliveries.clone());
+        deliveries.answered();
+        context.log(
+            RDKafkaLogLevel::Info,
+            "FAIL",
+            "a:1/1: Disconnected (after 900ms in state UP)",
+        );
+        context.error(DOWN, "1/1 brokers are down");
+        assert_eq!(
+            down(&deliveries).unwrap(),
+            "a:1 closed the connection at once"
+        );
     }
 
     #[test]

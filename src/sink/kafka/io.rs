@@ -12,7 +12,7 @@ use tokio::{sync::Notify, task::JoinSet};
 use super::{
     check,
     clients::{Clients, discard},
-    contact::wait_for_answer,
+    contact,
     context::Deliveries,
     copies::{Copies, ROOM_KIBIBYTES},
     log_line::{with_login_hint, with_origin},
@@ -32,13 +32,13 @@ use crate::{
         Now,
         dead_letter::copy::Copy,
         sink::kafka::{
-            ClientReport, Command, Event, KafkaSink, Settings, Settled, Source,
+            ClientReport, Command, Event, KafkaSink, Outcome, Settings, Settled, Source,
             partitioner::Partitioner,
         },
     },
     error::{Exit, Stop},
     finding::Findings,
-    sink::{Fixes, OnFailure, SinkIo, profile::Profile, sample::Sample},
+    sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
     stop,
 };
 
@@ -60,7 +60,7 @@ pub struct KafkaIo {
     copies: Option<Copies>,
     /// Holds the task that purges the producers while suspended.
     purging: JoinSet<()>,
-    /// Is notified whenever a broker answers a producer's question.
+    /// Is notified whenever a broker answers a producer's question, or acknowledges a record.
     answered: Arc<Notify>,
     /// The current batch of delivery reports, and how many of them were returned as events.
     batch: Vec<Settled>,
@@ -83,6 +83,13 @@ impl KafkaIo {
                 self.clients.locked_out();
             }
             self.client_reports.push_back(report);
+        }
+        if self
+            .batch
+            .iter()
+            .any(|one| one.outcome == Outcome::Delivered)
+        {
+            self.answered.notify_one();
         }
     }
 
@@ -228,16 +235,14 @@ impl SinkIo for KafkaIo {
         self.purging.shutdown().await;
     }
 
-    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let settings = self.clients.contact_settings();
-        let (config, answered) = (self.config.clone(), self.answered.clone());
-        let failed = move |reason| on_failure(&with_login_hint(reason, &config.kafka));
-        Box::pin(async move {
-            tokio::select! {
-                () = wait_for_answer(settings, failed) => {}
-                () = answered.notified() => {}
-            }
-        })
+    fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let (kafka, settings) = (self.config.kafka.clone(), self.clients.contact_settings());
+        Box::pin(contact::watch(
+            kafka,
+            settings,
+            self.answered.clone(),
+            report,
+        ))
     }
 
     fn fixes(&self) -> Fixes {

@@ -39,6 +39,17 @@ impl<'a> LogLine<'a> {
 /// Its line is `PROTOCOL://HOST:PORT/ID: Disconnected: … (after 3ms in state NAME)`, the first part
 /// only where it isn't `plaintext`.
 pub fn failure(text: &str) -> Cow<'_, str> {
+    // The library blames the broker's version for any first request that gets no answer.
+    if let Some((name, rest)) = text.split_once(": ApiVersionRequest failed: Local: Timed out") {
+        let after = rest
+            .rsplit_once("(after ")
+            .and_then(|(_, last)| last.split_once("ms"));
+        let seconds = after.and_then(|(after, _)| after.parse::<u32>().ok());
+        let time = seconds.map_or_else(String::new, |after| {
+            format!(" for {} s", (after + 500) / 1000)
+        });
+        return format!("{name}: the connection is open, but there was no answer{time}").into();
+    }
     let Some((name, rest)) = text.split_once(": Disconnected") else {
         return text.into();
     };
@@ -61,6 +72,14 @@ pub fn failure(text: &str) -> Cow<'_, str> {
         r#"{broker} closed the connection at once: it probably expects {expects}; set "security.protocol" = {set} in [kafka.properties]"#
     );
     text.into()
+}
+
+/// Takes back what [`failure`] has guessed about the settings, for a process that has worked with them.
+pub fn without_guess(mut text: String) -> String {
+    if let Some(at) = text.find(": it probably expects ") {
+        text.truncate(at);
+    }
+    text
 }
 
 /// The address and number of the broker that a line is about, if the cluster gave that address. Configured addresses have
@@ -143,6 +162,16 @@ mod tests {
         ] {
             assert!(!explained(text), "{text}");
         }
+    }
+
+    #[test]
+    fn silence_is_not_blamed_on_the_version() {
+        let line = "a:1/1: ApiVersionRequest failed: Local: Timed out: probably due to broker version < 0.10 (see api.version.request \
+                    configuration) (after 10009ms in state APIVERSION_QUERY)";
+        assert_eq!(
+            failure(line),
+            "a:1/1: the connection is open, but there was no answer for 10 s"
+        );
     }
 
     #[test]

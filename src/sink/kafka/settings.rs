@@ -21,6 +21,10 @@ pub fn main_producer(
     client_id: &str,
 ) -> ClientConfig {
     let mut settings = common(brokers, properties, client_id);
+    // They show whether a quota holds the producer back.
+    if settings.get("statistics.interval.ms").is_none() {
+        settings.set("statistics.interval.ms", "5000");
+    }
     let largest = settings
         .get("message.max.bytes")
         .and_then(|n| n.parse().ok());

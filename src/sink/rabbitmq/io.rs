@@ -8,20 +8,19 @@ use tokio::{
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     },
     task::JoinSet,
-    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     check,
-    connect::{check_files, connect},
+    connect::check_files,
+    contact,
     copies::Copies,
     profile::{PROFILE, section},
     session::Session,
     tools::Tools,
 };
 use crate::{
-    backoff::Backoff,
     config::Config,
     core::{
         Now,
@@ -30,14 +29,12 @@ use crate::{
     },
     error::{Exit, Stop},
     finding::Findings,
-    sink::{Fixes, OnFailure, SinkIo, profile::Profile, sample::Sample},
+    sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
     stop,
 };
 
 /// How long a publisher that stops waits for copies of dead letters.
 const COPIES_WITHIN: Duration = Duration::from_secs(2);
-
-const CONTACT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 
 pub struct RabbitMqIo {
     config: Arc<Config>,
@@ -145,24 +142,14 @@ impl SinkIo for RabbitMqIo {
 
     async fn resume(&mut self) {}
 
-    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (config, logged_in) = (self.config.clone(), self.logged_in.clone());
-        let log_in = async move {
-            let (name, mut backoff) = (connection_name(&config), CONTACT_BACKOFF);
-            loop {
-                match connect(section(&config), &name, 0).await {
-                    Ok(client) => return client.close().await,
-                    Err(error) => on_failure(&error.reason),
-                }
-                sleep(backoff.longest()).await;
-            }
-        };
-        Box::pin(async move {
-            tokio::select! {
-                () = log_in => {}
-                () = logged_in.notified() => {}
-            }
-        })
+    fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let (rabbitmq, name) = (section(&self.config).clone(), connection_name(&self.config));
+        Box::pin(contact::watch(
+            rabbitmq,
+            name,
+            self.logged_in.clone(),
+            report,
+        ))
     }
 
     fn fixes(&self) -> Fixes {

@@ -3,12 +3,12 @@
 use std::{collections::HashSet, time::Duration};
 
 use crate::harness::{
-    Scene, always,
+    Scene, Walpost, always,
     kafka_server::{Breakable, KafkaServer},
     load::{Load, Plan},
     pass,
     postgres::Server,
-    proxy::Side,
+    proxy::{Proxy, Side},
     until,
 };
 
@@ -79,6 +79,36 @@ fn broker_frozen_and_the_publisher_killed_all_arrive_later() {
     });
     let _run = scene.started(&walpost);
     scene.judge(53);
+}
+
+/// Lets the proxy fall silent between a broker and both an idle publisher and its standby.
+pub fn assert_silence_is_named(scene: &Scene, publisher: &Walpost, proxy: &Proxy) {
+    let standby = publisher.twin();
+    let _publishing = scene.started(publisher);
+    let _waiting = standby.start();
+    let wait_for = |code: u16, words: &str, seconds| {
+        until("both report the broker's state", seconds, || {
+            let says = |walpost: &Walpost| {
+                walpost
+                    .get("/ready?standby=ok")
+                    .is_some_and(|answer| answer.0 == code && answer.1.contains(words))
+            };
+            (says(publisher) && says(&standby)).then_some(())
+        });
+    };
+    wait_for(200, "", 60);
+    proxy.swallow();
+    wait_for(503, "no answer for", 30);
+    proxy.forward();
+    proxy.reset_swallowed();
+    wait_for(200, "", 60);
+}
+
+#[test]
+fn an_idle_publisher_and_a_standby_name_a_silent_broker() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    assert_silence_is_named(&scene, &scene.ready(1), way.proxy());
 }
 
 #[test]

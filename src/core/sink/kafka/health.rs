@@ -8,8 +8,11 @@ use tracing::{info, warn};
 /// this time.
 const LOCKED_OUT_AFTER: Duration = Duration::from_secs(2);
 
-/// The shortest time between two warnings of a refused login.
-const REFUSED_AGAIN: Duration = Duration::from_secs(600);
+/// The client reports a pause some seconds after its start, and the next one as long after its end.
+const THROTTLING_HOLDS: Duration = Duration::from_secs(10);
+
+/// The shortest time between two warnings of a refused login, or of throttling.
+const WARN_AGAIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
@@ -46,6 +49,9 @@ pub struct ClusterHealth {
     logged: Option<Trouble>,
     refusal_logged_at: Option<Instant>,
     last_error: Option<String>,
+    /// What a quota does, and until when that is taken to last.
+    throttling: Option<(String, Instant)>,
+    throttling_logged_at: Option<Instant>,
 }
 
 impl ClusterHealth {
@@ -56,6 +62,8 @@ impl ClusterHealth {
             logged: None,
             refusal_logged_at: None,
             last_error: None,
+            throttling: None,
+            throttling_logged_at: None,
         }
     }
 
@@ -95,7 +103,7 @@ impl ClusterHealth {
         }
         let text = format!("{}: {}: {reason}", self.brokers, kind.text());
         // One broker may refuse the login for long, while each record of the others ends the outage.
-        let is_recent = |at| now.duration_since(at) < REFUSED_AGAIN;
+        let is_recent = |at| now.duration_since(at) < WARN_AGAIN;
         let is_repeated = kind == Trouble::Refused && self.refusal_logged_at.is_some_and(is_recent);
         if before != Some(kind) && self.logged != Some(kind) && !is_repeated {
             warn!("kafka {text}; waiting");
@@ -107,6 +115,27 @@ impl ClusterHealth {
         self.last_error = Some(text.clone());
         let since = self.trouble_since().unwrap_or(now);
         self.outage = Some(Outage { kind, text, since });
+    }
+
+    pub fn on_throttled(&mut self, now: Instant, broker: &str, pause: Duration) {
+        let text = format!(
+            "broker {broker} throttles this client for a quota: raise the producer_byte_rate or request_percentage of its user or client id"
+        );
+        if self
+            .throttling_logged_at
+            .is_none_or(|at| now.duration_since(at) >= WARN_AGAIN)
+        {
+            warn!(pause_ms = pause.as_millis(), "kafka {text}");
+            self.throttling_logged_at = Some(now);
+        }
+        self.last_error = Some(text.clone());
+        self.throttling = Some((text, now + pause + THROTTLING_HOLDS));
+    }
+
+    /// Returns which broker holds the client back for a quota.
+    pub fn throttling(&self, now: Instant) -> Option<&str> {
+        let (text, until) = self.throttling.as_ref()?;
+        (now < *until).then_some(text)
     }
 
     /// Notes that a broker can be reached, which does not show that it accepts records.

@@ -105,6 +105,8 @@ pub enum ClientReport {
     Down(String),
     /// A broker refuses the login.
     Refused(String),
+    /// The broker at this address reads no request for so long, because a quota is used up.
+    Throttled { broker: String, pause: Duration },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

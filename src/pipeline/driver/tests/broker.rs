@@ -25,7 +25,10 @@ use crate::{
     },
     error::Stop,
     finding::Findings,
-    sink::{self, Fixes, OnFailure, SinkIo, kafka::KafkaIo, profile::Profile, sample::Sample},
+    sink::{
+        self, Fixes, OnFailure, SinkIo, contact::OnContact, kafka::KafkaIo, profile::Profile,
+        sample::Sample,
+    },
 };
 
 pub struct Broker(MockCluster<'static, DefaultProducerContext>);
@@ -166,8 +169,8 @@ impl SinkIo for TestIo {
         self.inner.resume().await;
     }
 
-    fn contact(&self, on_failure: OnFailure) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        self.inner.contact(on_failure)
+    fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        self.inner.contact(report)
     }
 
     fn fixes(&self) -> Fixes {

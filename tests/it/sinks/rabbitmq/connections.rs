@@ -178,6 +178,15 @@ fn tls_verifies_both_sides_and_a_refused_login_shows_no_secret() {
 }
 
 #[test]
+fn an_idle_publisher_and_a_standby_name_a_silent_broker() {
+    let scene = Scene::rabbitmq();
+    let proxy = Proxy::new(scene.vhost().broker.address());
+    let mut walpost = scene.ready(1);
+    walpost.set("rabbitmq.url", scene.vhost().url_at(&proxy.address()));
+    crate::sinks::brokers::assert_silence_is_named(&scene, &walpost, &proxy);
+}
+
+#[test]
 fn a_silent_or_lost_host_is_replaced_by_the_next_one_without_loss() {
     let scene = Scene::rabbitmq();
     let vhost = scene.vhost();
