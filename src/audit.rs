@@ -7,12 +7,19 @@
 //! 3. The topics, up to their present ends.
 //!
 //! A row that has neither a dead letter nor a record waits if it comes out of the copy. Otherwise it was confirmed, and is
-//! missing unless Kafka may have removed its record. Nothing is decided by waiting.
+//! missing unless Kafka may have removed its record, which [`evidence`] decides for both. Nothing is decided by waiting.
+//!
+//! [`repeat`] tells what publishing rows again would do to a compacted topic.
 
 pub mod book;
+pub mod evidence;
 pub mod find;
 mod identity;
+mod intake;
+mod letters;
+pub mod repeat;
 pub mod report;
+mod rows;
 mod scope;
 pub mod slot_copy;
 mod slot_proof;
@@ -20,4 +27,4 @@ pub mod table;
 mod topics;
 mod values;
 
-pub use self::identity::RESEND_IS_LATE;
+pub use self::identity::{RESEND_IS_LATE, Repair};

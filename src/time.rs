@@ -92,8 +92,9 @@ impl TimeRange {
 
 impl fmt::Display for TimeRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let start = self.start.map(|at| format!("at or after {}", in_utc(at)));
-        let end = self.end.map(|at| format!("before {}", in_utc(at)));
+        let whole = |at: Timestamp| in_utc(Timestamp::from_second(at.as_second()).unwrap_or(at));
+        let start = self.start.map(|at| format!("at or after {}", whole(at)));
+        let end = self.end.map(|at| format!("before {}", whole(at)));
         let bounds: Vec<_> = start.into_iter().chain(end).collect();
         write!(f, "time range: {}", bounds.join(" and "))?;
         if self.start == self.end {

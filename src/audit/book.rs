@@ -15,15 +15,16 @@ pub use self::{
 };
 use self::{
     order::{Judge, Sight},
-    removed::Removed,
+    removed::{Key, Remains, Removed},
 };
+use super::evidence::Fate;
 use crate::{
     checker::{Fault, content::Content},
     core::wal::position::Lsn,
 };
 
 /// What a row takes at most, unless its record is repeated: the event, its record, and its key in a compacted topic.
-pub const BYTES_PER_ROW: usize = size_of::<Event>() + size_of::<Sight>() + 16;
+pub const BYTES_PER_ROW: usize = size_of::<Event>() + size_of::<Sight>() + size_of::<Key>();
 
 /// The most events with the id of a record in another topic that are compared with it.
 const CANDIDATES: usize = 64;
@@ -37,11 +38,13 @@ pub struct Topic {
     pub has_gaps: bool,
     /// All records were read that the topic had after the dead letters were read.
     pub is_complete: bool,
+    /// The table may have later rows than those that were read.
+    pub has_later_rows: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Partition {
-    /// Kafka has removed records, and has none left from before the window.
+    /// Kafka has removed its first records.
     pub is_cut: bool,
 }
 
@@ -70,10 +73,12 @@ pub struct Tally {
     pub unconfirmed: u64,
     /// Undecided: their topic could not be read.
     pub unread: u64,
+    /// Undecided: the topic does not show whether Kafka has removed their records.
+    pub in_doubt: u64,
     pub repeated_events: u64,
     pub repeated_records: u64,
-    /// The lowest and the highest age of the missing rows.
-    pub missing_ages: Option<(i64, i64)>,
+    /// The lowest age of a row that is missing, or that an older repeat has displaced.
+    pub repair_from: Option<i64>,
 }
 
 pub struct Book {
@@ -88,7 +93,7 @@ pub struct Book {
 }
 
 impl Book {
-    /// `topics`: it must be known which are compacted. `examples`: how many faults of each kind are kept.
+    /// `topics`: it must be known which are compacted, and how many partitions they have. `examples`: how many faults of each kind are kept.
     pub fn new(mut events: Vec<Event>, topics: &[Topic], examples: u64) -> Book {
         events.sort_unstable_by_key(Event::identity);
         for twins in events.chunk_by_mut(|a, b| a.identity() == b.identity()) {
@@ -105,11 +110,12 @@ impl Book {
         }
     }
 
-    /// Takes the records of each partition in their order. `content` gives the digests of value and headers, if they are
+    /// Takes a record, in any order. `content` gives the digests of value and headers, if they are
     /// compared. `false`: the record is of no row of this pass.
     pub fn arrive(&mut self, record: &Arrival, content: impl FnOnce() -> Option<[u32; 2]>) -> bool {
         let place = record.place;
         let Some(index) = self.index(record.id, place.topic, record.key) else {
+            self.removed.on_record(record, record.key, None);
             let others = self
                 .events
                 .iter()
@@ -149,29 +155,20 @@ impl Book {
                     .add(Fault::Altered, event, Some(place), Detail::Differs(part));
             }
         }
-        if record.is_irregular || is_twin || key != event.key {
+        if record.is_repeat || record.is_former || is_twin || key != event.key {
             event.seen.is_irregular = true;
         } else {
             self.sights.push(Sight::new(index, event, place));
-            if event.seen.records == 0 {
-                self.removed.on_first(event, place.partition);
-            }
         }
-        // A record that was sent again is the last one of its key, whatever its row's age.
-        let age = if record.is_irregular {
-            i64::MAX
-        } else {
-            event.age
-        };
-        self.removed.on_key(place.topic, key, age);
+        self.removed.on_record(record, key, Some(event.age));
         event.seen.records = event.seen.records.saturating_add(1);
         self.records += 1;
         true
     }
 
-    /// A record without a row may have superseded the rows of its key.
-    pub fn pass_over(&mut self, topic: u16, key: u64) {
-        self.removed.on_key(topic, key, i64::MAX);
+    /// Sets the age of a record whose row is not of this pass. `None`: the row is another shard's.
+    pub fn set_age(&mut self, record: &Arrival, age: Option<i64>) {
+        self.removed.set_age(record, age);
     }
 
     /// The event came out of the copy of the slot. `true`: it was one of the recent suspects.
@@ -204,6 +201,12 @@ impl Book {
         events.filter(move |event| event.seen.records == 0 && event.standing == standing)
     }
 
+    /// Judges one confirmed event without a record.
+    pub fn fate(self, event: &Event, topics: &[Topic]) -> Fate {
+        let steps = order::steps(self.sights, &self.events);
+        Remains::new(&self.removed, topics, &self.events, steps).fate(event)
+    }
+
     /// `confirmed`: the slot's position before the topics were read.
     pub fn close(mut self, topics: &[Topic], confirmed: Lsn) -> (Tally, Findings) {
         let judge = Judge {
@@ -212,7 +215,8 @@ impl Book {
             confirmed,
         };
         judge.judge(&mut self.sights, &mut self.elsewhere, &mut self.findings);
-        drop(self.sights);
+        let steps = order::steps(self.sights, &self.events);
+        let remains = Remains::new(&self.removed, topics, &self.events, steps);
         let mut tally = Tally {
             rows: self.events.len() as u64,
             repeated_records: self.records,
@@ -224,6 +228,11 @@ impl Book {
             let records = u64::from(event.seen.records);
             tally.repeated_records -= records.min(rows);
             tally.repeated_events += u64::from(records > rows);
+            let repair = || Detail::Repair {
+                is_newest: remains.is_newest(event) && !topic.has_later_rows,
+                age: event.age,
+            };
+            let mut fate = None;
             match event.standing {
                 _ if records > 0 => tally.found += rows,
                 Standing::WithLetter => tally.with_letter += rows,
@@ -231,14 +240,40 @@ impl Book {
                 _ if !topic.is_complete => tally.unread += rows,
                 _ if event.is_before_slot => tally.before_slot += rows,
                 Standing::Recent => tally.unconfirmed += rows,
-                _ if self.removed.may_be(event, topic) => tally.expired += rows,
-                _ => {
-                    for event in twins {
-                        self.findings.add(Fault::Lost, event, None, Detail::None);
-                        let (low, high) = tally.missing_ages.unwrap_or((event.age, event.age));
-                        tally.missing_ages = Some((low.min(event.age), high.max(event.age)));
+                Standing::Confirmed => match fate.insert(remains.fate(event)) {
+                    Fate::Expired | Fate::Compacted => tally.expired += rows,
+                    Fate::Displaced | Fate::Unknown => tally.in_doubt += rows,
+                    Fate::Missing => {
+                        for event in twins {
+                            self.findings.add(Fault::Lost, event, None, repair());
+                        }
                     }
-                }
+                },
+            }
+            // A backfill that has not ended still sends the newest row.
+            let was_last = (records > 0 && event.standing != Standing::Pending)
+                || fate == Some(Fate::Displaced);
+            let is_at_risk = was_last && topic.is_complete && topic.is_compacting();
+            let repeat = is_at_risk
+                .then(|| self.removed.older_repeat(event))
+                .flatten();
+            let repeat = repeat.filter(|_| remains.is_newest(event));
+            if let Some(repeat) = repeat {
+                let place = Place {
+                    topic: event.topic,
+                    partition: repeat.partition,
+                    offset: repeat.offset,
+                    position: None,
+                };
+                self.findings
+                    .add(Fault::Stale, event, Some(place), repair());
+            }
+            if repeat.is_some() || fate == Some(Fate::Missing) {
+                tally.repair_from = Some(
+                    tally
+                        .repair_from
+                        .map_or(event.age, |age| age.min(event.age)),
+                );
             }
         }
         (tally, self.findings)
@@ -274,54 +309,4 @@ impl Book {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Of a key with the versions 1 and 2, whose records arrive as these versions in these partitions.
-    fn faults(records: &[(u64, i32)], is_complete: bool) -> Vec<Fault> {
-        let event = |id: u64| Event {
-            id,
-            topic: 0,
-            key: 7,
-            route: Route::Hashed(1),
-            age: NONE,
-            version: id.cast_signed(),
-            series: 0,
-            content: [0; 2],
-            standing: Standing::Confirmed,
-            is_before_slot: false,
-            is_tombstone: false,
-            seen: Seen::default(),
-        };
-        let topics = [Topic {
-            is_complete,
-            ..Topic::default()
-        }];
-        let mut book = Book::new(vec![event(1), event(2)], &topics, 0);
-        for (&(id, partition), offset) in records.iter().zip(0..) {
-            let arrival = Arrival {
-                id,
-                key: 7,
-                place: Place {
-                    topic: 0,
-                    partition,
-                    offset,
-                    position: None,
-                },
-                is_irregular: false,
-            };
-            assert!(book.arrive(&arrival, || None));
-        }
-        let (_, findings) = book.close(&topics, Lsn::ZERO);
-        findings.counts().keys().copied().collect()
-    }
-
-    #[test]
-    fn a_topic_that_was_read_in_part_shows_no_stale_or_split_key() {
-        let (repeating, moved) = ([(1, 0), (2, 0), (1, 0)], [(1, 0), (2, 1)]);
-        assert_eq!(faults(&repeating, true), [Fault::Stale]);
-        assert_eq!(faults(&moved, true), [Fault::Split]);
-        assert!(faults(&repeating, false).is_empty());
-        assert!(faults(&moved, false).is_empty());
-    }
-}
+mod tests;

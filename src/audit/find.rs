@@ -7,7 +7,9 @@ mod consumers;
 mod lookup;
 mod search;
 mod shards;
+mod spelling;
 mod trail;
+mod vicinity;
 
 use std::time::{Duration, Instant};
 
@@ -55,7 +57,7 @@ pub async fn find_with(
     text: &str,
     limits: Limits,
 ) -> anyhow::Result<Answer> {
-    let spellings = lookup::spellings(text)?;
+    let spellings = spelling::spellings(text)?;
     let (config, info, runtime) = (config.clone(), info.clone(), Handle::current());
     let (stop, began) = (CancellationToken::new(), Instant::now());
     let _stops_when_dropped = stop.clone().drop_guard();

@@ -1,7 +1,8 @@
 //! What tells an event's record: the id and the place that its row gives it. No I/O.
 
 use crate::{
-    config::Shard,
+    command_line::{shell_word, walpost},
+    config::{Config, Shard},
     core::record::{
         column_types::Form,
         connect,
@@ -97,35 +98,52 @@ pub fn zone_margin(shape: &Shape) -> i64 {
 }
 
 /// What to know before an event is published again.
-pub const RESEND_IS_LATE: &str =
-    "an event that is published again arrives behind the later events of its key";
+pub const RESEND_IS_LATE: &str = "`replay` also repeats all later rows; `dead-letters resend` publishes one event, which arrives behind the later events of its key";
 
-/// Returns a command that applies to this shard, whatever the shell has set.
-pub fn for_shard(shard: Option<Shard>, command: &str) -> String {
-    match shard {
-        Some(shard) => format!("WALPOST_POSTGRES__SHARD={shard} {command}"),
-        None => command.to_owned(),
+/// Returns a command that applies to this shard, which need not be the process's own.
+pub fn for_shard(shard: Option<Shard>, arguments: &str) -> String {
+    let shard = shard.map_or_else(String::new, |shard| format!(" --shard {shard}"));
+    walpost(&format!("{arguments}{shard}"))
+}
+
+/// Writes the commands that publish rows of one table again. None of them leaves an old record last.
+pub struct Repair {
+    table: String,
+    has_other_tables: bool,
+    shard: Option<Shard>,
+}
+
+impl Repair {
+    pub fn of(config: &Config, mapping: &Mapping) -> Repair {
+        Repair {
+            table: shell_word(&mapping.table.to_string()),
+            has_other_tables: config.outbox.len() > 1,
+            shard: config.postgres.shard,
+        }
     }
-}
 
-/// Returns the command that publishes an event again. `table`: of a configuration that has several.
-pub fn resend(event_id: &str, table: Option<&str>, shard: Option<Shard>) -> String {
-    let table = table.map(|table| format!(" --table {}", shell_word(table)));
-    // Without `=` a leading dash would begin a flag.
-    let between = if event_id.starts_with('-') { '=' } else { ' ' };
-    let command = format!(
-        "walpost dead-letters resend --event-id{between}{}{}",
-        shell_word(event_id),
-        table.unwrap_or_default()
-    );
-    for_shard(shard, &command)
-}
+    /// Returns the command that publishes all rows from this number to the newest.
+    pub fn replay_from(&self, number: i64) -> String {
+        let arguments = format!("replay --table {} --from-seq {number}", self.table);
+        for_shard(self.shard, &arguments)
+    }
 
-pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    /// Returns the command that publishes an event. `is_newest`: its key has no later row. Without numbers those rows cannot
+    /// follow it, and `resend` itself refuses to harm a compacted topic.
+    pub fn event(&self, event_id: &str, is_newest: bool, number: Option<i64>) -> String {
+        if let Some(number) = number.filter(|_| !is_newest) {
+            return self.replay_from(number);
+        }
+        // Without `=` a leading dash would begin a flag.
+        let between = if event_id.starts_with('-') { '=' } else { ' ' };
+        let mut arguments = format!(
+            "dead-letters resend --event-id{between}{}",
+            shell_word(event_id)
+        );
+        if self.has_other_tables {
+            arguments += &format!(" --table {}", self.table);
+        }
+        for_shard(self.shard, &arguments)
     }
 }
 

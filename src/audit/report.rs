@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::book::Tally;
-use crate::{checker::Fault, core::wal::position::Lsn};
+use crate::{checker::Fault, core::wal::position::Lsn, error::Exit};
 
 /// The faults that an audit tells, the worst first, each with its name.
 pub const FAULTS: [(Fault, &str); 7] = [
@@ -60,11 +60,16 @@ pub struct OfOutbox {
     pub passes: u64,
     /// Why rows are undecided or left out, with the fix.
     pub notes: Vec<String>,
-    /// The command that publishes the range of the missing rows again.
+    /// Clean-up may have removed rows of the window.
+    pub cleaned_up: bool,
+    /// The command that publishes all rows from the first missing or stale one on.
     pub replay: Option<String>,
-    /// Why a topic could not be read, if rows are undecided for that.
+    /// The slot or the publication must be repaired first, and a note says how.
     #[serde(skip)]
-    pub failure: Option<String>,
+    pub needs_recovery: bool,
+    /// Why a topic or the slot could not be read, if rows are undecided for that, and the exit code.
+    #[serde(skip)]
+    pub failure: Option<(Exit, String)>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -114,7 +119,7 @@ pub fn add(to: &mut OfOutbox, tally: &Tally) {
     to.pending += tally.pending;
     to.with_letter += tally.with_letter;
     to.expired += tally.expired;
-    to.undecided += tally.before_slot + tally.unconfirmed + tally.unread;
+    to.undecided += tally.before_slot + tally.unconfirmed + tally.unread + tally.in_doubt;
     to.duplicates.events += tally.repeated_events;
     to.duplicates.records += tally.repeated_records;
     to.passes += 1;

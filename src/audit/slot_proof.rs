@@ -7,7 +7,7 @@ use super::slot_copy::{Row, SlotCopy, Unread};
 use crate::{
     config::Config,
     core::wal::position::Lsn,
-    error::Exit,
+    error::{Exit, Stop},
     postgres::{
         admin::slot_position,
         client::conninfo::ConnInfo,
@@ -78,6 +78,29 @@ impl<'a> SlotProof<'a> {
 
     pub fn position(&self) -> Option<Lsn> {
         self.position
+    }
+
+    /// Returns why the slot cannot be read any more, with the repair.
+    pub fn loss(&self) -> Option<Stop> {
+        health::slot(&self.facts, self.names, self.facts.record.as_ref()?).err()
+    }
+
+    /// Returns why a row that does not wait in the slot may not have been published.
+    pub fn doubt(&self) -> Option<&'static str> {
+        let (facts, names) = (&self.facts, self.names);
+        if facts.holder.is_none() && health::unmoved(facts, names).is_err() {
+            return Some("the slot was moved by another program");
+        }
+        let has_changed =
+            health::health(facts, names).is_err() && !health::has_kept_coverage(facts, names);
+        has_changed.then_some("the publication has changed, so the slot may never have had the row")
+    }
+
+    /// Returns what keeps a publisher from running, with the repair.
+    pub fn obstacle(&self) -> Option<String> {
+        health::fit_to_run(&self.facts, self.names)
+            .err()
+            .map(|stop| stop.to_string())
     }
 
     /// A horizon shows that the slot has passed the rows of this transaction.

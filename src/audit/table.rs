@@ -4,32 +4,31 @@
 //! transaction is open while the topics are read. Only digests are kept: the rows of faults are read again for their names.
 
 mod examples;
-mod rows;
 mod window;
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
-use anyhow::anyhow;
 use jiff::Timestamp;
-use tokio_postgres::Client;
 
-use self::rows::{Maker, digests, has_versions};
 pub use self::window::Asked;
 use super::{
     book::{BYTES_PER_ROW, Book, Finding, Share, Standing, Tally},
-    identity::{CLOCKS_DIFFER, Namer, for_shard, id_header, shell_word, zone_margin},
+    evidence::IN_DOUBT,
+    identity::{CLOCKS_DIFFER, Namer, Repair, id_header, zone_margin},
+    intake::Rules,
+    letters::TableLetters,
     report::{self, Bound, Example, FAULTS, OfOutbox, OfTopic},
+    rows::{Maker, digests, has_versions},
     scope,
     slot_copy::Row,
     slot_proof::SlotProof,
-    topics::{Rules, Topics},
+    topics::Topics,
     values::Values,
 };
 use crate::{
     config::Config,
     consume::topic_scan::Scan,
     core::{
-        dead_letter::{messages::Owner, reread::WithDeadLetter},
         record::{
             event_time::own_time,
             mapping::{Mapping, Role},
@@ -40,15 +39,12 @@ use crate::{
             position::{Lsn, PgTime},
         },
     },
-    dead_letters::store::{self, Refused, Source},
+    dead_letters::store::Source,
     error::{Exit, Stop},
     postgres::{
-        client::{
-            conninfo::ConnInfo,
-            error::{OUR_ROLE, unless_denied},
-            sql,
-        },
+        client::{conninfo::ConnInfo, sql},
         outbox::{
+            around::{Chosen, Side},
             audited::{self, RowFacts, is_numbered},
             reader::Reader,
             selection::Selection,
@@ -123,6 +119,10 @@ pub struct Audit<'a, O> {
     without_id: u64,
     /// Why the slot could not tell which rows wait.
     unproven: Option<String>,
+    is_slot_lost: bool,
+    /// Why no publisher can run, if the slot may have passed rows for that.
+    obstacle: Option<String>,
+    repair: Repair,
 }
 
 impl<'a, O: Observer> Audit<'a, O> {
@@ -154,13 +154,17 @@ impl<'a, O: Observer> Audit<'a, O> {
         let values = options.compares_values.then(|| Values::new(mapping));
         let has_order = mapping.includes_position() || has_versions(mapping);
         Ok(Audit {
-            topics: Topics::new(Rules {
-                id_header: id_header(mapping),
-                window: millis(window.from).unwrap_or(i64::MIN)
-                    ..millis(window.to).unwrap_or(i64::MAX),
-                since: millis(window.from).map(|from| from - margin),
-                values,
-            }),
+            topics: Topics::new(
+                Rules {
+                    id_header: id_header(mapping),
+                    window: millis(window.from).unwrap_or(i64::MIN)
+                        ..millis(window.to).unwrap_or(i64::MAX),
+                    since: millis(window.from).map(|from| from - margin),
+                    values,
+                    positions: Lsn::ZERO..Lsn::ZERO,
+                },
+                window.to.is_some(),
+            ),
             result: OfOutbox {
                 outbox: mapping.table.to_string(),
                 window,
@@ -181,6 +185,9 @@ impl<'a, O: Observer> Audit<'a, O> {
             doubts: Tally::default(),
             without_id: 0,
             unproven: None,
+            is_slot_lost: false,
+            obstacle: None,
+            repair: Repair::of(config, mapping),
         })
     }
 
@@ -196,6 +203,10 @@ impl<'a, O: Observer> Audit<'a, O> {
             self.result.notes.extend((nulls > 0).then_some(note));
         }
         reader.end().await?;
+        // Clean-up removes the oldest rows, so a row from before the window shows that it has not come so far.
+        let chosen = Chosen::of(&self.selection);
+        self.result.cleaned_up = audited::was_cleaned(reader).await.unwrap_or(false)
+            && !chosen.has_others(reader, Side::Before).await?;
         let mut next = Some(0);
         while let Some(first) = next {
             next = self.pass(first, rows).await?;
@@ -217,7 +228,11 @@ impl<'a, O: Observer> Audit<'a, O> {
         let proof = SlotProof::take(self.config, (self.info, &client), &names, APPLICATION).await?;
         let (confirmed, positions) = (proof.position(), positions(&proof));
         self.position = self.position.or(confirmed);
-        let letters = self.letters(&client).await?;
+        self.is_slot_lost = proof.loss().is_some();
+        self.obstacle = proof
+            .obstacle()
+            .filter(|_| self.is_slot_lost || proof.doubt().is_some());
+        let letters = TableLetters::load(&client, &names.slot, &self.source).await?;
         let share = self.read_rows(first, rows, &proof, &letters).await?;
         let next = share.rest();
 
@@ -237,7 +252,7 @@ impl<'a, O: Observer> Audit<'a, O> {
             .suspects(Standing::Confirmed)
             .map(|event| event.topic)
             .collect();
-        for topic in doubted {
+        for &topic in &doubted {
             let records = self.topics.earlier_records(topic);
             if records > 0 {
                 let doing = "looking in older records for the rows without one";
@@ -249,6 +264,11 @@ impl<'a, O: Observer> Audit<'a, O> {
             }
         }
         self.topics.end(self.scan);
+        for topic in doubted {
+            for witness in self.topics.witnesses(topic) {
+                witness.look_up(self.selection.reader(), &mut book).await;
+            }
+        }
         // A signal ends the reading of Kafka as a failure does, and is noticed here.
         tokio::task::yield_now().await;
 
@@ -261,32 +281,12 @@ impl<'a, O: Observer> Audit<'a, O> {
         Ok(next)
     }
 
-    async fn letters(&self, client: &Client) -> anyhow::Result<WithDeadLetter> {
-        let owner = Owner {
-            slot: self.names.slot.clone(),
-            epoch: 0,
-            timeline: 0,
-            generation: 0,
-        };
-        // Any row may have a dead letter.
-        let sources = std::slice::from_ref(&self.source);
-        match store::load(client, &owner, sources, Lsn::ZERO, Some(Lsn::ZERO)).await {
-            Ok(loaded) => Ok(loaded.with_letter),
-            Err(Refused::Sql(error)) => Err(unless_denied(error, "read the dead letters", || {
-                format!("let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`")
-            })),
-            Err(Refused::Fenced) => Err(anyhow!(
-                "internal: reading letters needs no right to write them"
-            )),
-        }
-    }
-
     async fn read_rows(
         &mut self,
         first: u64,
         rows: u64,
         proof: &SlotProof<'_>,
-        letters: &WithDeadLetter,
+        letters: &TableLetters,
     ) -> anyhow::Result<Share> {
         let mapping = self.selection.reader().shape().mapping.clone();
         let per_row = BYTES_PER_ROW
@@ -330,11 +330,14 @@ impl<'a, O: Observer> Audit<'a, O> {
                 continue;
             }
             let facts = RowFacts::of(reader, &tuple)?;
-            let standing = match letters.of(&row) {
-                Some(_) => Standing::WithLetter,
-                None if is_backfilling => Standing::Pending,
-                None if proof.has_passed(facts.xid) => Standing::Confirmed,
-                None => Standing::Recent,
+            let standing = if letters.has(&row) {
+                Standing::WithLetter
+            } else if is_backfilling {
+                Standing::Pending
+            } else if proof.has_passed(facts.xid) {
+                Standing::Confirmed
+            } else {
+                Standing::Recent
             };
             share.add(maker.event(&row, &named, (id, topic, key), facts, standing));
         }
@@ -387,8 +390,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         }
         self.observer
             .begin(rows, "rows", "reading the ids of the faults")?;
-        let table = Some(self.source.outbox.as_str()).filter(|_| self.config.outbox.len() > 1);
-        let shard = self.config.postgres.shard;
+        let repair = (&self.repair, is_numbered(self.selection.reader()));
         let (kept, most) = (&mut self.result.examples, self.options.examples);
         let mut counts =
             FAULTS.map(|(_, name)| (name, kept.iter().filter(|one| one.fault == name).count()));
@@ -426,7 +428,7 @@ impl<'a, O: Observer> Audit<'a, O> {
                     let row = Some((&named, row.event_id().unwrap_or_default()));
                     tell(
                         self.observer,
-                        examples::example(&findings[at], row, &self.topics, (table, shard)),
+                        examples::example(&findings[at], row, &self.topics, repair),
                     )?;
                 }
             }
@@ -435,7 +437,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         for (finding, _) in findings.iter().zip(is_told).filter(|(_, is_told)| !is_told) {
             tell(
                 self.observer,
-                examples::example(finding, None, &self.topics, (table, shard)),
+                examples::example(finding, None, &self.topics, repair),
             )?;
         }
         Ok(())
@@ -447,8 +449,8 @@ impl<'a, O: Observer> Audit<'a, O> {
         all.before_slot += tally.before_slot;
         all.unconfirmed += tally.unconfirmed;
         all.unread += tally.unread;
-        let both = all.missing_ages.into_iter().chain(tally.missing_ages);
-        all.missing_ages = both.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        all.in_doubt += tally.in_doubt;
+        all.repair_from = all.repair_from.into_iter().chain(tally.repair_from).min();
     }
 
     /// Says why rows are undecided, and how the missing ones are published.
@@ -464,6 +466,7 @@ impl<'a, O: Observer> Audit<'a, O> {
             (self.without_id, "they have no event id".to_owned()),
             (doubts.before_slot, "they are older than the slot; if they were never published, `walpost replay` publishes a range of rows, and `walpost dead-letters resend` one".into()),
             (doubts.unconfirmed, format!("the slot cannot tell whether they wait: {unproven}")),
+            (doubts.in_doubt, format!("for each, {IN_DOUBT}")),
         ];
         let notes = notes.into_iter().filter(|(rows, _)| *rows > 0);
         result
@@ -472,17 +475,23 @@ impl<'a, O: Observer> Audit<'a, O> {
         result
             .notes
             .extend(failure.map(|why| format!("not all topics were read: {why}")));
-        result.failure = failure
-            .filter(|_| doubts.unread > 0 || result.found > 0)
-            .map(str::to_owned);
-        if let Some((from, to)) = doubts
-            .missing_ages
-            .filter(|(from, _)| *from >= 0 && is_numbered(self.selection.reader()))
-        {
-            let table = shell_word(&result.outbox);
-            let replay = format!("walpost replay --table {table} --from-seq {from} --to-seq {to}");
-            result.replay = Some(for_shard(self.config.postgres.shard, &replay));
-        }
+        let is_told = self.is_slot_lost && doubts.unconfirmed > 0;
+        result
+            .notes
+            .extend(self.obstacle.clone().filter(|_| !is_told));
+        result.needs_recovery = self.obstacle.is_some();
+        let unread = failure.filter(|_| doubts.unread > 0 || result.found > 0);
+        result.failure = match (&self.obstacle, unread) {
+            (Some(why), _) if self.is_slot_lost && doubts.unconfirmed + doubts.unread > 0 => {
+                Some((Exit::Slot, why.clone()))
+            }
+            (_, Some(why)) => Some((Exit::Error, why.to_owned())),
+            _ => (doubts.unconfirmed > 0).then(|| (Exit::Error, unproven.to_owned())),
+        };
+        let from = doubts
+            .repair_from
+            .filter(|from| *from >= 0 && is_numbered(self.selection.reader()));
+        result.replay = from.map(|from| self.repair.replay_from(from));
     }
 }
 

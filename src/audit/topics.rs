@@ -6,28 +6,14 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 
 use super::{
-    book::{Arrival, Book, Partition, Place, Topic, digest},
-    identity::unquoted,
+    book::{Book, Partition, Topic},
+    intake::{Oldest, Rules, Witness},
     report::OfTopic,
-    values::Values,
 };
 use crate::{
     consume::topic_scan::{Next, Ranges, Record, Scan},
-    core::{
-        record::mapping::{WAL_POSITION, WALPOST_REPLAY},
-        wal::position::{Lsn, Position},
-    },
+    core::wal::position::Lsn,
 };
-
-/// How records are read.
-pub struct Rules {
-    pub id_header: &'static str,
-    /// The timestamps of the window, in milliseconds since 1970.
-    pub window: Range<i64>,
-    /// Reading begins at this timestamp; `None`: with the oldest record.
-    pub since: Option<i64>,
-    pub values: Option<Values>,
-}
 
 /// One topic over all passes.
 #[derive(Default)]
@@ -50,21 +36,23 @@ pub struct Topics {
     numbers: HashMap<String, u16>,
     /// Of this pass.
     facts: Vec<Topic>,
-    /// Positions of this generation of the slot. Others cannot be compared with them.
-    positions: Range<Lsn>,
+    oldest: Oldest,
+    /// The window ends before the table does.
+    has_later_rows: bool,
     failure: Option<String>,
     /// No broker answered, so the other topics are not asked for.
     is_down: bool,
 }
 
 impl Topics {
-    pub fn new(rules: Rules) -> Topics {
+    pub fn new(rules: Rules, has_later_rows: bool) -> Topics {
         Topics {
             rules,
             known: Vec::new(),
             numbers: HashMap::new(),
             facts: Vec::new(),
-            positions: Lsn::ZERO..Lsn::ZERO,
+            oldest: Oldest::default(),
+            has_later_rows,
             failure: None,
             is_down: false,
         }
@@ -108,7 +96,8 @@ impl Topics {
 
     /// Begins a pass: notes where the topics end now. Returns how many records it will read.
     pub fn begin(&mut self, scan: &mut Scan, positions: Range<Lsn>) -> u64 {
-        self.positions = positions;
+        self.rules.positions = positions;
+        self.oldest = Oldest::default();
         self.facts = vec![Topic::default(); self.known.len()];
         for at in 0..self.known.len() {
             (self.known[at].main, self.known[at].earlier) = Default::default();
@@ -151,6 +140,8 @@ impl Topics {
             true => Some(false),
             false => scan.is_compacted(&known.name),
         };
+        facts.partitions = vec![Partition::default(); extents.len()];
+        facts.has_later_rows = self.has_later_rows;
         facts.is_complete = true;
         Ok(())
     }
@@ -167,7 +158,7 @@ impl Topics {
             let counted = self.known[at].counted.clone().unwrap_or_default();
             let (mut records, mut in_window, mut with_row) = (0, 0, 0);
             let window = self.rules.window.clone();
-            self.read_ranges(scan, at, &ranges, book, |book, record, has_row| {
+            self.read_ranges(scan, at, &ranges, book, |record, has_row| {
                 let is_counted = window.contains(&record.timestamp())
                     && counted
                         .get(&record.partition())
@@ -175,9 +166,6 @@ impl Topics {
                 records += 1;
                 in_window += u64::from(is_counted);
                 with_row += u64::from(is_counted && has_row);
-                if !has_row && let Some(key) = record.key() {
-                    book.pass_over(at as u16, digest(key));
-                }
                 if records % 4096 == 0 {
                     report(total + records);
                 }
@@ -206,7 +194,7 @@ impl Topics {
     ) {
         let (at, mut records) = (usize::from(number), 0);
         let ranges = self.known[at].earlier.clone();
-        self.read_ranges(scan, at, &ranges, book, |_, _, _| {
+        self.read_ranges(scan, at, &ranges, book, |_, _| {
             records += 1;
             if records % 4096 == 0 {
                 report(records);
@@ -220,17 +208,20 @@ impl Topics {
         at: usize,
         ranges: &Ranges,
         book: &mut Book,
-        mut on_record: impl FnMut(&mut Book, &Record<'_>, bool),
+        mut on_record: impl FnMut(&Record<'_>, bool),
     ) {
         if !self.facts[at].is_complete {
             return;
         }
         let name = &self.known[at].name;
         let read = scan.read(name, ranges, None, |record| {
-            let arrival = self.arrival(at as u16, record);
+            let arrival = self.rules.arrival(at as u16, record);
             let content = || Some(self.rules.values?.of(record.value(), record.headers()));
-            let has_row = arrival.is_some_and(|arrival| book.arrive(&arrival, content));
-            on_record(book, record, has_row);
+            let has_row = book.arrive(&arrival, content);
+            self.oldest.add(&arrival, || {
+                Witness::new(&self.rules, record, arrival, has_row)
+            });
+            on_record(record, has_row);
             Next::Record
         });
         match read {
@@ -245,30 +236,9 @@ impl Topics {
         }
     }
 
-    fn arrival(&self, topic: u16, record: &Record<'_>) -> Option<Arrival> {
-        let (mut id, mut position, mut is_irregular) = (None, None, false);
-        for (name, value) in record.headers() {
-            if name == self.rules.id_header.as_bytes() {
-                id = id.or(value);
-            } else if name == WAL_POSITION.as_bytes() {
-                position =
-                    value.and_then(|text| std::str::from_utf8(text).ok()?.parse::<Position>().ok());
-            } else if name == WALPOST_REPLAY.as_bytes() {
-                is_irregular = true;
-            }
-        }
-        Some(Arrival {
-            id: digest(unquoted(id?)),
-            key: record.key().map_or(0, digest),
-            place: Place {
-                topic,
-                partition: record.partition(),
-                offset: record.offset(),
-                position,
-            },
-            is_irregular: is_irregular
-                || position.is_some_and(|position| !self.positions.contains(&position.commit)),
-        })
+    /// Returns the records that show how far retention has come in a topic. Follows [`Topics::end`].
+    pub fn witnesses(&self, number: u16) -> impl Iterator<Item = &Witness> {
+        self.oldest.of_cut(number, &self.facts[usize::from(number)])
     }
 
     /// Ends the reading of a pass. Kafka may have removed records meanwhile, so it is asked only now where they begin.
@@ -280,14 +250,10 @@ impl Topics {
             }
             match scan.extents(&known.name) {
                 Ok(extents) => {
-                    let partition = |(number, extent): (&i32, &Range<i64>)| Partition {
-                        is_cut: extent.start > 0
-                            && known
-                                .main
-                                .get(number)
-                                .is_none_or(|main| main.start <= extent.start),
+                    let partition = |extent: &Range<i64>| Partition {
+                        is_cut: extent.start > 0,
                     };
-                    self.facts[at].partitions = extents.iter().map(partition).collect();
+                    self.facts[at].partitions = extents.values().map(partition).collect();
                 }
                 Err(error) => self.fail(at, &error),
             }

@@ -136,6 +136,10 @@ pub struct Resend {
     #[arg(long, value_name = "TABLE", requires = "event_id")]
     pub table: Option<String>,
 
+    /// Publish the event even if its key has a later one in a compacted topic
+    #[arg(long)]
+    pub force: bool,
+
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,

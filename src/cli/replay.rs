@@ -34,6 +34,10 @@ pub struct Replay {
     #[arg(long, value_name = "N/s", value_parser = rate)]
     pub rate: Option<NonZeroU32>,
 
+    /// Publish the rows even if an old record then is the last of its key in a compacted topic
+    #[arg(long)]
+    pub force: bool,
+
     /// Count the rows that would be published, and publish nothing
     #[arg(long)]
     pub dry_run: bool,

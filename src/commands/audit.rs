@@ -79,7 +79,7 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
         return Ok(Exit::Findings);
     }
     match outboxes.find_map(|outbox| outbox.failure.as_ref()) {
-        Some(why) => Err(stop!(Exit::Error, "the audit is incomplete: {why}").into()),
+        Some((exit, why)) => Err(stop!(*exit, "the audit is incomplete: {why}").into()),
         None => Ok(Exit::Done),
     }
 }

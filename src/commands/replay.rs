@@ -1,6 +1,7 @@
 //! `walpost replay`: rows of an outbox table once more, by time or by number, while the publisher goes
 //! on. Takes no lock of the slot's and writes nothing to the database.
 
+mod compaction;
 mod topics;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -11,6 +12,7 @@ use tracing::warn;
 
 use self::topics::{Topic, Topics};
 use crate::{
+    audit::repeat::Repeat,
     cli,
     commands::{
         output::{Out, quantity},
@@ -28,6 +30,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
+            around::Chosen,
             ranges::Start,
             reader::Reader,
             selection::Selection,
@@ -81,7 +84,9 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let mut selection = Selection::all(reader);
     selection.reader().begin().await?;
     let nulls = restrict(&mut selection, outbox, options).await?;
+    let asked = Chosen::of(&selection);
     selection.only_present().await?;
+    let replayed = Chosen::of(&selection);
     let total = selection.count().await?;
     selection.reader().end().await?;
     let gaps = sequence_gaps::between(&selection, options.from_seq, options.to_seq).await?;
@@ -89,7 +94,16 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         caught_up(&client, &names.slot).await?;
     }
     // Now letters tell of each of the rows that is not published.
-    let filter = filter(&client, &names.slot, outbox).await?;
+    let mut filter = load_filter(&client, &names.slot, outbox).await?;
+    let mapping = &mappings[index].clone();
+    let repeat = Repeat {
+        config,
+        info: &info,
+        mapping,
+    };
+    if !options.force {
+        compaction::check_range(&repeat, &asked, &mut filter).await?;
+    }
     let printer = Printer {
         out,
         outbox,
@@ -110,7 +124,19 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let report = |rows| progress.report(rows);
     let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
-    printer.done(done?)
+    let exit = printer.done(done?);
+    if options.force {
+        return exit;
+    }
+    let check = async {
+        // The first connection has been idle for as long as the replay took.
+        let client = sql::connect(&info, APPLICATION).await?;
+        let mut filter = load_filter(&client, &names.slot, outbox).await?;
+        compaction::check_afterwards(&repeat, &replayed, &mut filter).await
+    };
+    let checked = shutdown.until_requested(check).await;
+    checked.ok_or_else(|| stop!(Exit::Grace, "interrupted after the last row"))??;
+    exit
 }
 
 /// Returns the index of the `[[outbox]]` to replay.
@@ -207,7 +233,7 @@ async fn caught_up(client: &Client, slot: &str) -> anyhow::Result<()> {
 }
 
 /// Rows that are a matter of the publisher's letters.
-async fn filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<Filter> {
+async fn load_filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<Filter> {
     let owner = Owner {
         slot: slot.to_owned(),
         epoch: 0,

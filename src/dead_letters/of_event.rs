@@ -10,6 +10,8 @@ use crate::{
     },
 };
 
+const SHARD_SUFFIX: &str = "_shard_[0-9]+_of_[0-9]+$";
+
 #[derive(Clone, Debug)]
 pub struct OfEvent {
     pub id: i64,
@@ -79,12 +81,23 @@ pub async fn other_shard(
          WHERE slot <> $1 AND pg_catalog.regexp_replace(slot, $3, '') = pg_catalog.regexp_replace($1, $3, '')
          ORDER BY {OPEN} DESC, id DESC LIMIT 1"
     );
-    let suffix = "_shard_[0-9]+_of_[0-9]+$";
     let values = [
         (&slot as _, Type::TEXT),
         (&spellings as _, Type::TEXT_ARRAY),
-        (&suffix as _, Type::TEXT),
+        (&SHARD_SUFFIX as _, Type::TEXT),
     ];
     let rows = client.query_typed(&text, &values).await.map_err(explain)?;
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+}
+
+/// Returns `slot`, and each slot with dead letters whose name differs from it only by its shard.
+pub async fn with_other_shards(
+    client: &Client,
+    slot: &str,
+) -> Result<Vec<String>, tokio_postgres::Error> {
+    let text = "SELECT $1 UNION SELECT slot FROM (SELECT DISTINCT slot FROM walpost.dead_letter) d
+        WHERE pg_catalog.regexp_replace(slot, $2, '') = pg_catalog.regexp_replace($1, $2, '')";
+    let values = [(&slot as _, Type::TEXT), (&SHARD_SUFFIX as _, Type::TEXT)];
+    let rows = client.query_typed(text, &values).await?;
+    rows.iter().map(|row| row.try_get(0)).collect()
 }

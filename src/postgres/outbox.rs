@@ -1,5 +1,6 @@
 //! Reads the outbox tables themselves, and removes their published rows.
 
+pub mod around;
 pub mod audited;
 pub mod cleanup;
 pub mod column;

@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use crate::core::wal::position::Position;
+use crate::{audit::evidence::Relation, core::wal::position::Position};
 
 /// The same in every pass, and never 0, which stands for "none".
 pub fn digest(value: impl Hash) -> u64 {
@@ -86,14 +86,19 @@ impl Event {
 /// The bits of a point that its key gives.
 pub const KEY_BITS: u64 = !(u32::MAX as u64);
 
-/// A record that has an event id.
+/// A record of a topic.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
+    /// 0: it has none.
     pub id: u64,
     pub key: u64,
     pub place: Place,
     /// It has header `walpost_replay`: it comes from a dead letter or from the table, at any place.
-    pub is_irregular: bool,
+    pub is_repeat: bool,
+    /// Its position is of an earlier generation of the slot, and cannot be compared.
+    pub is_former: bool,
+    /// Whether its timestamp is before or after the times of all rows.
+    pub time: Relation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

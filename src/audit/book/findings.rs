@@ -19,6 +19,12 @@ pub struct Finding {
 pub enum Detail {
     None,
     Differs(Part),
+    /// The event is to be published again.
+    Repair {
+        /// Its key has no later row.
+        is_newest: bool,
+        age: i64,
+    },
     /// The other record that it takes to see the fault.
     Beside {
         partition: i32,

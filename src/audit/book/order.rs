@@ -6,6 +6,7 @@ use super::{
     Topic,
     event::{Event, NONE, Place, Route, Standing},
     findings::{Detail, Findings},
+    removed::Step,
 };
 use crate::{
     checker::{Fault, order::Course},
@@ -47,6 +48,23 @@ impl Sight {
         let (partition, offset) = (self.partition, self.offset);
         Detail::Beside { partition, offset }
     }
+}
+
+/// Returns the first record of each event that has an age.
+pub fn steps(mut sights: Vec<Sight>, events: &[Event]) -> Vec<Step> {
+    sights.sort_unstable_by_key(|sight| (sight.event, sight.partition, sight.offset));
+    sights.dedup_by_key(|sight| sight.event);
+    let step = |sight: Sight| {
+        let Event { topic, age, .. } = events[sight.event as usize];
+        let (partition, offset) = (sight.partition, sight.offset);
+        (age != NONE).then_some(Step {
+            topic,
+            partition,
+            offset,
+            age,
+        })
+    };
+    sights.into_iter().filter_map(step).collect()
 }
 
 fn group(event: &Event) -> u32 {
@@ -253,8 +271,7 @@ impl Judge<'_> {
             .max(1) as u32;
         let counts = |sight: &Sight| {
             let partition = sight.partition.cast_unsigned();
-            let first = if hash % today == partition { today } else { 1 };
-            (first..=today).filter(move |count| hash % count == partition)
+            (1..=today).filter(move |count| hash % count == partition)
         };
         let has_positions = sights.iter().all(|sight| sight.position().is_some());
         let mut least = 1;

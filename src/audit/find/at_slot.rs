@@ -17,10 +17,7 @@ use crate::{
     core::record::row::OutboxRow,
     postgres::{
         client::conninfo::ConnInfo,
-        slot::{
-            facts::{Names, SlotFacts},
-            health, horizon,
-        },
+        slot::{facts::Names, horizon},
     },
 };
 
@@ -36,8 +33,6 @@ pub enum AtSlot {
 pub struct Question<'a> {
     pub spellings: &'a [String],
     pub row: Option<&'a Located>,
-    /// The command that publishes the row again.
-    pub resend: String,
     /// For reading the slot.
     pub deadline: Instant,
 }
@@ -51,13 +46,8 @@ pub async fn ask(
 ) -> anyhow::Result<AtSlot> {
     let (names, row) = (Names::of(config)?, question.row);
     let proof = SlotProof::take(config, (info, client), &names, APPLICATION).await?;
-    let (facts, position) = (proof.facts(), proof.position());
-    let doubt = doubt(facts, &names);
-    let record = facts.record.as_ref();
-    let has_slot = record.is_some_and(|record| health::slot(facts, &names, record).is_ok());
-    if let Err(stop) = health::fit_to_run(facts, &names) {
-        answer.notes.push(stop.to_string());
-    }
+    let (position, doubt, has_slot) = (proof.position(), proof.doubt(), proof.loss().is_none());
+    answer.notes.extend(proof.obstacle());
     if row.is_some_and(|row| proof.is_backfilling(&row.mapping.table)) {
         let why = "the publisher has not finished publishing the rows of its table";
         return Ok(AtSlot::Waiting(why));
@@ -81,23 +71,12 @@ pub async fn ask(
         }
     }
     Ok(match (row, doubt) {
-        (Some(row), _) if row.facts.is_before_slot => AtSlot::Undecided(format!(
-            "the row is older than the slot: if it was never published, run `{}`",
-            question.resend
-        )),
+        (Some(row), _) if row.facts.is_before_slot => {
+            AtSlot::Undecided("the row is older than the slot".into())
+        }
         (Some(_), Some(why)) => AtSlot::Doubtful(why),
         _ => AtSlot::Confirmed,
     })
-}
-
-/// Returns why a row that does not wait in the slot may not have been published.
-fn doubt(facts: &SlotFacts, names: &Names) -> Option<&'static str> {
-    if facts.holder.is_none() && health::unmoved(facts, names).is_err() {
-        return Some("the slot was moved by another program");
-    }
-    let has_changed =
-        health::health(facts, names).is_err() && !health::has_kept_coverage(facts, names);
-    has_changed.then_some("the publication has changed, so the slot may never have had the row")
 }
 
 /// Sets `answer.position` if the event comes out of the copy.

@@ -1,14 +1,14 @@
-//! From what was typed to the event's row, and to the topics in which an event without a row may be.
+//! From an id to the event's row, and to the topics in which an event without a row may be.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use jiff::Timestamp;
-use tokio_postgres::Client;
+use tokio_postgres::{Client, types::Type};
 
 use super::{APPLICATION, answer::TableRow, search::Expected};
 use crate::{
     audit::{
-        identity::{Namer, is_tombstone, shown, zone_margin},
+        identity::{Namer, shown, zone_margin},
         scope,
     },
     config::Config,
@@ -16,11 +16,11 @@ use crate::{
         record::{
             event_time::own_time,
             mapping::{Mapping, Role},
+            relation::Shape,
             row::OutboxRow,
         },
         wal::{pgoutput::Tuple, position::PgTime},
     },
-    error::{Exit, Stop},
     postgres::{
         client::{conninfo::ConnInfo, sql},
         outbox::{
@@ -28,10 +28,7 @@ use crate::{
             reader::Reader,
         },
     },
-    stop,
 };
-
-const LONGEST_ID: usize = 1024;
 
 /// How many rows are read to learn the topics of a table whose configuration does not name them.
 const SAMPLE_ROWS: u32 = 1000;
@@ -46,39 +43,10 @@ pub struct Located {
     pub shown: TableRow,
     pub facts: RowFacts,
     pub expected: Expected,
-}
-
-/// Returns the id without what a copy from a log or from JSON brings along, and then its other spellings.
-pub fn spellings(text: &str) -> Result<Vec<String>, Stop> {
-    let is_around = |c: char| c.is_whitespace() || "\"'`“”‘’\u{feff}\u{200b}".contains(c);
-    let id = text
-        .trim_start_matches(is_around)
-        .trim_end_matches(|c: char| is_around(c) || c == ',');
-    if id.is_empty() || id.len() > LONGEST_ID || id.contains('\0') {
-        return Err(stop!(
-            Exit::Usage,
-            "an event id has 1 to {LONGEST_ID} bytes, none of them zero: give the value of the column with role event_id"
-        ));
-    }
-    let mut all = vec![id.to_owned()];
-    for other in [id.to_lowercase(), id.to_uppercase(), text.to_owned()] {
-        if !all.contains(&other) && other.len() <= LONGEST_ID {
-            all.push(other);
-        }
-    }
-    Ok(all)
-}
-
-/// Returns the milliseconds since 1970 that a UUID of version 7 begins with.
-pub fn time_in(id: &str) -> Option<i64> {
-    match id.split('-').collect::<Vec<_>>()[..] {
-        [high, low, version, _, _]
-            if id.len() == 36 && high.len() + low.len() == 12 && version.starts_with('7') =>
-        {
-            i64::from_str_radix(&format!("{high}{low}"), 16).ok()
-        }
-        _ => None,
-    }
+    pub shape: Arc<Shape>,
+    /// Its age is its number in `order_by`.
+    pub is_numbered: bool,
+    pub tuple: Vec<u8>,
 }
 
 /// A connection whose statements end after `limit`, also when no one waits for them any more.
@@ -133,9 +101,17 @@ pub async fn locate(
             partition: named.partition,
             time,
             zone: time.map_or(0, |_| zone_margin(shape)),
-            is_tombstone: is_tombstone(&row),
         },
+        shape: shape.clone(),
+        is_numbered: audited::is_numbered(reader),
+        tuple,
     }))
+}
+
+/// Returns whether the table's event ids are of type `uuid`.
+pub fn has_uuids(reader: &Reader) -> bool {
+    let column = reader.shape().mapping.column(Role::EventId);
+    column.and_then(|column| reader.table().base_type(column)) == Some(Type::UUID.oid())
 }
 
 /// Returns those of the cluster's topics that the configuration publishes to or consumes.

@@ -2,17 +2,26 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use anyhow::{Context as _, ensure};
+
+use super::vicinity::Vicinity;
 use crate::{
-    audit::identity::{CLOCKS_DIFFER, shown, unquoted},
+    audit::{
+        book::{Partition, Topic},
+        identity::{CLOCKS_DIFFER, shown, unquoted},
+    },
     consume::{
         attribute::Attribute,
         topic_scan::{Next, Ranges, Record, Scan},
     },
-    core::record::mapping::{WAL_POSITION, WALPOST_REPLAY},
+    core::{record::mapping::WAL_POSITION, sink::kafka::partitioner::Partitioner},
 };
 
 /// A search from the ends of the partitions begins with so many records of each, and then takes four times as many.
 const FIRST_STEP: i64 = 4096;
+
+/// So many of the oldest records of each partition are read even if the time is over.
+const OLDEST: i64 = 64;
 
 /// What tells the record.
 pub struct Wanted {
@@ -46,7 +55,6 @@ pub struct Expected {
     pub time: Option<i64>,
     /// How much earlier it may be, because the row's time has no zone.
     pub zone: i64,
-    pub is_tombstone: bool,
 }
 
 pub struct Hit {
@@ -60,28 +68,16 @@ pub struct Hit {
 
 pub enum Outcome {
     Found(Hit),
-    /// The time was over first.
-    Unfinished,
-    /// The topic does not have the record, and Kafka may have removed it for this reason.
-    Removed(&'static str),
-    /// The topic does not have the record, and Kafka has removed none like it.
-    Absent,
-}
-
-/// What the records that were read say about those that Kafka has removed.
-#[derive(Default)]
-struct Passed {
-    /// How far timestamps go back within a partition.
-    disorder: i64,
-    /// The latest timestamp of the expected key.
-    latest_of_key: Option<i64>,
-    has_gaps: bool,
+    /// What reading the topic has shown.
+    NotFound(Topic),
 }
 
 pub struct Search {
     scan: Scan,
     wanted: Wanted,
-    passed: Passed,
+    /// Takes the records that are not the wanted one.
+    vicinity: Option<Vicinity>,
+    has_gaps: bool,
     /// Where today's partitioner puts the record, once the topic is known.
     home: Option<i32>,
 }
@@ -91,13 +87,42 @@ impl Search {
         Search {
             scan,
             wanted,
-            passed: Passed::default(),
+            vicinity: None,
+            has_gaps: false,
             home: None,
         }
     }
 
     pub fn home(&self) -> Option<i32> {
         self.home
+    }
+
+    pub fn partitioner(&self) -> Partitioner {
+        self.scan.partitioner()
+    }
+
+    /// Returns a topic's partitions and settings, without reading it.
+    pub fn describe(&mut self, topic: &str) -> anyhow::Result<Topic> {
+        let partitions = self.partitions(topic)?;
+        let is_compacted = if partitions.is_empty() {
+            Some(false)
+        } else {
+            self.scan.is_compacted(topic)
+        };
+        Ok(Topic {
+            partitions,
+            is_compacted,
+            ..Topic::default()
+        })
+    }
+
+    fn partitions(&mut self, topic: &str) -> anyhow::Result<Vec<Partition>> {
+        let extents = self.scan.extents(topic)?.into_values();
+        Ok(extents
+            .map(|extent| Partition {
+                is_cut: extent.start > 0,
+            })
+            .collect())
     }
 
     pub fn topics(&mut self) -> anyhow::Result<Vec<String>> {
@@ -118,7 +143,7 @@ impl Search {
         extents.retain(|partition, _| self.home.is_none_or(|home| home == *partition));
         let Some(time) = expected.time else {
             let topics = BTreeMap::from([(topic.clone(), extents)]);
-            return Ok(self.newest_first(topics, None, i64::MAX, deadline)?.0);
+            return Ok(self.newest_first(topics, i64::MAX, deadline)?.0);
         };
         // Milliseconds around the row's time, the likeliest first. A record has the time of its commit if its row's is later,
         // as when the application's clock is ahead. It lies behind later ones if its transaction was long, or it was sent late.
@@ -136,30 +161,61 @@ impl Search {
             for (range, later) in ranges.values_mut().zip(later.values()) {
                 range.end = later.start;
             }
-            if let (Some(hit), _) = self.read(topic, &ranges, None, deadline)? {
+            if let (Some(hit), _) = self.read(topic, &ranges, deadline)? {
                 return Ok(Some(hit));
             }
         }
         let ranges = self
             .scan
             .since(topic, &extents, time.saturating_add(CLOCKS_DIFFER))?;
-        Ok(self.read(topic, &ranges, None, deadline)?.0)
+        Ok(self.read(topic, &ranges, deadline)?.0)
     }
 
-    /// Reads all partitions up to their present ends.
+    /// Reads all partitions up to their present ends. `described`: the result of [`Search::describe`].
     pub fn everywhere(
         &mut self,
         expected: &Expected,
+        described: Topic,
+        vicinity: Vicinity,
+        deadline: Instant,
+    ) -> anyhow::Result<(Outcome, Vicinity)> {
+        self.vicinity = Some(vicinity);
+        let outcome = self.read_all(expected, described, deadline);
+        let vicinity = self
+            .vicinity
+            .take()
+            .context("internal: the search lost its rows")?;
+        Ok((outcome?, vicinity))
+    }
+
+    fn read_all(
+        &mut self,
+        expected: &Expected,
+        described: Topic,
         deadline: Instant,
     ) -> anyhow::Result<Outcome> {
         let topic = &expected.topic;
         let mut extents = self.scan.extents(topic)?;
+        // No deadline: a partition that was not read would look empty, and every record of it expired.
+        let mut oldest = extents.clone();
+        oldest.retain(|_, extent| extent.start > 0);
+        oldest
+            .values_mut()
+            .for_each(|range| range.end = range.end.min(range.start + OLDEST));
+        let (hit, has_oldest) = self.read_until(topic, &oldest, None)?;
+        if let Some(hit) = hit {
+            return Ok(Outcome::Found(hit));
+        }
+        ensure!(
+            has_oldest,
+            "topic {topic} cannot be read while another producer's transaction is open"
+        );
         let mut is_complete = true;
         // After partitions were added, the record is at its time in another one.
         if let Some(time) = expected.time {
             let later = self.scan.since(topic, &extents, time)?;
             let hit;
-            (hit, is_complete) = self.read(topic, &later, expected.key.as_deref(), deadline)?;
+            (hit, is_complete) = self.read(topic, &later, deadline)?;
             if let Some(hit) = hit {
                 return Ok(Outcome::Found(hit));
             }
@@ -168,19 +224,17 @@ impl Search {
             }
         }
         let topics = BTreeMap::from([(topic.clone(), extents)]);
-        let (hit, has_all) =
-            self.newest_first(topics, expected.key.as_deref(), i64::MAX, deadline)?;
-        Ok(if let Some(hit) = hit {
-            Outcome::Found(hit)
-        } else if self.has_expired(expected)? {
-            Outcome::Removed("it is older than the oldest record that Kafka has kept")
-        } else if !(is_complete && has_all) {
-            Outcome::Unfinished
-        } else if self.is_compacted_away(expected) {
-            Outcome::Removed("the topic is compacted, and keeps only the last record of a key")
-        } else {
-            Outcome::Absent
-        })
+        let (hit, has_all) = self.newest_first(topics, i64::MAX, deadline)?;
+        if let Some(hit) = hit {
+            return Ok(Outcome::Found(hit));
+        }
+        Ok(Outcome::NotFound(Topic {
+            // Kafka may have removed records during the search.
+            partitions: self.partitions(topic)?,
+            has_gaps: self.has_gaps,
+            is_complete: is_complete && has_all,
+            ..described
+        }))
     }
 
     /// Reads about `records` of the newest records, and some of those from `time` on. `true`: all were read.
@@ -202,19 +256,18 @@ impl Search {
                 ranges
                     .values_mut()
                     .for_each(|range| range.end = range.end.min(range.start + FIRST_STEP));
-                if let (Some(hit), _) = self.read(topic, &ranges, None, deadline)? {
+                if let (Some(hit), _) = self.read(topic, &ranges, deadline)? {
                     return Ok((Some(hit), false));
                 }
             }
             all.insert(topic.clone(), extents);
         }
-        self.newest_first(all, None, records, deadline)
+        self.newest_first(all, records, deadline)
     }
 
     fn newest_first(
         &mut self,
         mut topics: BTreeMap<String, Ranges>,
-        key: Option<&[u8]>,
         mut records: i64,
         deadline: Instant,
     ) -> anyhow::Result<(Option<Hit>, bool)> {
@@ -233,7 +286,7 @@ impl Search {
                     unread.end = range.start;
                     records -= (range.end - range.start).max(0);
                 }
-                match self.read(topic, &ranges, key, deadline)? {
+                match self.read(topic, &ranges, deadline)? {
                     (None, true) => {}
                     (hit, _) => return Ok((hit, false)),
                 }
@@ -247,12 +300,19 @@ impl Search {
         &mut self,
         topic: &str,
         ranges: &Ranges,
-        key: Option<&[u8]>,
         deadline: Instant,
     ) -> anyhow::Result<(Option<Hit>, bool)> {
-        let (mut hit, mut latest) = (None, BTreeMap::new());
-        let (wanted, passed) = (&self.wanted, &mut self.passed);
-        let read = self.scan.read(topic, ranges, Some(deadline), |record| {
+        self.read_until(topic, ranges, Some(deadline))
+    }
+
+    fn read_until(
+        &mut self,
+        topic: &str,
+        ranges: &Ranges,
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<(Option<Hit>, bool)> {
+        let (mut hit, wanted) = (None, &self.wanted);
+        let read = self.scan.read(topic, ranges, deadline, |record| {
             if let Some(id) = wanted.id_of(record) {
                 hit = Some(Hit {
                     event_id: id.clone(),
@@ -264,68 +324,13 @@ impl Search {
                 });
                 return Next::Nothing;
             }
-            let time = record.timestamp();
-            let latest = latest.entry(record.partition()).or_insert(time);
-            if time < *latest && record.header(WALPOST_REPLAY).is_none() {
-                passed.disorder = passed.disorder.max(latest.saturating_sub(time));
-            }
-            *latest = time.max(*latest);
-            if key.is_some() && key == record.key() {
-                passed.latest_of_key = passed.latest_of_key.max(Some(time));
+            if let Some(vicinity) = &mut self.vicinity {
+                vicinity.on_record(record);
             }
             Next::Record
         })?;
-        self.passed.has_gaps |= read.has_gaps;
+        self.has_gaps |= read.has_gaps;
         Ok((hit, read.is_complete))
-    }
-
-    /// The beginnings of the partitions are asked for again, as Kafka may have removed records during the search.
-    fn has_expired(&mut self, expected: &Expected) -> anyhow::Result<bool> {
-        let extents = self.scan.extents(&expected.topic)?;
-        if extents.values().all(|extent| extent.start == 0) {
-            return Ok(false);
-        }
-        // No deadline: a partition that was not read would look empty, and every record of it expired.
-        let oldest = self.scan.oldest(&expected.topic, &extents, None)?;
-        let time = self.earliest_time(expected);
-        let is_before = |partition: &i32| {
-            time.zip(oldest.get(partition))
-                .is_none_or(|(time, oldest)| time <= *oldest)
-        };
-        let is_cut = |partition: &i32| {
-            extents
-                .get(partition)
-                .is_some_and(|extent| extent.start > 0)
-                && is_before(partition)
-        };
-        Ok(match (expected.partition, self.home) {
-            (Some(partition), _) => is_cut(&partition),
-            // Its partition may be younger than the record.
-            (None, Some(home)) => {
-                let mut homes =
-                    (1..=extents.len()).filter_map(|count| self.partition(expected, count));
-                is_before(&home) && homes.any(|home| is_cut(&home))
-            }
-            (None, None) => extents.keys().any(is_cut),
-        })
-    }
-
-    fn is_compacted_away(&mut self, expected: &Expected) -> bool {
-        let (time, has_gaps) = (self.earliest_time(expected), self.passed.has_gaps);
-        let is_superseded = match self.passed.latest_of_key {
-            Some(latest) => expected.is_tombstone || time.is_none_or(|time| latest >= time),
-            // A tombstone takes its key along.
-            None => has_gaps,
-        };
-        expected.has_key
-            && is_superseded
-            && self.scan.is_compacted(&expected.topic).unwrap_or(has_gaps)
-    }
-
-    /// Records from this timestamp on may follow the expected one in its partition.
-    fn earliest_time(&self, expected: &Expected) -> Option<i64> {
-        let margin = self.passed.disorder.saturating_add(expected.zone);
-        expected.time.map(|time| time.saturating_sub(margin))
     }
 
     fn partition(&self, expected: &Expected, count: usize) -> Option<i32> {

@@ -13,12 +13,16 @@ use super::{
     consumers,
     lookup::{self, Located},
     search::{Expected, Hit, Outcome, Search, Wanted},
+    spelling,
+    vicinity::{Neighbours, Vicinity},
 };
 use crate::{
     audit::{
-        identity::{RESEND_IS_LATE, for_shard, id_header, resend, shown},
+        evidence::{Fate, IN_DOUBT},
+        identity::{RESEND_IS_LATE, Repair, for_shard, id_header, shown},
         scope,
     },
+    command_line::walpost,
     config::{Config, Shard, mappings},
     consume::{attribute::Attribute, topic_scan::Scan},
     core::dead_letter::state::Status,
@@ -28,6 +32,19 @@ use crate::{
 
 /// For one request to Kafka.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// For the rows of the records that are evidence. It may begin after the search's own limit.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a search of the whole topic has shown.
+enum Searched {
+    Found(Hit),
+    Judged(Fate),
+    /// The time was over first.
+    Unfinished,
+    /// The topic cannot be read.
+    Unread,
+}
 
 pub struct Trail<'a> {
     config: &'a Config,
@@ -43,6 +60,8 @@ pub struct Trail<'a> {
     search: Option<Search>,
     /// The topics cannot be read, and a note says why.
     is_blind: bool,
+    /// The row's key is known to have no later row.
+    is_newest: bool,
     answer: Answer,
 }
 
@@ -70,6 +89,7 @@ impl<'a> Trail<'a> {
             row: None,
             search: None,
             is_blind: false,
+            is_newest: true,
         }
     }
 
@@ -158,55 +178,112 @@ impl<'a> Trail<'a> {
             self.waiting(why);
             return Ok(());
         }
-        let deadline = self.share(1);
-        let outcome = match has_topic {
-            true => self.ask(|search| search.everywhere(&expected, deadline)),
-            false => Some(Outcome::Absent),
-        };
-        let is_absent = matches!(outcome, Some(Outcome::Absent));
-        let is_unfinished = matches!(outcome, Some(Outcome::Unfinished));
-        match outcome {
-            Some(Outcome::Found(hit)) => {
+        let searched = self.search_topic(&expected).await?;
+        match searched {
+            Searched::Found(hit) => {
                 self.published(hit);
                 return Ok(());
             }
-            Some(Outcome::Removed(why)) => {
-                self.note(format!("the topic does not have its record: {why}"))
+            Searched::Judged(Fate::Expired) => {
+                self.note_removal("it is older than the oldest record that Kafka has kept")
             }
-            Some(Outcome::Unfinished) => {
-                self.note("the topic was not searched to its end: a longer --timeout, or `walpost audit`, does that".into());
+            Searched::Judged(Fate::Compacted) => {
+                self.note_removal("the topic is compacted, and keeps only the last record of a key")
             }
-            Some(Outcome::Absent) | None => {}
+            Searched::Unfinished => {
+                let audit = self.command("audit");
+                self.note(format!("the topic was not searched to its end: a longer --timeout, or `{audit}`, does that"));
+            }
+            Searched::Judged(_) | Searched::Unread => {}
         }
-        if !is_absent && self.look_at_consumers().await? {
+        // A topic that lacks the newest event of a key needs a repair, whoever has had the event.
+        let needs_repair = matches!(searched, Searched::Judged(Fate::Missing | Fate::Displaced));
+        if !needs_repair && self.look_at_consumers().await? {
             return Ok(());
         }
-        match (at_slot, letter) {
-            (_, Some(_)) if !is_absent => self.resolved(),
-            (AtSlot::Undecided(why), None) => {
-                if self.look_at_former_shards().await? {
-                    return Ok(());
+        if !needs_repair && letter.is_some() {
+            self.resolved();
+        } else if letter.is_some() || !self.look_at_former_shards(needs_repair).await? {
+            let at_slot = if letter.is_some() {
+                AtSlot::Confirmed
+            } else {
+                at_slot
+            };
+            self.conclude_without_record(at_slot, &searched);
+        }
+        Ok(())
+    }
+
+    async fn search_topic(&mut self, expected: &Expected) -> anyhow::Result<Searched> {
+        if expected.topic.is_empty() {
+            return Ok(Searched::Judged(Fate::Missing));
+        }
+        let described =
+            self.ask(|search| Ok((search.describe(&expected.topic)?, search.partitioner())));
+        let (Some((topic, partitioner)), Some(row)) = (described, &self.row) else {
+            return Ok(Searched::Unread);
+        };
+        let neighbours = Neighbours::read(
+            self.info,
+            &self.config.postgres.slot,
+            row,
+            partitioner,
+            self.share(4),
+        )
+        .await?;
+        self.is_newest = neighbours.is_newest();
+        let (vicinity, deadline) = (Vicinity::new(row, neighbours, &topic), self.share(1));
+        let outcome = self.ask(|search| search.everywhere(expected, topic, vicinity, deadline));
+        Ok(match outcome.zip(self.row.as_ref()) {
+            None => Searched::Unread,
+            Some(((Outcome::Found(hit), _), _)) => Searched::Found(hit),
+            Some(((Outcome::NotFound(topic), vicinity), row)) => {
+                let is_complete = topic.is_complete;
+                match vicinity.judge(self.info, row, topic, WITNESS_TIMEOUT).await {
+                    // The oldest records show that alone.
+                    fate if is_complete || fate == Fate::Expired => Searched::Judged(fate),
+                    _ => Searched::Unfinished,
                 }
-                let text =
-                    format!("unknown: the table has its row, but no record was found, and {why}");
-                self.conclude(State::Unknown, None, text);
             }
-            _ if is_absent => self.missing(),
-            (AtSlot::Doubtful(why), _) => {
-                let text = format!("unknown: no record of its row was found, and {why}");
-                self.conclude(State::Unknown, None, text);
+        })
+    }
+
+    /// Concludes for a row that has neither a record nor a dead letter, and does not wait.
+    fn conclude_without_record(&mut self, at_slot: AtSlot, searched: &Searched) {
+        let why = match (at_slot, searched) {
+            (AtSlot::Undecided(why), _) => {
+                if let Some(repair) = self.repair().filter(|_| {
+                    self.row
+                        .as_ref()
+                        .is_some_and(|row| row.facts.is_before_slot)
+                }) {
+                    self.note(format!("if it was never published, run `{repair}`"));
+                }
+                format!("the table has its row, but no record was found, and {why}")
             }
-            // A lost event of a large topic ends here, so the slot's word is not enough.
-            _ if is_unfinished => {
-                let text = "unknown: the slot has passed its row, but no record was found in time";
-                self.conclude(State::Unknown, None, text.into());
+            (_, Searched::Judged(Fate::Missing)) => return self.missing(),
+            (_, Searched::Judged(Fate::Displaced)) => {
+                self.answer.command = self.repair();
+                "the topic is compacted, and the last record of its key repeats an older event"
+                    .into()
+            }
+            (AtSlot::Doubtful(why), _) => format!("no record of its row was found, and {why}"),
+            (_, Searched::Judged(Fate::Unknown)) => {
+                format!("the slot has passed its row, but {IN_DOUBT}")
+            }
+            (_, Searched::Unfinished) => {
+                "the slot has passed its row, but no record was found in time".into()
+            }
+            // A queue can never be read, so there the slot is all the proof that exists.
+            (_, Searched::Unread) if scope::unreadable(self.config).is_none() => {
+                "the slot has passed its row, but its topic cannot be read".into()
             }
             _ => {
                 let text = "published: the slot has confirmed its row, and it has no dead letter";
-                self.conclude(State::Published, Some(Proof::Slot), text.into());
+                return self.conclude(State::Published, Some(Proof::Slot), text.into());
             }
-        }
-        Ok(())
+        };
+        self.conclude(State::Unknown, None, format!("unknown: {why}"));
     }
 
     /// The row was removed, or the event is a message, or there is no such event.
@@ -242,22 +319,39 @@ impl<'a> Trail<'a> {
         let all = self.ask(Search::topics).unwrap_or_default();
         let topics = lookup::own_topics(self.config, &self.readers, all, KAFKA_TIMEOUT).await?;
         // An id is made before its row is written, and perhaps after its transaction has begun.
-        let time = lookup::time_in(&self.spellings[0]).map(|time| time - 1000);
+        let time = self
+            .spellings
+            .iter()
+            .find_map(|id| spelling::time_in(id))
+            .map(|time| time - 1000);
         let (records, deadline) = (self.limits.records, self.share(1));
         match self.ask(|search| search.anywhere(&topics, time, records, deadline)) {
             Some((Some(hit), _)) => {
                 self.published(hit);
                 return Ok(());
             }
-            Some((None, false)) => self.note(
-                "only the newest records of the topics were searched: `walpost find --all --timeout 10m` searches all".into(),
-            ),
+            Some((None, false)) => {
+                let all = self.command("find --all --timeout 10m");
+                self.note(format!(
+                    "only the newest records of the topics were searched: `{all}` searches all"
+                ));
+            }
             Some((None, true)) | None => {}
         }
-        if has_outbox && self.look_at_former_shards().await? {
+        if has_outbox && self.look_at_former_shards(false).await? {
             return Ok(());
         }
-        let text = "unknown: no row, dead letter or record with this id was found";
+        let has_uuids = !self.readers.is_empty() && self.readers.iter().all(lookup::has_uuids);
+        let text = if has_uuids
+            && !self
+                .spellings
+                .iter()
+                .any(|id| spelling::uuid_in(id).is_some())
+        {
+            "unknown: this is not a uuid, as the event ids of the tables are: give one whole id, with all its 32 digits"
+        } else {
+            "unknown: no row, dead letter or record with this id was found"
+        };
         self.conclude(State::Unknown, None, text.into());
         Ok(())
     }
@@ -287,8 +381,9 @@ impl<'a> Trail<'a> {
         self.look_for_letter_of(&config.postgres.slot).await
     }
 
-    /// `true`: a dead letter from before a change of the number of shards settles the state.
-    async fn look_at_former_shards(&mut self) -> anyhow::Result<bool> {
+    /// `true`: a dead letter from before a change of the number of shards settles the state. `needs_repair`: a resolved
+    /// one does not.
+    async fn look_at_former_shards(&mut self, needs_repair: bool) -> anyhow::Result<bool> {
         let Some(slot) =
             other_shard(self.client, &self.config.postgres.slot, &self.spellings).await?
         else {
@@ -298,15 +393,17 @@ impl<'a> Trail<'a> {
             return Ok(false);
         };
         self.note(format!("its dead letter belongs to slot {slot}"));
-        if letter.status == Status::Resolved {
-            self.resolved();
-        } else {
-            let shard =
-                Shard::of_slot(&slot).map_or_else(|| "1/1".to_owned(), |shard| shard.to_string());
-            let id = letter.id;
-            self.answer.command = Some(format!(
-                "WALPOST_POSTGRES__SHARD={shard} walpost dead-letters show {id}"
-            ));
+        match letter.status {
+            Status::Resolved if needs_repair => return Ok(false),
+            Status::Resolved => self.resolved(),
+            _ => {
+                let shard = Shard::of_slot(&slot)
+                    .map_or_else(|| "1/1".to_owned(), |shard| shard.to_string());
+                self.answer.command = Some(walpost(&format!(
+                    "dead-letters show {} --shard {shard}",
+                    letter.id
+                )));
+            }
         }
         Ok(true)
     }
@@ -340,7 +437,7 @@ impl<'a> Trail<'a> {
                 format!("dead letter {id}: {}{why}", status.name()),
             ),
         };
-        let show = format!("walpost dead-letters show {id}");
+        let show = format!("dead-letters show {id}");
         answer.command = Some(for_shard(self.config.postgres.shard, &show));
         self.conclude(state, Some(Proof::DeadLetter), text);
         Ok(Some(letter))
@@ -378,7 +475,6 @@ impl<'a> Trail<'a> {
         let question = Question {
             spellings: &self.spellings,
             row: self.row.as_ref(),
-            resend: self.resend(),
             deadline: self.share(2),
         };
         let servers = (self.info, self.client);
@@ -452,21 +548,27 @@ impl<'a> Trail<'a> {
     }
 
     fn waiting(&mut self, why: &str) {
-        self.answer.command = Some(for_shard(self.config.postgres.shard, "walpost status"));
+        self.answer.command = Some(self.command("status"));
         self.conclude(State::Waiting, Some(Proof::Slot), format!("waiting: {why}"));
     }
 
-    fn resend(&self) -> String {
-        let table = self
-            .answer
-            .outbox
-            .as_deref()
-            .filter(|_| self.config.outbox.len() > 1);
-        resend(&self.spellings[0], table, self.config.postgres.shard)
+    fn command(&self, arguments: &str) -> String {
+        for_shard(self.config.postgres.shard, arguments)
+    }
+
+    /// Returns the command that publishes the row.
+    fn repair(&self) -> Option<String> {
+        let row = self.row.as_ref()?;
+        let number = row.facts.age.filter(|_| row.is_numbered);
+        Some(Repair::of(self.config, &row.mapping).event(&row.stored_id, self.is_newest, number))
+    }
+
+    fn note_removal(&mut self, why: &str) {
+        self.note(format!("the topic does not have its record: {why}"));
     }
 
     fn missing(&mut self) {
-        self.answer.command = Some(self.resend());
+        self.answer.command = self.repair();
         self.note(RESEND_IS_LATE.into());
         self.note("a row that was inserted after walpost.quiet(), or published under another configuration, looks the same".into());
         let text = "missing: the slot has passed its row, and it has neither a record nor an open dead letter";

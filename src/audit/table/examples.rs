@@ -2,44 +2,63 @@
 
 use crate::{
     audit::{
-        book::{Detail, Finding},
-        identity::{Named, resend, shown},
+        book::{Detail, Finding, NONE},
+        identity::{Named, Repair, shown},
         report::{Example, FAULTS},
         topics::Topics,
     },
     checker::{Fault, content::Part},
-    config::Shard,
 };
 
-/// `row`: its name, and its id as the table has it; `None` if it was removed meanwhile. `table`: of a configuration that has
-/// several.
+/// `row`: its name, and its id as the table has it; `None` if it was removed meanwhile. `is_numbered`: ages are the numbers
+/// of the rows.
 pub fn example(
     finding: &Finding,
     row: Option<(&Named<'_>, &[u8])>,
     topics: &Topics,
-    (table, shard): (Option<&str>, Option<Shard>),
+    (repair, is_numbered): (&Repair, bool),
 ) -> Example {
     let topic = topics.name(finding.event.1);
     let other = match finding.detail {
         Detail::Beside { partition, offset } => format!("partition {partition}, offset {offset}"),
-        Detail::None | Detail::Differs(_) => String::new(),
+        Detail::None | Detail::Differs(_) | Detail::Repair { .. } => String::new(),
     };
     let is_elsewhere = finding
         .place
         .is_some_and(|place| place.topic != finding.event.1);
     let text = match (finding.fault, finding.detail) {
-        (Fault::Lost, _) => match row {
-            Some((_, id)) => format!("the slot has passed its row, and it has no record: {}", resend(&String::from_utf8_lossy(id), table, shard)),
-            None => "the slot has passed its row, and it has no record; the row was removed during the audit".into(),
-        },
+        (fault, Detail::Repair { is_newest, age }) => {
+            let what = match fault {
+                Fault::Lost => "the slot has passed its row, and it has no record",
+                _ => {
+                    "the last record of its key repeats an older event, and compaction keeps only that"
+                }
+            };
+            let number = Some(age).filter(|age| is_numbered && *age != NONE);
+            match row {
+                Some((_, id)) => format!(
+                    "{what}: {}",
+                    repair.event(&String::from_utf8_lossy(id), is_newest, number)
+                ),
+                None => format!("{what}; the row was removed during the audit"),
+            }
+        }
         (_, Detail::Differs(Part::Key)) => "the record has another key than the row".into(),
         (_, Detail::Differs(Part::Value)) => "the record has another value than the row".into(),
         (_, Detail::Differs(Part::Headers)) => "the record has other headers than the row".into(),
-        (Fault::OutOfOrder, _) => format!("it first arrived after a later event of its key, which is at {other}"),
-        (Fault::NoSuffix, _) => format!("a repeat of its key leaves out events between {other} and this one"),
-        (Fault::Stale, _) => format!("it is the last record of its key, whose newest event is at {other}"),
+        (Fault::OutOfOrder, _) => {
+            format!("it first arrived after a later event of its key, which is at {other}")
+        }
+        (Fault::NoSuffix, _) => {
+            format!("a repeat of its key leaves out events between {other} and this one")
+        }
+        (Fault::Stale, _) => {
+            format!("it is the last record of its key, whose newest event is at {other}")
+        }
         (Fault::Split, _) if is_elsewhere => format!("the same event is in topic {topic}, {other}"),
-        (Fault::Split, _) => format!("its key is also at {other}, which added partitions do not explain"),
+        (Fault::Split, _) => {
+            format!("its key is also at {other}, which added partitions do not explain")
+        }
         _ => format!("its position does not agree with that of the record at {other}"),
     };
     let name = FAULTS.iter().find(|(fault, _)| *fault == finding.fault);

@@ -10,6 +10,7 @@ use crate::{
         report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
     },
     cli,
+    command_line::walpost,
     commands::output::{self, quantity},
     time::in_utc,
 };
@@ -79,24 +80,43 @@ fn lines(outbox: &OfOutbox, flags: &cli::Audit) -> Vec<String> {
     let (faults, missing) = (outbox.faults.0.iter().sum::<u64>(), outbox.faults.0[0]);
     lines.extend(outbox.examples.iter().map(example));
     match (faults - outbox.examples.len() as u64, &flags.out) {
-        _ if faults == 0 && outbox.undecided > 0 => {
-            lines.push("no fault among the decided rows".into())
-        }
-        _ if faults == 0 => lines.push("no fault".into()),
+        _ if faults == 0 => lines.push(without_fault(outbox).into()),
         (0, _) => {}
         (more, Some(path)) => lines.push(format!("{more} more in {}", path.display())),
         (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
+    }
+    if missing > 0 && outbox.needs_recovery {
+        let recover = walpost("recover");
+        lines.push(format!("no publisher can run until the slot is repaired: `{recover}` also publishes the rows that it left out"));
     }
     if missing > 0 {
         lines.push(RESEND_IS_LATE.into());
         lines.push("rows that were inserted after walpost.quiet(), or published under another configuration, also look missing".into());
     }
-    if let Some(replay) = outbox.replay.as_ref().filter(|_| missing > 1) {
+    if let Some(replay) = outbox.replay.as_ref().filter(|_| faults > 1) {
         lines.push(format!(
-            "to publish all rows from the first missing one to the last again: {replay}"
+            "to publish all rows from the first of these to the newest again: {replay}"
         ));
     }
     lines
+}
+
+/// Says no more than the rows that were seen can prove.
+fn without_fault(outbox: &OfOutbox) -> &'static str {
+    match (
+        outbox.rows - outbox.undecided,
+        outbox.undecided,
+        outbox.cleaned_up,
+    ) {
+        (0, 0, true) => {
+            "no row was checked: clean-up has removed rows, and none is left in the window"
+        }
+        (0, ..) => "no row was checked",
+        (_, 0, false) => "no fault",
+        (_, 0, true) => "no fault among the rows that clean-up has left",
+        (_, _, false) => "no fault among the decided rows",
+        (_, _, true) => "no fault among the decided rows that clean-up has left",
+    }
 }
 
 fn window(window: Window) -> String {

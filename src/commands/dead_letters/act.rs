@@ -12,8 +12,11 @@ use tokio::time::{Instant, sleep};
 
 use super::Operator;
 use crate::{
+    audit::repeat::resend_refusal,
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
+    command_line::walpost,
     commands::output::TO_STDOUT,
+    config::Config,
     core::dead_letter::state::Change,
     dead_letters::operator::{
         Book, Fared, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
@@ -152,12 +155,19 @@ async fn report_fates(
     }
     for id in ids {
         let text = match (is_read, &operator.book) {
-            (true, Book::Slot(_)) => "replaying; it is not published yet, see `walpost status`",
-            (true, Book::Consumer(_)) => "replaying; its function has not returned yet",
-            (false, Book::Slot(_)) => "replaying, as soon as `walpost run` is started",
-            (false, Book::Consumer(_)) => "replaying, as soon as `walpost consume` is started",
+            (true, Book::Slot(_)) => format!(
+                "replaying; it is not published yet, see `{}`",
+                walpost("status")
+            ),
+            (true, Book::Consumer(_)) => "replaying; its function has not returned yet".into(),
+            (false, Book::Slot(_)) => {
+                format!("replaying, as soon as `{}` is started", walpost("run"))
+            }
+            (false, Book::Consumer(_)) => {
+                format!("replaying, as soon as `{}` is started", walpost("consume"))
+            }
         };
-        report.add(id, "replaying".into(), text)?;
+        report.add(id, "replaying".into(), &text)?;
     }
     Ok(())
 }
@@ -167,20 +177,22 @@ fn failure(letter: &Fared) -> String {
     let id = letter.id;
     let text = letter.error_text.as_deref();
     let text = text.unwrap_or("for an unknown reason");
+    let [replay, resend, ignore] =
+        ["replay", "resend", "ignore"].map(|verb| walpost(&format!("dead-letters {verb} {id}")));
     if letter.is_resend {
         format!(
-            "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `walpost dead-letters replay {id}`, or \
-             withdraw it with `walpost dead-letters ignore {id} --reason mistake`"
+            "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `{replay}`, or \
+             withdraw it with `{ignore} --reason mistake`"
         )
     } else if letter.is_mismatch {
         format!(
             "dead letter {id} failed again: {text}. Register a version of the schema that it fits, or correct the schema's file, and replay it again. \
-             Or correct the row in its table, run `walpost dead-letters resend {id}`, then `walpost dead-letters ignore {id} --reason resent`"
+             Or correct the row in its table, run `{resend}`, then `{ignore} --reason resent`"
         )
     } else if letter.is_unmapped {
         format!(
             "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
-             `walpost dead-letters resend {id}`, then `walpost dead-letters ignore {id} --reason resent`. Otherwise see `walpost docs dead-letters`"
+             `{resend}`, then `{ignore} --reason resent`. Otherwise see `walpost docs dead-letters`"
         )
     } else {
         format!(
@@ -202,9 +214,22 @@ pub(super) async fn ignore(operator: &Operator, options: &Ignore) -> anyhow::Res
     report.end()
 }
 
-pub(super) async fn resend(operator: &Operator, options: &Resend) -> anyhow::Result<Exit> {
+pub(super) async fn resend(
+    operator: &Operator,
+    config: &Config,
+    options: &Resend,
+) -> anyhow::Result<Exit> {
     let mut report = Report::new(options.json);
     let mut created = Vec::new();
+    let resend = async |event_id: &str, outbox: &str, id, report: &mut Report| {
+        if !options.force
+            && let Some(why) = resend_refusal(config, &operator.info, event_id, outbox).await
+        {
+            report.refused(id, why);
+            return Ok(None);
+        }
+        request(operator, Verb::Resend { event_id, outbox }, id, report).await
+    };
     for &id in &options.ids {
         let found = one(&operator.client, &operator.book, id, false).await;
         let Some(found) = found.map_err(|error| operator.trouble(error))? else {
@@ -217,20 +242,20 @@ pub(super) async fn resend(operator: &Operator, options: &Resend) -> anyhow::Res
             continue;
         };
         let (outbox, status) = (&found.letter.outbox, found.letter.status.as_str());
-        let verb = Verb::Resend { event_id, outbox };
-        let copy = request(operator, verb, Some(id), &mut report).await?;
+        let copy = resend(event_id, outbox, Some(id), &mut report).await?;
         if copy.is_some() && matches!(status, "pending" | "dead") {
             tracing::warn!(
-                "dead letter {id} stays {status}, because resend publishes a copy. Once that is published, close it with `walpost dead-letters \
-                 ignore {id} --reason resent`. To retry the dead letter itself, use `walpost dead-letters replay {id}`"
+                "dead letter {id} stays {status}, because resend publishes a copy. Once that is published, close it with `{}`. To retry \
+                 the dead letter itself, use `{}`",
+                walpost(&format!("dead-letters ignore {id} --reason resent")),
+                walpost(&format!("dead-letters replay {id}"))
             );
         }
         created.extend(copy);
     }
     if let Some(event_id) = &options.event_id {
         let outbox = options.table.as_deref().unwrap_or_default();
-        let verb = Verb::Resend { event_id, outbox };
-        created.extend(request(operator, verb, None, &mut report).await?);
+        created.extend(resend(event_id, outbox, None, &mut report).await?);
     }
     report_fates(operator, created, &HashMap::new(), &mut report).await?;
     report.end()

@@ -60,7 +60,7 @@ pub async fn dead_letters(
         Verb::Show(options) => show::show(&operator, options).await,
         Verb::Replay(options) => act::replay(&operator, options).await,
         Verb::Ignore(options) => act::ignore(&operator, options).await,
-        Verb::Resend(options) => act::resend(&operator, options).await,
+        Verb::Resend(options) => act::resend(&operator, config, options).await,
     }
 }
 

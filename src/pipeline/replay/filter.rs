@@ -70,17 +70,20 @@ impl Filter {
         if self.held.is_empty() && self.letters.is_empty() {
             return Filtered::Passes;
         }
-        let Ok(row) = OutboxRow::new(shape, Tuple::from_bytes(tuple)) else {
-            return Filtered::Passes;
-        };
-        let key = self.mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
+        OutboxRow::new(shape, Tuple::from_bytes(tuple))
+            .map_or(Filtered::Passes, |row| self.classify_row(&row))
+    }
+
+    /// Classifies a row without counting it.
+    pub fn classify_row(&mut self, row: &OutboxRow<'_>) -> Filtered {
+        let key = self.mapper.key(row).ok().flatten().map(<[u8]>::to_vec);
         if let Some(key) = key {
-            let topic = self.mapper.topic(&row).unwrap_or_default().to_owned();
+            let topic = self.mapper.topic(row).unwrap_or_default().to_owned();
             if self.held.contains(&(topic, key)) {
                 return Filtered::Held;
             }
         }
-        match self.letters.of(&row) {
+        match self.letters.of(row) {
             Some(_) => Filtered::DeadLetter,
             None => Filtered::Passes,
         }

@@ -87,6 +87,33 @@ pub async fn row_of(
     .await
 }
 
+/// Returns the age of an event's row, if the table has it. The inner `None`: the row is not one of this shard's events.
+pub async fn age_of(reader: &Reader, id: &str) -> anyhow::Result<Option<Option<i64>>> {
+    let table = reader.table();
+    let (is_own, age) = (table.events("true"), age(reader));
+    let select = format!(
+        "SELECT CASE WHEN {is_own} THEN {age} END FROM {}",
+        table.source()
+    );
+    let tuple = by_id(reader, &select, None, &[id.into()]).await?;
+    Ok(tuple.map(|tuple| {
+        text(Tuple::from_bytes(&tuple).values().next()?)?
+            .parse()
+            .ok()
+    }))
+}
+
+/// Returns whether clean-up has removed rows of the table.
+pub async fn was_cleaned(reader: &Reader) -> anyhow::Result<bool> {
+    let text = "SELECT FROM walpost.cleanup WHERE outbox = $1 AND removed_rows > 0";
+    let outbox = reader.table().name.to_string();
+    let rows = reader
+        .client()
+        .query_typed(text, &[(&outbox, Type::TEXT)])
+        .await;
+    Ok(!rows.map_err(explain)?.is_empty())
+}
+
 /// Returns the index of the first SQL condition that the row of an event meets, whichever shard has it.
 pub async fn first_met(
     reader: &Reader,
@@ -117,7 +144,7 @@ pub async fn first_met(
     }))
 }
 
-async fn by_id(
+pub(super) async fn by_id(
     reader: &Reader,
     columns: &str,
     events: Option<&str>,
@@ -149,11 +176,15 @@ async fn by_id(
     let name = table.quoted();
     match error.code() {
         // No value of the column's type is written like this.
-        Some(code) if code.code().starts_with("22") && table.base_type(column).is_some() => match spellings {
+        Some(code) if code.code().starts_with("22") && table.base_type(column).is_some() => {
             // One spelling that does not fit, such as a uuid in quotes, fails the whole list.
-            [_, _, ..] => Box::pin(by_id(reader, columns, events, &spellings[..1])).await,
-            _ => Ok(None),
-        },
+            for one in spellings.chunks(1).filter(|_| spellings.len() > 1) {
+                if let Some(tuple) = Box::pin(by_id(reader, columns, events, one)).await? {
+                    return Ok(Some(tuple));
+                }
+            }
+            Ok(None)
+        }
         Some(&SqlState::QUERY_CANCELED) => Err(explain(error).context(format!(
             "searching table {name} took too long: raise --timeout, or let its owner run `CREATE INDEX CONCURRENTLY ON {name} ({id})`"
         ))),
@@ -161,7 +192,23 @@ async fn by_id(
     }
 }
 
-async fn select(reader: &Reader, slot: &str, has_payload: bool) -> anyhow::Result<String> {
+pub(super) async fn select(
+    reader: &Reader,
+    slot: &str,
+    has_payload: bool,
+) -> anyhow::Result<String> {
+    let (columns, before_slot) = (
+        columns(reader, has_payload),
+        before_slot(reader, slot).await?,
+    );
+    let (xid, age, source) = (writer("xmin"), age(reader), reader.table().source());
+    Ok(format!(
+        "SELECT {columns}, {xid}, {age}, {before_slot} FROM {source}"
+    ))
+}
+
+/// Returns the mapped columns, as SQL.
+pub(super) fn columns(reader: &Reader, has_payload: bool) -> String {
     let table = reader.table();
     let (shape, mapping) = (&table.shape, &table.shape.mapping);
     let is_unused = |column: &str| {
@@ -180,22 +227,21 @@ async fn select(reader: &Reader, slot: &str, has_payload: bool) -> anyhow::Resul
             true => format!("CASE WHEN {} IS NOT NULL THEN '' END", ident(column)),
             false => ident(column),
         });
+    columns.collect::<Vec<_>>().join(", ")
+}
+
+/// Returns [`RowFacts::age`], as SQL.
+pub(super) fn age(reader: &Reader) -> String {
+    let table = reader.table();
     let time = table
         .time_column
         .as_deref()
         .and_then(|column| table.time(column).ok());
-    let age = match time {
+    match time {
         _ if is_numbered(reader) => table.order_by.quoted(),
         Some(time) => format!("pg_catalog.floor(extract(epoch FROM {time}) * 1000)"),
         None => writer("xmin"),
-    };
-    let facts = [writer("xmin"), age, before_slot(reader, slot).await?];
-    let list: Vec<_> = columns.chain(facts).collect();
-    Ok(format!(
-        "SELECT {} FROM {}",
-        list.join(", "),
-        table.source()
-    ))
+    }
 }
 
 /// As SQL. An UPDATE gives such a row a later transaction, but not another number.

@@ -53,21 +53,22 @@ impl Reader {
     ) -> anyhow::Result<Reader> {
         let reader = Reader::describe(info, mapping, application).await?;
         if !limit.is_zero() {
-            let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
-            let limits = format!(
-                "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}; SET tcp_user_timeout = {limit}"
-            );
-            reader
-                .client
-                .batch_execute(&limits)
-                .await
-                .map_err(explain)?;
+            reader.limit_time(limit).await?;
         }
         if reader.order() == Order::None {
             return Err(no_order(mapping).into());
         }
         reader.may_read(&info.user).await?;
         Ok(reader)
+    }
+
+    /// Lets the server end a statement, an idle transaction or a write after `limit`.
+    pub async fn limit_time(&self, limit: Duration) -> anyhow::Result<()> {
+        let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
+        let limits = format!(
+            "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}; SET tcp_user_timeout = {limit}"
+        );
+        self.client.batch_execute(&limits).await.map_err(explain)
     }
 
     /// Connects and reads only the catalogue, so it needs no right on the table.

@@ -19,9 +19,11 @@ use tracing::info;
 
 use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
+    audit::repeat::resend_refusal,
+    config::Config,
     core::dead_letter::state::Status,
     dead_letters::{
-        operator::{Book, Outcome, Selection, Verb, act_for, content_bytes, one, page},
+        operator::{Book, Outcome, Refusal, Selection, Verb, act_for, content_bytes, one, page},
         operator_session::OperatorSession,
     },
     time::{TimeRange, parse_time},
@@ -49,6 +51,11 @@ pub type Flags = Vec<(String, String)>;
 pub trait HasLetters: Probed {
     /// Returns the book that a request names, and takes the parameters for that out of `flags`.
     fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused>;
+
+    /// Returns the configuration of a process that publishes.
+    fn publisher(&self) -> Option<&Config> {
+        None
+    }
 }
 
 #[derive(Clone)]
@@ -322,6 +329,12 @@ async fn change<P: HasLetters>(
                 outbox: &found.letter.outbox,
             },
         };
+        if let (Verb::Resend { event_id, outbox }, Some(config)) = (verb, shared.publisher())
+            && let Some(text) = resend_refusal(config, operator.info(), event_id, outbox).await
+        {
+            session.give_back();
+            return Ok(Some(Outcome::Refused(Refusal { text, letter: None })));
+        }
         let outcome = act_for(&session.client, operator.book(), verb, &actor).await;
         let outcome = outcome.map_err(|error| operator.trouble(error))?;
         session.give_back();

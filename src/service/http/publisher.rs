@@ -147,6 +147,10 @@ impl HasLetters for PublisherApi {
     fn letters(&self, _: &mut Flags) -> Result<Letters, Refused> {
         Ok(self.letters.clone())
     }
+
+    fn publisher(&self) -> Option<&Config> {
+        Some(&self.config)
+    }
 }
 
 impl Reviewed for PublisherApi {

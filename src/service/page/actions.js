@@ -103,7 +103,7 @@ function consequence(verb, done, held, isOne) {
   const follow = held === 0 ? `No event is held behind ${object}.` : `${behind} will then be released.`;
   if (verb === "replay") return `${subject} ${done} from the stored copy, so repair the cause first. ${follow}`;
   if (verb === "ignore") return `${subject} never ${done}. This cannot be undone. ${follow}`;
-  return "The event is published once more, as a new dead letter. This one keeps its status, and releases no held event.";
+  return "The event is published once more, as a new dead letter. This one keeps its status, and releases no held event. In a compacted topic, only the newest event of a key can be resent.";
 }
 
 /** @param {Verb} verb @param {Letter} letter */

@@ -1,6 +1,8 @@
 //! `walpost audit`: each fault is found by its name, and what is no fault raises no alarm.
 
 mod agreement;
+mod evidence;
+mod repair;
 
 use std::{fs, time::Duration};
 
@@ -65,6 +67,14 @@ fn produce(scene: &Scene, kind: &str, records: &[Record]) {
             .expect("an answer")
             .expect("an acknowledgement");
     }
+}
+
+/// Inserts a row that the slot passes without a record.
+fn lose(scene: &Scene, columns: &[(&str, &str)]) -> String {
+    scene.sql.run("BEGIN; SELECT walpost.quiet()");
+    let id = scene.insert_row(columns);
+    scene.sql.run("COMMIT");
+    id
 }
 
 fn of_key(records: &[Record], key: &str) -> Vec<Record> {
@@ -197,10 +207,17 @@ fn waiting_rows_letters_repeats_and_new_partitions_are_no_faults_but_a_skipped_r
 
     advance(&scene, &scene.tag);
     let resend = format!("walpost dead-letters resend --event-id {}", waiting[1]);
-    let replay = "walpost replay --table public.outbox --from-seq 12 --to-seq 13";
-    walpost
-        .command(&["audit"])
-        .expect(3, &["2 missing", &resend, replay, "older than the slot"]);
+    let replay = "walpost replay --table public.outbox --from-seq 12";
+    walpost.command(&["audit"]).expect(
+        3,
+        &[
+            "2 missing",
+            &resend,
+            replay,
+            "older than the slot",
+            "walpost recover",
+        ],
+    );
     walpost
         .command(&replay.split(' ').skip(1).collect::<Vec<_>>())
         .expect(0, &[]);
@@ -292,7 +309,7 @@ fn without_a_free_slot_recent_rows_are_undecided() {
     let id = scene.insert("a", 2).remove(0);
     let output = walpost
         .command(&["audit", "--json"])
-        .expect(0, &["max_replication_slots"]);
+        .expect(1, &["incomplete", "max_replication_slots"]);
     assert_eq!(
         counts(&output.json()["outboxes"][0]),
         json!({"rows": 2, "undecided": 2})

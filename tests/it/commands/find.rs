@@ -90,6 +90,13 @@ fn each_state_of_an_event_is_told() {
         .sql
         .run(&format!("SELECT walpost.ignore({letter}, 'test')"));
     assert_eq!(state(&refused, 0), json!(["ignored", letter]));
+    for pasted in [removed.replace('-', ""), format!("event_id={{{removed}}};")] {
+        assert_at_its_record(&scene, &walpost, &pasted, &removed);
+    }
+    assert!(find(&walpost, &format!("urn:uuid:{published}."), 0)["row"].is_object());
+    walpost
+        .command(&["find", &published[..30]])
+        .expect(3, &["not a uuid"]);
     assert_eq!(state("no'uuid", 3), json!(["unknown", null]));
     assert_eq!(state(&uuid(), 3), json!(["unknown", null]));
     let pasted = find(&walpost, &format!("\"{published}\","), 0);
@@ -114,28 +121,29 @@ fn each_state_of_an_event_is_told() {
 }
 
 #[test]
-fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
+fn the_slot_proves_an_expired_event_but_none_whose_topic_cannot_be_read() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);
     let ids = scene.insert("a", 3);
     publish(&scene, &walpost);
     let waiting = scene.insert("a", 1).remove(0);
-    let by_slot = |walpost: &Walpost, id: &str, why: &str| {
-        let found = walpost
-            .command(&["find", id, "--json", "--timeout", "4s"])
-            .expect(0, &[why]);
-        assert_eq!(
-            fields(&found.json(), &["state", "proof", "offset"]),
-            json!(["published", "slot", null])
-        );
-    };
     scene.kafka.delete_records(&scene.topic("order"), 1);
-    by_slot(&walpost, &ids[0], "older than the oldest record");
+    let expired = walpost
+        .command(&["find", &ids[0], "--json"])
+        .expect(0, &["older than the oldest record"]);
+    assert_eq!(
+        fields(&expired.json(), &["state", "proof", "offset"]),
+        json!(["published", "slot", null])
+    );
+    let is_unread = |walpost: &Walpost, why: &str| {
+        let find = walpost.command(&["find", &ids[1], "--timeout", "4s"]);
+        find.expect(3, &["unknown: the slot has passed its row", why]);
+    };
 
     let mut denied = walpost.twin();
     scene.kafka.allow_to_see("alice", &scene.topic("order"));
     denied.log_in_as_alice();
-    by_slot(&denied, &ids[1], "--operation Read");
+    is_unread(&denied, "--operation Read");
     assert_eq!(find(&denied, &waiting, 0)["state"], "waiting");
     denied
         .command(&["audit"])
@@ -146,7 +154,7 @@ fn without_its_record_the_slot_proves_an_event_and_none_is_missing() {
         "kafka.brokers",
         silent.local_addr().expect("its address").to_string(),
     );
-    by_slot(&walpost, &ids[1], "cannot reach Kafka");
+    is_unread(&walpost, "cannot reach Kafka");
 
     // The slot proves nothing about a row that it never had.
     let tag = &scene.tag;
@@ -261,8 +269,17 @@ fn an_event_of_another_shard_is_followed_in_its_own_slot() {
         "{answers:?}"
     );
     let command = answers[0]["command"].as_str().expect("a command");
-    assert!(command.starts_with("WALPOST_POSTGRES__SHARD="), "{command}");
-    assert_eq!(answers[1]["command"], command);
+    assert!(command.matches(" --shard ").count() == 1, "{command}");
+    let without_file = |answer: &Value| {
+        Some(
+            answer["command"]
+                .as_str()?
+                .split(" --config")
+                .next()?
+                .to_owned(),
+        )
+    };
+    assert_eq!(without_file(&answers[0]), without_file(&answers[1]));
     let is_other = |answer: &&Value| answer["notes"].to_string().contains("belongs to shard");
     assert_eq!(answers.iter().filter(is_other).count(), 1, "{answers:?}");
     let pending = [&first, &second].map(|walpost| {

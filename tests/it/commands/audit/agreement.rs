@@ -6,6 +6,7 @@ use walpost::{
     audit::book::{
         Arrival, Book, Event, NONE, Partition, Place, Route, Seen, Share, Standing, Topic, digest,
     },
+    audit::evidence::Relation,
     checker::{Arrived, Committed, Fault, judge},
     core::wal::position::{Lsn, Position},
 };
@@ -64,9 +65,12 @@ fn history(dice: &mut Dice) -> (Vec<Committed>, Vec<Arrived>) {
             4 => records.extend([own[at].clone(), newest]),
             5 => {
                 let moved = records.iter_mut().filter(|record| record.id == newest.id);
-                moved.for_each(|record| {
-                    record.partition = (record.partition + 1) % PARTITIONS as i32
-                });
+                // No rising series of counts leads there: none has the partition, or only the first.
+                let is_unused = |partition: &u32| {
+                    (1..=PARTITIONS).all(|count| hash(&key) % count != *partition)
+                };
+                let stray = (0..PARTITIONS).find(is_unused).unwrap_or(0);
+                moved.for_each(|record| record.partition = stray as i32);
             }
             6 => records.push(Arrived {
                 topic: TOPICS[1].into(),
@@ -100,6 +104,7 @@ fn audit(
         is_compacted: Some(false),
         has_gaps: false,
         is_complete: true,
+        has_later_rows: false,
     };
     let topics = [topic.clone(), topic];
     let key = |key: &Option<Vec<u8>>| key.as_ref().map_or(0, digest);
@@ -137,7 +142,9 @@ fn audit(
                     offset: record.offset,
                     position: record.position,
                 },
-                is_irregular: false,
+                is_repeat: false,
+                is_former: false,
+                time: Relation::Unknown,
             };
             book.arrive(&arrival, || Some(content(&record.value)));
         }

@@ -86,6 +86,10 @@ fn new_shards_wait_until_they_can_overtake_nothing() {
     let ignore = ["dead-letters", "ignore", "1", "--reason", "a test"];
     old[0].command(&ignore).expect(0, &[]);
     assert_eq!(state(), "ignored");
+    let with_letter = |shard: &Walpost| {
+        shard.command(&["audit", "--json"]).json()["outboxes"][0]["with_letter"].as_u64()
+    };
+    assert_eq!(new.iter().map(with_letter).sum::<Option<u64>>(), Some(1));
     new[0].wait_ready();
     let _second = start(&new[1..]);
     write(&scene);

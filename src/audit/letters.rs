@@ -1,0 +1,55 @@
+//! The rows that a dead letter stands in for.
+
+use anyhow::anyhow;
+use tokio_postgres::Client;
+
+use crate::{
+    core::{
+        dead_letter::{messages::Owner, reread::WithDeadLetter},
+        record::row::OutboxRow,
+        wal::position::Lsn,
+    },
+    dead_letters::{
+        of_event::with_other_shards,
+        store::{self, Refused, Source},
+    },
+    postgres::client::error::{OUR_ROLE, unless_denied},
+};
+
+/// The open and ignored dead letters of a table. They stay with their slot when the number of shards changes.
+pub struct TableLetters(Vec<WithDeadLetter>);
+
+impl TableLetters {
+    pub async fn load(
+        client: &Client,
+        slot: &str,
+        source: &Source,
+    ) -> anyhow::Result<TableLetters> {
+        let load = async {
+            let mut all = Vec::new();
+            for slot in with_other_shards(client, slot).await? {
+                let owner = Owner {
+                    slot,
+                    epoch: 0,
+                    timeline: 0,
+                    generation: 0,
+                };
+                // Any row may have a dead letter.
+                let sources = std::slice::from_ref(source);
+                let loaded = store::load(client, &owner, sources, Lsn::ZERO, Some(Lsn::ZERO));
+                all.push(loaded.await?.with_letter);
+            }
+            Ok(TableLetters(all))
+        };
+        load.await.map_err(|refused| match refused {
+            Refused::Sql(error) => unless_denied(error, "read the dead letters", || {
+                format!("let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`")
+            }),
+            Refused::Fenced => anyhow!("internal: reading letters needs no right to write them"),
+        })
+    }
+
+    pub fn has(&self, row: &OutboxRow<'_>) -> bool {
+        self.0.iter().any(|letters| letters.of(row).is_some())
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps a replay from leaving an old record last in a compacted topic.
+
+use anyhow::Context as _;
+
+use crate::{
+    audit::{
+        Repair,
+        repeat::{Repeat, SetBack},
+    },
+    commands::output::quantity,
+    error::Exit,
+    pipeline::replay::{Filter, Filtered},
+    postgres::outbox::around::Chosen,
+    stop,
+};
+
+/// Refuses a range that ends before the newest row of one of its keys.
+pub async fn check_range(
+    repeat: &Repeat<'_>,
+    asked: &Chosen,
+    filter: &mut Filter,
+) -> anyhow::Result<()> {
+    let found = set_back(repeat, asked, filter).await;
+    let found = found
+        .context("cannot check the later rows of the keys (--force replays without the check)")?;
+    let Some(found) = found else {
+        return Ok(());
+    };
+    Err(stop!(
+        Exit::Usage,
+        "nothing was published: the range leaves out the newest event of {}, so compacted topic {} would keep an old one instead. \
+         Replay up to the newest row{}, or add --force",
+        quantity(found.keys as u64, "key"),
+        found.topic,
+        advice(repeat, found.first_repeated)
+    )
+    .into())
+}
+
+/// Fails if the publisher has sent newer events of the replayed keys, as these may precede the replayed ones.
+pub async fn check_afterwards(
+    repeat: &Repeat<'_>,
+    replayed: &Chosen,
+    filter: &mut Filter,
+) -> anyhow::Result<()> {
+    let found = set_back(repeat, replayed, filter).await;
+    let Some(found) = found.context("cannot check the rows that were written during the replay")?
+    else {
+        return Ok(());
+    };
+    Err(stop!(
+        Exit::Error,
+        "{} got a new event during the replay, so compacted topic {} may keep an old one instead. Replay the new rows too{}. If \
+         that ends the same way, stop the publisher for it",
+        quantity(found.keys as u64, "key"),
+        found.topic,
+        advice(repeat, found.first_following)
+    )
+    .into())
+}
+
+async fn set_back(
+    repeat: &Repeat<'_>,
+    chosen: &Chosen,
+    filter: &mut Filter,
+) -> anyhow::Result<Option<SetBack>> {
+    repeat
+        .set_back(chosen, |row| filter.classify_row(row) != Filtered::Passes)
+        .await
+}
+
+fn advice(repeat: &Repeat<'_>, from: Option<i64>) -> String {
+    let repair = Repair::of(repeat.config, repeat.mapping);
+    from.map_or_else(String::new, |from| {
+        format!(" with `{}`", repair.replay_from(from))
+    })
+}

@@ -1,0 +1,80 @@
+//! `find` and `audit` draw the same conclusion from what a topic has left.
+
+use serde_json::{Value, json};
+
+use super::{audit, counts, lose};
+use crate::{
+    commands::find::publish,
+    harness::{Scene, Walpost},
+};
+
+fn state(walpost: &Walpost, id: &str) -> Value {
+    walpost.command(&["find", id, "--json"]).json()["state"].take()
+}
+
+#[test]
+fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let backdated = || scene.insert_row(&[("occurred_at", "now() - interval '2 days'")]);
+    let expired = scene.insert("a", 1).remove(0);
+    let oldest = backdated();
+    let lost = lose(&scene, &[("aggregate_id", "'b'")]);
+    scene.insert("a", 1);
+    backdated();
+    publish(&scene, &walpost);
+    scene.kafka.delete_records(&scene.topic("order"), 1);
+    assert_eq!(
+        [&expired, &lost].map(|id| state(&walpost, id)),
+        ["published", "missing"]
+    );
+    assert_eq!(
+        counts(&audit(&walpost, "", 3)),
+        json!({"rows": 3, "found": 1, "expired": 1, "missing": 1})
+    );
+
+    // Without its row, a record of the same minutes may be of an earlier or a later event.
+    scene.kafka.delete_records(&scene.topic("order"), 2);
+    scene.sql.run(&format!(
+        "DELETE FROM public.outbox WHERE event_id NOT IN ('{lost}', '{oldest}')"
+    ));
+    assert_eq!(state(&walpost, &lost), "unknown");
+    assert_eq!(counts(&audit(&walpost, "", 0))["undecided"], 1);
+}
+
+#[test]
+fn a_lost_tombstone_is_missing_also_after_the_row_before_it_is_removed() {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);
+    let walpost = scene.walpost();
+    walpost.init();
+    let value = scene.insert("a", 1).remove(0);
+    let tombstone = lose(&scene, &[("aggregate_id", "'a'"), ("payload", "NULL")]);
+    publish(&scene, &walpost);
+    for _ in 0..2 {
+        assert_eq!(state(&walpost, &tombstone), "missing");
+        assert_eq!(counts(&audit(&walpost, "", 3))["missing"], 1);
+        scene.sql.run(&format!(
+            "DELETE FROM public.outbox WHERE event_id = '{value}'"
+        ));
+    }
+}
+
+#[test]
+fn an_audit_says_which_rows_it_could_not_check() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 1);
+    publish(&scene, &walpost);
+    scene
+        .sql
+        .run("INSERT INTO walpost.cleanup (outbox, removed_rows) VALUES ('public.outbox', 1)");
+    walpost
+        .command(&["audit"])
+        .expect(0, &["among the rows that clean-up has left"]);
+    scene.drop_slot();
+    scene.insert("a", 2);
+    walpost
+        .command(&["audit"])
+        .expect(4, &["2 undecided", "walpost recover"]);
+}

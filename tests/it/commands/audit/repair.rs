@@ -1,0 +1,135 @@
+//! No advice and no repeat leaves an old record last in a compacted topic.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::{audit, counts, lose};
+use crate::harness::{Scene, Walpost, until};
+
+fn compacted() -> (Scene, Walpost) {
+    let scene = Scene::new();
+    scene.create_topic("order", 2, &[("cleanup.policy", "compact")]);
+    let mut walpost = scene.walpost();
+    walpost.allow_changes();
+    walpost.init();
+    (scene, walpost)
+}
+
+/// Runs each command in the text that publishes rows, as it is printed.
+fn follow(walpost: &Walpost, text: &str) {
+    let config = format!(" --config {}", walpost.file().display());
+    let commands = text
+        .split(['\n', '`'])
+        .filter_map(|line| line.split_once("walpost "));
+    let is_repair = |command: &&str| {
+        command.starts_with("replay ") || command.starts_with("dead-letters resend ")
+    };
+    let commands: Vec<_> = commands
+        .map(|(_, command)| command)
+        .filter(is_repair)
+        .collect();
+    assert!(!commands.is_empty(), "{text}");
+    for command in commands {
+        let arguments = command.strip_suffix(&config).expect("the configuration");
+        walpost
+            .command(&arguments.split(' ').collect::<Vec<_>>())
+            .expect(0, &[]);
+    }
+}
+
+#[track_caller]
+fn assert_each_key_ends_with_its_newest_row(scene: &Scene) {
+    let newest = "SELECT DISTINCT ON (aggregate_id) event_id::text FROM public.outbox ORDER BY aggregate_id, seq DESC";
+    let records = scene.records().into_iter();
+    let last: BTreeMap<_, _> = records
+        .map(|record| (record.key.clone(), record.event_id().to_owned()))
+        .collect();
+    assert_eq!(
+        last.into_values().collect::<Vec<_>>(),
+        scene.sql.column(newest)
+    );
+}
+
+#[test]
+fn the_printed_repairs_leave_each_key_at_its_newest_row() {
+    let (scene, walpost) = compacted();
+    let _run = scene.started(&walpost);
+    for key in ["'x'", "'y'", "'x'"] {
+        lose(&scene, &[("aggregate_id", key)]);
+        scene.insert("healthy", 1);
+    }
+    scene.wait_confirmed(60);
+    follow(
+        &walpost,
+        &walpost.command(&["audit"]).expect(3, &["3 missing"]).out,
+    );
+    assert_each_key_ends_with_its_newest_row(&scene);
+
+    let [first, _] = [(); 2].map(|()| lose(&scene, &[("aggregate_id", "'z'")]));
+    scene.wait_confirmed(60);
+    follow(
+        &walpost,
+        &walpost
+            .command(&["find", &first])
+            .expect(3, &["missing"])
+            .out,
+    );
+    assert_each_key_ends_with_its_newest_row(&scene);
+    audit(&walpost, "", 0);
+}
+
+#[test]
+fn a_repeat_that_sets_a_key_back_needs_force_and_is_then_stale() {
+    let (scene, walpost) = compacted();
+    let mut run = scene.started(&walpost);
+    let (only, ids) = (scene.insert("a", 1).remove(0), scene.insert("b", 2));
+    scene.wait_confirmed(60);
+    let command = |line: &str| walpost.command(&line.split(' ').collect::<Vec<_>>());
+    let resend = |id: &str| format!("dead-letters resend --event-id {id}");
+    command("replay --to-seq 1").expect(0, &[]);
+    command(&resend(&only)).expect(0, &["published"]);
+    command("replay --to-seq 2 --dry-run").expect(2, &["1 key", "--force"]);
+    let refusals = [
+        command("replay --to-seq 2").expect(2, &["compacted"]),
+        command(&resend(&ids[0])).expect(1, &["compacted"]),
+    ];
+    assert_eq!(scene.records().len(), 5);
+    refusals
+        .iter()
+        .for_each(|refusal| follow(&walpost, &refusal.err));
+
+    for forced in ["replay --to-seq 2".to_owned(), resend(&ids[0])] {
+        command(&format!("{forced} --force")).expect(0, &[]);
+        assert_eq!(counts(&audit(&walpost, "", 3))["stale"], json!(1));
+        follow(&walpost, &command("audit").out);
+        assert_each_key_ends_with_its_newest_row(&scene);
+    }
+    let letter = scene.sql.number(&format!(
+        "SELECT id FROM walpost.dead_letter WHERE event_id = '{}'",
+        ids[0]
+    ));
+    let (code, body) = walpost.post(&format!("/api/dead-letters/{letter}/resend"), &[], "");
+    assert!(code == 409 && body.contains("compacted"), "{code} {body}");
+
+    // The publisher still has to send the newest event.
+    run.stop(0);
+    scene.insert("b", 1);
+    command("replay --to-seq 2 --dry-run").expect(0, &[]);
+}
+
+#[test]
+fn an_event_that_overtakes_a_replay_is_reported_with_its_repair() {
+    let (scene, walpost) = compacted();
+    let _run = scene.started(&walpost);
+    scene.insert("a", 4);
+    scene.wait_confirmed(60);
+    let mut replay = walpost.spawn(&["replay", "--from-seq", "1", "--rate", "1/s"]);
+    until("the replay has begun", 60, || {
+        (scene.kafka.count(&scene.topic("order"))? > 4).then_some(())
+    });
+    scene.insert("a", 1);
+    replay.expect_end(1, &["during the replay"], 60);
+    follow(&walpost, &replay.log());
+    assert_each_key_ends_with_its_newest_row(&scene);
+}
