@@ -399,7 +399,7 @@ pub struct Consume {
     #[arg(long, conflicts_with = "names")]
     pub all: bool,
 
-    /// Go on at the beginning of the topic although events before it were not applied
+    /// Go on although events are missing: at the beginning of the topic, or with a queue that was deleted
     #[arg(long)]
     pub accept_gap: bool,
 }

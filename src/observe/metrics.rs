@@ -52,6 +52,7 @@ pub struct Metrics {
     dropped_headers: Counter,
     /// Rows that were left out because their transaction called `walpost.quiet()`.
     quiet_rows: Counter,
+    untaken_messages: Counter,
     replaced_times: Family<ReplacedTime, Counter>,
     copy_failures: Family<CopyFailure, Counter>,
     refused_requests: Family<RefusedRequest, Counter>,
@@ -107,6 +108,7 @@ impl Metrics {
             duplicates_possible: Counter::default(),
             dropped_headers: Counter::default(),
             quiet_rows: Counter::default(),
+            untaken_messages: Counter::default(),
             replaced_times: Family::default(),
             copy_failures: Family::default(),
             refused_requests: Family::default(),
@@ -170,6 +172,11 @@ impl Metrics {
             self.quiet_rows.clone(),
         );
         r.register(
+            "untaken_messages",
+            "Events of walpost.emit that no publisher of the database takes",
+            self.untaken_messages.clone(),
+        );
+        r.register(
             "replaced_timestamps",
             "Records whose timestamp is not the row's time: ahead (of the commit, whose time is used) or old (for the topic, so the time \
              of sending is used)",
@@ -228,6 +235,10 @@ impl Metrics {
 
     pub fn add_dropped_headers(&self, headers: u64) {
         self.dropped_headers.inc_by(headers);
+    }
+
+    pub fn add_untaken_messages(&self, messages: u64) {
+        self.untaken_messages.inc_by(messages);
     }
 
     pub fn add_quiet_rows(&self, rows: u64) {

@@ -63,6 +63,7 @@ pub struct Observer {
     has_logged_standstill: bool,
     has_logged_future_times: bool,
     has_logged_old_times: bool,
+    untaken_logged_at: Option<Instant>,
 }
 
 impl Observer {
@@ -91,6 +92,7 @@ impl Observer {
             has_logged_standstill: false,
             has_logged_future_times: false,
             has_logged_old_times: false,
+            untaken_logged_at: None,
         }
     }
 
@@ -220,6 +222,36 @@ impl Observer {
         }
         if let Some(error) = activity.error {
             self.state.set_last_error(error);
+        }
+        if activity.untaken_messages > 0 {
+            self.on_untaken_messages(activity.untaken_messages);
+        }
+    }
+
+    /// Each slot of a database sees every message, so one that another slot takes is no loss.
+    fn on_untaken_messages(&mut self, count: u64) {
+        let go_elsewhere = {
+            let state = self.state.lock();
+            let record = state
+                .slot
+                .as_ref()
+                .and_then(|(facts, _)| facts.record.as_ref());
+            record.is_some_and(|record| record.messages_go_elsewhere)
+        };
+        if go_elsewhere {
+            return;
+        }
+        self.metrics.add_untaken_messages(count);
+        if self
+            .untaken_logged_at
+            .is_none_or(|at| at.elapsed().as_secs() >= 60)
+        {
+            self.untaken_logged_at = Some(Instant::now());
+            warn!(
+                count,
+                "events of walpost.emit were not published, because no publisher takes them: add an [[outbox]] with \
+                 messages = true"
+            );
         }
     }
 

@@ -259,10 +259,10 @@ fn a_table_of_its_own_shape_needs_only_what_check_prints() {
         scene.kafka.create(topic, 1, &[]);
     }
     let text = walpost.command(&["check"]).expect(0, &[]).out;
-    assert!(text.ends_with("Next: `walpost init`\n"), "{text}");
+    assert!(text.contains("Next: `walpost init --config"), "{text}");
     walpost.command(&["init"]).expect(0, &[]);
     let text = walpost.command(&["check"]).expect(0, &[]).out;
-    assert!(text.contains("Next: `walpost run`"), "{text}");
+    assert!(text.contains("Next: `walpost run --config"), "{text}");
     scene.kafka.delete(&topics);
 }
 
@@ -375,7 +375,7 @@ fn what_is_wrong_with_slot_and_publication_is_named_with_what_mends_it() {
         "publication.unchanged",
         "fail",
         "dropped and created again",
-        "`walpost recover`",
+        "`walpost recover --config",
     );
     walpost
         .command(&["init", "--accept-publication"])

@@ -175,7 +175,7 @@ fn print_sql_prints_the_publication_before_the_slot_and_runs_nothing() {
     );
     let with_rows = ["init", "--print-sql", "--include-existing"];
     let script = scene.walpost().command(&with_rows);
-    script.expect(0, &["`walpost init --include-existing`"]);
+    script.expect(0, &["`walpost init --include-existing --config"]);
     let made = scene.sql.rows("SELECT 1 FROM pg_publication UNION ALL SELECT 1 FROM pg_namespace WHERE nspname = 'walpost'");
     assert!(
         made.is_empty() && scene.slot().is_none(),

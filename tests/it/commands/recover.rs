@@ -544,7 +544,7 @@ fn replay_of_a_dead_letter_knows_a_publisher_that_stands_in_the_table() {
     let replay = walpost.command(&["dead-letters", "replay", &id]);
     let said = format!("{}{}", replay.out, replay.err);
     assert!(
-        said.contains("failed again") || said.contains("see `walpost status`"),
+        said.contains("failed again") || said.contains("see `walpost status --config"),
         "{said}"
     );
 }

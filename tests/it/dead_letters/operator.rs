@@ -314,7 +314,7 @@ fn a_verb_takes_what_it_can_act_on_and_tells_what_it_refuses() {
     verb(&["replay", "--all"]).expect(0, &[&format!("dead letter {more}: replaying")]);
     verb(&["replay", "--all"]).expect(0, &[]);
     verb(&["replay", "--all", "--topic", "x"]).expect(0, &["nothing was done"]);
-    let none = verb(&["replay", "--key", "K"]).expect(1, &["`walpost replay`"]);
+    let none = verb(&["replay", "--key", "K"]).expect(1, &["`walpost replay --config"]);
     assert_eq!(none.err.matches("dead letter").count(), 1, "{}", none.err);
     verb(&["ignore", "--all", "--reason", "over"])
         .expect(0, &[&format!("dead letter {behind}: ignored")]);

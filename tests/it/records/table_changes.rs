@@ -130,7 +130,7 @@ fn postgresql_14_does_not_notice_attached_tables_so_they_are_told_on_every_versi
     // What was in it before is a row of the table now, and not in its topic.
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let mut run = scene.started(&walpost);
     scene.wait_confirmed(60);
     assert!(
@@ -190,7 +190,7 @@ fn partitions_published_under_their_own_names_are_refused_and_recover_brings_the
     walpost.run_to_end().expect(4, &["walpost recover"]);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     wanted.push(row(&scene, 1));
     arrived_at_last(&scene, &wanted);
@@ -321,7 +321,7 @@ fn rows_of_an_unlogged_partition_end_the_publisher_and_recover_brings_them_on_ev
     walpost.run_to_end().expect(4, &["walpost recover"]);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let mut run = scene.started(&walpost);
     wanted.push(row(&scene, 3));
     arrived_at_last(&scene, &wanted);

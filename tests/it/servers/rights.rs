@@ -254,7 +254,7 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
         .expect(0, &["would publish 1 row again"]);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
 
     // The owner changes the publication; walpost records that.
     scene.sql.run(&format!(

@@ -49,10 +49,7 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     let mut walpost = scene.walpost();
     walpost.exits_on_stop = false;
     let mut run = walpost.start();
-    run.wait_says(
-        "run `walpost init`. Publishing is paused, and resumes automatically",
-        60,
-    );
+    run.wait_says("`. Publishing is paused, and resumes automatically", 60);
     walpost.command(&["init"]).expect(0, &[]);
     scene.insert("a", 1);
     scene.wait_records(1);
@@ -75,7 +72,7 @@ fn a_publisher_that_starts_first_waits_for_init_and_a_lost_slot_for_recover() {
     let alter = format!("ALTER PUBLICATION {}", scene.tag);
     scene.sql.run(&format!("{alter} SET (publish = 'update')"));
     run.wait_says("leaves out inserts", 60);
-    run.wait_says("Then run `walpost recover`", 60);
+    run.wait_says("Then run `walpost recover --config", 60);
     scene.sql.run(&format!("{alter} SET (publish = 'insert')"));
     run.wait_says("publishing stays paused: publication", 60);
     run.stop(4);

@@ -175,7 +175,7 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
     let older = format!("UPDATE walpost.meta SET version = {}", VERSION - 1);
     scene.sql.run(&older);
     for command in ["run", "status"] {
-        let hint = "run `walpost init`, which migrates it";
+        let hint = "`, which migrates it";
         walpost.command(&[command]).expect(2, &[hint]);
     }
 }
@@ -214,7 +214,7 @@ fn a_slot_older_than_its_publication_is_told_and_recover_closes_the_gap_on_every
     walpost.command(&["recover"]).expect(2, &["--all"]);
     walpost
         .command(&["recover", "--all"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(4);
@@ -260,7 +260,7 @@ fn the_way_to_a_lost_slot_is_warned_of_and_the_end_says_what_is_at_stake() {
     way.proxy().forward();
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(5);
@@ -289,7 +289,7 @@ fn a_slot_that_was_idle_for_too_long_is_told_with_the_setting_on_every_version()
     assert!(scene.slot().is_some(), "the slot stays as evidence");
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(2);
@@ -335,7 +335,7 @@ fn rows_that_another_reader_confirmed_while_run_waited_end_it_and_recover_publis
     existing.expect(4, &["was moved, or dropped"]);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(7);
@@ -378,7 +378,7 @@ fn rows_that_another_reader_confirmed_between_two_connections_end_the_publisher(
     run.expect_end(4, &["was moved, or dropped", "walpost recover"], 60);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.judge(7);

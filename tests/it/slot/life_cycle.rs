@@ -178,7 +178,7 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
         &[
             "3 events are dead letters",
             "dropped slot",
-            "run `walpost uninstall` again",
+            "run `walpost uninstall --config",
         ],
     );
     operator.run("COMMIT");

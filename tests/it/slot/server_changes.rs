@@ -65,7 +65,7 @@ fn a_promoted_standby_has_no_slot_and_recover_closes_the_gap_on_every_version() 
     }
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     goes_on(&scene, &walpost, 11);
 }
 
@@ -89,7 +89,7 @@ fn a_restored_backup_has_no_slot_and_recover_closes_the_gap_on_every_version() {
     scene.insert("a", 2);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("b", 1);
     scene.wait_confirmed(60);
@@ -130,7 +130,7 @@ fn a_publisher_that_runs_on_writes_no_position_of_a_lost_server_into_a_restored_
     assert_eq!(scene.sql.number(ahead), 0);
     walpost
         .command(&["recover", "--detach"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("b", 1);
     scene.wait_confirmed(60);
@@ -156,7 +156,7 @@ fn after_an_upgrade_with_unpublished_rows_recover_closes_the_gap() {
     scene.insert("a", 2);
     walpost
         .command(&["recover"])
-        .expect(0, &["`walpost run` publishes at most"]);
+        .expect(0, &["`walpost run --config", "` publishes at most"]);
     goes_on(&scene, &walpost, 11);
 }
 

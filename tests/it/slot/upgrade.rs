@@ -84,7 +84,7 @@ fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
         "uninstall --yes",
     ] {
         let command: Vec<_> = command.split(' ').collect();
-        let advice = "run `walpost init`, which migrates it";
+        let advice = "`, which migrates it";
         walpost.command(&command).expect(2, &[advice]);
     }
     walpost.command(&["check"]).expect(3, &["migrates it"]);

@@ -52,8 +52,13 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
       {{- range $key, $value := $.Values.defaults }}{{ $_ := set $entry $key $value }}{{ end }}
       {{- range $key, $value := $written }}{{ $_ := set $entry $key $value }}{{ end }}
       {{- include "walpost.checkConfig" $entry }}
+      {{- $hasShard := or (regexMatch `(?m)^\s*(postgres\.)?shard\s*=\s*["'][^"']` $entry.config) (contains "WALPOST_POSTGRES__SHARD" (toJson $entry.env)) }}
+      {{- /* An explicit `shards: 1` is the way back from shards, which init takes only with shard 1/1. */}}
+      {{- if and (eq $shards 1) (hasKey $written "shards") (not $hasShard) }}
+        {{- $_ := set $entry "env" (append $entry.env (dict "name" "WALPOST_POSTGRES__SHARD" "value" "1/1")) }}
+      {{- end }}
       {{- if gt $shards 1 }}
-        {{- if or (regexMatch `(?m)^\s*(postgres\.)?shard\s*=\s*["'][^"']` $entry.config) (contains "WALPOST_POSTGRES__SHARD" (toJson $entry.env)) }}
+        {{- if $hasShard }}
           {{- fail (printf "%s has shards, so the chart sets postgres.shard: remove that from its config and env" $written.name) }}
         {{- end }}
         {{- $shard := dict "name" "WALPOST_POSTGRES__SHARD" "value" (printf "%d/%d" (add1 $index) $shards) }}
