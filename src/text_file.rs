@@ -7,6 +7,14 @@ pub fn read(path: &Path) -> io::Result<String> {
     decode(&fs::read(path)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "not UTF-8"))
 }
 
+/// Reads the file of a secret. The error names `key` and not the path, because a path that cannot be
+/// opened may be the secret itself, typed in the wrong place.
+pub fn read_secret(path: &Path, key: &str) -> anyhow::Result<String> {
+    read(path).map_err(|error| {
+        anyhow::anyhow!("cannot read {key}, which must be the path of a file: {error}")
+    })
+}
+
 /// Decodes UTF-8, or UTF-16 after a byte order mark, which `>` of Windows PowerShell writes. The
 /// mark is dropped. The error is the text before the first invalid byte.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {

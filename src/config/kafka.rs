@@ -12,7 +12,6 @@ use std::{
     sync::Once,
 };
 
-use anyhow::Context as _;
 use tracing::warn;
 
 use super::{Kafka, Problem};
@@ -238,8 +237,7 @@ pub fn read_property_files(kafka: &Kafka) -> anyhow::Result<Vec<(String, String)
 }
 
 fn read_property_file(name: &str, file: &Path) -> anyhow::Result<(String, String)> {
-    let text = text_file::read(file)
-        .with_context(|| format!("read kafka.property_files.{name} from {}", file.display()))?;
+    let text = text_file::read_secret(file, &format!("kafka.property_files.{name}"))?;
     let text = text.trim_end_matches(['\r', '\n']);
     anyhow::ensure!(
         !text.is_empty(),

@@ -364,9 +364,11 @@ impl Api {
 
     fn login(&self) -> anyhow::Result<Option<HeaderValue>> {
         let it = &self.settings;
-        let text = if let Some(token) = secret(&it.token, &it.token_file)? {
+        let text = if let Some(token) = secret(&it.token, &it.token_file, "registry.token_file")? {
             format!("Bearer {token}")
-        } else if let Some(password) = secret(&it.password, &it.password_file)? {
+        } else if let Some(password) =
+            secret(&it.password, &it.password_file, "registry.password_file")?
+        {
             let pair = format!("{}:{password}", it.username);
             format!("Basic {}", STANDARD.encode(pair))
         } else {
@@ -396,9 +398,13 @@ fn one_line(text: &str) -> String {
 }
 
 /// Reads a file each time, so that a secret can be replaced while walpost runs.
-fn secret(value: &Option<Secret>, file: &Option<PathBuf>) -> anyhow::Result<Option<String>> {
+fn secret(
+    value: &Option<Secret>,
+    file: &Option<PathBuf>,
+    key: &str,
+) -> anyhow::Result<Option<String>> {
     let read = |file: &Path| {
-        let text = text_file::read(file).with_context(|| format!("read {}", file.display()))?;
+        let text = text_file::read_secret(file, key)?;
         anyhow::Ok(text_file::first_line(&text).to_owned())
     };
     match value {

@@ -442,6 +442,8 @@ fn bytes_of_the_stream_become_records_and_a_confirmed_position() {
     for number in 0..100 {
         run.read_transaction();
         run.flush();
+        // This check began before the rows were settled, and does not count for them.
+        run.check(Some(7));
         run.pass(SECOND);
         run.turn();
         run.check(Some(7));

@@ -91,6 +91,7 @@ pub struct CheckSchedule {
     is_requested: bool,
     last_began_at: Instant,
     received_at_last_check: Lsn,
+    settled_at_last_check: Option<Lsn>,
     error: Option<String>,
 }
 
@@ -102,6 +103,7 @@ impl CheckSchedule {
             is_requested: false,
             last_began_at: now,
             received_at_last_check: Lsn::ZERO,
+            settled_at_last_check: None,
             error: None,
         }
     }
@@ -139,8 +141,8 @@ impl CheckSchedule {
                     || (since >= TRAFFIC_INTERVAL && has_traffic)
             }
         };
-        // Without new WAL, the last check failed or found the publication changing: do not spin.
-        let repeat_interval = if has_traffic {
+        // If nothing is new, the last check failed or found the publication changing: do not spin.
+        let repeat_interval = if has_traffic || ledger.settled_to() > self.settled_at_last_check {
             TICK
         } else {
             feedback.interval()
@@ -175,6 +177,7 @@ impl CheckSchedule {
         self.is_requested = false;
         self.last_began_at = now;
         self.received_at_last_check = ledger.received();
+        self.settled_at_last_check = ledger.settled_to();
     }
 
     /// Ends the check in flight and returns it.

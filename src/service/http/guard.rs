@@ -64,8 +64,8 @@ impl Guard {
             return Ok(None);
         };
         let name = file.display();
-        let text = text_file::read(file)
-            .map_err(|error| format!("cannot read http.admin_token_file {name}: {error}"))?;
+        let text = text_file::read_secret(file, "http.admin_token_file")
+            .map_err(|error| format!("{error:#}"))?;
         match text_file::first_line(&text).trim() {
             "" => Err(format!(
                 "http.admin_token_file {name} has no token in its first line"

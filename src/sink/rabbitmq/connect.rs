@@ -216,8 +216,8 @@ fn login(config: &RabbitMq) -> anyhow::Result<AMQPUri> {
     uri.query.frame_max = Some(FRAME_MAX);
     let password = match (&config.password_file, &url.password) {
         (Some(file), _) => {
-            let context = || format!("cannot read rabbitmq.password_file {}", file.display());
-            text_file::first_line(&text_file::read(file).with_context(context)?).to_owned()
+            text_file::first_line(&text_file::read_secret(file, "rabbitmq.password_file")?)
+                .to_owned()
         }
         (None, Some(password)) => password.reveal().to_owned(),
         (None, None) => String::new(),

@@ -98,7 +98,7 @@ impl<'a> TakeOver<'a> {
             }
             None => self.setup.create_publication(place).await?,
         }
-        let before = self.setup.prepare(facts, place).await?;
+        let before = self.setup.make_ready(facts, place).await?;
 
         let (mut at, plugin) = self.wait_for(config, source).await?;
         if source != kept {

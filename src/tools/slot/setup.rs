@@ -150,7 +150,11 @@ impl Setup {
     }
 
     /// Carries out [`Step::Prepare`], and returns the facts that the slot is made with.
-    pub async fn prepare(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<SlotFacts> {
+    pub async fn make_ready(
+        &self,
+        facts: &SlotFacts,
+        place: &Place<'_>,
+    ) -> anyhow::Result<SlotFacts> {
         self.migrate(facts, place).await?;
         horizon::forget_foreign(&self.client).await?;
         let before = self.facts().await?;
@@ -200,7 +204,7 @@ impl Setup {
             match step {
                 Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
                 Step::CreatePublication => self.create_publication(&place).await?,
-                Step::Prepare => before = self.prepare(facts, &place).await?,
+                Step::Prepare => before = self.make_ready(facts, &place).await?,
                 Step::Request(requests) => backfill::request(client, slot, requests).await?,
                 Step::MarkCreating(requests) => {
                     bookkeeping::creating(client, slot, requests.as_deref()).await?;

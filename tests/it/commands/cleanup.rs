@@ -242,8 +242,9 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
     assert!(!all_rows().expect(0, &[]).err.contains(old_last));
     // Then nothing tells which rows are from before the slot.
     walpost.command(&["uninstall", "--yes"]).expect(0, &[]);
+    scene.sql.run("INSERT INTO outbox (seq, aggregate_type, aggregate_id, event_type, payload) VALUES (1, 'order', 'old', 'made', '{}')");
     let existing = walpost.command(&["init", "--include-existing"]);
-    existing.expect(0, &[old_last]);
+    existing.expect(4, &[old_last, "--force"]);
 }
 
 /// Transactions alone don't tell: an UPDATE, an ALTER TABLE and ATTACH PARTITION make old rows look new.

@@ -108,6 +108,7 @@ fn init_and_uninstall_tell_what_they_did_as_one_object() {
     let wanted = serde_json::json!({
         "slot": scene.tag, "publication": scene.tag, "tables": ["public.outbox"], "state": "ready", "life": 1,
         "consistent_point": at, "confirmed_lsn": at, "changed": true, "requested_rows": null, "left_out_rows": 2,
+        "gives_up": [],
     });
     assert_eq!(made, wanted);
     let again = walpost.command(&["init", "--json"]).expect(0, &[]).json();
@@ -124,7 +125,7 @@ fn init_and_uninstall_tell_what_they_did_as_one_object() {
     );
 
     let shown = walpost
-        .command(&["uninstall", "--json"])
+        .command(&["uninstall", "--force", "--json"])
         .expect(2, &["--yes"])
         .json();
     assert_eq!(
@@ -134,8 +135,11 @@ fn init_and_uninstall_tell_what_they_did_as_one_object() {
     assert!(scene.slot().is_some() && shown["unpublished_bytes"].is_u64());
     assert_eq!(shown["unpublished_events"], 0, "rows from before the slot");
     assert_eq!(shown["unfinished_tables"][0], "public.outbox");
+    walpost
+        .command(&["uninstall", "--yes"])
+        .expect(4, &["has yet to publish", "--force"]);
     let dropped = walpost
-        .command(&["uninstall", "--yes", "--json"])
+        .command(&["uninstall", "--yes", "--force", "--json"])
         .expect(0, &[])
         .json();
     assert_eq!(

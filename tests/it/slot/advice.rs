@@ -301,7 +301,7 @@ fn a_second_service_cannot_take_the_slot_of_the_first() {
     site.walpost.init();
     let (role, tag) = (site.scene.server.publisher_name(), &site.scene.tag);
     site.scene.sql.run(&format!(
-        "SET ROLE {role}; CREATE TABLE invoices (LIKE outbox); ALTER PUBLICATION {tag} ADD TABLE invoices; RESET ROLE"
+        "SET ROLE {role}; CREATE TABLE public.invoices (LIKE outbox); ALTER PUBLICATION {tag} ADD TABLE public.invoices; RESET ROLE"
     ));
     let mut second = site.walpost.twin();
     second.set("outbox.table", "public.invoices");

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
@@ -64,7 +64,7 @@ impl Passwords {
         }
         if let Some(file) = &self.file {
             let source = format!("postgres.password_file {}", file.display());
-            let text = text_file::read(file).with_context(|| format!("cannot read {source}"))?;
+            let text = text_file::read_secret(file, "postgres.password_file")?;
             let password = text_file::first_line(&text);
             if password.is_empty() {
                 bail!("{source} has no password in its first line");

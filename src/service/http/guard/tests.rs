@@ -139,7 +139,11 @@ fn a_token_file_that_cannot_be_used_ends_the_start() {
     assert!(stop.to_string().contains("has no token"), "{stop}");
     config.admin_token_file = Some("/nowhere/token".into());
     let stop = Guard::new(&config).err().unwrap();
-    assert!(stop.to_string().contains("/nowhere/token"), "{stop}");
+    let text = stop.to_string();
+    assert!(
+        text.contains("http.admin_token_file") && !text.contains("/nowhere/token"),
+        "{stop}"
+    );
 }
 
 #[test]

@@ -16,8 +16,9 @@ fn insert_many(scene: &Scene, rows: u32, age: &str) {
 /// Returns the value of `--since` in the advice: the WAL position, or else the time.
 fn advised(said: &str, is_position: bool) -> &str {
     let commands = said.split('`');
-    let mut values = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
+    let values = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
     values
+        .filter_map(|rest| rest.split(" --config ").next())
         .find(|value| value.contains('/') == is_position)
         .expect("advice")
 }
