@@ -15,6 +15,7 @@ const INIT: &[&str] = &[
     "CREATE PUBLICATION",
     "CREATE SCHEMA walpost",
     "DELETE FROM walpost.mark WHERE xmin",
+    "SET turn = $2",
     "INTO walpost.slot AS s (slot, state, life",
     "INTO walpost.mark",
     "CREATE_REPLICATION_SLOT",
@@ -35,6 +36,7 @@ const DROP: &str = "pg_drop_replication_slot";
 
 const RECOVER: &[&str] = &[
     "DELETE FROM walpost.mark WHERE xmin",
+    "SET turn = $2",
     "INTO walpost.slot AS s (slot, state, life",
     DROP,
     "INTO walpost.mark",
@@ -249,7 +251,8 @@ fn uninstall_killed_at_any_of_its_changes_is_finished_by_the_next() {
     let place = Place::new(&kafka);
     // Not by the proxy, which is to see the statements of `uninstall` alone.
     let (scene, walpost) = (&place.scene, &place.scene.walpost());
-    let uninstall = ["uninstall", "--yes"];
+    // Forced, because an event waits in the slot.
+    let uninstall = ["uninstall", "--yes", "--force"];
     let mut wanted = Vec::new();
     let mut publishes = |ids: Vec<String>| {
         wanted.extend(ids);

@@ -104,7 +104,7 @@ fn uninstall_drops_by_exact_name_what_is_ours_and_nothing_else() {
     // Shown first; nobody can answer.
     walpost
         .command(&["uninstall"])
-        .expect(2, &["4 events after it are not published", "holds 4 rows"]);
+        .expect(2, &["other slots have the events", "holds 4 rows"]);
     walpost
         .command(&["uninstall", "--yes", "--drop-schema"])
         .expect(1, &[&format!("{tag}_b"), "--drop-schema"]);
@@ -124,6 +124,9 @@ fn uninstall_drops_by_exact_name_what_is_ours_and_nothing_else() {
     );
     other
         .command(&["uninstall", "--yes", "--drop-schema"])
+        .expect(4, &["4 events after it are not published", "--force"]);
+    other
+        .command(&["uninstall", "--yes", "--drop-schema", "--force"])
         .expect(
             0,
             &[
@@ -178,7 +181,7 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
         &[
             "3 events are dead letters",
             "dropped slot",
-            "run `walpost uninstall --config",
+            "run this command again",
         ],
     );
     operator.run("COMMIT");
