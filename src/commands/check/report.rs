@@ -156,7 +156,9 @@ fn put(text: &mut String, indent: &str, finding: &Finding) {
 
 fn put_fix(text: &mut String, finding: &Finding) {
     let fix = finding.fix.as_deref().unwrap_or_default();
-    for (number, line) in steps(fix).iter().enumerate() {
+    // Here, because `steps` removes the backticks by which a command is found.
+    let fix = crate::command_line::complete(fix);
+    for (number, line) in steps(&fix).iter().enumerate() {
         let arrow = if number == 0 { '→' } else { ' ' };
         let _ = writeln!(text, "        {arrow} {}", shown(line));
     }

@@ -252,9 +252,12 @@ fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
         .id
         .to_string();
     scene.sql.run("UPDATE public.outbox SET headers = '{}'");
-    let advice = [format!("resend {id}`"), format!("ignore {id} --reason")];
+    let advice = [
+        format!("resend {id} --config"),
+        format!("ignore {id} --config"),
+    ];
     verb(&["replay", &id]).expect(1, &["stored copy", &advice[0], &advice[1]]);
-    verb(&["resend", &id]).expect(0, &[": published", &format!("replay {id}`")]);
+    verb(&["resend", &id]).expect(0, &[": published", &format!("replay {id} --config")]);
     verb(&["ignore", &id, "--reason", "resent"]).expect(0, &[]);
     let records = scene.wait_records(2);
     assert_eq!(records[0].event_id(), bad);

@@ -108,6 +108,7 @@ fn conditions(sql: &Sql) {
         let name: &str = object.get(0);
         let expected = match name {
             "dead_letter_due" => allows(Change::Due).to_string(),
+            "dead_letter_ignored" => "'ignored'".to_string(),
             "consumer_dead_letter_open" => SCHEDULED.to_string(),
             _ => OPEN.to_string(),
         };

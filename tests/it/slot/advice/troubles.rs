@@ -132,7 +132,7 @@ pub fn changed_with_deleted_rows(site: &mut Site) {
 pub fn table_replaced(site: &mut Site) {
     change(
         site,
-        "CREATE TABLE fresh (LIKE outbox INCLUDING ALL); alter table outbox rename to old; alter table fresh rename to outbox",
+        "CREATE TABLE public.fresh (LIKE outbox INCLUDING ALL); alter table outbox rename to old; alter table fresh rename to outbox",
     );
 }
 
