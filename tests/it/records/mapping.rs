@@ -152,7 +152,11 @@ fn rows_that_are_there_are_published_of_every_table() {
     expected.sort_unstable();
     assert_eq!(found, expected);
     for record in &records {
-        assert_eq!(record.texts()[1..], [("walpost_replay", Some("backfill"))]);
+        let marks = [
+            ("walpost_replay", Some("backfill")),
+            ("walpost_time", Some("unknown")),
+        ];
+        assert_eq!(record.texts()[1..], marks);
     }
     run.stop(0);
 }

@@ -379,7 +379,7 @@ fn a_table_that_left_the_publications_reach_for_a_moment_is_told_on_every_versio
         assert!(scene.sql.rows(has_reach).is_empty());
         walpost
             .command(&["init"])
-            .expect(0, &["nothing was changed"]);
+            .expect(0, &["is ready", "nothing else was changed"]);
         assert!(!scene.sql.rows(has_reach).is_empty());
         scene.sql.run(ddl);
         walpost.run_to_end().expect(4, &["has changed since"]);
