@@ -147,7 +147,13 @@ impl Site {
         match step {
             Ask(line) => {
                 let said = self.walpost.command(&Vec::from_iter(line.split(' ')));
-                self.advice += &(said.out + &said.err);
+                // `check` prints a fix that is one command without backticks.
+                for line in (said.out + &said.err).lines() {
+                    self.advice += &match line.split_once("→ walpost ") {
+                        Some((_, command)) => format!("`walpost {command}`\n"),
+                        None => format!("{line}\n"),
+                    };
+                }
             }
             Follow(start) => self.follow(start, 0),
             Refused(start) => self.follow(start, 4),

@@ -20,6 +20,7 @@ const INIT: &[&str] = &[
     "INTO walpost.mark",
     "CREATE_REPLICATION_SLOT",
     "INTO walpost.slot AS s (slot, state, system_identifier",
+    "SET init_options",
     "UPDATE walpost.covered SET above",
 ];
 
@@ -47,6 +48,7 @@ const RECOVER: &[&str] = &[
 const UNINSTALL: &[&str] = &[
     "pg_drop_replication_slot(slot_name)",
     "DROP PUBLICATION",
+    "DROP SEQUENCE",
     "DELETE FROM walpost.slot",
 ];
 

@@ -290,7 +290,9 @@ fn the_password_is_looked_for_in_order_and_read_anew() {
     fs::remove_file(&file).unwrap();
     let error = format!("{:#}", info.password(&info.hosts[0]).unwrap_err());
     assert!(
-        error.starts_with(&format!("cannot read {name}: No such file")),
+        error.starts_with("cannot read postgres.password_file")
+            && error.contains("No such file")
+            && !error.contains(&*file.to_string_lossy()),
         "{error}"
     );
     assert_eq!(case.resolve(&postgres).unwrap_err(), error);
