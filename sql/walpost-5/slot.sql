@@ -43,3 +43,6 @@ LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_tem
     AND NOT EXISTS (SELECT FROM recorded r WHERE r.count > 1 GROUP BY r.oid, r.count HAVING count(DISTINCT r.common) > 1)
   ORDER BY CASE WHEN (SELECT count(DISTINCT r.condition) > 1 FROM recorded r) THEN w.since_xid END DESC, w.since_xid LIMIT 1
 $$;
+
+-- The timeline of the note, as in the name of a WAL file. A promotion can leave the sequence unreadable.
+ALTER TABLE walpost.slot ADD COLUMN noted_timeline text;

@@ -374,8 +374,9 @@ fn with_gap(kafka: &Breakable) -> (Place<'_>, Vec<String>) {
     run.stop(0);
     let mut late = scene.insert("a", 2);
     scene.drop_slot();
+    // With two-phase decoding, so that `recover` has to replace the slot.
     scene.sql.run(&format!(
-        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput')",
+        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput', false, true)",
         scene.tag
     ));
     late.extend(scene.insert("a", 1));
