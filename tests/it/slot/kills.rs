@@ -195,7 +195,7 @@ fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version(
         let (scene, walpost) = (&place.scene, &place.walpost);
         let (mut init, mut wanted) = (vec!["init", "--create-table"], Vec::new());
         // Every other time the table has a row already. The flag adds no statement, so no place to be killed at.
-        if index % 2 == 1 && words != INIT[INIT.len() - 1] {
+        if index % 2 == 1 && index < INIT.len() - 2 {
             scene.create_table("jsonb");
             wanted = scene.insert("a", 1);
             init.push("--include-existing");
