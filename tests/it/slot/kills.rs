@@ -194,8 +194,8 @@ fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version(
         let place = Place::new(&kafka);
         let (scene, walpost) = (&place.scene, &place.walpost);
         let (mut init, mut wanted) = (vec!["init", "--create-table"], Vec::new());
-        // Every other time the table has a row already. The flag adds no statement, so no place to be killed at.
-        if index % 2 == 1 && index < INIT.len() - 2 {
+        // Every other time the table has a row already. The flag adds one statement, which records it.
+        if words == "SET init_options" || (index % 2 == 1 && words != INIT[INIT.len() - 1]) {
             scene.create_table("jsonb");
             wanted = scene.insert("a", 1);
             init.push("--include-existing");
@@ -203,7 +203,11 @@ fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version(
         place.kill_at(&init, words, side);
         // The slot is all that an event needs, once it is ready.
         match place.state().as_deref() {
-            Some("ready") => wanted.extend(scene.insert("a", 1)),
+            Some("ready") => {
+                // The request was stored with the slot.
+                init.retain(|word| *word != "--include-existing");
+                wanted.extend(scene.insert("a", 1));
+            }
             _ => {
                 let is_half_a_schema = words.starts_with("SET version") || words.contains("SCHEMA");
                 let refused = walpost.run_to_end();
