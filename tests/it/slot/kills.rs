@@ -203,11 +203,11 @@ fn init_killed_at_any_of_its_changes_is_made_whole_by_the_next_on_every_version(
         place.kill_at(&init, words, side);
         // The slot is all that an event needs, once it is ready.
         match place.state().as_deref() {
-            Some("ready") => {
-                // The request was stored with the slot.
-                init.retain(|word| *word != "--include-existing");
-                wanted.extend(scene.insert("a", 1));
+            // The request was stored with the slot. A new row would come twice: by the backfill, and by the stream.
+            Some("ready") if !wanted.is_empty() => {
+                init.retain(|word| *word != "--include-existing")
             }
+            Some("ready") => wanted.extend(scene.insert("a", 1)),
             _ => {
                 let is_half_a_schema = words.starts_with("SET version") || words.contains("SCHEMA");
                 let refused = walpost.run_to_end();
