@@ -56,7 +56,7 @@ pub struct Claim {
 const NOTED_TIMELINE: &str =
     "pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
 
-/// Creates the sequence of the settled position, anew on each timeline. It belongs to the owner of the
+/// Creates the sequence of the settled position, once for each timeline. It belongs to the owner of the
 /// schema's tables, also if a superuser runs the publisher.
 pub(super) async fn create_sequence(
     client: &Client,
