@@ -1,8 +1,10 @@
 -- Version 5 of schema walpost: positions that walpost has noted, and changes of shards.
 
-ALTER TABLE walpost.slot ADD noted_in text, ADD noted_epoch bigint, ADD outboxes jsonb, ADD takes_messages boolean, ADD turn bigint, ADD init_options text;
+ALTER TABLE walpost.slot ADD noted_in text, ADD noted_epoch bigint, ADD noted_timeline integer,
+  ADD outboxes jsonb, ADD takes_messages boolean, ADD turn bigint, ADD init_options text;
 COMMENT ON COLUMN walpost.slot.noted_in IS 'the unlogged sequence that has the settled position; a slot beyond it was moved by another program';
 COMMENT ON COLUMN walpost.slot.noted_epoch IS 'the sequence counts only in this epoch, because an earlier release does not set it';
+COMMENT ON COLUMN walpost.slot.noted_timeline IS 'the sequence counts only on this timeline, because a promotion can leave it unreadable';
 COMMENT ON COLUMN walpost.slot.outboxes IS 'the names of the tables that the slot publishes, by their oids';
 COMMENT ON COLUMN walpost.slot.takes_messages IS 'whether its last publisher published the events of walpost.emit';
 COMMENT ON COLUMN walpost.slot.turn IS 'rises with each hand-over between numbers of shards; the number with the highest one publishes the table';
@@ -43,6 +45,3 @@ LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_tem
     AND NOT EXISTS (SELECT FROM recorded r WHERE r.count > 1 GROUP BY r.oid, r.count HAVING count(DISTINCT r.common) > 1)
   ORDER BY CASE WHEN (SELECT count(DISTINCT r.condition) > 1 FROM recorded r) THEN w.since_xid END DESC, w.since_xid LIMIT 1
 $$;
-
--- The timeline of the note, as in the name of a WAL file. A promotion can leave the sequence unreadable.
-ALTER TABLE walpost.slot ADD COLUMN noted_timeline text;

@@ -10,21 +10,28 @@
 //! - A publisher that finds the slot missing, invalidated or moved lowers the reserve to the last
 //!   known position. A slot that is created later begins beyond it.
 
-use super::facts::{SlotBookkeeping, SlotFacts};
+use super::{
+    facts::{SlotBookkeeping, SlotFacts},
+    timeline::TIMELINE,
+};
 use crate::core::wal::position::Lsn;
 
 /// The first version of PostgreSQL with unlogged sequences.
 pub const FIRST_VERSION: i32 = 150_000;
 
-/// The position in the sequence, as SQL; NULL where there is none. `j` is the row of `walpost.slot`
+/// Returns the position in the sequence, as SQL; NULL where there is none. `j` is the row of `walpost.slot`
 /// as jsonb, as its columns depend on the schema's version. A standby cannot read the sequence, and
 /// a promotion can leave its page invalid, so it is read only on the timeline of the note.
 ///
 /// It only rises within an epoch, so it must be read after the slot's position.
-pub const NOTED: &str = "CASE WHEN j -> 'noted_epoch' = j -> 'epoch' AND NOT pg_catalog.pg_is_in_recovery() THEN
-    CASE WHEN j ->> 'noted_timeline' = pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)
-        AND pg_catalog.has_sequence_privilege(pg_catalog.to_regclass(j ->> 'noted_in'), 'SELECT')
-      THEN '0/0'::pg_catalog.pg_lsn + pg_catalog.pg_sequence_last_value(pg_catalog.to_regclass(j ->> 'noted_in')) END END";
+pub fn noted() -> String {
+    format!(
+        "CASE WHEN j -> 'noted_epoch' = j -> 'epoch' AND NOT pg_catalog.pg_is_in_recovery() THEN
+           CASE WHEN j ->> 'noted_timeline' = {TIMELINE}::text
+               AND pg_catalog.has_sequence_privilege(pg_catalog.to_regclass(j ->> 'noted_in'), 'SELECT')
+             THEN '0/0'::pg_catalog.pg_lsn + pg_catalog.pg_sequence_last_value(pg_catalog.to_regclass(j ->> 'noted_in')) END END"
+    )
+}
 
 /// Returns the name of the slot's sequence. The slot's own name may leave no room for a prefix.
 pub fn sequence(slot: &str) -> String {

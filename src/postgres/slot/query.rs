@@ -12,8 +12,7 @@ use tokio_postgres::{
 use super::{
     condition,
     facts::{Names, SlotFacts, can_decode},
-    position::NOTED,
-    schema_version,
+    position, schema_version,
     timeline::TIMELINE,
 };
 use crate::postgres::client::{error::unless_denied, quote::ident, sql::FromJson};
@@ -239,8 +238,9 @@ fn query(variant: &QueryVariant) -> String {
         false => "NULL".into(),
     };
     let record = if variant.has_record {
+        let noted = position::noted();
         format!(
-            "(SELECT j || pg_catalog.jsonb_build_object('timeline', t.timeline, 'noted_lsn', {NOTED}, 'messages_go_elsewhere',
+            "(SELECT j || pg_catalog.jsonb_build_object('timeline', t.timeline, 'noted_lsn', {noted}, 'messages_go_elsewhere',
                 EXISTS (SELECT FROM walpost.slot o WHERE o.slot <> $1 AND pg_catalog.to_jsonb(o) -> 'takes_messages' = 'true'))
               FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot), pg_catalog.to_jsonb(s) j WHERE s.slot = $1)"
         )

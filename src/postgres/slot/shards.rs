@@ -15,7 +15,7 @@ use crate::{
     core::wal::position::Lsn,
     postgres::{
         client::{error::explain, quote::literal},
-        slot::{facts::Names, health::MISSED_AFTER, position::NOTED},
+        slot::{facts::Names, health::MISSED_AFTER, position},
     },
 };
 
@@ -207,6 +207,7 @@ impl Peers {
 pub fn query(table: u32) -> String {
     let print = format!("s.publication, '$[*] ? (@.table == {table})'");
     let missed = format!("(s.publication ->> '{MISSED_AFTER}' IS NOT NULL)");
+    let noted = position::noted();
     format!(
         "SELECT coalesce(pg_catalog.json_agg(p ORDER BY p.slot), '[]')::text FROM (
            SELECT s.slot, pg_catalog.jsonb_path_query_first({print}) ->> 'filter' AS filter,
@@ -221,7 +222,7 @@ pub fn query(table: u32) -> String {
              EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.read_to > at.position)) AS has_backfill
            FROM walpost.slot s CROSS JOIN pg_catalog.to_jsonb(s) j
              LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database,
-             LATERAL (SELECT CASE WHEN r.confirmed_flush_lsn <= least(s.reserved_lsn, {NOTED}) THEN r.confirmed_flush_lsn END AS position) ours,
+             LATERAL (SELECT CASE WHEN r.confirmed_flush_lsn <= least(s.reserved_lsn, {noted}) THEN r.confirmed_flush_lsn END AS position) ours,
              LATERAL (SELECT greatest(s.confirmed_lsn, s.consistent_point, ours.position) AS position) at
            WHERE pg_catalog.jsonb_path_exists({print}) OR {missed} AND j -> 'outboxes' -> '{table}' IS NOT NULL) p"
     )

@@ -52,10 +52,6 @@ pub struct Claim {
     pub may_note: bool,
 }
 
-/// The server's timeline as `walpost.slot.noted_timeline` has it.
-const NOTED_TIMELINE: &str =
-    "pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
-
 /// Creates the sequence of the settled position, once for each timeline. It belongs to the owner of the
 /// schema's tables, also if a superuser runs the publisher.
 pub(super) async fn create_sequence(
@@ -66,7 +62,7 @@ pub(super) async fn create_sequence(
     let text = format!(
         "SELECT pg_catalog.pg_get_userbyid(relowner)::text FROM pg_catalog.pg_class
          WHERE oid = 'walpost.slot'::pg_catalog.regclass AND (pg_catalog.to_regclass('{name}') IS NULL
-           OR EXISTS (SELECT FROM walpost.slot WHERE slot = {} AND noted_timeline IS DISTINCT FROM {NOTED_TIMELINE}))",
+           OR EXISTS (SELECT FROM walpost.slot WHERE slot = {} AND noted_timeline IS DISTINCT FROM {TIMELINE}))",
         literal(slot)
     );
     let Some(row) = client.query_typed(&text, &[]).await?.pop() else {
@@ -103,7 +99,7 @@ pub(super) async fn take_over(
          WITH line AS (INSERT INTO walpost.timeline AS t (slot, timeline) SELECT slot, {TIMELINE} FROM walpost.slot
              WHERE slot = {name} AND epoch = {after}
            ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline WHERE t.timeline <> excluded.timeline)
-         UPDATE walpost.slot SET epoch = epoch + 1, updated_at = pg_catalog.now(), noted_timeline = {NOTED_TIMELINE},
+         UPDATE walpost.slot SET epoch = epoch + 1, updated_at = pg_catalog.now(), noted_timeline = {TIMELINE},
            holder = pg_catalog.current_setting('application_name'), outboxes = {outboxes}, takes_messages = {takes_messages},
            reserved_lsn = '{stands}', noted_in = '{sequence}',
            noted_epoch = CASE WHEN pg_catalog.has_sequence_privilege(pg_catalog.to_regclass('{sequence}'), 'UPDATE')
