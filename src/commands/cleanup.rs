@@ -244,7 +244,13 @@ impl Cleaned {
         advice: Option<Advice>,
     ) -> Cleaned {
         let slowest = horizon.first();
-        let held_back = slowest.filter(|slot| slot.at.is_none() || horizon.len() > 1);
+        let held_back_by = match &pass.hold {
+            // Two slots can have the same horizon, and the first may be the caller's own.
+            Some(Hold::OtherSlot(slot)) => Some(slot),
+            _ => slowest
+                .filter(|slot| slot.at.is_none() || horizon.len() > 1)
+                .map(|slot| &slot.slot),
+        };
         Cleaned {
             outbox: outbox.table.to_string(),
             mode: "delete",
@@ -253,7 +259,7 @@ impl Cleaned {
             horizon: slowest
                 .and_then(|slot| slot.at)
                 .map(|(lsn, at)| SlotHorizon { lsn, at }),
-            held_back_by: held_back.map(|slot| slot.slot.clone()),
+            held_back_by: held_back_by.cloned(),
             held_back: pass.hold.as_ref().map(Hold::to_string),
             more: pass.more,
             dead_rows,
