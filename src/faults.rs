@@ -65,6 +65,8 @@ planted! {
     ForgetFailed = "forget-failed",
     /// A new producer begins while the last one still has records.
     ReplaceEarly = "replace-early",
+    /// The records of one partition go through different producers.
+    AnyProducer = "any-producer",
     /// Suspects go while others are on their way.
     AloneInCompany = "alone-in-company",
     /// A closed topic is asked for again without a pause.

@@ -98,6 +98,11 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         !kafka.brokers.trim().is_empty(),
         "write host:port, several with commas",
     )?;
+    sound(
+        "kafka.max_producers",
+        (1..=32).contains(&kafka.max_producers),
+        "1 to 32 producers",
+    )?;
     kafka::refuse(kafka)?;
     kafka.token.check()?;
     if let Some(rabbitmq) = rabbitmq {

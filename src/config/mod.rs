@@ -206,6 +206,8 @@ pub struct Kafka {
     /// `host:port`, comma-separated; the file may have an array. Falls back to `KAFKA_BROKERS`.
     #[serde(deserialize_with = "kafka::brokers::deserialize")]
     pub brokers: String,
+    /// The most producers among which a publisher divides the partitions.
+    pub max_producers: usize,
     /// librdkafka producer properties, passed on.
     #[serde(deserialize_with = "units::properties")]
     pub properties: BTreeMap<String, String>,
@@ -222,6 +224,7 @@ impl std::fmt::Debug for Kafka {
         let names: Vec<_> = self.properties.keys().collect();
         f.debug_struct("Kafka")
             .field("brokers", &self.brokers)
+            .field("max_producers", &self.max_producers)
             .field("properties", &names)
             .field("property_files", &self.property_files)
             .field("token", &self.token)
@@ -233,6 +236,7 @@ impl Default for Kafka {
     fn default() -> Self {
         Kafka {
             brokers: "localhost:9092".into(),
+            max_producers: 8,
             properties: BTreeMap::new(),
             property_files: BTreeMap::new(),
             token: Token::default(),

@@ -210,6 +210,9 @@ pub struct Setup {
     /// An event that RabbitMQ cannot route is a dead letter at once, and its topic stays open.
     #[serde(default)]
     pub routes_by_header: bool,
+    /// How many producers Kafka's sink may add to its first.
+    #[serde(default)]
+    pub more_producers: usize,
 }
 
 impl Setup {
@@ -229,6 +232,7 @@ impl Setup {
             between_invalidations: dice.pick(&[5, 30, 1000]),
             has_few_bytes: dice.one_in(5),
             routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
+            more_producers: dice.pick(&[0, 1, 3]),
         }
     }
 

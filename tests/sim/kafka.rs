@@ -19,7 +19,7 @@ use walpost::core::{
     record::mapper::Record,
     sink::kafka::{
         Answer, Enqueue, Fatal, Outcome, Settled, Source, TopicQuestion, TopicState,
-        error_code::Code, partitioner::Partitioner,
+        error_code::Code, partitioner::Partitioner, pool::Pool,
     },
     wal::position::Position,
 };
@@ -41,6 +41,9 @@ const PARTITIONS: usize = 2;
 const MOST_REQUESTS: usize = 5;
 /// `retry.backoff.ms`, which the client library shortens by a fifth at most.
 const RETRY_BACKOFF: Duration = Duration::from_millis(80);
+
+/// What each report says of its record's wait: so long that a pool grows under the few records of a history.
+const WAITED: Duration = Duration::from_millis(500);
 
 /// Why an event cannot be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,16 +202,39 @@ impl Enqueue for Handle {
     }
 }
 
-/// Makes a producer for a publisher.
-pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, source: Source, room: usize) -> Handle {
+/// What a publisher asks for. `batch_size` is in bytes.
+#[derive(Clone, Copy)]
+pub struct Order {
+    pub source: Source,
+    pub pool_size: usize,
+    pub batch_size: Option<u32>,
+}
+
+impl Order {
+    pub fn first(source: Source) -> Self {
+        Order {
+            source,
+            pool_size: 1,
+            batch_size: None,
+        }
+    }
+}
+
+/// Makes the producers of a publisher's pool.
+pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Pool<Handle> {
+    let members = (0..order.pool_size).map(|_| make_one(kafka, process, order, room));
+    Pool::new(members.collect())
+}
+
+fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Handle {
     let mut inner = kafka.borrow_mut();
     let number = inner.producers.len();
     inner.producers.push(Some(Producer {
         process,
-        source,
+        source: order.source,
         room,
         queued: 0,
-        batch_size: USUAL_LIMIT,
+        batch_size: order.batch_size.map_or(USUAL_LIMIT, |size| size as usize),
         stale: Default::default(),
         lanes: Vec::new(),
         fatal: None,
@@ -296,13 +322,18 @@ impl Kafka {
                     seq: sent.seq,
                     partition: lane.partition as i32,
                     outcome: Outcome::Failed(code),
+                    waited: WAITED,
                 });
             }
         }
         producer.queued = 0;
     }
 
-    pub fn end(&mut self, ended: &Handle) {
+    pub fn end(&mut self, ended: &Pool<Handle>) {
+        ended.members().iter().for_each(|one| self.end_one(one));
+    }
+
+    fn end_one(&mut self, ended: &Handle) {
         let producer = self.producers[ended.number].take();
         if let Some(producer) = &producer {
             self.list(producer.process);
@@ -494,6 +525,7 @@ impl Kafka {
                 seq: sent.seq,
                 partition: lane.partition as i32,
                 outcome,
+                waited: WAITED,
             });
         }
         if outcome != Outcome::Delivered && producer.source == Source::Main {
@@ -513,12 +545,11 @@ impl Kafka {
         }
     }
 
-    /// The main producer of this publisher fails for a reason of its own.
+    /// One of this publisher's main producers fails for a reason of its own.
     pub fn fail_main(&mut self, process: usize) {
-        for number in self.of(process) {
-            if self.producer(number).source == Source::Main {
-                self.fails(number, false);
-            }
+        let mut numbers = self.of(process);
+        if let Some(number) = numbers.find(|number| self.producer(*number).source == Source::Main) {
+            self.fails(number, false);
         }
     }
 

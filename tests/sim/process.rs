@@ -26,6 +26,7 @@ use walpost::{
         sink::kafka::{
             self, ClientReport, KafkaSink, Settled, Source, TopicQuestion, TopicState,
             partitioner::Partitioner,
+            pool::Pool,
             topic_settings::{Limit, TopicSettings},
         },
         wal::position::Lsn,
@@ -41,7 +42,7 @@ use self::{
 use crate::{
     dice::Dice,
     history::{Setup, Trace},
-    kafka::{Handle, Kafka, make},
+    kafka::{Handle, Kafka, Order, make},
     postgres::{Link, Postgres, Row, Server, TABLE},
     rabbitmq::{self, RabbitMq},
 };
@@ -158,7 +159,7 @@ pub struct Process {
     reply: Option<Result<Reply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(LaneId, String)>>,
-    makes: Vec<(Source, Duration, Option<u32>)>,
+    makes: Vec<(Order, Duration)>,
     conversions: Vec<(Seq, Box<Conversion>)>,
     /// So far its clock on the wall is wrong.
     pub skew: SignedDuration,
@@ -273,6 +274,7 @@ impl Process {
         let kafka = kafka::Settings {
             brokers: "kafka".into(),
             batch_size: 1 << 20,
+            max_producers: 1 + setup.more_producers,
             partitioner: Partitioner::configured("murmur2_random", |name| {
                 (name == "topic.metadata.refresh.interval.ms").then_some("5000")
             }),
@@ -287,7 +289,14 @@ impl Process {
                 process: self.number,
             },
             None => {
-                let make = |source| make(outside.kafka, self.number, source, setup.in_flight_rows);
+                let make = |source| {
+                    make(
+                        outside.kafka,
+                        self.number,
+                        Order::first(source),
+                        setup.in_flight_rows,
+                    )
+                };
                 let (main, probe) = (make(Source::Main), make(Source::Probe));
                 AnySink::Kafka(Box::new(KafkaSink::new(now, kafka, main, probe, seed)))
             }
@@ -782,11 +791,11 @@ impl Process {
             outside.say(self.number, || "finds a new password".into());
             events.push(kafka::Event::Credentials);
         }
-        let is_due = |(_, at, _): &mut (Source, Duration, _)| outside.clock >= *at;
-        for (source, _, batch_size) in self.makes.extract_if(.., is_due) {
+        let is_due = |(_, at): &mut (Order, Duration)| outside.clock >= *at;
+        for (order, _) in self.makes.extract_if(.., is_due) {
             let room = outside.setup.in_flight_rows;
-            let made = make(outside.kafka, self.number, source, room).with_batches(batch_size);
-            events.push(kafka::Event::Producer(source, Box::new(Ok(made))));
+            let made = make(outside.kafka, self.number, order, room);
+            events.push(kafka::Event::Producer(order.source, Box::new(Ok(made))));
         }
         let conversion = self.conversions.pop();
         let moved = !events.is_empty() || conversion.is_some();
@@ -840,7 +849,7 @@ impl Process {
     fn handle_sink(
         &mut self,
         outside: &Outside,
-        events: impl IntoIterator<Item = kafka::Event<Handle>>,
+        events: impl IntoIterator<Item = kafka::Event<Pool<Handle>>>,
     ) {
         for event in events {
             self.handle_any(outside, AnyEvent::Kafka(event));
@@ -948,9 +957,17 @@ impl Process {
             Command::Sink(AnyCommand::Kafka(command)) => match command {
                 kafka::Command::MakeProducer {
                     source,
+                    pool_size,
                     after,
                     batch_size,
-                } => self.makes.push((source, clock + after, batch_size)),
+                } => self.makes.push((
+                    Order {
+                        source,
+                        pool_size,
+                        batch_size,
+                    },
+                    clock + after,
+                )),
                 kafka::Command::EndProducer(_, producer) => {
                     outside.kafka.borrow_mut().end(&producer)
                 }

@@ -260,6 +260,7 @@ impl Run {
         let kafka = kafka::Settings {
             brokers: "b".into(),
             batch_size: 1_000_000,
+            max_producers: 1,
             partitioner: Partitioner::named("murmur2_random"),
         };
         let mut run = Run {
@@ -418,6 +419,7 @@ impl Run {
             seq,
             partition: 0,
             outcome,
+            waited: Duration::ZERO,
         };
         self.handle(Event::Delivery(settled));
     }

@@ -270,6 +270,7 @@ impl Run {
         let kafka = kafka::Settings {
             brokers: "b".into(),
             batch_size: 1_000_000,
+            max_producers: 1,
             partitioner: partitioner(),
         };
         let (shape, relations) = shape_of(on_poison);
@@ -420,6 +421,7 @@ impl Run {
             seq,
             partition: partition as i32,
             outcome,
+            waited: Duration::ZERO,
         }));
     }
 

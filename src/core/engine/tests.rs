@@ -161,6 +161,7 @@ impl Run {
         let kafka = kafka::Settings {
             brokers: "kafka".into(),
             batch_size: 1 << 20,
+            max_producers: 1,
             partitioner: Partitioner::named("murmur2_random"),
         };
         let sink = KafkaSink::new(now, kafka, producer.clone(), Fake::default(), 1);
@@ -389,6 +390,7 @@ impl Run {
                 seq,
                 partition: 0,
                 outcome,
+                waited: Duration::ZERO,
             }));
         }
         count

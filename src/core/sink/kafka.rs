@@ -4,7 +4,8 @@
 //! Records go in batches through the main producer, which is idempotent and gapless: its first
 //! failure ends it, so no record passes a failed one. A broker refuses a batch as a whole, so the
 //! records of a refused batch are sent again one at a time, through the probe producer, which
-//! survives a refusal. Only a record that fails there is reported as refused.
+//! survives a refusal. Only a record that fails there is reported as refused. The main producer may
+//! be a [`pool`] of several.
 //!
 //! # Invariants
 //!
@@ -29,6 +30,7 @@ mod metadata;
 pub mod partition_health;
 pub mod partitioner;
 pub mod partitions;
+pub mod pool;
 mod probe;
 mod producers;
 mod topic;
@@ -45,6 +47,7 @@ use self::{
     in_flight::InFlight,
     metadata::MetadataRequests,
     partitioner::Partitioner,
+    pool::PoolSize,
     probe::Probe,
     producers::Producers,
     topic::Topic,
@@ -75,6 +78,8 @@ pub struct Settings {
     /// The producers' `batch.size`, in bytes.
     pub batch_size: u32,
     pub partitioner: Partitioner,
+    /// The most producers in the main one's pool.
+    pub max_producers: usize,
 }
 
 pub enum Event<P> {
@@ -97,6 +102,7 @@ pub enum Command<P> {
     /// Create a producer after a pause. `batch_size` replaces the configured one, in bytes.
     MakeProducer {
         source: Source,
+        pool_size: usize,
         after: Duration,
         batch_size: Option<u32>,
     },
@@ -115,6 +121,7 @@ pub struct KafkaSink<P> {
     in_flight: InFlight,
     requests: MetadataRequests,
     batch_size: BatchSize,
+    pool_size: PoolSize,
     health: ClusterHealth,
     partitioner: Partitioner,
     /// When the brokers were last assumed to have forgotten the main producer.
@@ -134,6 +141,7 @@ impl<P: Enqueue> KafkaSink<P> {
             in_flight: InFlight::default(),
             requests: MetadataRequests::new(now.instant),
             batch_size: BatchSize::new(settings.batch_size),
+            pool_size: PoolSize::new(now.instant, settings.max_producers),
             health: ClusterHealth::new(settings.brokers),
             partitioner: settings.partitioner,
             cooled_at: now.instant,
@@ -250,6 +258,8 @@ impl<P: Enqueue> KafkaSink<P> {
                     if topic.clears_oversized_batch(seq) {
                         self.batch_size.on_batch_cleared();
                     }
+                } else {
+                    self.pool_size.on_delivered(settled.waited);
                 }
                 if !is_stale {
                     self.producers.reset_backoff();
@@ -266,6 +276,15 @@ impl<P: Enqueue> KafkaSink<P> {
                 retry: Retry::First,
                 isolate: false,
             }),
+            Outcome::Failed(Code::PurgeQueue)
+                if source == Source::Main && self.producers.is_retiring() =>
+            {
+                reports.push(Report::Returned {
+                    seq,
+                    retry: Retry::AfterRewind,
+                    isolate: false,
+                });
+            }
             Outcome::Failed(code) => self.on_failure(now, lane, settled, code, probe, reports),
         }
     }
@@ -327,7 +346,7 @@ impl<P: Enqueue> KafkaSink<P> {
     }
 
     fn install_main(&mut self, main: P, rows: usize) {
-        if self.health.trouble().is_none() {
+        if self.health.trouble().is_none() && !self.producers.is_retiring() {
             info!(
                 rows,
                 "new producer; rows without an acknowledgement are sent again"
@@ -435,9 +454,30 @@ impl<P: Enqueue> KafkaSink<P> {
         if let Some(Fatal { reason, .. }) = old.fatal().filter(|fatal| !fatal.by_record) {
             self.health.on_trouble(now, Trouble::ProducerEnded, &reason);
         }
-        self.counters.restarts += 1;
+        self.counters.restarts += u64::from(!self.producers.is_retiring());
         self.commands.push(Command::EndProducer(Source::Main, old));
         self.make_producer(Source::Main);
+    }
+
+    /// Replaces the main producer by a larger pool, if records wait for their turn. All topics wait
+    /// for a replacement, so none begins while a broker may not answer.
+    fn grow_pool(&mut self, now: Instant) {
+        let is_well = self.is_ready() && self.health.trouble().is_none();
+        let partitions = || {
+            let is_stalled = |topic: &Topic| topic.stall(now).is_some();
+            if !is_well || self.topics.iter().any(is_stalled) {
+                return 0;
+            }
+            self.topics.iter().map(Topic::open_partitions).sum()
+        };
+        if let Some(waited) = self.pool_size.grow(now, partitions) {
+            info!(
+                producers = self.pool_size.get(),
+                mean_wait_ms = waited.as_millis(),
+                "records wait for the brokers; dividing the partitions among several producers"
+            );
+            self.producers.retire_main();
+        }
     }
 
     fn halve_batches(&mut self) -> bool {
@@ -449,6 +489,10 @@ impl<P: Enqueue> KafkaSink<P> {
     fn make_producer(&mut self, source: Source) {
         self.commands.push(Command::MakeProducer {
             source,
+            pool_size: match source {
+                Source::Main => self.pool_size.get(),
+                Source::Probe => 1,
+            },
             after: self.random.up_to(self.producers.next_backoff()),
             batch_size: self.batch_size.reduced(),
         });
@@ -591,6 +635,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             // The topic that refused larger batches may take them by now.
             self.batch_size.reset();
         }
+        self.grow_pool(now.instant);
         if self.producers.purge_again(now.instant) {
             let mut is_overdue = false;
             for topic in &mut self.topics {

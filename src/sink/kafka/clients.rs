@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     config::{Config, kafka::read_property_files},
-    core::sink::kafka::Source,
+    core::sink::kafka::{Source, pool::Pool},
     shutdown::Vital,
 };
 
@@ -26,7 +26,7 @@ use crate::{
 const LOOK: Duration = Duration::from_secs(1);
 
 /// A producer, or why there is none.
-pub type Made = (Source, anyhow::Result<Producer>);
+pub type Made = (Source, anyhow::Result<Pool<Producer>>);
 
 /// All that a client is made from; files are read again for each.
 #[derive(Clone)]
@@ -71,18 +71,19 @@ impl Clients {
         }
     }
 
-    /// Makes a producer here and now. `batch_size`: instead of the configured one, in bytes.
-    pub fn make(&self, source: Source, batch_size: Option<u32>) -> anyhow::Result<Producer> {
-        self.recipe.make(source, batch_size)
+    /// Makes a pool of one producer here and now.
+    pub fn make(&self, source: Source) -> anyhow::Result<Pool<Producer>> {
+        self.recipe.make(source, 1, None)
     }
 
-    /// The same in the background, after a pause; [`Clients::made`] gives it.
-    pub fn start(&self, source: Source, after: Duration, batch_size: Option<u32>) {
+    /// Makes a pool in the background, after a pause; [`Clients::made`] gives it. `batch_size`
+    /// replaces the configured one, in bytes.
+    pub fn start(&self, source: Source, size: usize, after: Duration, batch_size: Option<u32>) {
         let (recipe, deliver) = (self.recipe.clone(), self.deliver.clone());
         tokio::spawn(async move {
             let _vital = Vital;
             tokio::time::sleep(after).await;
-            let made = tokio::task::spawn_blocking(move || recipe.make(source, batch_size));
+            let made = tokio::task::spawn_blocking(move || recipe.make(source, size, batch_size));
             let made = made.await.unwrap_or_else(|error| Err(error.into()));
             // No one receives it when the publisher is gone.
             let _ = deliver.send((source, made)).await;
@@ -175,7 +176,12 @@ impl Recipe {
         format!("walpost-{}", self.config.postgres.slot)
     }
 
-    fn make(&self, source: Source, batch_size: Option<u32>) -> anyhow::Result<Producer> {
+    fn make(
+        &self,
+        source: Source,
+        size: usize,
+        batch_size: Option<u32>,
+    ) -> anyhow::Result<Pool<Producer>> {
         let (brokers, client_id) = (self.brokers(), self.client_id());
         let mut properties = self.properties()?;
         if let Some(size) = batch_size {
@@ -186,12 +192,15 @@ impl Recipe {
             Source::Main => settings::main_producer(brokers, &properties, delivery, &client_id),
             Source::Probe => settings::probe_producer(brokers, &properties, &client_id),
         };
-        Producer::new(&self.factory(settings), source, &self.deliveries).map_err(no_producer)
+        let factory = self.factory(settings);
+        let members = (0..size).map(|_| Producer::new(&factory, source, &self.deliveries));
+        let members = members.collect::<Result<_, _>>().map_err(no_producer)?;
+        Ok(Pool::new(members))
     }
 }
 
 /// Ends a producer in the background: it waits for its threads.
-pub fn discard(producer: Producer) {
+pub fn discard(producer: Pool<Producer>) {
     tokio::task::spawn_blocking(move || drop(producer));
 }
 

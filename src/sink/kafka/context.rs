@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use rdkafka::{
     ClientContext, Message as _,
+    bindings::rd_kafka_message_latency,
     config::RDKafkaLogLevel,
     error::KafkaError,
     message::DeliveryResult,
@@ -252,8 +253,15 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             seq: Seq(seq as u64),
             partition: message.partition(),
             outcome,
+            // SAFETY: the message is valid during this call.
+            waited: micros(unsafe { rd_kafka_message_latency(message.ptr()) }),
         });
     }
+}
+
+/// Converts librdkafka's microseconds, which are -1 if unknown.
+fn micros(micros: i64) -> Duration {
+    Duration::from_micros(micros.try_into().unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -299,6 +307,7 @@ mod tests {
             seq: Seq(1),
             partition: 0,
             outcome: Outcome::Delivered,
+            waited: Duration::ZERO,
         };
         let news: [fn(&Deliveries, Settled); 2] = [Deliveries::settled, |d, _| d.answered()];
         for arrives in news {

@@ -33,7 +33,7 @@ use crate::{
         dead_letter::copy::Copy,
         sink::kafka::{
             ClientReport, Command, Event, KafkaSink, Outcome, Settings, Settled, Source,
-            partitioner::Partitioner,
+            partitioner::Partitioner, pool::Pool,
         },
     },
     error::{Exit, Stop},
@@ -93,7 +93,7 @@ impl KafkaIo {
         }
     }
 
-    fn on_metadata(&self, response: Response) -> Event<Producer> {
+    fn on_metadata(&self, response: Response) -> Event<Pool<Producer>> {
         let (is_answered, event) = match response {
             Response::Topics(topics) => {
                 let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
@@ -110,7 +110,7 @@ impl KafkaIo {
 }
 
 impl SinkIo for KafkaIo {
-    type Sink = KafkaSink<Producer>;
+    type Sink = KafkaSink<Pool<Producer>>;
 
     const PROFILE: &'static Profile = &PROFILE;
 
@@ -138,11 +138,12 @@ impl SinkIo for KafkaIo {
             brokers: config.kafka.brokers.clone(),
             batch_size: batch_size.unwrap_or(DEFAULT_BATCH_SIZE),
             partitioner: Partitioner::configured(partitioner, property),
+            max_producers: config.kafka.max_producers,
         };
         let deliveries = Arc::new(Deliveries::default());
         let clients = Clients::new(config.clone(), &properties, deliveries.clone());
         let make = |source| {
-            let made = clients.make(source, None);
+            let made = clients.make(source);
             made.map_err(|error| stop!(Exit::Usage, "kafka.properties: {error:#}"))
         };
         let (main, probe) = (make(Source::Main)?, make(Source::Probe)?);
@@ -168,25 +169,26 @@ impl SinkIo for KafkaIo {
         Ok((sink, io))
     }
 
-    fn execute(&mut self, sink: &Self::Sink, command: Command<Producer>) {
+    fn execute(&mut self, sink: &Self::Sink, command: Command<Pool<Producer>>) {
         match command {
             Command::MakeProducer {
                 source,
+                pool_size,
                 after,
                 batch_size,
-            } => self.clients.start(source, after, batch_size),
+            } => self.clients.start(source, pool_size, after, batch_size),
             Command::EndProducer(_, producer) => discard(producer),
             Command::AskTopics(topics) => {
                 // The sink awaits an answer even if it has given up the main producer since.
-                let main = sink.main().unwrap_or(sink.probe());
-                self.metadata
-                    .ask(main.inquiry(), sink.probe().inquiry(), topics);
+                let pools = sink.main().into_iter().chain([sink.probe()]);
+                let clients = pools.flat_map(Pool::members).map(Producer::inquiry);
+                self.metadata.ask(clients.collect(), topics);
             }
             Command::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
         }
     }
 
-    async fn next_event(&mut self) -> Event<Producer> {
+    async fn next_event(&mut self) -> Event<Pool<Producer>> {
         loop {
             if let Some(event) = self.buffered_event() {
                 return event;
@@ -202,7 +204,7 @@ impl SinkIo for KafkaIo {
     }
 
     #[inline]
-    fn buffered_event(&mut self) -> Option<Event<Producer>> {
+    fn buffered_event(&mut self) -> Option<Event<Pool<Producer>>> {
         let Some(&settled) = self.batch.get(self.returned) else {
             return self.client_reports.pop_front().map(Event::Client);
         };
@@ -210,8 +212,9 @@ impl SinkIo for KafkaIo {
         Some(Event::Delivery(settled))
     }
 
-    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Producer>>, Stop> {
-        if sink.probe().is_deaf() || sink.main().is_some_and(Producer::is_deaf) {
+    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Pool<Producer>>>, Stop> {
+        let mut producers = sink.producers().flat_map(Pool::members);
+        if producers.any(Producer::is_deaf) {
             return Err(stop!(
                 Exit::Error,
                 "internal error: the thread that polls Kafka's delivery reports ended"
@@ -221,7 +224,8 @@ impl SinkIo for KafkaIo {
     }
 
     fn suspend(&mut self, sink: &Self::Sink) {
-        let queues: Vec<_> = sink.producers().map(Producer::queue).collect();
+        let producers = sink.producers().flat_map(Pool::members);
+        let queues: Vec<_> = producers.map(Producer::queue).collect();
         queues.iter().for_each(Queue::purge);
         self.purging.spawn(async move {
             loop {

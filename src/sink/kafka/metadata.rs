@@ -5,6 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
+    thread,
     time::Duration,
 };
 
@@ -51,7 +52,8 @@ impl Default for Metadata {
 }
 
 impl Metadata {
-    pub fn ask(&self, main: Inquiry, probe: Inquiry, topics: Vec<TopicQuestion>) {
+    /// Asks with the first client. The others ask too where their own metadata may be out of date.
+    pub fn ask(&self, clients: Vec<Inquiry>, topics: Vec<TopicQuestion>) {
         let send = self.answer.clone();
         let count = self.brokers.clone();
         let ask = move |client: &Inquiry, name: &str| {
@@ -63,6 +65,7 @@ impl Metadata {
         };
         tokio::task::spawn_blocking(move || {
             let _vital = Vital;
+            let (main, others) = clients.split_first().expect("there is a probe producer");
             if topics.is_empty() {
                 let _ = send.blocking_send(Response::Reached(main.reaches(ANSWER_TIMEOUT)));
                 return;
@@ -70,11 +73,11 @@ impl Metadata {
             let mut answers = Answers::new();
             let mut right = Ok(None);
             for topic in topics {
-                let mut answer = ask(&main, &topic.name);
+                let mut answer = ask(main, &topic.name);
                 // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
                 let is_open = answer.as_ref().is_some_and(|a| a.state == TopicState::Open);
                 if is_open && topic.again {
-                    answer = ask(&probe, &topic.name);
+                    answer = least(others, |client| ask(client, &topic.name)).unwrap_or(answer);
                 }
                 if let Some(answer) = &mut answer
                     && answer.state == TopicState::Open
@@ -109,4 +112,20 @@ impl Metadata {
             None => std::future::pending().await,
         }
     }
+}
+
+/// Asks all clients at once, and returns the answer that promises least: a record may go to any of
+/// them. `None` if there is no client.
+fn least(
+    clients: &[Inquiry],
+    ask: impl Fn(&Inquiry) -> Option<Answer> + Sync,
+) -> Option<Option<Answer>> {
+    let (first, rest) = clients.split_first()?;
+    thread::scope(|scope| {
+        let asking: Vec<_> = rest.iter().map(|one| scope.spawn(|| ask(one))).collect();
+        let first = ask(first);
+        let answers = asking.into_iter().map(|one| one.join().ok().flatten());
+        let answers = answers.chain([first]);
+        answers.min_by_key(|answer| answer.as_ref().map(|answer| answer.partitions))
+    })
 }

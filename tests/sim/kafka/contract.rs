@@ -17,19 +17,35 @@ const ROOM: usize = 20;
 /// With `FORGETS`, partitions also forget their producers, under which Kafka promises no order.
 struct Cluster<const FORGETS: bool> {
     kafka: Rc<RefCell<Kafka>>,
-    pending: Vec<Command<Handle>>,
+    pending: Vec<Command<Pool<Handle>>>,
     /// How many arrivals were returned as visible.
     seen: usize,
 }
 
 impl<const FORGETS: bool> Cluster<FORGETS> {
-    fn answer(&self, command: Command<Handle>, dice: &mut Dice) -> Option<kafka::Event<Handle>> {
+    fn answer(
+        &self,
+        command: Command<Pool<Handle>>,
+        dice: &mut Dice,
+    ) -> Option<kafka::Event<Pool<Handle>>> {
         let is_reachable = self.kafka.borrow().is_reachable();
         Some(match command {
             Command::MakeProducer {
-                source, batch_size, ..
+                source,
+                pool_size,
+                batch_size,
+                ..
             } => {
-                let made = make(&self.kafka, 0, source, ROOM).with_batches(batch_size);
+                let made = make(
+                    &self.kafka,
+                    0,
+                    Order {
+                        source,
+                        pool_size,
+                        batch_size,
+                    },
+                    ROOM,
+                );
                 kafka::Event::Producer(source, Box::new(Ok(made)))
             }
             Command::EndProducer(_, producer) => {
@@ -57,7 +73,7 @@ impl<const FORGETS: bool> Cluster<FORGETS> {
 }
 
 impl<const FORGETS: bool> Model for Cluster<FORGETS> {
-    type Sink = KafkaSink<Handle>;
+    type Sink = KafkaSink<Pool<Handle>>;
 
     const DESTINATIONS: &[&str] = &TOPICS;
     const KEYS: &[&str] = &KEYS;
@@ -68,9 +84,11 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
         let settings = Settings {
             brokers: "kafka".into(),
             batch_size: USUAL_LIMIT as u32,
+            max_producers: 1 + dice.below(3),
             partitioner: kafka.borrow().partitioner,
         };
-        let [main, probe] = [Source::Main, Source::Probe].map(|of| make(&kafka, 0, of, ROOM));
+        let [main, probe] =
+            [Source::Main, Source::Probe].map(|of| make(&kafka, 0, Order::first(of), ROOM));
         let model = Cluster {
             kafka,
             pending: Vec::new(),
@@ -96,11 +114,11 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
         });
     }
 
-    fn execute(&mut self, command: Command<Handle>) {
+    fn execute(&mut self, command: Command<Pool<Handle>>) {
         self.pending.push(command);
     }
 
-    fn advance(&mut self, clock: Duration, dice: &mut Dice) -> Vec<kafka::Event<Handle>> {
+    fn advance(&mut self, clock: Duration, dice: &mut Dice) -> Vec<kafka::Event<Pool<Handle>>> {
         self.kafka.borrow_mut().clock = clock;
         let mut events = Vec::new();
         if dice.one_in(2) {

@@ -57,6 +57,7 @@ impl Kafka {
             seq: sent.seq,
             partition,
             outcome,
+            waited: WAITED,
         }));
         let first = retried[0].event;
         self.tell(|| format!("the client reports a batch from event {first} on: {outcome:?}"));

@@ -53,16 +53,6 @@ impl Producer {
     }
 }
 
-impl Handle {
-    /// `batch.size`, in bytes.
-    pub fn with_batches(self, size: Option<u32>) -> Self {
-        if let Some(size) = size {
-            self.kafka.borrow_mut().producer(self.number).batch_size = size as usize;
-        }
-        self
-    }
-}
-
 impl Kafka {
     pub fn add_partition(&mut self, dice: &mut Dice) {
         let topic = dice.below(TOPICS.len());
@@ -135,8 +125,8 @@ impl Kafka {
         }
     }
 
-    /// A publisher was told that a topic is open. As in `src/sink/kafka/metadata.rs` its main producer asked, and the other
-    /// one too unless this is the first question.
+    /// A publisher was told that a topic is open. As in `src/sink/kafka/metadata.rs` its first producer asked, and the
+    /// others too unless this is the first question.
     pub fn described(&mut self, process: usize, name: &str, again: bool) {
         let Some(topic) = TOPICS.iter().position(|known| *known == name) else {
             return;
@@ -145,8 +135,10 @@ impl Kafka {
         if !self.topics[topic].has_moved_keys {
             return;
         }
-        for producer in self.producers.iter_mut().flatten() {
-            if producer.process == process && (again || producer.source == Source::Main) {
+        let mut is_first = true;
+        let producers = self.producers.iter_mut().flatten();
+        for producer in producers.filter(|producer| producer.process == process) {
+            if again || (producer.source == Source::Main && std::mem::take(&mut is_first)) {
                 producer.stale[topic].1 = Duration::ZERO;
             }
         }

@@ -7,7 +7,7 @@ use walpost::core::{
     record::mapper::Record,
     sink::{
         Backlog, Counters, LaneId, Offer, Report, Sink, Stall, Status, Ticket,
-        kafka::{self, Enqueue, KafkaSink},
+        kafka::{self, Enqueue, KafkaSink, pool::Pool},
         rabbitmq::{self, RabbitMqSink},
     },
 };
@@ -15,7 +15,7 @@ use walpost::core::{
 use crate::{kafka::Handle, rabbitmq::RabbitMq};
 
 pub enum AnySink {
-    Kafka(Box<KafkaSink<Handle>>),
+    Kafka(Box<KafkaSink<Pool<Handle>>>),
     RabbitMq {
         sink: Box<RabbitMqSink>,
         broker: Rc<RefCell<RabbitMq>>,
@@ -24,12 +24,12 @@ pub enum AnySink {
 }
 
 pub enum AnyEvent {
-    Kafka(kafka::Event<Handle>),
+    Kafka(kafka::Event<Pool<Handle>>),
     RabbitMq(rabbitmq::Event),
 }
 
 pub enum AnyCommand {
-    Kafka(kafka::Command<Handle>),
+    Kafka(kafka::Command<Pool<Handle>>),
     RabbitMq(rabbitmq::Command),
 }
 
@@ -46,7 +46,7 @@ impl AnySink {
     /// As `suspend` of the I/O half. That of RabbitMQ has no queue.
     pub fn suspend(&self) {
         if let AnySink::Kafka(sink) = self {
-            sink.producers().for_each(Handle::purge_queue);
+            sink.producers().for_each(Pool::purge_queue);
         }
     }
 }

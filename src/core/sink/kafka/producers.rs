@@ -86,6 +86,8 @@ pub struct Settled {
     /// Where the record went, or was to go; -1 if that is unknown.
     pub partition: i32,
     pub outcome: Outcome,
+    /// The time from its enqueuing to this report.
+    pub waited: Duration,
 }
 
 /// Why a producer failed.
@@ -126,6 +128,8 @@ enum Main<P> {
 
 pub struct Producers<P> {
     main: Main<P>,
+    /// The main producer ends without having failed.
+    is_retiring: bool,
     probe: P,
     /// Replaces `probe` once that has reported all its records.
     next_probe: Option<P>,
@@ -142,6 +146,7 @@ impl<P: Enqueue> Producers<P> {
     pub fn new(now: Instant, main: P, probe: P) -> Self {
         Producers {
             main: Main::Ready(main),
+            is_retiring: false,
             probe,
             next_probe: None,
             is_probe_requested: false,
@@ -209,6 +214,7 @@ impl<P: Enqueue> Producers<P> {
 
     /// Ends the main producer: purges its queue and awaits its last reports.
     pub fn abandon_main(&mut self) {
+        self.is_retiring = false;
         self.main = match std::mem::replace(&mut self.main, Main::Absent) {
             Main::Ready(main) => {
                 main.purge_queue();
@@ -216,6 +222,16 @@ impl<P: Enqueue> Producers<P> {
             }
             other => other,
         };
+    }
+
+    /// The same for a producer that has not failed. The next one is made without a pause.
+    pub fn retire_main(&mut self) {
+        self.abandon_main();
+        self.is_retiring = true;
+    }
+
+    pub fn is_retiring(&self) -> bool {
+        self.is_retiring
     }
 
     /// Returns whether an abandoned main producer has reported all its records.
@@ -253,7 +269,7 @@ impl<P: Enqueue> Producers<P> {
     pub fn install_main(&mut self, main: P) {
         assert!(matches!(self.main, Main::Absent), "two producers at once");
         assert_eq!(self.in_main, 0, "records without a delivery report");
-        self.main = Main::Ready(main);
+        (self.main, self.is_retiring) = (Main::Ready(main), false);
     }
 
     /// Returns whether a probe producer is to be made: once, however often the present one fails.
@@ -306,6 +322,9 @@ impl<P: Enqueue> Producers<P> {
 
     /// Returns the longest pause before the next producer is made, and doubles it for the one after.
     pub fn next_backoff(&mut self) -> Duration {
+        if self.is_retiring {
+            return Duration::ZERO;
+        }
         self.backoff.longest()
     }
 

@@ -54,6 +54,7 @@ impl Run {
         let settings = Settings {
             brokers: "b:1".into(),
             batch_size: 1 << 20,
+            max_producers: 8,
             partitioner: Partitioner::named("murmur2_random"),
         };
         let mut sink = KafkaSink::new(now, settings, Willing, Willing, 1);
@@ -134,6 +135,7 @@ impl Run {
             seq: Seq(seq),
             partition: 0,
             outcome,
+            waited: Duration::from_secs(1),
         }));
     }
 
@@ -166,6 +168,33 @@ fn the_main_producer_is_replaced_only_after_its_last_report() {
     assert_eq!(run.reports.pop(), Some(Report::Rewind));
     assert_eq!(run.offer(1), Offer::Accepted);
     assert_eq!(run.sink.take_counters().restarts, 1);
+}
+
+#[test]
+fn a_larger_pool_begins_after_the_last_report_and_counts_as_no_restart() {
+    let mut run = Run::open();
+    let answer = Answer::new(TopicState::Open, 3);
+    run.handle(Event::Topics(vec![(B, Some(answer))]));
+    for seq in [1, 2] {
+        assert_eq!(run.offer(seq), Offer::Accepted);
+        run.report(seq, Outcome::Delivered);
+        if seq == 2 {
+            assert_eq!(run.offer(3), Offer::Accepted);
+        }
+        run.pass(Duration::from_millis(500));
+    }
+    let made = |run: &mut Run| {
+        run.poll().into_iter().find_map(|command| match command {
+            Command::MakeProducer { pool_size, .. } => Some(pool_size),
+            _ => None,
+        })
+    };
+    assert_eq!((run.offer(4), made(&mut run)), (Offer::SinkFull, None));
+    run.reports.clear();
+    run.report(3, Outcome::Failed(Code::PurgeQueue));
+    assert!(matches!(run.reports[..], [Report::Returned { .. }]));
+    assert_eq!(made(&mut run), Some(4));
+    assert_eq!(run.sink.take_counters().restarts, 0);
 }
 
 #[test]

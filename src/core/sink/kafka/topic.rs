@@ -268,6 +268,11 @@ impl Topic {
         self.is_open() && !self.settings.is_awaited() && !self.probing.is_busy()
     }
 
+    /// Counts the partitions, if the topic takes records.
+    pub fn open_partitions(&self) -> usize {
+        usize::from(self.is_open()) * self.partitions.count()
+    }
+
     pub fn has_records(&self) -> bool {
         self.in_main > 0 || self.probing.is_busy()
     }
