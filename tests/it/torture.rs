@@ -149,6 +149,10 @@ fn setting(variable: &str, default: u64) -> u64 {
     }
 }
 
+fn is_distant() -> bool {
+    setting("TORTURE_DISTANT", 0) > 0
+}
+
 /// One run, told as it goes. `deliberate` is a fault that the publisher has in it.
 fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let seconds = setting("TORTURE_SECONDS", 60);
@@ -269,13 +273,18 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
             history.found("left behind", Some(ended.at / 1_000), text);
         }
     }
+    let pools = report::told(walposts, "among several producers");
+    if is_distant() && pools == 0 {
+        let text = "no publisher used several producers".into();
+        history.found("harness", None, text);
+    }
     let verdict = &judged.verdict;
     let report = Report {
         findings: history.take_findings(),
         figures: format!(
             "seed {seed}, {seconds} s: {} committed, {} of them removed, {} received, {} repeated, {} of them late, {} recovered; {} left out by the publication; \
              {kept} dead letters, {} ignored; \
-             {} faults, {starts} starts of publishers, {} streams, {} take-overs, {} new producers; drained in {drained:.1} s; \
+             {} faults, {starts} starts of publishers, {} streams, {} take-overs, {} new producers, {pools} larger pools; drained in {drained:.1} s; \
              {} samples of the slot; peak {} MiB; {effects} effects of consumers",
             verdict.committed,
             scene.sql.number("SELECT count(*) FROM public.removed"),

@@ -32,6 +32,8 @@ struct Shared {
     rate: AtomicU64,
     /// Milliseconds that everything is late.
     delay: AtomicU64,
+    /// The least delay, also after `forward`.
+    distance: AtomicU64,
     /// New connections vanish as behind a firewall.
     swallowing: AtomicBool,
     /// Set to stop the thread that accepts, which polls it.
@@ -72,6 +74,7 @@ impl Proxy {
             target: Mutex::new(target),
             rate: AtomicU64::new(0),
             delay: AtomicU64::new(0),
+            distance: AtomicU64::new(0),
             swallowing: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             refusing: AtomicBool::new(false),
@@ -110,6 +113,11 @@ impl Proxy {
     /// is a stall that `forward` ends.
     pub fn delay(&self, milliseconds: u64) {
         self.shared.delay.store(milliseconds, Relaxed);
+    }
+
+    /// The same for good.
+    pub fn keep_distance(&self, milliseconds: u64) {
+        self.shared.distance.store(milliseconds, Relaxed);
     }
 
     /// New connections go there, as when a name leads elsewhere; the old ones are reset.
@@ -348,7 +356,8 @@ impl Shared {
     /// Waits for as long as everything is late; the end of the delay ends it at once.
     fn be_late(&self, pair: &Pair) {
         let began = Instant::now();
-        let is_early = || began.elapsed() < Duration::from_millis(self.delay.load(Relaxed));
+        let delay = || self.delay.load(Relaxed).max(self.distance.load(Relaxed));
+        let is_early = || began.elapsed() < Duration::from_millis(delay());
         while is_early() && pair.fate.load(Relaxed) == ALIVE {
             thread::sleep(Duration::from_millis(5));
         }

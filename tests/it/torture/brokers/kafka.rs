@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{Brokers, Follower, Sizes, Started};
+use crate::torture::is_distant;
 use crate::{
     harness::{
         Dice, Scene, Walpost, kafka_server::KafkaServer, postgres::Server, proxy::Proxy,
@@ -29,6 +30,9 @@ struct Pair {
 
 pub fn start(server: Arc<Server>, publishers: usize, dice: &mut Dice) -> Started {
     let (first, wires) = KafkaServer::proxied(publishers);
+    if is_distant() {
+        wires.iter().for_each(|wire| wire.keep_distance(5));
+    }
     let second = first.second(publishers);
     let scene = Scene::on(server, first.kafka.clone());
     let partitions = dice.between(1, 7);

@@ -1,0 +1,43 @@
+//! A distant broker, for which a publisher has several producers.
+
+use crate::harness::{Scene, kafka_server::Breakable, until};
+
+#[test]
+fn several_producers_send_each_event_once_and_learn_of_added_partitions() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let mut walpost = scene.ready(4);
+    walpost.set("kafka.max_producers", 3);
+    walpost.set("kafka.properties.topic.metadata.refresh.interval.ms", 500);
+    scene.observe();
+    way.proxy().delay(10);
+    let mut run = scene.started(&walpost);
+    let insert = |prefix: &str| {
+        let rows = (0..20).map(|key| scene.rows(&format!("{prefix}{key}"), 10, 20));
+        scene.sql.run(&rows.collect::<Vec<_>>().join(";"));
+        200
+    };
+    let mut count = 0;
+    until("there are three producers", 60, || {
+        count += insert("a");
+        run.says("among several producers").then_some(())
+    });
+    count += insert("a");
+    scene.judge_once(count);
+
+    scene.kafka.grow(&scene.topic("order"), 8);
+    until("each producer has sent to a new partition", 60, || {
+        count += insert("b");
+        let records = scene.records();
+        let has_record = |partition| records.iter().any(|it| it.partition == partition);
+        (4..8).all(has_record).then_some(())
+    });
+    scene.wait_records(count);
+    run.stop(0);
+    assert_eq!(run.log().matches("among several producers").count(), 1);
+    assert!(
+        run.says("producers=3") || run.says("\"producers\":3"),
+        "{}",
+        run.log()
+    );
+}
