@@ -13,6 +13,7 @@ use tokio::{
     task::JoinSet,
     time::{Interval, MissedTickBehavior, interval},
 };
+use tokio_postgres::error::SqlState;
 
 use super::{
     observer::Observer,
@@ -306,7 +307,12 @@ impl<Io: SinkIo> Driver<Io> {
                     publication: self.config.postgres.publication.clone(),
                     after: self.engine.ledger().received(),
                 };
-                Err(Stop::new(Exit::Slot, missed).into())
+                let (failure, by_content) = (Stop::new(Exit::Slot, missed).into(), true);
+                let event = Event::StreamFailed {
+                    failure,
+                    by_content,
+                };
+                self.engine.handle(now, event)
             }
             // The walsender waits for a standby that must receive the WAL first.
             Some("StandbySlotsHaveCaughtup") => Ok(()),
@@ -429,7 +435,9 @@ fn is_caused_by_content(failure: &Failure) -> bool {
         return false;
     };
     let server = error.chain().find_map(|cause| cause.downcast_ref());
-    server.is_some_and(ServerError::is_of_content) || error.is::<memory::NoRoom>()
+    // The publication did not exist when the transaction was written.
+    let is_missed = ServerError::code_of(error) == Some(SqlState::UNDEFINED_OBJECT);
+    server.is_some_and(ServerError::is_of_content) || is_missed || error.is::<memory::NoRoom>()
 }
 
 /// Waits for news of the side connection, or for ever if there is none. Cancel-safe.

@@ -181,6 +181,7 @@ impl<Io: SinkIo> Publisher<Io> {
         if let Some(advanced_to) = self.slot.advance(&undecodable).await {
             self.driver.slot_advanced(advanced_to);
         }
+        let failure = explain_stream_failure(&mut self.slot, failure).await;
         let commit_lsn = undecodable.commit_lsn;
         Err(undecodable::explain(
             &mut self.stuck,

@@ -497,7 +497,7 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_KAFKA__BROKRES",
             "x",
-            "kafka.brokres: unknown field `brokres`, expected one of `brokers`, `properties`, `property_files`, `token`; did you mean `WALPOST_KAFKA__BROKERS`?",
+            "kafka.brokres: unknown field `brokres`, expected one of `brokers`, `max_producers`, `properties`, `property_files`, `token`; did you mean `WALPOST_KAFKA__BROKERS`?",
         ),
         (
             "WALPOST_KAFAK__BROKERS",

@@ -1,6 +1,9 @@
 //! Looks into a slot that no process reads, before a command gives it up. The slot stays where it is.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use tokio_postgres::{
     Client, Row,
@@ -17,7 +20,7 @@ use crate::{
     },
     postgres::{
         client::{error::explain, quote::ident},
-        slot::facts::Names,
+        slot::facts::{Names, SlotFacts},
     },
 };
 
@@ -42,10 +45,12 @@ const PEEK: &str =
 pub struct SlotContents {
     /// Inserts, by the OID of their table.
     pub rows: BTreeMap<u32, u64>,
-    /// Events without a row that the configuration publishes.
+    /// Events without a row that the configuration publishes, or that the last publisher did.
     pub messages: u64,
     /// There was too much to count it all.
     pub is_partial: bool,
+    /// Only so many changes can be decoded, because the publication was missing then.
+    pub fails_after: Option<i32>,
 }
 
 impl SlotContents {
@@ -59,9 +64,43 @@ impl SlotContents {
 pub async fn count(
     client: &Client,
     config: &Config,
-    names: &Names,
+    (names, facts): (&Names, &SlotFacts),
     until: Option<Lsn>,
 ) -> anyhow::Result<Option<SlotContents>> {
+    let prefixes = prefixes(config, facts);
+    let count = |changes| count_first(client, names, &prefixes, (until, changes));
+    match count(MOST_CHANGES).await? {
+        Ok(contents) => return Ok(Some(contents)),
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_OBJECT) => {}
+        Err(error) => {
+            debug!("cannot count the events in the slot: {:#}", explain(error));
+            return Ok(None);
+        }
+    }
+    // The events from before the publication was dropped can still be saved. A peek that fails
+    // returns none of them, so the longest one that succeeds is found by bisection.
+    let (mut good, mut bad, mut found, began) = (0, MOST_CHANGES, None, Instant::now());
+    while good + 1 < bad && (began.elapsed() < TIME_LIMIT || found.is_none()) {
+        let changes = i32::midpoint(good, bad);
+        match count(changes).await? {
+            Ok(contents) => (good, found) = (changes, Some(contents)),
+            Err(_) => bad = changes,
+        }
+    }
+    let fails_after = Some(good);
+    Ok(found.map(|found| SlotContents {
+        fails_after,
+        ..found
+    }))
+}
+
+/// Counts the events among the first changes. The inner error is that of the decoding.
+async fn count_first(
+    client: &Client,
+    names: &Names,
+    prefixes: &[Vec<u8>],
+    limits: (Option<Lsn>, i32),
+) -> anyhow::Result<Result<SlotContents, tokio_postgres::Error>> {
     // Of pgoutput's changes: an Insert begins with its table, and a transactional Message has its prefix behind its position.
     let text = format!(
         "SELECT CASE WHEN pg_catalog.get_byte(data, 0) = 73 THEN pg_catalog.substr(data, 2, 4) END,
@@ -69,20 +108,16 @@ pub async fn count(
              AND EXISTS (SELECT FROM pg_catalog.unnest($5) p WHERE pg_catalog.substr(data, 11, pg_catalog.length(p)) = p),
            pg_catalog.count(*) FROM {PEEK} GROUP BY 1, 2"
     );
-    let prefixes = prefixes(config);
     let extra = [(&prefixes as _, Type::BYTEA_ARRAY)];
     let mut contents = SlotContents::default();
-    let rows = match peek(client, names, &text, (until, MOST_CHANGES), &extra).await? {
+    let rows = match peek(client, names, &text, limits, &extra).await? {
         Ok(rows) => rows,
         Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => {
             contents.is_partial = true;
             Vec::new()
         }
         Err(error) if error.code() == Some(&SqlState::OBJECT_IN_USE) => return Err(explain(error)),
-        Err(error) => {
-            debug!("cannot count the events in the slot: {:#}", explain(error));
-            return Ok(None);
-        }
+        Err(error) => return Ok(Err(error)),
     };
     let mut changes = 0;
     for row in rows {
@@ -96,14 +131,14 @@ pub async fn count(
         }
     }
     contents.is_partial |= changes >= MOST_CHANGES as u64;
-    Ok(Some(contents))
+    Ok(Ok(contents))
 }
 
-/// Returns how the prefixes of the configured messages begin. A whole one ends with a zero byte.
-fn prefixes(config: &Config) -> Vec<Vec<u8>> {
-    let mut prefixes = Vec::new();
+/// Returns how the prefixes of the slot's messages begin. A whole one ends with a zero byte.
+fn prefixes(config: &Config, facts: &SlotFacts) -> Vec<Vec<u8>> {
+    let emits = facts.took_messages() || config.outbox.iter().any(|outbox| outbox.messages);
+    let mut prefixes = Vec::from_iter(emits.then(|| "walpost\0".to_owned()));
     for outbox in &config.outbox {
-        prefixes.extend(outbox.messages.then(|| "walpost\0".to_owned()));
         prefixes.extend(outbox.message_prefixes.iter().map(|prefix| {
             let start = prefix.strip_suffix('*');
             start.map_or_else(|| format!("{prefix}\0"), str::to_owned)
@@ -116,14 +151,15 @@ fn prefixes(config: &Config) -> Vec<Vec<u8>> {
 pub async fn oldest_values(
     client: &Client,
     names: &Names,
-    table: u32,
-    column: &str,
+    contents: &SlotContents,
+    (table, column): (u32, &str),
 ) -> anyhow::Result<Vec<String>> {
     let text = format!(
         "SELECT data FROM {PEEK} WHERE pg_catalog.get_byte(data, 0) = 82
            OR pg_catalog.get_byte(data, 0) = 73 AND pg_catalog.length(data) <= {SAMPLE_ROW_BYTES} LIMIT {SAMPLE_CHANGES}"
     );
-    let rows = peek(client, names, &text, (None, SAMPLE_CHANGES), &[]).await?;
+    let changes = SAMPLE_CHANGES.min(contents.fails_after.unwrap_or(i32::MAX));
+    let rows = peek(client, names, &text, (None, changes), &[]).await?;
     let (mut index, mut values) = (None, Vec::new());
     for row in &rows.map_err(explain)? {
         match Change::parse(row.try_get(0)?)? {

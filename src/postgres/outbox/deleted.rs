@@ -5,17 +5,17 @@ use tokio_postgres::types::Type;
 use super::reader::Reader;
 use crate::postgres::client::{error::explain, quote::literal};
 
-/// Returns how many of these values of `order_by` no row has.
+/// Returns how many of these values of `order_by` no row has that a backfill would read.
 pub async fn among(reader: &Reader, values: &[String]) -> anyhow::Result<u64> {
     if values.is_empty() {
         return Ok(0);
     }
     let listed: Vec<_> = values.iter().map(|value| literal(value)).collect();
+    let is_listed = format!("{} IN ({})", reader.order_by().quoted(), listed.join(", "));
     let text = format!(
-        "SELECT pg_catalog.count(*) FROM {} WHERE {} IN ({})",
+        "SELECT pg_catalog.count(*) FROM {} WHERE {}",
         reader.table().source(),
-        reader.order_by().quoted(),
-        listed.join(", ")
+        reader.table().events(&is_listed)
     );
     let there: i64 = reader.read_one(&text).await?.try_get(0)?;
     Ok((values.len() as u64).saturating_sub(there.cast_unsigned()))

@@ -360,6 +360,8 @@ pub struct SlotBookkeeping {
     pub noted_lsn: Option<Lsn>,
     /// The names of the slot's tables, by their OIDs.
     pub outboxes: Option<BTreeMap<u32, String>>,
+    /// Its last publisher took the events of `walpost.emit`.
+    pub takes_messages: Option<bool>,
     /// The publisher of another slot takes the events of `walpost.emit`.
     #[serde(default)]
     pub messages_go_elsewhere: bool,
@@ -499,6 +501,11 @@ impl SlotFacts {
     pub fn headroom(&self) -> Option<u64> {
         let left = self.slot.as_ref()?.safe_wal_size?;
         Some(left.max(0).cast_unsigned())
+    }
+
+    /// Whether the slot's last publisher took the events of `walpost.emit`, whatever is configured now.
+    pub fn took_messages(&self) -> bool {
+        (self.record.as_ref()).is_some_and(|record| record.takes_messages == Some(true))
     }
 
     /// The timeline that the slot was last read on, where the server has left it since.

@@ -58,7 +58,8 @@ impl Surveyor<'_> {
         let mut survey = self.bookkeeping().await?;
         if self.is_readable() {
             survey.contents =
-                slot_contents::count(self.client, self.config, self.names, None).await?;
+                slot_contents::count(self.client, self.config, (self.names, self.facts), None)
+                    .await?;
         }
         let Some(contents) = &survey.contents else {
             return Ok(survey);
@@ -66,7 +67,9 @@ impl Surveyor<'_> {
         let tables = readers.iter().zip(self.facts.oids());
         for (reader, oid) in tables.filter(|(_, oid)| contents.rows_of([*oid]) > 0) {
             let column = &reader.order_by().name;
-            let values = slot_contents::oldest_values(self.client, self.names, oid, column).await?;
+            let values =
+                slot_contents::oldest_values(self.client, self.names, contents, (oid, column))
+                    .await?;
             let rows = deleted::among(reader, &values).await?;
             survey
                 .deleted_in_slot

@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use super::{
     Say,
     plan::{
-        Cost, Plan,
+        Cost, CostKind, Plan,
         uninstall::{self as planning, Backlog, Options, Step, held},
     },
     setup::record_forced,
@@ -187,7 +187,7 @@ impl Uninstall {
         planning::possible(&facts, &names, options)?;
         let session = Session {
             names,
-            role: info.user,
+            role: info.user.clone(),
             client,
             facts,
         };
@@ -213,7 +213,7 @@ impl Uninstall {
         };
         let (survey, backlog) = (
             surveyor.bookkeeping().await?,
-            backlog::count(&surveyor).await?,
+            backlog::count(&surveyor, &info).await?,
         );
         let drops_publication = facts.publication.is_some() && kept.is_none();
         let plan = planning::plan(
@@ -261,7 +261,8 @@ impl Uninstall {
         }
         let confirmed = facts.confirmed();
         let events = self.backlog.events.filter(|_| !self.backlog.is_partial);
-        match (confirmed, events) {
+        let may_lose = (self.plan.costs.iter()).any(|cost| cost.kind == CostKind::Events);
+        match (confirmed, events.filter(|_| !may_lose)) {
             (Some(at), Some(0)) if self.backlog.shared.tables.is_empty() => {
                 self.print_line(&format!(
                     "slot {slot} is at {at}: no event was committed after it"

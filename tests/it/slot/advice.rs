@@ -18,6 +18,8 @@ enum Do {
     Refused(&'static str),
     /// Starts the troubled publisher.
     Start,
+    /// Runs it until it ends at its slot.
+    Halts,
     /// Stops it.
     Stop,
     /// Waits for these words in the log of another publisher.
@@ -70,7 +72,15 @@ const CASES: &[Case] = &[
         Ask("status"), Follow("ALTER"), Refused("walpost recover"), Follow("walpost init"), Start, Follow("walpost drain"),
         Follow("walpost recover --since"),
     ]) },
+    Case { is_late: true, ..case("", where_narrowed, &[
+        Ask("status"), Refused("walpost recover"), Follow("walpost init"), Start, Follow("walpost drain"), Follow("walpost recover --since"),
+    ]) },
+    case("", dropped_with_deleted_rows, &[
+        Ask("status"), Follow("CREATE"), Refused("walpost recover"), Follow("walpost init"), Halts, Follow("walpost recover"),
+    ]),
     case("", backlog, &[Ask("uninstall --yes"), Start, Follow("walpost drain")]),
+    case("", dropped, &[Ask("uninstall --yes"), Follow("walpost recover")]),
+    case("", changed_back, &[Ask("uninstall --yes"), Follow("walpost recover")]),
     case("", shard_never_initialised, &[Ask("status"), Follow("walpost init"), Follow("walpost recover --since")]),
     case("", shard_dropped, &[Ask("check"), Refused("walpost status"), Follow("walpost recover")]),
     case("", dropped_in_a_change_of_shards, &[
@@ -161,6 +171,7 @@ impl Site {
                 self.run = Some(self.walpost.start());
                 self.walpost.wait_ready();
             }
+            Halts => drop(self.walpost.run_to_end().expect(4, &[])),
             Stop => self.run.take().expect("a publisher").stop(0),
             Read(words) => {
                 self.other_runs[0].wait_says(words, 60);
@@ -351,4 +362,19 @@ fn an_event_of_emit_that_no_publisher_takes_is_reported() {
         let count = site.walpost.metric("walpost_untaken_messages_total", "");
         (count == Some(1.0)).then_some(())
     });
+}
+
+#[test]
+fn uninstall_counts_events_of_emit_that_the_last_publisher_took() {
+    let mut site = Site::on(None);
+    site.walpost.set("outbox.messages", true);
+    site.walpost.init();
+    site.take(&Start);
+    site.take(&Stop);
+    site.scene
+        .sql
+        .run("SELECT walpost.emit('order', 'k', 'T', '{}')");
+    site.walpost.set("outbox.messages", false);
+    let said = site.walpost.command(&["uninstall", "--yes"]);
+    said.expect(4, &["1 events", "`messages = true`"]);
 }

@@ -185,13 +185,17 @@ pub fn plan(
         costs.extend(risks::chosen_rows(names, survey));
     }
     costs.extend(risks::interrupted_repeat(facts, survey));
+    if names.messages && rows != Rows::None {
+        let what = "a row that is published again can follow a later event of its key that has no row, and then stays the key's last record";
+        costs.push(Cost::new(CostKind::Order, what.into()));
+    }
     let Some(gap) = gap else {
         steps.push(Step::Request(requests));
         return Ok(Plan::new(costs, Vec::new(), steps));
     };
     costs.extend(risks::tables_left_out(facts, names, survey));
     if names.messages {
-        let what = "unpublished events of walpost.emit or message_prefixes are lost, because they have no row. The application must emit them again";
+        let what = "events of walpost.emit or message_prefixes that the slot cannot deliver are lost, because they have no row. The application must emit them again";
         costs.push(Cost::new(CostKind::Events, what.into()));
     }
     let requests = Some(requests).filter(|_| rows != Rows::None);
@@ -206,7 +210,7 @@ pub fn plan(
             let may_save = requests.is_some() && risks::is_readable_if_accepted(facts, names);
             costs.extend(
                 only_in_slot(facts, names, survey)
-                    .map(|cost| cost.instead(may_save.then(|| publish_slot_first(gap)))),
+                    .map(|cost| cost.instead(may_save.then(|| publish_slot_first(gap, survey)))),
             );
             steps.extend(new_slot::steps(
                 facts,
@@ -265,7 +269,9 @@ fn only_in_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<Cos
     }
     for (table, rows) in survey.deleted_in_slot.iter().filter(|(_, rows)| *rows > 0) {
         let rows = quantity(*rows, "row");
-        parts.push(format!("at least {rows} that {table} no longer has"));
+        parts.push(format!(
+            "at least {rows} that {table} no longer has, or that `where` now leaves out"
+        ));
     }
     if contents.messages > 0 {
         let events = quantity(contents.messages, "event");
@@ -282,7 +288,12 @@ fn only_in_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<Cos
 }
 
 /// The slot's events are older than those that it lacks, so it is published before the backfill.
-fn publish_slot_first(gap: Gap) -> String {
+fn publish_slot_first(gap: Gap, survey: &Survey) -> String {
+    if (survey.contents.as_ref()).is_some_and(|contents| contents.fails_after.is_some()) {
+        return "To publish them first, run `walpost init --accept-publication` and start the publisher. It stops where the publication \
+                was missing; then run `walpost recover` again"
+            .into();
+    }
     format!(
         "To publish them first, run `walpost init --accept-publication`; then, while the publisher runs, `walpost drain` and `walpost \
          recover --since {}`",

@@ -19,7 +19,7 @@ use crate::{
 pub struct Survey {
     /// `None`: the slot is in use, or cannot be decoded.
     pub contents: Option<SlotContents>,
-    /// For each table, how many of the slot's oldest rows it no longer has.
+    /// For each table, how many of the slot's oldest rows a backfill would not read.
     pub deleted_in_slot: Vec<(String, u64)>,
     /// The publication still has a table that the slot publishes and the configuration lacks.
     pub has_former_table: bool,

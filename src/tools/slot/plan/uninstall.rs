@@ -8,7 +8,8 @@ use crate::{
         client::quote::table,
         slot::{
             facts::{Names, SlotFacts},
-            health::{forgotten_shard, ours},
+            health::{fit_to_run, forgotten_shard, ours},
+            outboxes::{former_tables, left_out},
             position::lost_position,
             schema_version,
             shards::{Peer, Peers},
@@ -46,6 +47,10 @@ pub struct Shared {
     pub has_messages: bool,
     /// A layout waits for the turn, which this slot's has.
     pub has_successor: bool,
+    /// Another layout has the turn.
+    pub is_superseded: bool,
+    /// A slot of that layout that is lost.
+    pub lost: Option<String>,
 }
 
 /// What is known of the events that would be lost with the slot.
@@ -56,6 +61,8 @@ pub struct Backlog {
     pub events: Option<u64>,
     /// There may be more.
     pub is_partial: bool,
+    /// If the slot [`needs_recovery`]: the rows that `recover` would publish, as far as known.
+    pub rows_in_gap: u64,
 }
 
 /// Refuses a slot that is in use or is not ours.
@@ -95,6 +102,13 @@ pub fn shared(slot: &str, tables: &[(u32, Peers)]) -> Shared {
         shared.tables.push(*oid);
         shared.from = shared.from.max(from);
         shared.has_successor |= peers.predecessor().is_none() && peers.strangers().next().is_some();
+        let active = peers.predecessor().into_iter();
+        let mut active = active.flat_map(|count| peers.layout(count)).peekable();
+        shared.is_superseded |= active.peek().is_some();
+        let lost = active
+            .find(|peer| peer.is_lost)
+            .map(|peer| peer.slot.clone());
+        shared.lost = shared.lost.or(lost);
         let takes_messages = |peer: &Peer| peer.slot != slot && peer.takes_messages;
         shared.has_messages |= peers.all().iter().any(takes_messages);
     }
@@ -132,6 +146,12 @@ pub fn plan(
     let steps = steps.into_iter().filter(|(is_due, _)| *is_due);
     let mut costs = Vec::from_iter(events(facts, names, backlog));
     let shared = &backlog.shared;
+    costs.extend(shared.lost.as_ref().map(|lost| {
+        let what = format!(
+            "slot {lost}, which has taken over, is lost: `walpost recover` publishes its rows again, but not those that were deleted"
+        );
+        Cost::new(CostKind::Events, what)
+    }));
     // The layout that has the turn publishes these rows.
     let is_waiting = !shared.tables.is_empty() && shared.from == Lsn::ZERO;
     for request in facts.unfinished().filter(|_| !is_waiting) {
@@ -162,18 +182,20 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Option<Cost> {
     let record = facts.record.as_ref().filter(|r| r.state == "ready")?;
     let (slot, at) = (&names.slot, lost_position(facts, record));
     let lost = |what| Some(Cost::new(CostKind::Events, what));
-    let is_moved = facts.confirmed() > facts.reserved();
-    let Some(events) = backlog.events.filter(|_| !is_moved) else {
-        let shared = &backlog.shared;
-        if !shared.tables.is_empty() && at >= shared.from {
+    let shared = &backlog.shared;
+    let is_whole = !needs_recovery(facts, names);
+    let Some(events) = backlog.events.filter(|_| is_whole) else {
+        let is_known = backlog.events > Some(0) || backlog.rows_in_gap > 0;
+        if !shared.tables.is_empty() && at >= shared.from && backlog.events <= Some(0) {
             return None;
         }
-        // The rows stay in the table, but a successor would overtake them.
-        let way = format!("Run `walpost recover`. {DRAIN}");
+        // A successor would overtake the rows, however few they are.
+        let way =
+            (is_known || shared.has_successor).then(|| format!("Run `walpost recover`. {DRAIN}"));
         let what = format!(
             "slot {slot} cannot deliver the events that were committed after {at}, and uninstall forgets that position"
         );
-        return Some(lost(what)?.instead(shared.has_successor.then_some(way)));
+        return Some(lost(what)?.instead(way));
     };
     let what = match (events, backlog.is_partial) {
         (0, false) => return None,
@@ -185,7 +207,21 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Option<Cost> {
             if is_partial { "at least " } else { "" }
         ),
     };
-    Some(lost(what)?.instead(DRAIN.to_owned()))
+    let mut way = DRAIN.to_owned();
+    if facts.took_messages() && !names.messages {
+        way += ", all with `messages = true` as before";
+    }
+    if shared.is_superseded {
+        way += ". Stop the publishers of the other number of shards meanwhile";
+    }
+    Some(lost(what)?.instead(way))
+}
+
+/// Whether no publisher could drain the slot as it is, so that the table may have rows that it lacks.
+pub fn needs_recovery(facts: &SlotFacts, names: &Names) -> bool {
+    let is_ready = (facts.record.as_ref()).is_some_and(|record| record.state == "ready");
+    let is_unfit = fit_to_run(facts, names).is_err_and(|stop| stop.exit == Exit::Slot);
+    is_ready && is_unfit && left_out(&former_tables(facts, names)).is_none()
 }
 
 /// The tables that no slot publishes afterwards.

@@ -129,6 +129,22 @@ pub fn changed_with_deleted_rows(site: &mut Site) {
     site.write();
 }
 
+pub fn dropped_with_deleted_rows(site: &mut Site) {
+    change(site, "DELETE FROM outbox; DROP PUBLICATION NAME");
+}
+
+/// The waiting event of key z is one that a backfill would leave out.
+pub fn where_narrowed(site: &mut Site) {
+    backlog(site);
+    let id = site.scene.insert("z", 1).remove(0);
+    site.committed.push(("z".into(), id));
+    let condition = "aggregate_id <> 'z'";
+    site.walpost.set("outbox.where", condition);
+    let statement = format!("ALTER PUBLICATION NAME SET TABLE outbox WHERE ({condition})");
+    alter(site, &statement);
+    site.write();
+}
+
 pub fn table_replaced(site: &mut Site) {
     change(
         site,
