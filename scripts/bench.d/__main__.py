@@ -1,106 +1,74 @@
 """The measurements of scripts/bench, which starts the servers and says in its environment where they are."""
 
-import argparse
+import itertools
 import os
 import sys
 import time
 from pathlib import Path
 
+import against
+import arguments
 import audit
 import avro
 import backfill
 import cleanup
 import consume
+import dead_letters
 import drain
 import latency
 import memory
+import pairs
 import rabbitmq
 import report
 import scale
 import settings
 import steady
 import unrelated
-from processes import busy, having
+from processes import Stopwatch, busy, having
+from proxy import Proxy
 from servers import Kafka, Postgres
-
-
-def sizes(text):
-    parts = text.split(",")
-    if not all(part == "all" or (part.isdigit() and int(part) > 0) for part in parts):
-        raise argparse.ArgumentTypeError("numbers of rows, or all, with commas between")
-    return parts
-
-
-def above_zero(text):
-    if not text.isdigit() or int(text) == 0:
-        raise argparse.ArgumentTypeError("a number above 0")
-    return int(text)
-
-
-def counts(text: str) -> list[int]:
-    return [above_zero(part) for part in text.split(",")]
-
-
-def pair(text):
-    if "=" not in text:
-        raise argparse.ArgumentTypeError("name=value")
-    return text
-
-
-def options():
-    parser = argparse.ArgumentParser(prog="scripts/bench", add_help=False)
-    parser.add_argument("what", nargs="?", default="drain", choices=["audit", "avro", "backfill", "cleanup", "consume", "drain", "latency", "memory", "rabbitmq", "scale", "settings", "steady", "unrelated"])
-    parser.add_argument("--rows", type=above_zero, default=300_000)
-    parser.add_argument("--payload", type=above_zero, default=320)
-    parser.add_argument("--per-tx", type=sizes, default=["1", "100", "all"])
-    parser.add_argument("--shards", type=counts, default=[1, 2, 4])
-    parser.add_argument("--runs", type=above_zero, default=3)
-    parser.add_argument("--peer", choices=["none", "pg_recvlogical", "debezium", "floor"], default="pg_recvlogical")
-    parser.add_argument("--property", type=pair, action="append", default=[])
-    parser.add_argument("--rate", type=above_zero, default=1000)
-    parser.add_argument("--seconds", type=above_zero, default=15)
-    parser.add_argument("--backlog", type=above_zero, default=10_000_000)
-    parser.add_argument("--stall", type=above_zero, default=60)
-    parser.add_argument("--transactions", type=above_zero, default=200_000)
-    parser.add_argument("--old", type=above_zero, default=2_000_000)
-    parser.add_argument("--audited", type=above_zero, default=5_000_000)
-    parser.add_argument("--json")
-    parser.add_argument("--plot")
-    given = parser.parse_args()
-    if given.plot and given.what not in ("drain", "steady"):
-        parser.error("--plot shows drain and steady alone")
-    if given.peer == "floor" and given.what != "drain":
-        parser.error("--peer floor is for drains alone")
-    if given.property and given.what == "rabbitmq":
-        parser.error("--property is for Kafka")
-    return given
 
 
 class Bench:
     def __init__(self, options):
         self.options, self.work = options, Path(os.environ["BENCH_WORK"])
-        self.stamp = time.strftime("%H%M%S")
-        self.postgres, self.kafka = Postgres(), None if options.what == "rabbitmq" else Kafka()
-        self.postgres.fresh()
+        self.stamp, self.topics = time.strftime("%H%M%S"), itertools.count()
+        self.proxy = Proxy()
+        self.postgres = Postgres(self.proxy, options.postgres_round_trip)
         self.properties = dict(p.split("=", 1) for p in options.property)
+        if options.what == "rabbitmq":
+            self.kafka, self.rabbitmq = None, rabbitmq.RabbitMq(self.proxy, options.round_trip)
+        else:
+            self.kafka = Kafka(self.proxy, options)
+            self.properties = self.kafka.security | self.properties
+        self.proxy.start()
+        self.postgres.fresh()
         self.result = {"what": options.what} | report.about(self)
 
     def broker(self):
         return having(os.environ["BENCH_BROKER"])
 
+    def stopwatch(self) -> Stopwatch:
+        brokers = [having(f"{folder}/kafka/server.properties") for folder in self.kafka.folders] if self.kafka else [self.broker()]
+        return Stopwatch({"broker": brokers} | ({"proxy": [self.proxy.process.pid]} if self.proxy.process else {}))
+
+    def new_topic(self) -> str:
+        return f"bench-{self.stamp}-{self.options.what}-{next(self.topics)}"
+
     def say(self, text):
         print(text, file=sys.stderr, flush=True)
 
     def told(self, who, run, rows):
-        others = run["busy"] - run["client_cpu"] - run["walsender_cpu"] - run["broker_cpu"]
+        others = run["busy"] - run["client_cpu"] - run["walsender_cpu"] - run["broker_cpu"] - run.get("proxy_cpu", 0)
+        proxy = f" proxy {run['proxy_cpu']:.2f} s," if "proxy_cpu" in run else ""
         self.say(
             f"{who}: {run['seconds']:.2f} s, {rows / run['seconds']:,.0f} rows/s, CPU {run['client_cpu']:.2f} s, walsender {run['walsender_cpu']:.2f} s,"
-            f" broker {run['broker_cpu']:.2f} s, anything else {others:.2f} s"
+            f" broker {run['broker_cpu']:.2f} s,{proxy} anything else {others:.2f} s"
         )
 
-    def quiet(self, within=20):
+    def quiet(self):
         """Waits for a machine that does nothing else, for a while: what others take is in each run's figures."""
-        end = time.monotonic() + within
+        end = time.monotonic() + self.options.idle_wait
         while time.monotonic() < end:
             before = busy()
             time.sleep(0.5)
@@ -109,15 +77,16 @@ class Bench:
 
 
 def main():
-    bench = Bench(options())
+    bench = Bench(arguments.parse())
     run, table = {
         "audit": (audit.run, audit.table),
         "avro": (avro.run, avro.table),
         "backfill": (backfill.run, backfill.table),
         "cleanup": (cleanup.run, cleanup.table),
         "consume": (consume.run, consume.table),
+        "dead-letters": (dead_letters.run, pairs.table),
         "drain": (drain.run, report.drains),
-        "latency": (latency.run, latency.table),
+        "latency": (latency.run, pairs.table),
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),
         "scale": (scale.run, scale.table),
@@ -125,6 +94,8 @@ def main():
         "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),
     }[bench.options.what]
+    if bench.options.against and table is not pairs.table:
+        run, table = against.run, pairs.table
     run(bench)
     table(bench.result)
     if bench.options.json:

@@ -42,11 +42,12 @@ def beside_the_application(postgres, partitions, work):
     return {"seconds": time.monotonic() - began, "slowest_insert": max(inserts.result()), "partitions": len(added.result())}
 
 
-def run(bench):
+def measure(bench, binary=None):
+    """Returns the figures of each step, and the peak memory of `run`."""
     options, postgres = bench.options, bench.postgres
-    topic = f"bench-{bench.stamp}-backfill"
+    topic = bench.new_topic()
     postgres.sql(TABLE)
-    walpost = Walpost(bench.work, postgres, bench.kafka, "walpost", topic, bench.properties)
+    walpost = Walpost(bench.work, postgres, bench.kafka, "walpost", topic, bench.properties, binary=binary)
     walpost.init()
     bench.kafka.make(topic)
     postgres.sql("SELECT pg_drop_replication_slot('walpost')")
@@ -64,17 +65,22 @@ def run(bench):
         walpost.wait(lambda: postgres.reached("walpost", end), every=0.2)
 
     steps = {"nothing": lambda: time.sleep(5), "recover": recover, "run": publish}
-    bench.result["backfill"] = {name: beside_the_application(postgres, partitions, work) for name, work in steps.items()}
-    bench.result["peak_bytes"] = walpost.peak()
+    figures = {name: beside_the_application(postgres, partitions, work) for name, work in steps.items()}
+    peak = walpost.peak()
     walpost.stop()
     arrived = bench.kafka.count(topic)
     if arrived < options.old:
         raise SystemExit(f"bench: the table has over {options.old} rows and {arrived} records are in {topic}")
     bench.kafka.drop(topic)
+    return figures, peak
+
+
+def run(bench):
+    bench.result["backfill"], bench.result["peak_bytes"] = measure(bench)
 
 
 def table(result):
     import report
     rows = [[name, f"{step['seconds']:.1f}", str(step["partitions"]), f"{step['slowest_insert'] * 1000:.0f}"] for name, step in result["backfill"].items()]
     report.text_table(["beside", "seconds", "partitions added", "slowest INSERT, ms"], rows)
-    print(f"peak memory of run: {result['peak_bytes'] / 2**20:.0f} MiB")
+    print(f"run: {result['options']['old'] / result['backfill']['run']['seconds']:,.0f} rows/s, peak memory {result['peak_bytes'] / 2**20:.0f} MiB")

@@ -8,8 +8,7 @@ import time
 
 import processes
 from confluent_kafka import Producer
-from debezium import HEAP, fill
-from publisher import free_port
+from debezium import HEAP, fill, fill_worker
 
 # As the sink needs it, which reads the columns' types from each record.
 COLUMNS = [("id", "int64"), ("customer", "string"), ("cents", "int32")]
@@ -20,9 +19,10 @@ FUNCTION = """CREATE FUNCTION on_order(e walpost.event) RETURNS void LANGUAGE sq
 POLL = 0.25
 
 
-def load(kafka, topic, rows):
+def load(kafka, topic, rows, batch):
     """Keys as orders have them: most come twice or more."""
-    producer = Producer({"bootstrap.servers": kafka.brokers, "linger.ms": 50, "compression.type": "lz4", "queue.buffering.max.messages": 1_000_000})
+    producer = Producer({"bootstrap.servers": kafka.direct, "linger.ms": 50, "batch.num.messages": batch, "compression.type": "lz4",
+                         "queue.buffering.max.messages": 1_000_000})
     schema = json.dumps(SCHEMA)
     for n in range(rows):
         value = f'{{"schema": {schema}, "payload": {{"id": {n}, "customer": "customer-{n % 1000}", "cents": {n % 9000 + 500}}}}}'
@@ -37,13 +37,13 @@ def load(kafka, topic, rows):
 
 def measured(bench, command, table, rows, log):
     """From the start of the process until all rows are there. The second half alone is that of a process that has run for a while."""
-    watch = processes.Stopwatch(bench.broker())
+    watch = bench.stopwatch()
     with open(log, "wb") as out:
         process = subprocess.Popen(command, stdout=out, stderr=out)
-    half = None
+    half = 0.0, 0
     try:
         while (count := bench.postgres.one(f"SELECT count(*) FROM {table}")) < rows:
-            if half is None and count >= rows / 2:
+            if count <= rows / 2:
                 half = watch.seconds(), count
             if process.poll() is not None or watch.seconds() > 1800:
                 raise SystemExit(f"bench: not all events were applied, {count} of {rows}; the log is {log}")
@@ -59,9 +59,9 @@ def measured(bench, command, table, rows, log):
             process.wait()
 
 
-def ours(bench, topic, rows, name):
+def ours(bench, topic, rows, name, binary=None):
     postgres, config = bench.postgres, bench.work / f"{name}.toml"
-    binary = os.environ["BENCH_WALPOST"]
+    binary = binary or os.environ["BENCH_WALPOST"]
     properties = "".join(f'"{name}" = "{value}"\n' for name, value in bench.properties.items())
     config.write_text(f"""
 [postgres]
@@ -92,7 +92,7 @@ listen = ""
 def sink(bench, topic, rows, name):
     p, work, root = bench.postgres.parts, bench.work, os.environ["BENCH_ROOT"]
     bench.postgres.sql(TABLE.format("sunk"))
-    worker = fill("worker.properties", work, BROKERS=bench.kafka.brokers, PORT=free_port(), WORK=work)
+    worker = fill_worker(bench)
     connector = fill("sink.properties", work, HOST=p["host"], PORT=p["port"], USER=p["user"], PASSWORD=p["password"],
                      DATABASE=p["dbname"], TOPIC=topic, NAME=name)
     command = ["java", HEAP, "-cp", f"{os.environ['BENCH_DEBEZIUM']}/*", f"-Dlog4j2.configurationFile={root}/scripts/kafka/log4j2.properties",
@@ -100,19 +100,28 @@ def sink(bench, topic, rows, name):
     return measured(bench, command, "sunk", rows, work / "debezium.log")
 
 
+def fill_topic(bench) -> str:
+    topic = bench.new_topic()
+    bench.kafka.make(topic)
+    bench.say(f"{bench.options.rows:,} events: loading")
+    load(bench.kafka, topic, bench.options.rows, bench.options.batch)
+    return topic
+
+
+def prepare(bench) -> None:
+    bench.postgres.fresh()
+    bench.postgres.set(fsync="on", autovacuum="on")
+    bench.quiet()
+
+
 def run(bench):
     options, results = bench.options, {"ours": [], "peer": []}
-    topic = f"bench-{bench.stamp}-consume"
-    bench.kafka.make(topic)
-    bench.say(f"{options.rows:,} events: loading")
-    load(bench.kafka, topic, options.rows)
+    topic = fill_topic(bench)
     for n in range(1 + options.runs):
         for who, run_one in (("peer", sink), ("ours", ours)):
             if who == "peer" and options.peer != "debezium":
                 continue
-            bench.postgres.fresh()
-            bench.postgres.set(fsync="on", autovacuum="on")
-            bench.quiet()
+            prepare(bench)
             figures = run_one(bench, topic, options.rows, f"bench_{bench.stamp}_{n}")
             results[who].append(figures)
             bench.say(f"  {who} {n or 'warm-up'}: {options.rows / figures['seconds']:,.0f} events/s, {json.dumps(figures)}")

@@ -6,7 +6,7 @@ import time
 
 import debezium
 import floor
-from processes import Stopwatch, Watched
+from processes import Watched
 from publisher import Walpost
 
 REFERENCE_SLOT = "reference"
@@ -15,20 +15,26 @@ WARM_UP = "warm-up"
 
 def timed(bench, walpost, rows, end):
     """From the start of the process to the broker's last acknowledgement."""
-    watch, sender = Stopwatch(bench.broker()), Watched(bench.postgres, walpost.slot)
+    watch, sender = bench.stopwatch(), Watched(bench.postgres, walpost.slot)
     walpost.start()
     walpost.wait(lambda: walpost.published() > 0, every=0.005)
     first = watch.seconds()
+    # The last look at which no more than half was published.
+    half = 0.0, 0
 
     def is_done():
+        nonlocal half
         # Each look at /metrics costs walpost CPU, so the next one comes after half of the time that seems left.
         published = walpost.published()
+        if published <= rows / 2:
+            half = watch.seconds(), published
         if published < rows:
             time.sleep(min(0.25, (watch.seconds() - first) * (rows - published) / max(published, 1) / 2))
         return published >= rows
 
     walpost.wait(is_done, every=0.005)
     figures = watch.figures() | {"first_record": first, "client_cpu": walpost.cpu(), "walsender_cpu": sender.look()}
+    figures["warm_rows_per_second"] = (rows - half[1]) / (figures["seconds"] - half[0])
     walpost.wait(lambda: bench.postgres.reached(walpost.slot, end), every=0.1)
     figures |= {"confirmed": watch.seconds(), "peak_bytes": walpost.peak()}
     walpost.stop()
@@ -46,7 +52,7 @@ def ours(bench, walpost, topic, rows, end):
 
 def recvlogical(bench, slot, end):
     """PostgreSQL's own client, which throws away what it reads."""
-    watch, sender = Stopwatch(bench.broker()), Watched(bench.postgres, slot)
+    watch, sender = bench.stopwatch(), Watched(bench.postgres, slot)
     p = bench.postgres.parts
     before = os.times()
     done = subprocess.run(
@@ -93,12 +99,12 @@ def shape(bench, per_tx):
             bench.quiet()
             results["peer"].append(recvlogical(bench, slot, end))
             bench.told(f"  pg_recvlogical {n or WARM_UP}", results["peer"][-1], rows)
-        elif options.peer == "debezium":
+        elif options.peer.startswith("debezium"):
             slot = f"copy_{n}"
             postgres.sql(f"SELECT pg_copy_logical_replication_slot('{REFERENCE_SLOT}', '{slot}')")
             bench.quiet()
             results["peer"].append(debezium.drain(bench, slot, rows))
-            bench.told(f"  debezium {n or WARM_UP}", results["peer"][-1], rows)
+            bench.told(f"  {options.peer} {n or WARM_UP}", results["peer"][-1], rows)
         elif options.peer == "floor":
             bench.quiet()
             results["peer"].append(floor.drain(bench, f"floor-{per_tx}-{n}", rows))

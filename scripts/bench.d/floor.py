@@ -7,8 +7,6 @@ import os
 import subprocess
 from typing import Any
 
-from processes import Stopwatch
-
 # walpost's defaults, where the tool has others.
 PROPERTIES = {
     "compression.type": "lz4",
@@ -34,7 +32,7 @@ def drain(bench: Any, name: str, rows: int) -> dict[str, float]:
     for flag, pairs in (("-X", PROPERTIES | bench.properties), ("-H", HEADERS)):
         for key, value in pairs.items():
             command += [flag, f"{key}={value}"]
-    watch, before = Stopwatch(bench.broker()), os.times()
+    watch, before = bench.stopwatch(), os.times()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     after, figures = os.times(), watch.figures()
     if done.returncode or bench.kafka.count(topic) != rows:

@@ -1,12 +1,16 @@
-"""Single rows committed at a fixed rate: how long until the broker has acknowledged them, and until a consumer has them."""
+"""Single rows committed at a fixed rate: how long until they are in the broker's log, acknowledged, and at a consumer."""
 
 import re
 import statistics
 import threading
 import time
+from collections.abc import Callable
+from typing import Any
 
-from confluent_kafka import Consumer, TopicPartition
-from publisher import Walpost
+import pairs
+import processes
+from confluent_kafka import Consumer
+from publishing import publishing
 
 # The rows' own clock: read just before the commit, on the same machine as the consumer's.
 LOAD = """DO $$ DECLARE start timestamptz := clock_timestamp(); wait float; BEGIN FOR n IN 1..{rows} LOOP
@@ -20,24 +24,37 @@ AT = re.compile(rb'"at": ([0-9.]+)')
 
 
 class Reader(threading.Thread):
-    """Notes for each record how old it is when it arrives."""
+    """Notes for each record how old it is when it arrives, and how old it was when the broker appended it. Starts at the topic's end."""
 
     def __init__(self, kafka, topic, rows):
         super().__init__(daemon=True)
-        self.rows, self.ages = rows, []
-        self.consumer = Consumer({"bootstrap.servers": kafka.brokers, "group.id": "bench", "enable.auto.commit": False,
+        self.rows, self.ages, self.appended = rows, [], []
+        self.consumer = Consumer({"bootstrap.servers": kafka.direct, "group.id": "bench", "enable.auto.commit": False,
                                   "fetch.wait.max.ms": 500, "fetch.min.bytes": 1})
-        partitions = self.consumer.list_topics(topic, 10).topics[topic].partitions
-        self.consumer.assign([TopicPartition(topic, p, 0) for p in partitions])
+        self.starts = kafka.ends(topic)
 
     def run(self):
+        self.consumer.assign(self.starts)
         while len(self.ages) < self.rows:
             # Sleeps until there is one: a reader that looks again and again takes a core from all that is measured.
             message = self.consumer.poll(1)
             at = message and message.value() and AT.search(message.value())
             if at:
+                # The broker rounds its time down to a millisecond.
+                self.appended.append((message.timestamp()[1] + 0.5) / 1000 - float(at[1]))
                 self.ages.append(time.time() - float(at[1]))
         self.consumer.close()
+
+    def wait_for(self, records: int) -> None:
+        wait_for(lambda: len(self.ages), records, 0.05)
+
+
+def wait_for(count: Callable[[], int], records: int, every: float) -> None:
+    end = time.monotonic() + 120
+    while (arrived := count()) < records:
+        if time.monotonic() > end:
+            raise SystemExit(f"bench: only {arrived} of {records} records arrived; the publisher's log is in the work folder")
+        time.sleep(every)
 
 
 def buckets(text):
@@ -63,51 +80,44 @@ def shares(ages):
     return {"p50": cuts[499], "p99": cuts[989], "p99.9": cuts[998]}
 
 
-def run(bench):
-    options, postgres = bench.options, bench.postgres
-    results = []
-    for n in range(options.runs):
-        postgres.fresh()
-        topic = f"bench-{bench.stamp}-latency-{n}"
-        walpost = Walpost(bench.work, postgres, bench.kafka, "walpost", topic, bench.properties)
-        walpost.init()
-        bench.kafka.make(topic)
+def measure(bench: Any, who: str) -> pairs.Figures:
+    options, postgres, kafka, topic = bench.options, bench.postgres, bench.kafka, bench.new_topic()
+    skipped, rows, pad = options.rate * SKIPPED_SECONDS, options.rate * options.seconds, max(1, options.payload - 60)
+    with publishing(bench, who, topic) as (pid, walpost):
+        # The JVMs of broker and peer compile their code before anything is measured.
+        postgres.load(options.warm_up, 1, options.payload)
+        wait_for(lambda: kafka.count(topic), options.warm_up, 0.25)
         # What the commit itself costs belongs to it.
         postgres.set(fsync="on", synchronous_commit="on")
-        warm, rows = options.rate * SKIPPED_SECONDS, options.rate * options.seconds
-        reader = Reader(bench.kafka, topic, warm + rows)
-        reader.start()
-        walpost.start()
-        walpost.wait(lambda: "walpost_up" in walpost.scrape() or walpost.scrape())
-        pad = max(1, options.payload - 60)
-        postgres.sql(LOAD.format(rows=warm, rate=options.rate, pad=pad))
-        before, cpu, began = buckets(walpost.scrape()), walpost.cpu(), time.monotonic()
+        bench.quiet()
+        reader = Reader(kafka, topic, skipped + rows)
+        if not options.no_consumer:
+            reader.start()
+        postgres.sql(LOAD.format(rows=skipped, rate=options.rate, pad=pad))
+        before, cpu, watch = walpost and buckets(walpost.scrape()), processes.cpu(pid), bench.stopwatch()
         postgres.sql(LOAD.format(rows=rows, rate=options.rate, pad=pad))
-        took, cpu = time.monotonic() - began, walpost.cpu() - cpu
+        used, cpu = watch.figures(), processes.cpu(pid) - cpu
+        wait_for(lambda: kafka.count(topic), options.warm_up + skipped + rows, 0.25)
+        if options.no_consumer:
+            reader.start()
+        reader.wait_for(skipped + rows)
         reader.join(30)
-        after = buckets(walpost.scrape())
-        acknowledged = {bound: count - before.get(bound, 0) for bound, count in after.items()}
-        walpost.stop()
+        times = {"log": shares(reader.appended[skipped:])}
+        if walpost:
+            counts = {bound: count - before.get(bound, 0) for bound, count in buckets(walpost.scrape()).items()}
+            times["acknowledgement"] = {name: quantile(counts, q) for name, q in (("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999))}
+        if not options.no_consumer:
+            times["consumer"] = shares(reader.ages[skipped:])
+        peak = processes.peak(pid)
         postgres.set(fsync="off")
-        bench.kafka.drop(topic)
-        results.append({
-            "rate": rows / took,
-            "us_per_row": cpu / rows * 1e6,
-            "ack": {name: quantile(acknowledged, q) for name, q in (("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999))},
-            "ack_within": {str(bound): count / max(acknowledged.values()) for bound, count in sorted(acknowledged.items()) if bound <= 0.05},
-            "consumer": shares(reader.ages[warm:]),
-        })
-        bench.say(f"  run {n + 1}: {results[-1]['rate']:.0f}/s")
-    bench.result["latency"] = results
+    costs = {"its": cpu, "broker's": used["broker_cpu"]} | ({"proxy's": used["proxy_cpu"]} if "proxy_cpu" in used else {})
+    return (
+        {f"to {place}, {share}, ms": seconds * 1000 for place, of in times.items() for share, seconds in of.items()}
+        | {f"{whose} CPU, µs/event": seconds / rows * 1e6 for whose, seconds in costs.items()}
+        | {"events/s": rows / used["seconds"], "peak MiB": peak / 2**20}
+    )
 
 
-def table(result):
-    import report
-    rows = []
-    for name, key in (("commit to acknowledgement", "ack"), ("commit to consumer", "consumer")):
-        rows.append([name, *(report.number(statistics.median(run[key][q] for run in result["latency"]) * 1000) for q in ("p50", "p99", "p99.9"))])
-    report.text_table(["ms, median of runs", "p50", "p99", "p99.9"], rows)
-    within = result["latency"][0]["ack_within"]
-    print("acknowledged within, first run: " + ", ".join(f"{float(b) * 1000:g} ms {share:.2%}" for b, share in within.items()))
-    print("The acknowledgement's figures are computed from the metric's buckets, evenly within each.")
-    print(f"CPU {statistics.median(run['us_per_row'] for run in result['latency']):.0f} µs an event, {statistics.median(run['rate'] for run in result['latency']):.0f} events/s")
+def run(bench: Any) -> None:
+    publishers = [*pairs.builds(bench), *bench.options.peers]
+    bench.result["pairs"] = {"from the commit": pairs.alternate(bench, publishers, lambda who: measure(bench, who), warm_up=False)}

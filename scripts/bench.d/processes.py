@@ -87,14 +87,17 @@ class Watched(threading.Thread):
 
 
 class Stopwatch:
-    """What a stretch of time cost: seconds, CPU of the broker, CPU of everything else on the machine."""
+    """What a stretch of time cost: seconds, CPU of the brokers and of the proxy, CPU of everything on the machine."""
 
-    def __init__(self, broker):
-        self.broker = broker
-        self.began, self.busy, self.broker_cpu = time.monotonic(), busy(), cpu(broker) or 0.0
+    def __init__(self, parts: dict[str, list[int]]):
+        self.parts = parts
+        self.began, self.busy, self.before = time.monotonic(), busy(), self.cpu()
+
+    def cpu(self) -> dict[str, float]:
+        return {f"{part}_cpu": sum(cpu(pid) or 0.0 for pid in pids) for part, pids in self.parts.items()}
 
     def seconds(self):
         return time.monotonic() - self.began
 
     def figures(self):
-        return {"seconds": self.seconds(), "broker_cpu": (cpu(self.broker) or 0.0) - self.broker_cpu, "busy": busy() - self.busy}
+        return {"seconds": self.seconds(), "busy": busy() - self.busy} | {part: used - self.before[part] for part, used in self.cpu().items()}

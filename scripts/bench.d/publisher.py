@@ -19,9 +19,9 @@ def free_port():
 
 
 class Walpost:
-    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more="", sink=None, outbox=""):
+    def __init__(self, work, postgres, kafka, slot, topic, properties=None, messages=False, table="outbox", publication="bench", more="", sink=None, outbox="", binary=None):
         self.postgres, self.slot, self.port, self.process = postgres, slot, free_port(), None
-        self.binary = os.environ["BENCH_WALPOST"]
+        self.binary = binary or os.environ["BENCH_WALPOST"]
         self.config, self.log = Path(work) / f"{slot}.toml", Path(work) / f"{slot}.log"
         lines = "".join(f'"{name}" = "{value}"\n' for name, value in (properties or {}).items())
         sink = sink or f'[kafka]\nbrokers = "{kafka.brokers}"\n\n[kafka.properties]\n{lines}'

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import report
 from drain import WARM_UP, timed
-from processes import Stopwatch
+from proxy import Proxy
 from publisher import Walpost
 
 EXCHANGE = "outbox"
@@ -28,11 +28,17 @@ Figures = dict[str, float]
 class RabbitMq:
     """The node that scripts/services started, through its management API."""
 
-    def __init__(self) -> None:
-        self.url = os.environ["RABBITMQ_URL"]
+    def __init__(self, proxy: Proxy, round_trip: float) -> None:
+        direct = urlsplit(os.environ["RABBITMQ_URL"])
+        login_and_host, _, port = direct.netloc.rpartition(":")
+        self.url = direct._replace(netloc=f"{login_and_host}:{proxy.route(int(port), round_trip)}").geturl()
         api = urlsplit(os.environ["BENCH_RABBITMQ_API"])
         self.api = f"http://{api.hostname}:{api.port}/api"
         self.login = base64.b64encode(f"{api.username}:{api.password}".encode()).decode()
+
+    def section(self) -> str:
+        """The section of walpost's configuration."""
+        return f"[rabbitmq]\nurl = '{self.url}'\nexchange = '{EXCHANGE}'\n"
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
@@ -57,7 +63,7 @@ class RabbitMq:
 
 def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) -> Figures:
     """By its own clock, which leaves out the start of its JVM."""
-    watch, before = Stopwatch(bench.broker()), os.times()
+    watch, before = bench.stopwatch(), os.times()
     done = subprocess.run(
         ["java", "-Xmx1g", "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", "com.rabbitmq.perf.PerfTest",
          "--producers", "1", "--consumers", "0", "--pmessages", str(rows), "--size", str(size),
@@ -75,15 +81,14 @@ def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) ->
 
 
 def run(bench: Any) -> None:
-    options, postgres, broker = bench.options, bench.postgres, RabbitMq()
+    options, postgres, broker = bench.options, bench.postgres, bench.rabbitmq
     rows = max(PER_TX, options.rows - options.rows % PER_TX)
     bench.result["versions"]["rabbitmq"] = broker.call("GET", "overview")["rabbitmq_version"]
-    sink = f"[rabbitmq]\nurl = '{broker.url}'\nexchange = '{EXCHANGE}'\n"
     queues = [f"bench-{bench.stamp}-{n}" for n in range(1 + options.runs)]
     walposts = []
     for n, queue in enumerate(queues):
         broker.make(queue)
-        walposts.append(Walpost(bench.work, postgres, None, f"walpost_{n}", queue, sink=sink))
+        walposts.append(Walpost(bench.work, postgres, None, f"walpost_{n}", queue, sink=broker.section()))
         walposts[-1].init()
     bench.say(f"{rows:,} rows, {PER_TX} in a transaction: loading")
     postgres.load(rows, PER_TX, options.payload)

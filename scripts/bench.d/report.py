@@ -71,9 +71,10 @@ def drains(result):
             n, seconds = shape["rows"], median(runs, "seconds")
             peak = [run["peak_bytes"] for run in runs if run.get("peak_bytes")]
             first = [run["first_record"] for run in runs if run.get("first_record")]
+            warm = median(runs, "warm_rows_per_second") if "warm_rows_per_second" in runs[0] else None
             client, sender, broker = (median(runs, f"{part}_cpu") for part in ("client", "walsender", "broker"))
             rows.append([
-                f"{per_tx}: {who}", number(n / seconds, 0), number(seconds), number(spread(runs, "seconds")), number(client), number(sender),
+                f"{per_tx}: {who}", number(n / seconds, 0), number(warm, 0), number(seconds), number(spread(runs, "seconds")), number(client), number(sender),
                 number(broker), number(client / n * 1e6, 1), number(max(peak) / 2**20, 0) if peak else "–",
                 number(statistics.median(first)) if first else "–",
             ])
@@ -105,7 +106,7 @@ def drains(result):
                 f" 1/{r['peer_memory_to_ours']:.0f} of its memory, first record {r['peer_first_record_to_ours']:.0f} x sooner"
             )
         shape["text"] = ratios
-    text_table(["rows per transaction", "rows/s", "seconds", "spread", "its CPU s", "walsender s", "broker s", "µs/row", "peak MiB", "first s"], rows)
+    text_table(["rows per transaction", "rows/s", "second half", "seconds", "spread", "its CPU s", "walsender s", "broker s", "µs/row", "peak MiB", "first s"], rows)
     for shape in result["shapes"]:
         print(f"{shape['per_tx']}: {shape.pop('text')}")
 

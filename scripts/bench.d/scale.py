@@ -5,7 +5,7 @@ from typing import Any
 
 import report
 from drain import WARM_UP
-from processes import Stopwatch, Watched
+from processes import Watched
 from publisher import Walpost
 
 PARTS = {"walsenders": "walsender_cpu", "busiest walsender": "busiest_cpu", "walposts": "client_cpu", "broker": "broker_cpu"}
@@ -28,7 +28,7 @@ def publishers(bench: Any, count: int, topic: str) -> list[Walpost]:
 
 def drain(bench: Any, shards: list[Walpost], topic: str, rows: int) -> Figures:
     """From the start of the processes to the broker's last acknowledgement."""
-    watch, senders = Stopwatch(bench.broker()), [Watched(bench.postgres, shard.slot) for shard in shards]
+    watch, senders = bench.stopwatch(), [Watched(bench.postgres, shard.slot) for shard in shards]
     for shard in shards:
         shard.start()
 

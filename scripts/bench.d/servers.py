@@ -2,10 +2,11 @@
 
 import os
 import time
+from pathlib import Path
 
 import psycopg
-from confluent_kafka import Consumer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, OffsetSpec
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 # What a production server has, as far as it matters here. Loads have no use for the disk's speed.
@@ -20,15 +21,21 @@ SETTINGS = {
 
 
 class Postgres:
-    def __init__(self, name="bench"):
+    """`url` is for the benchmark's own sessions. `parts` and `uri` are for what is measured, and lead through the proxy."""
+
+    def __init__(self, proxy, round_trip, name="bench"):
         self.name = name
         self.admin_url = os.environ["BENCH_SUPERUSER_URL"]
         self.url = make_conninfo(self.admin_url, dbname=name)
         self.parts = conninfo_to_dict(self.url)
+        self.parts["port"] = str(proxy.route(int(self.parts["port"]), round_trip))
+        # walpost reads a server at a loopback address with a small buffer and longer pauses. With 127.0.0.1 written as an
+        # IPv6 address, it reads as it does from another machine.
+        self.host = "[::ffff:127.0.0.1]" if round_trip else self.parts["host"]
 
     def uri(self):
         p = self.parts
-        return f"postgres://{p['user']}:{p['password']}@{p['host']}:{p['port']}/{p['dbname']}"
+        return f"postgres://{p['user']}:{p['password']}@{self.host}:{p['port']}/{p['dbname']}"
 
     def connect(self):
         return psycopg.connect(self.url, autocommit=True)
@@ -105,22 +112,51 @@ class Postgres:
 
 
 class Kafka:
-    def __init__(self):
-        self.brokers = os.environ["KAFKA_BROKERS"]
-        self.admin = AdminClient({"bootstrap.servers": self.brokers})
-        self.reader = Consumer({"bootstrap.servers": self.brokers, "group.id": "bench"})
+    """`direct` is for the benchmark's own clients. `brokers` is for what is measured, and leads through the proxy and TLS."""
 
-    def make(self, topic, partitions=8):
-        self.admin.create_topics([NewTopic(topic, partitions, 1)])[topic].result(30)
+    def __init__(self, proxy, options):
+        self.partitions, self.direct = options.partitions, os.environ["KAFKA_BROKERS"]
+        self.folders = [Path(folder) for folder in os.environ["BENCH_KAFKA_FOLDERS"].splitlines()]
+        addresses = []
+        for folder in self.folders:
+            advertised = int((folder / "proxy.port").read_text()) if options.round_trip else 0
+            addresses.append(f"127.0.0.1:{proxy.route(int((folder / 'kafka-sasl.port').read_text()), options.round_trip, advertised)}")
+        self.brokers = ",".join(addresses)
+        self.security = {"security.protocol": "SSL", "ssl.ca.location": os.environ["BENCH_CERTIFICATE"]} if options.tls else {}
+        self.admin = AdminClient({"bootstrap.servers": self.direct})
+
+    def make(self, topic, config=None):
+        """Every broker gets a replica of each partition."""
+        replicas = len(self.folders)
+        config = {"min.insync.replicas": str(min(2, replicas))} | (config or {})
+        self.admin.create_topics([NewTopic(topic, self.partitions, replicas, config=config)])[topic].result(60)
         # A new topic has no leaders for a moment, which is no publisher's fault.
-        while any(p.leader < 0 for p in self.admin.list_topics(topic, 10).topics[topic].partitions.values()):
-            time.sleep(0.1)
+        end = time.monotonic() + 60
+        while True:
+            try:
+                self.count(topic)
+                break
+            except KafkaException as error:
+                if time.monotonic() > end:
+                    raise SystemExit(f"bench: {topic} is not ready after 60 s: {error}") from error
+                time.sleep(0.1)
         time.sleep(1)
+
+    def configure(self, topic: str, name: str, value: str) -> None:
+        entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+        for change in self.admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[entry])]).values():
+            change.result(30)
+        # The controller answers before the brokers have applied the change.
+        time.sleep(1)
+
+    def ends(self, topic: str) -> list[TopicPartition]:
+        """The offset behind the last record of each partition."""
+        asked = self.admin.list_offsets({TopicPartition(topic, p): OffsetSpec.latest() for p in range(self.partitions)}, request_timeout=10)
+        return [TopicPartition(topic, at.partition, end.result(30).offset) for at, end in asked.items()]
 
     def count(self, topic):
         """How many records the topic holds, by its offsets."""
-        partitions = self.reader.list_topics(topic, 10).topics[topic].partitions
-        return sum(self.reader.get_watermark_offsets(TopicPartition(topic, p), 10)[1] for p in partitions)
+        return sum(end.offset for end in self.ends(topic))
 
     def drop(self, topic):
         self.admin.delete_topics([topic])[topic].result(30)

@@ -2,16 +2,14 @@
 
 import statistics
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import debezium
 import latency
 import report
-from publisher import Walpost
+from publishing import publishing
 
 RATES = [50, 1000, 10000]
 # A session waits for the disk at each commit, so a high rate needs several.
@@ -37,40 +35,14 @@ def commit(bench: Any, rate: int, rows: int) -> None:
         list(writers.map(bench.postgres.sql, [load] * sessions))
 
 
-def wait_for(reader: Any, records: int) -> None:
-    end = time.monotonic() + 120
-    while len(reader.ages) < records:
-        if time.monotonic() > end:
-            raise SystemExit(f"bench: only {len(reader.ages)} of {records} records arrived")
-        time.sleep(0.05)
-
-
-@contextmanager
-def publishing(bench: Any, who: str, topic: str) -> Iterator[int]:
-    """Runs a publisher on slot `walpost` of an empty database, and gives its process id."""
-    bench.postgres.fresh()
-    walpost: Any = Walpost(bench.work, bench.postgres, bench.kafka, "walpost", topic, bench.properties)
-    walpost.init()
-    bench.kafka.make(topic)
-    if who == "walpost":
-        walpost.start()
-        yield walpost.process.pid
-        walpost.stop()
-    else:
-        process = debezium.start(bench, walpost.slot, topic)
-        yield process.pid
-        debezium.stop(process)
-    bench.kafka.drop(topic)
-
-
 def measure(bench: Any, who: str, number: int) -> list[dict[str, Any]]:
     postgres, seconds = bench.postgres, bench.options.seconds
     topic, results = f"bench-{bench.stamp}-{who}-{number}", []
-    with publishing(bench, who, topic) as publisher:
+    with publishing(bench, who, topic) as (publisher, _):
         reader = latency.Reader(bench.kafka, topic, WARM_UP + seconds * sum(RATES))
         reader.start()
         commit(bench, max(RATES), WARM_UP)
-        wait_for(reader, WARM_UP)
+        reader.wait_for(WARM_UP)
         # What the commit itself costs belongs to the latency.
         postgres.set(fsync="on", synchronous_commit="on")
         walsender = postgres.one("SELECT active_pid FROM pg_replication_slots WHERE slot_name = 'walpost'")
@@ -81,7 +53,7 @@ def measure(bench: Any, who: str, number: int) -> list[dict[str, Any]]:
             before, began = {part: cpu(pid) for part, pid in pids.items()}, time.monotonic()
             commit(bench, rate, rows)
             took = time.monotonic() - began
-            wait_for(reader, first + rows)
+            reader.wait_for(first + rows)
             costs = {part: (cpu(pid) - before[part]) / rows * 1e6 for part, pid in pids.items()}
             result = {"who": who, "rate": rate, "reached": rows / took} | costs | latency.shares(reader.ages[first:])
             bench.say(f"  {who} {number + 1}, {rate}/s: p50 {result['p50'] * 1000:.2f} ms, {costs['publisher']:.0f} µs an event")
@@ -92,7 +64,7 @@ def measure(bench: Any, who: str, number: int) -> list[dict[str, Any]]:
 
 
 def run(bench: Any) -> None:
-    publishers = ["walpost", "debezium"] if bench.options.peer == "debezium" else ["walpost"]
+    publishers = ["walpost", *bench.options.peers]
     bench.result["steady"] = [one for number in range(bench.options.runs) for who in publishers for one in measure(bench, who, number)]
 
 

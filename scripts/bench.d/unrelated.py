@@ -1,6 +1,6 @@
 """WAL of tables that are not published: what reading past it costs, and that the slot moves on."""
 
-from processes import Stopwatch, Watched
+from processes import Watched
 from publisher import Walpost
 from drain import recvlogical
 import report
@@ -43,7 +43,7 @@ def run(bench):
         bench.quiet()
         results["peer"].append(recvlogical(bench, f"copy_{n}", end))
         bench.quiet()
-        watch, sender = Stopwatch(bench.broker()), Watched(postgres, walpost.slot)
+        watch, sender = bench.stopwatch(), Watched(postgres, walpost.slot)
         walpost.start()
         walpost.wait(lambda: postgres.reached(walpost.slot, near), every=0.05)
         results["ours"].append(watch.figures() | {"client_cpu": walpost.cpu(), "walsender_cpu": sender.end()})

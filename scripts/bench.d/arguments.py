@@ -1,0 +1,124 @@
+"""The command line of scripts/bench. As a program, it checks the arguments and prints what the script has to set up."""
+
+import argparse
+import os
+from typing import Any
+
+# The cases that compare builds, and those that can have distant servers.
+PAIRED = ["backfill", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
+DISTANT = [*PAIRED, "memory", "steady"]
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "scale", "settings", "unrelated"])
+DEBEZIUMS = ["debezium", "debezium-tuned"]
+PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"]}
+
+
+def above_zero(text: str) -> int:
+    if not text.isdigit() or int(text) == 0:
+        raise argparse.ArgumentTypeError("a number above 0")
+    return int(text)
+
+
+def whole(text: str) -> int:
+    if not text.isdigit():
+        raise argparse.ArgumentTypeError("0 or a number above it")
+    return int(text)
+
+
+def counts(text: str) -> list[int]:
+    return [above_zero(part) for part in text.split(",")]
+
+
+def sizes(text: str) -> list[str]:
+    parts = text.split(",")
+    if not all(part == "all" or (part.isdigit() and int(part) > 0) for part in parts):
+        raise argparse.ArgumentTypeError("numbers of rows, or all, with commas between")
+    return parts
+
+
+def pair(text: str) -> str:
+    if "=" not in text:
+        raise argparse.ArgumentTypeError("name=value")
+    return text
+
+
+def milliseconds(text: str) -> float:
+    if not text.replace(".", "", 1).isdigit() or float(text) > 1000:
+        raise argparse.ArgumentTypeError("milliseconds from 0 to 1000")
+    return float(text)
+
+
+def program(text: str) -> str:
+    if not (os.path.isfile(text) and os.access(text, os.X_OK)):
+        raise argparse.ArgumentTypeError(f"{text} is not an executable file")
+    return os.path.abspath(text)
+
+
+def without(cases: list[str], *left_out: str) -> list[str]:
+    return [case for case in cases if case not in left_out]
+
+
+# For each option: the cases that use it, its default, and how argparse reads it.
+OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
+    "rows": (["avro", "consume", "drain", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
+    "payload": (without(CASES, "audit", "consume"), 320, {"type": above_zero}),
+    "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
+    "shards": (["scale"], [1, 2, 4], {"type": counts}),
+    "runs": (without(CASES, "audit", "cleanup", "memory"), 3, {"type": above_zero}),
+    "peer": (list(PEERS), "none", {}),
+    "against": (PAIRED, None, {"type": program}),
+    "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),
+    "round-trip": (DISTANT, 0, {"type": milliseconds}),
+    "postgres-round-trip": (DISTANT, 0, {"type": milliseconds}),
+    "partitions": (without(CASES, "rabbitmq"), 8, {"type": above_zero}),
+    "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
+    "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
+    "rate": (["cleanup", "latency"], 1000, {"type": above_zero}),
+    "seconds": (["cleanup", "latency", "steady"], 15, {"type": above_zero}),
+    "warm-up": (["latency"], 60_000, {"type": above_zero}),
+    "no-consumer": (["latency"], False, {"action": "store_true"}),
+    "batch": (["consume"], 10_000, {"type": above_zero}),
+    "refused": (["dead-letters"], 200, {"type": above_zero}),
+    "held": (["dead-letters"], 10_000, {"type": above_zero}),
+    "backlog": (["memory"], 10_000_000, {"type": above_zero}),
+    "stall": (["memory"], 60, {"type": above_zero}),
+    "transactions": (["unrelated"], 200_000, {"type": above_zero}),
+    "old": (["backfill", "cleanup"], 2_000_000, {"type": above_zero}),
+    "audited": (["audit"], 5_000_000, {"type": above_zero}),
+    "idle-wait": (without(CASES, "audit", "cleanup", "memory", "backfill"), 20, {"type": whole}),
+    "json": (CASES, None, {}),
+    "plot": (["drain", "steady"], None, {}),
+}
+
+
+def parse() -> argparse.Namespace:
+    """Reads the command line, and refuses an option that the case would ignore."""
+    parser = argparse.ArgumentParser(prog="scripts/bench", usage="see scripts/bench --help", add_help=False)
+    parser.add_argument("what", nargs="?", default="drain", choices=CASES)
+    for name, (_, _, reading) in OPTIONS.items():
+        parser.add_argument(f"--{name}", default=None, **reading)
+    given = parser.parse_args()
+    if given.what == "backfill" and given.runs and not given.against:
+        parser.error("backfill takes --runs only with --against")
+    if given.what == "drain" and not given.peer and not given.against:
+        given.peer = "pg_recvlogical"
+    for name, (cases, default, _) in OPTIONS.items():
+        field = name.replace("-", "_")
+        if getattr(given, field) is None:
+            setattr(given, field, default)
+        elif given.what not in cases:
+            parser.error(f"--{name} is not for {given.what}, only for {', '.join(sorted(cases))}")
+    given.peers = [] if given.peer == "none" else given.peer.split(",")
+    if not all(peer in PEERS[given.what] for peer in given.peers):
+        parser.error(f"--peer of {given.what} is none or one of {', '.join(PEERS[given.what])}")
+    if given.what != "latency" and len(given.peers) + bool(given.against) > 1:
+        parser.error(f"{given.what} takes one --peer or --against; only latency takes several")
+    if given.against and given.plot:
+        parser.error("--plot does not show the pairs of --against")
+    if given.what == "drain" and any(size != "all" and int(size) > given.rows for size in given.per_tx):
+        parser.error("--per-tx must not exceed --rows")
+    return given
+
+
+if __name__ == "__main__":
+    options = parse()
+    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if options.round_trip else "")

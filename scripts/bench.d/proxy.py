@@ -1,0 +1,104 @@
+"""A TCP proxy on loopback that delivers all bytes half a round trip late, in each direction.
+
+It runs as a process of its own, so that the benchmark's threads cannot delay it and its CPU can be read. It models
+distance alone: a connection has no handshake time, slow start or loss.
+"""
+
+import json
+import select
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+
+HOST = "127.0.0.1"
+# The most bytes under way in one direction: Linux's largest send buffer.
+WINDOW = 4 << 20
+# Seconds between two reads of a connection. A walsender writes each row separately, and a read for each would take a core.
+GATHER = 0.00025
+
+
+def carry(source: socket.socket, sink: socket.socket, delay: float) -> None:
+    """Copies one direction until it ends. Reading goes on while earlier bytes wait, so the delay does not limit the rate."""
+    buffer = memoryview(bytearray(1 << 20))
+    waiting: deque[tuple[float, bytes]] = deque()
+    held, next_read, is_open = 0, 0.0, True
+    while is_open or waiting:
+        now = time.monotonic()
+        if waiting and waiting[0][0] <= now:
+            data = waiting.popleft()[1]
+            sink.sendall(data)
+            held -= len(data)
+            continue
+        wakes = [waiting[0][0]] if waiting else []
+        may_read = is_open and held < WINDOW
+        if may_read and now < next_read:
+            wakes.append(next_read)
+            may_read = False
+        # The timeout of select counts microseconds; those of poll and epoll count milliseconds.
+        if select.select([source] if may_read else [], [], [], min(wakes) - now if wakes else None)[0]:
+            now, size = time.monotonic(), source.recv_into(buffer)
+            waiting.append((now + delay, bytes(buffer[:size])))
+            held, next_read, is_open = held + size, now + GATHER, size > 0
+    sink.shutdown(socket.SHUT_WR)
+
+
+def carry_or_reset(source: socket.socket, sink: socket.socket, delay: float) -> None:
+    try:
+        carry(source, sink, delay)
+    except OSError:
+        # This ends the other direction too.
+        for end in (source, sink):
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+
+def serve(client: socket.socket, port: int, delay: float) -> None:
+    with client, suppress(ConnectionError), socket.create_connection((HOST, port)) as server:
+        for end in (client, server):
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        answers = threading.Thread(target=carry_or_reset, args=(server, client, delay), daemon=True)
+        answers.start()
+        carry_or_reset(client, server, delay)
+        answers.join()
+
+
+def accept(descriptor: int, port: int, delay: float) -> None:
+    listener = socket.socket(fileno=descriptor)
+    while True:
+        threading.Thread(target=serve, args=(listener.accept()[0], port, delay), daemon=True).start()
+
+
+class Proxy:
+    """The routes, and the process that serves them until the benchmark ends."""
+
+    def __init__(self) -> None:
+        self.routes: list[tuple[int, int, float]] = []
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def route(self, port: int, round_trip_ms: float, listen: int = 0) -> int:
+        """Returns the port at which the server of `port` is that far away."""
+        if not round_trip_ms:
+            return port
+        listener = socket.create_server((HOST, listen))
+        listen = listener.getsockname()[1]
+        self.routes.append((listener.detach(), port, round_trip_ms / 2000))
+        return listen
+
+    def start(self) -> None:
+        if self.routes:
+            descriptors = [route[0] for route in self.routes]
+            self.process = subprocess.Popen([sys.executable, __file__, json.dumps(self.routes)], stdin=subprocess.PIPE, pass_fds=descriptors)
+            for descriptor in descriptors:
+                socket.close(descriptor)
+
+
+if __name__ == "__main__":
+    for route in json.loads(sys.argv[1]):
+        threading.Thread(target=accept, args=route, daemon=True).start()
+    # The pipe closes when the benchmark ends, in whatever way.
+    with suppress(KeyboardInterrupt):
+        sys.stdin.read()
