@@ -134,6 +134,8 @@ class Kafka:
         end = time.monotonic() + 60
         while True:
             try:
+                # Without this, the client keeps a first answer that the topic is unknown.
+                self.admin.list_topics(topic, 10)
                 self.count(topic)
                 break
             except KafkaException as error:
