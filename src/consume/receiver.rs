@@ -26,7 +26,10 @@ use super::{
 };
 use crate::{
     config,
-    core::dead_letter::messages::{Class, Fault},
+    core::dead_letter::{
+        messages::{Class, Fault},
+        privacy::with_summary,
+    },
     http_client::Client,
     shutdown::until,
 };
@@ -211,11 +214,15 @@ impl Response {
             None => self.text.trim().to_owned(),
         };
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
-        Fault {
-            class: Class::Event,
-            code: self.status.as_u16().to_string(),
-            text: text.collect(),
+        let (mut text, code) = (text.collect::<String>(), self.status.as_str());
+        if self.status.is_redirection() {
+            // The location may repeat the URL, with the values of its placeholders.
+            let summary = format!(
+                "HTTP status {code}, a redirect, which is not followed: correct consumer.url"
+            );
+            text = with_summary(&text, &summary);
         }
+        Fault::event(code, text)
     }
 }
 
