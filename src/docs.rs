@@ -36,6 +36,7 @@ pages! {
     Schemas "schemas",
     SchemaTypes "schema-types",
     Requests "requests",
+    Delayed "delayed",
     Configuration "configuration",
     Connections "connections",
     Platforms "platforms",

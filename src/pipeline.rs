@@ -7,9 +7,10 @@
 //! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
 //! - `observer` turns the engine's state into status, metrics and log lines.
 //! - [`replay`] runs the driver over rows that an operator selected, without the slot.
-//! - `cleanup` and `smart_shutdown` are background tasks.
+//! - `cleanup`, `delayed` and `smart_shutdown` are background tasks.
 
 pub mod cleanup;
+mod delayed;
 mod driver;
 mod observer;
 mod publisher;
@@ -29,7 +30,7 @@ use self::{
     publisher::{Publisher, Slot},
 };
 use crate::{
-    config::{Config, mappings},
+    config::{Config, Delayed, mappings},
     core::record::relation::Mapping,
     dead_letters::{operator, operator_session::OperatorSession, writer::Writer},
     env::Env,
@@ -152,6 +153,10 @@ impl Pipeline {
             state.clone(),
             refresh,
         ));
+        let delayed: Vec<_> = self.config.outbox.iter().filter_map(Delayed::of).collect();
+        if !delayed.is_empty() {
+            tasks.spawn(delayed::work(delayed, self.info.clone(), state.clone()));
+        }
         let cleanup = Cleanup {
             config: self.config.clone(),
             info: self.info.clone(),

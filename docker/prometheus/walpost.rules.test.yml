@@ -312,6 +312,33 @@ tests:
               description: "Published rows stay, and the table grows."
               command: walpost cleanup --dry-run
               runbook: docs/cleanup.md#when-nothing-goes
+  - name: WalpostDelayedStuck
+    interval: 1m
+    input_series:
+      - series: 'walpost_delayed_overdue_seconds{job="walpost",instance="a:9464",outbox="public.outbox"}'
+        values: 0+60x20
+      - series: 'walpost_delayed_failed_rows{job="walpost-refused",instance="a:9464",outbox="public.outbox"}'
+        values: 1x20
+      - series: 'walpost_delayed_overdue_seconds{job="walpost-fine",instance="a:9464",outbox="public.outbox"}'
+        values: 1x20
+      - series: 'walpost_delayed_failed_rows{job="walpost-fine",instance="a:9464",outbox="public.outbox"}'
+        values: 0x20
+    alert_rule_test:
+      - alertname: WalpostDelayedStuck
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: walpost, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Delayed events of public.outbox are due, and do not reach the outbox"
+              description: "They stay in their table, and follow after the repair. Other events are published."
+              command: walpost status
+              runbook: docs/delayed.md#when-events-are-held-up
+          - exp_labels: {job: walpost-refused, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Delayed events of public.outbox are due, and do not reach the outbox"
+              description: "They stay in their table, and follow after the repair. Other events are published."
+              command: walpost status
+              runbook: docs/delayed.md#when-events-are-held-up
   - name: WalpostCatalogXminOld
     interval: 1m
     input_series:

@@ -161,6 +161,16 @@ groups:
           command: walpost cleanup --dry-run
           runbook: docs/cleanup.md#when-nothing-goes
 
+      - alert: WalpostDelayedStuck
+        expr: max by (job, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, outbox) (walpost_delayed_failed_rows) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Delayed events of {{ $labels.outbox }} are due, and do not reach the outbox"
+          description: "They stay in their table, and follow after the repair. Other events are published."
+          command: walpost status
+          runbook: docs/delayed.md#when-events-are-held-up
+
       - alert: WalpostCatalogXminOld
         expr: walpost_slot_catalog_xmin_age > 500e6
         for: 10m

@@ -4,6 +4,7 @@
 mod answer;
 mod at_slot;
 mod consumers;
+mod delayed;
 mod lookup;
 mod search;
 mod shards;

@@ -3,6 +3,7 @@
 
 mod cleanup;
 mod dead_letters;
+mod delayed;
 mod exposure;
 pub mod misfits;
 mod origins;

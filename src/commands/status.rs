@@ -24,7 +24,7 @@ use crate::{
     cli,
     command_line::{complete, complete_in_json},
     commands::output::TO_STDOUT,
-    config::Config,
+    config::{Config, Delayed},
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
     env::Env,
@@ -32,11 +32,13 @@ use crate::{
     finding::split,
     http_client,
     observe::{
+        delayed::DelayedStatus,
         status::{PublisherPart, RoleName, StatusObject, object},
         wal::duration,
     },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
+        outbox::delayed,
         slot::{
             facts::{Names, SlotFacts},
             health::fit_to_run,
@@ -183,13 +185,32 @@ async fn query(
     }
     super::shards::warn_of_missing(client, names, &facts).await;
     let publisher = publisher(&config.http.listen, names, &facts).await;
-    let object = object(names, Some(&facts), letters, publisher.as_ref());
+    let mut object = object(names, Some(&facts), letters, publisher.as_ref());
+    if object.delayed.is_empty() {
+        object.delayed = query_delayed(client, config).await;
+    }
     let seen = Seen {
         facts: None,
         object,
         sizes,
     };
     Ok((facts, seen))
+}
+
+/// Reads the delayed tables, for want of a publisher that reports them.
+async fn query_delayed(client: &Client, config: &Config) -> Vec<DelayedStatus> {
+    let mut tables = Vec::new();
+    for one in config.outbox.iter().filter_map(Delayed::of) {
+        match timeout(ASK_TIMEOUT, delayed::backlog(client, &one)).await {
+            Ok(Ok(backlog)) => tables.push(DelayedStatus::of(&one, backlog)),
+            Ok(Err(error)) => tracing::warn!("cannot read {}: {:#}", one.table, explain(error)),
+            Err(_) => {
+                tracing::warn!("cannot read {} in time: it may be locked", one.table);
+                break;
+            }
+        }
+    }
+    tables
 }
 
 /// What the publisher of this slot says at `http.listen`; `None` without an answer.
@@ -287,7 +308,9 @@ fn headline(o: &StatusObject) -> String {
             let parked = o.dead_letters.as_ref().and_then(unpublished);
             let parked =
                 parked.map(|events| format!(", but {events}: `walpost dead-letters list`"));
-            let waiting: String = behind.into_iter().chain(parked).collect();
+            let is_stuck = o.delayed.iter().any(DelayedStatus::is_stuck);
+            let stuck = is_stuck.then(|| "; delayed events are held up".to_owned());
+            let waiting: String = behind.into_iter().chain(parked).chain(stuck).collect();
             if waiting.is_empty() {
                 format!("ready      {rate:.0} events/s, nothing is waiting")
             } else {
@@ -444,6 +467,9 @@ fn table(seen: &Seen) -> Table {
     }
     for error in &o.schema_errors {
         row("schemas", error.clone());
+    }
+    for delayed in &o.delayed {
+        row("delayed events", delayed.to_string());
     }
     if let Some(letters) = &o.dead_letters {
         row("dead letters", counts(letters));

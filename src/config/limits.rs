@@ -124,6 +124,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
     registry.check(outbox, consumer)?;
     dead_letters.check()?;
     cleanup.check(outbox)?;
+    super::outbox::delayed::check(outbox)?;
     let port = |address: &str| {
         address
             .rsplit_once(':')

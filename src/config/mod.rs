@@ -36,7 +36,7 @@ pub use dead_letters::{DeadLetters, Guard};
 pub use layers::load;
 pub use limits::Problem;
 pub use mapping::{mapping, mappings};
-pub use outbox::Outbox;
+pub use outbox::{Outbox, delayed::Delayed};
 pub use rabbitmq::RabbitMq;
 pub use registry::Registry;
 pub use shard::Shard;

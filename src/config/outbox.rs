@@ -1,6 +1,8 @@
 //! One `[[outbox]]`: which table, and what its columns become. What the file leaves out, the preset
 //! fills in.
 
+pub(super) mod delayed;
+
 use std::{fmt, time::Duration};
 
 use serde::{
@@ -69,6 +71,8 @@ pub struct Outbox {
     pub order_by: String,
     /// Instead of `cleanup.keep`.
     pub keep: Option<Duration>,
+    /// The table in which events wait until they are due.
+    pub delayed: Option<TableName>,
     /// Transactional logical messages of prefix `walpost` are mapped like the table's rows.
     pub messages: bool,
     /// So are JSON objects in messages of these prefixes. A final `*` stands for any rest.
@@ -226,6 +230,8 @@ struct Written {
     order_by: Option<String>,
     #[serde(default, deserialize_with = "units::duration_or_empty")]
     keep: Option<Duration>,
+    #[serde(default, deserialize_with = "table_or_empty")]
+    delayed: Option<TableName>,
     #[serde(default)]
     messages: bool,
     #[serde(default)]
@@ -246,6 +252,13 @@ struct Written {
     additional: Vec<Additional>,
     #[serde(default)]
     columns: WrittenColumns,
+}
+
+fn table_or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<TableName>, D::Error> {
+    match String::deserialize(from)?.as_str() {
+        "" => Ok(None),
+        name => TableName::parse(name).map(Some).map_err(D::Error::custom),
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -376,6 +389,7 @@ impl TryFrom<Written> for Outbox {
             on_poison: written.on_poison,
             order_by: written.order_by.unwrap_or_else(order_by),
             keep: written.keep,
+            delayed: written.delayed,
             messages: written.messages,
             message_prefixes: written.message_prefixes,
             timestamp_column: written.timestamp_column,

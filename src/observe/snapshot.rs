@@ -12,7 +12,7 @@ use bytesize::ByteSize;
 use jiff::Timestamp;
 
 use self::behind::Behind;
-use super::forecast::Forecast;
+use super::{delayed::DelayedStatus, forecast::Forecast};
 use crate::{
     core::{
         dead_letter::messages::DeadLetterCounts,
@@ -85,6 +85,8 @@ pub struct Snapshot {
     pub danger: Option<Instant>,
     /// Rows settled since the start of the process.
     pub settled_rows: u64,
+    /// Empty unless this process publishes.
+    pub delayed: Vec<DelayedStatus>,
 }
 
 /// What belongs to one stream.
@@ -175,6 +177,7 @@ impl Default for State {
             forecast: Forecast::default(),
             danger: None,
             settled_rows: 0,
+            delayed: Vec::new(),
         }))
     }
 }
@@ -269,6 +272,9 @@ impl Snapshot {
         }
         if let Some((text, _)) = &mut state.last_error {
             *text = "the publisher's log has it".into();
+        }
+        for text in state.delayed.iter_mut().flat_map(|one| &mut one.error) {
+            *text = short("no row can move");
         }
         let facts = state.slot.as_mut().map(|(facts, _)| facts);
         if let Some(open) = facts.and_then(|facts| facts.oldest_transaction.as_mut()) {

@@ -9,6 +9,7 @@ use crate::{
     core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
     dead_letters::operator::Counted,
     observe::{
+        delayed::DelayedStatus,
         snapshot::{Role, Snapshot, Streaming},
         wal::Wal,
     },
@@ -44,6 +45,9 @@ pub struct StatusObject {
     /// Rows of a table that are published before the stream; `null` without any.
     #[serde(default)]
     pub backfill: Option<Backfill>,
+    /// One for each table of delayed events.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub delayed: Vec<DelayedStatus>,
     pub last_error: Option<String>,
     /// As `/ready` says; `null` where the slot is read by a process that does not answer here.
     #[serde(default)]
@@ -143,6 +147,7 @@ pub struct PublisherPart {
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
     pub schema_errors: Vec<String>,
+    pub delayed: Vec<DelayedStatus>,
     pub last_error: Option<String>,
     /// Why it is not ready.
     pub not_ready: Option<String>,
@@ -182,6 +187,7 @@ impl PublisherPart {
             }),
             waiting_topics: stream.map(topics),
             schema_errors: stream.map_or(Vec::new(), |it| it.schema_errors.clone()),
+            delayed: state.delayed.clone(),
             last_error: last_error.as_ref().map(|(text, _)| text.clone()),
             not_ready: state.not_ready(not_ready_after),
             version: Some(env!("CARGO_PKG_VERSION").into()),
@@ -208,6 +214,7 @@ impl PublisherPart {
             in_flight: answer.in_flight,
             waiting_topics: answer.waiting_topics,
             schema_errors: answer.schema_errors,
+            delayed: answer.delayed,
             last_error: answer.last_error,
             not_ready: match answer.ready {
                 Some(true) => None,
@@ -272,6 +279,7 @@ pub fn object(
         dead_letters: letters.map(|counted| counted.letters),
         held_keys: letters.map(|counted| counted.held_keys),
         backfill: facts.and_then(SlotFacts::to_publish).map(Backfill::of),
+        delayed: publisher.map_or(Vec::new(), |p| p.delayed.clone()),
         last_error: publisher.and_then(|p| p.last_error.clone()),
         ready,
         reason,

@@ -6,6 +6,7 @@ pub mod cleanup;
 pub mod column;
 pub mod columns;
 pub mod copy;
+pub mod delayed;
 pub mod deleted;
 pub mod event_ids;
 pub mod extent;

@@ -9,6 +9,7 @@ mod harness;
 mod commands;
 mod consume;
 mod dead_letters;
+mod delayed;
 mod delivery;
 mod manual;
 mod records;

@@ -10,6 +10,7 @@ use crate::time::in_utc;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
+    Delayed,
     Waiting,
     Published,
     DeadLetter,
@@ -42,6 +43,8 @@ pub struct Answer {
     pub key: Option<String>,
     pub position: Option<String>,
     pub row: Option<TableRow>,
+    /// In state `delayed`, unless it is infinite.
+    pub due_at: Option<Timestamp>,
     pub dead_letter: Option<i64>,
     pub dead_letter_status: Option<&'static str>,
     pub consumers: Vec<AtConsumer>,

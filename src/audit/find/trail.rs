@@ -10,7 +10,7 @@ use super::{
     Limits,
     answer::{Answer, Proof, State},
     at_slot::{self, AtSlot, Question},
-    consumers,
+    consumers, delayed,
     lookup::{self, Located},
     search::{Expected, Hit, Outcome, Search, Wanted},
     spelling,
@@ -94,7 +94,14 @@ impl<'a> Trail<'a> {
     }
 
     pub async fn follow(mut self) -> anyhow::Result<Answer> {
-        let unsearched = self.look_for_row().await?;
+        // In the direction in which rows move, so that one that moves meanwhile is not missed.
+        let delayed = delayed::look_up(self.client, self.config, &self.spellings).await;
+        let mut unsearched = self.look_for_row().await?;
+        match delayed {
+            Ok(Some(found)) if self.row.is_none() => return Ok(found.answer(self.config)),
+            Ok(found) => self.answer.notes.extend(found.and_then(|it| it.note())),
+            Err(error) => unsearched = unsearched.or(Some(error)),
+        }
         match self.row.as_ref().map(|row| row.expected.clone()) {
             Some(expected) => self.follow_row(expected).await?,
             None => self.follow_id().await?,
@@ -340,6 +347,9 @@ impl<'a> Trail<'a> {
         }
         if has_outbox && self.look_at_former_shards(false).await? {
             return Ok(());
+        }
+        if self.config.outbox.iter().any(|one| one.delayed.is_some()) {
+            self.note("a delayed event that was cancelled leaves no trace".into());
         }
         let has_uuids = !self.readers.is_empty() && self.readers.iter().all(lookup::has_uuids);
         let text = if has_uuids

@@ -176,7 +176,7 @@ impl Table {
     }
 }
 
-/// Returns the lines of the user's own choices that fit the table: preset, topic, key and `where`.
+/// Returns the lines of the user's own choices that fit the table: preset, topic, key, `where` and `delayed`.
 fn kept(outbox: &Outbox, table: &Table) -> String {
     let mut values = Vec::new();
     if outbox.preset == Preset::Debezium {
@@ -195,6 +195,8 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
         values.push(("key", &outbox.key));
     }
     values.push(("where", &outbox.condition));
+    let delayed = outbox.delayed.as_ref().map(quote::table);
+    values.push(("delayed", delayed.as_deref().unwrap_or_default()));
     values.retain(|(_, value)| !value.is_empty());
     let line = |(key, value): (&str, &str)| format!("{key} = {}\n", text(value));
     values.into_iter().map(line).collect()

@@ -47,7 +47,7 @@ impl Who {
             return Who::You;
         }
         match finding.id {
-            "table.rights" if fix.contains("BYPASSRLS") => Who::Superuser,
+            "table.rights" | "delayed.rights" if fix.contains("BYPASSRLS") => Who::Superuser,
             "postgres.connect" | "postgres.primary" => Who::You,
             "schema.rights"
             | "slot.timeline"
@@ -59,7 +59,8 @@ impl Who {
             | "publication.rights" => Who::Superuser,
             "table.published" | "table.types" | "table.rights" | "cleanup.rights"
             | "cleanup.index" | "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
-            "table.rows" => Who::Application,
+            "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
+            "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
             id if sink.administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
             id if id.starts_with("publication.") => Who::Owner,

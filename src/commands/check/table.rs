@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use tokio_postgres::Client;
 
 use super::{
-    APPLICATION, cleanup,
+    APPLICATION, cleanup, delayed,
     propose::{meant, propose},
     rows::{Outcome, Trial, is_of_route},
     schemas,
@@ -86,6 +86,7 @@ pub async fn check(
         {
             let uniqueness = one.columns(names_of, found, sample, findings).await;
             ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
+            delayed::check(client, outbox, &info.user, findings).await;
             if facts.publication.is_some() {
                 let covers = covers_table(facts, names, names_of, found);
                 findings.judge("table.published", &one.name, covers, |()| {
@@ -227,6 +228,9 @@ impl One<'_> {
                 role: &self.info.user,
             };
             cleaned.check(self.client, self.config, findings).await;
+        }
+        if may_read {
+            delayed::check_library_delay(&reader, findings).await;
         }
         let rows = match may_read {
             true => self.rows(&reader, sample, findings).await,

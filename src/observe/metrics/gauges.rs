@@ -15,6 +15,7 @@ use super::{Topic, described::Described};
 use crate::{
     core::wal::position::Lsn,
     observe::{
+        delayed,
         forecast::Forecast,
         snapshot::{Role, Snapshot},
     },
@@ -136,6 +137,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
         all.slot(facts);
         all.wal(facts, &state.forecast);
     }
+    delayed::register(&state.delayed, &mut all.0);
     all.0
 }
 

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use tokio_postgres::types::Type;
 
 use crate::{
-    config::{Config, mappings},
+    config::{Config, Delayed, mappings},
     error::Stop,
     postgres::{
         admin::install::outbox_sql,
@@ -15,6 +15,7 @@ use crate::{
             quote::{ident, literal},
             sql,
         },
+        outbox::delayed,
         slot::{
             condition,
             facts::{Names, SlotFacts, can_decode},
@@ -136,6 +137,15 @@ pub async fn for_publisher(
     }
     let grants = fill(include_str!("../../../sql/grants.sql"));
     parts.push((Runner::Owner, format!("-- Rights.\n{grants}")));
+    for one in config.outbox.iter().filter_map(Delayed::of) {
+        let text = format!(
+            "-- The table of delayed events, unless it exists. The application needs SELECT, INSERT, UPDATE and DELETE on it.\n{}\n\
+             -- To move its rows. The triggers of both tables then run with the rights of this role.\n{}",
+            delayed::create_sql(&one),
+            delayed::grants_sql(&one, &conninfo.user).join("\n")
+        );
+        parts.push((Runner::Owner, text));
+    }
     parts.push((
         Runner::Owner,
         format!(

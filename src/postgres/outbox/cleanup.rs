@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
 pub use self::{
-    batches::{Go, Pass},
+    batches::{Go, Pass, ROLE_PATH},
     coverage::note_before,
 };
 use self::{coverage::Coverage, hold::Hold};

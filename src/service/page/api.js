@@ -26,6 +26,7 @@
  * @property {Counts | null} dead_letters
  * @property {number | null} held_keys
  * @property {{outbox: string} | null} backfill
+ * @property {{table: string, overdue_seconds: number, failed_rows: number, next_due_at: string | null, error: string | null}[]} [delayed]
  * @property {string | null} last_error
  * @property {string | null} last_error_at
  *

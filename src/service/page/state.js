@@ -14,6 +14,9 @@ import { capital, clock, count, duration, joined, moment, plural, relative } fro
 /** A publisher whose oldest event has waited for this many seconds is catching up. */
 const BEHIND = 30;
 
+/** A delayed event that has been due for this many seconds is held up. */
+const OVERDUE = 10;
+
 /** The dead letters of all consumers together. @param {Process} process @returns {Counts | null} */
 export function lettersOf(process) {
   if (process.process === "publisher") return process.dead_letters;
@@ -41,6 +44,24 @@ function judgeLetters(process, doing, done) {
   ];
   const headline = `${doing}, but ${plural(open, "event")} ${open === 1 ? "is" : "are"} not ${done}`;
   return { tone: "warn", headline, summary: `${parts.filter(Boolean).join(", ")}.` };
+}
+
+/** @param {Publisher} process @returns {Verdict | undefined} */
+function judgeDelayed({ delayed = [] }) {
+  const stuck = delayed.find((one) => one.error ?? (one.failed_rows > 0 || one.overdue_seconds >= OVERDUE));
+  if (!stuck) return undefined;
+  const parts = [
+    stuck.overdue_seconds >= OVERDUE && `the oldest has been due for ${duration(Math.round(stuck.overdue_seconds))}`,
+    stuck.failed_rows && `the outbox refused ${plural(stuck.failed_rows, "row")}`,
+  ];
+  const summary = `They stay in ${stuck.table}${parts.some(Boolean) ? ": " : ""}${parts.filter(Boolean).join(", and ")}.`;
+  return { tone: "warn", headline: "Publishing, but delayed events are held up", summary, reason: stuck.error };
+}
+
+/** @param {Publisher} process */
+function nextDelayed({ delayed = [] }) {
+  const times = delayed.flatMap((one) => one.next_due_at ?? []);
+  return times.length ? ` The next delayed event is due at ${moment(Math.min(...times.map(Date.parse)))}.` : "";
 }
 
 /** @param {Publisher} process @returns {Verdict} */
@@ -81,8 +102,8 @@ function judgePublisher(process) {
     return { tone: "warn", headline: `Publishing, ${duration(Math.round(oldest))} behind`, summary };
   }
   const resting = process.in_flight?.rows ? `Events wait for ${broker} to acknowledge them.` : "No event is waiting.";
-  const summary = process.events_per_second ? `Events flow to ${broker}.` : resting;
-  return judgeLetters(process, "Publishing", "published") ?? { tone: "good", headline: "Publishing", summary };
+  const summary = (process.events_per_second ? `Events flow to ${broker}.` : resting) + nextDelayed(process);
+  return judgeLetters(process, "Publishing", "published") ?? judgeDelayed(process) ?? { tone: "good", headline: "Publishing", summary };
 }
 
 /** @param {Consumers} process @returns {Verdict} */

@@ -8,7 +8,7 @@ use super::{
     setup::{Setup, possible, warn_all},
 };
 use crate::{
-    config::{Config, mappings},
+    config::{Config, Delayed, mappings},
     dead_letters::operator,
     error::Stop,
     postgres::{
@@ -19,6 +19,7 @@ use crate::{
             sql,
         },
         outbox::{
+            delayed::{self, layout::Layout},
             extent, order_by,
             read_only::{self, or_more},
             reader::Reader,
@@ -90,6 +91,7 @@ impl Init<'_> {
         }
         tables(&facts, setup.names())?;
         check_table(&facts, setup.names())?;
+        let has_new_table = self.prepare_delayed(&facts, &place).await?;
         if let Some(from) = &options.from_slot {
             let take_over = TakeOver::new(setup, from);
             let Some(record) = &facts.record else {
@@ -102,10 +104,32 @@ impl Init<'_> {
             };
             take_over.check_done(record).await?;
         }
-        self.plan_and_apply(&facts, migrated).await
+        self.plan_and_apply(&facts, migrated || has_new_table).await
     }
 
-    async fn plan_and_apply(&self, facts: &SlotFacts, migrated: bool) -> anyhow::Result<Report> {
+    /// Creates the missing delayed tables if that is asked for, and refuses those that do not fit
+    /// their outboxes. Returns whether it created one.
+    async fn prepare_delayed(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
+        // An unfinished slot retains WAL, so a misfit must not stop the `init` that finishes it.
+        let is_ready = facts.record.as_ref().is_some_and(|it| it.state == "ready");
+        let is_unfinished = facts.slot.is_some() && !is_ready;
+        let (client, mut has_created) = (self.setup.client(), false);
+        for one in self.config.outbox.iter().filter_map(Delayed::of) {
+            if self.options.create_table && delayed::create(client, &one, place.role).await? {
+                self.setup
+                    .say(&format!("created table {}", table(&one.table)))?;
+                has_created = true;
+            }
+            match Layout::query(client, &one).await.map_err(explain)? {
+                Ok(_) => {}
+                Err(misfit) if is_unfinished => tracing::warn!("{misfit}"),
+                Err(misfit) => return Err(misfit.into()),
+            }
+        }
+        Ok(has_created)
+    }
+
+    async fn plan_and_apply(&self, facts: &SlotFacts, changed: bool) -> anyhow::Result<Report> {
         let (setup, names, options) = (self.setup, self.setup.names(), self.options);
         // A table that cannot be backfilled is refused before the slot is created.
         let readers = if options.include_existing {
@@ -130,7 +154,7 @@ impl Init<'_> {
         let is_created = setup.apply(facts, &plan, options.force).await?.is_some();
         let is_accepted = plan.steps.contains(&Step::AcceptPublication);
         let mut report = Report {
-            changed: migrated || !plan.steps.is_empty(),
+            changed: changed || !plan.steps.is_empty(),
             ..Report::default()
         };
         if is_created {

@@ -45,6 +45,7 @@ use crate::{
         },
     },
     stop,
+    table_name::TableName,
 };
 
 /// For another command to end, or the session of one that was killed.
@@ -79,6 +80,8 @@ pub struct Shown<'a> {
 
 /// The session that has planned to uninstall a slot, and holds the lock of set-up commands.
 pub struct Uninstall {
+    /// The tables of delayed events.
+    delayed: Vec<TableName>,
     session: Session,
     plan: Plan<Step>,
     backlog: Backlog,
@@ -222,7 +225,9 @@ impl Uninstall {
             (options, drops_publication),
             (&survey, &backlog),
         );
+        let delayed = config.outbox.iter().filter_map(|one| one.delayed.clone());
         Ok(Uninstall {
+            delayed: delayed.collect(),
             session,
             plan,
             backlog,
@@ -296,6 +301,14 @@ impl Uninstall {
                 let (outbox, more) = (table(&outbox.table), or_more(count));
                 self.print_line(&format!(
                     "table {outbox} holds {count}{more} rows, published ones included; it stays"
+                ))?;
+            }
+        }
+        for delayed in &self.delayed {
+            if let Some(count) = read_only::count(&self.session.client, delayed).await? {
+                let (delayed, more) = (table(delayed), or_more(count));
+                self.print_line(&format!(
+                    "table {delayed} holds {count}{more} delayed events; it stays, and only a running publisher moves them"
                 ))?;
             }
         }

@@ -159,7 +159,9 @@ fn eventful(scene: &Scene) -> Walpost {
     walpost
         .set("delivery.setup_retry_for", "1s")
         .set("cleanup.mode", "delete")
-        .set("cleanup.every", "1s");
+        .set("cleanup.every", "1s")
+        .set("outbox.delayed", "public.outbox_delayed");
+    walpost.init();
     walpost
 }
 

@@ -222,6 +222,9 @@ fn run(example: &str) {
         registry.register(&subject, serde_json::json!({ "schema": schema }));
         walpost.environment("WALPOST_REGISTRY__URL", &registry.url);
     }
+    if example.contains("delayed = \"public") {
+        walpost.init();
+    }
     walpost.command(&["init"]).expect(0, &[]);
     let ids: Vec<_> = tables
         .iter()
@@ -307,7 +310,7 @@ fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
     examples.retain(|example| !example.lines().any(|line| line == "[rabbitmq]"));
-    assert_eq!(examples.len(), 18);
+    assert_eq!(examples.len(), 19);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),

@@ -39,7 +39,7 @@ const PAGES: u64 = 64;
 
 /// The `search_path` that the role has without walpost's start-up options, as SQL. The value in
 /// `postgresql.conf` is not visible behind them, so the built-in default takes its place.
-const ROLE_PATH: &str = "coalesce((SELECT pg_catalog.substr(c, pg_catalog.length('search_path=') + 1)
+pub const ROLE_PATH: &str = "coalesce((SELECT pg_catalog.substr(c, pg_catalog.length('search_path=') + 1)
       FROM pg_catalog.pg_db_role_setting s, pg_catalog.unnest(s.setconfig) AS c
       WHERE pg_catalog.starts_with(c, 'search_path=')
         AND s.setrole IN (0, (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = session_user))

@@ -1,0 +1,215 @@
+//! Matches the columns of a delayed table with those of its outbox, by name.
+
+use tokio_postgres::{Client, Error, types::Type};
+
+use super::missing;
+use crate::{
+    config::Delayed,
+    core::record::path::column_of,
+    error::{Exit, Stop},
+    postgres::client::quote::{self, ident, table},
+    stop,
+    table_name::TableName,
+};
+
+/// The catalogue is searched by name, which needs no right on the schema. Views have no entry.
+const COLUMNS: &str = "SELECT a.attname::text AS name, a.atttypid AS type_oid, t.typcategory::text AS category,
+      a.attnotnull OR t.typnotnull AS is_required, a.attidentity <> '' OR a.attgenerated <> '' AS is_computed,
+      a.atthasdef OR t.typdefaultbin IS NOT NULL AS has_default,
+      EXISTS (SELECT FROM pg_catalog.pg_index i
+        WHERE i.indrelid = c.oid AND i.indkey[0] = a.attnum AND i.indisvalid AND i.indpred IS NULL) AS is_indexed,
+      (SELECT s.oid::pg_catalog.regclass::text FROM pg_catalog.pg_attrdef d
+          JOIN pg_catalog.pg_depend e ON e.classid = d.tableoid AND e.objid = d.oid AND e.refclassid = c.tableoid
+          JOIN pg_catalog.pg_class s ON s.oid = e.refobjid
+        WHERE d.adrelid = c.oid AND d.adnum = a.attnum
+          AND CASE WHEN s.relkind = 'S' THEN NOT pg_catalog.has_sequence_privilege(s.oid, 'USAGE, UPDATE') END LIMIT 1) AS denied_sequence
+    FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
+      JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = $1 AND c.relname = $2 AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped
+    ORDER BY a.attnum";
+
+struct Column {
+    name: String,
+    type_oid: u32,
+    /// `pg_type.typcategory`, which a domain shares with its base type.
+    category: String,
+    is_required: bool,
+    /// An identity or a generated column.
+    is_computed: bool,
+    has_default: bool,
+    is_indexed: bool,
+    /// The sequence of its default, if our role may not use that.
+    denied_sequence: Option<String>,
+}
+
+async fn columns(client: &Client, of: &TableName) -> Result<Vec<Column>, Error> {
+    let names = [&of.schema, &of.name].map(|name| (name as _, Type::TEXT));
+    let rows = client.query_typed(COLUMNS, &names).await?;
+    rows.iter()
+        .map(|row| {
+            Ok(Column {
+                name: row.try_get("name")?,
+                type_oid: row.try_get("type_oid")?,
+                category: row.try_get("category")?,
+                is_required: row.try_get("is_required")?,
+                is_computed: row.try_get("is_computed")?,
+                has_default: row.try_get("has_default")?,
+                is_indexed: row.try_get("is_indexed")?,
+                denied_sequence: row.try_get("denied_sequence")?,
+            })
+        })
+        .collect()
+}
+
+fn named<'a>(columns: &'a [Column], name: &str) -> Option<&'a Column> {
+    columns.iter().find(|column| column.name == name)
+}
+
+pub(super) async fn exists(client: &Client, delayed: &Delayed) -> Result<bool, Error> {
+    Ok(!columns(client, &delayed.table).await?.is_empty())
+}
+
+/// Returns the event id of a delayed row, as SQL.
+pub(super) async fn event_id_sql(
+    client: &Client,
+    delayed: &Delayed,
+) -> Result<Result<String, Stop>, Error> {
+    let waiting = columns(client, &delayed.table).await?;
+    if waiting.is_empty() {
+        return Ok(Err(missing(delayed)));
+    }
+    let type_of = |name: &str| Some(named(&waiting, name)?.type_oid);
+    Ok(Ok(quote::value("", &delayed.event_id, type_of)))
+}
+
+/// How a delayed row becomes a row of the outbox.
+pub struct Layout {
+    /// Each column of the outbox that the move fills, with its value, both as SQL.
+    pub(super) filled: Vec<(String, String)>,
+    /// An index begins with `due_at`.
+    pub has_index: bool,
+    /// The sequences that the other columns' defaults need, and that our role may not use.
+    pub denied_sequences: Vec<String>,
+}
+
+impl Layout {
+    /// Reads both tables' columns. The inner error says why they do not fit, and what repairs that.
+    pub async fn query(client: &Client, delayed: &Delayed) -> Result<Result<Layout, Stop>, Error> {
+        let (waiting, outbox) = tokio::try_join!(
+            columns(client, &delayed.table),
+            columns(client, &delayed.outbox)
+        )?;
+        if waiting.is_empty() {
+            return Ok(Err(missing(delayed)));
+        }
+        let layout = check_waiting(delayed, &waiting, &outbox)
+            .and_then(|()| Layout::of(delayed, &waiting, &outbox));
+        let name = table(&delayed.table);
+        Ok(layout.map_err(|why| stop!(Exit::Usage, "delayed table {name} {why}")))
+    }
+
+    fn of(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<Layout, String> {
+        let mut layout = Layout {
+            filled: Vec::new(),
+            has_index: named(waiting, "due_at").is_some_and(|column| column.is_indexed),
+            denied_sequences: Vec::new(),
+        };
+        let target = table(&delayed.outbox);
+        for column in outbox {
+            let name = ident(&column.name);
+            let is_order_by = delayed.order_by.as_ref() == Some(&column.name);
+            let is_own = Delayed::OWN_COLUMNS.contains(&&*column.name);
+            if delayed.time_columns.contains(&column.name) {
+                let now = time_of_move(column).ok_or_else(|| {
+                    format!("cannot write the time of a move to column {name} of {target}: take the time from a plain column of type timestamptz")
+                })?;
+                layout.filled.push((name, now.into()));
+            } else if column.is_computed {
+                continue;
+            } else if !is_order_by && !is_own && named(waiting, &column.name).is_some() {
+                layout.filled.push((name.clone(), name));
+            } else if column.has_default {
+                let denied = column.denied_sequence.clone();
+                layout.denied_sequences.extend(denied);
+            } else if is_order_by || (is_own && column.is_required) {
+                let role = if is_order_by { ", its order_by," } else { "" };
+                return Err(format!(
+                    "cannot fill column {name} of {target}{role} which has no default: set one with `ALTER TABLE {target} ALTER {name} SET DEFAULT …`"
+                ));
+            } else if column.is_required {
+                return Err(format!(
+                    "lacks column {name}, which {target} requires: add it, or give the outbox's column a default"
+                ));
+            }
+        }
+        Ok(layout)
+    }
+}
+
+/// Checks that the delayed table has what the mover needs, and no value that a move would drop.
+fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<(), String> {
+    let (source, target) = (table(&delayed.table), table(&delayed.outbox));
+    let time = Type::TIMESTAMPTZ.oid();
+    let own: [(&str, &str, &dyn Fn(&Column) -> bool); 4] = [
+        ("no", "bigint GENERATED ALWAYS AS IDENTITY", &|column| {
+            column.is_required
+        }),
+        ("due_at", "timestamptz NOT NULL", &|column| {
+            column.type_oid == time && column.is_required
+        }),
+        ("failed_at", "timestamptz", &|column| {
+            column.type_oid == time
+        }),
+        ("error", "text", &|column| column.category == "S"),
+    ];
+    for (name, definition, fits) in own {
+        if !named(waiting, name).is_some_and(fits) {
+            return Err(format!(
+                "lacks a column that walpost needs: give it the column `{name} {definition}`"
+            ));
+        }
+    }
+    let id = column_of(&delayed.event_id, |name| named(outbox, name).is_some());
+    if named(outbox, id).is_some_and(|column| column.is_computed) {
+        return Err(format!(
+            "cannot keep event ids, because {target} computes column {} at each insert: add a column of type uuid, and name it in `columns.event_id`",
+            ident(id)
+        ));
+    }
+    if named(waiting, id).is_none() {
+        return Err(format!(
+            "lacks the event id: add column {} as {target} has it",
+            ident(id)
+        ));
+    }
+    for column in waiting {
+        let is_renewed = delayed.renewed_columns().any(|name| *name == column.name);
+        if is_renewed || Delayed::OWN_COLUMNS.contains(&&*column.name) {
+            continue;
+        }
+        let name = ident(&column.name);
+        let why = match named(outbox, &column.name) {
+            None => "lacks, so its values would be lost: add it there, or run",
+            Some(there) if there.is_computed && !column.is_computed => {
+                "computes itself, so its values would be lost: run"
+            }
+            Some(_) => continue,
+        };
+        return Err(format!(
+            "has column {name}, which {target} {why} `ALTER TABLE {source} DROP {name}`"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the current time as SQL, in the form in which the mapper reads this column. It rises
+/// within a batch, as the column may be `order_by` too. The session's time zone is UTC.
+fn time_of_move(column: &Column) -> Option<&'static str> {
+    match column.category.as_str() {
+        _ if column.is_computed => None,
+        "D" => Some("pg_catalog.clock_timestamp()"),
+        "N" => Some("pg_catalog.floor(extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)"),
+        "S" => Some("pg_catalog.to_json(pg_catalog.clock_timestamp()) #>> '{}'"),
+        _ => None,
+    }
+}
