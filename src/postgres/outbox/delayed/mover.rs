@@ -67,8 +67,10 @@ impl Drop for Mover {
 
 impl Mover {
     pub async fn connect(info: &ConnInfo) -> anyhow::Result<Mover> {
+        // Statistics age quickly here, as time passes the values that they have sampled. The planner
+        // then takes most rows for due, and would read and sort the whole table each second.
         let settings = format!(
-            "-c lock_timeout={} -c statement_timeout={} -c jit=off",
+            "-c lock_timeout={} -c statement_timeout={} -c enable_sort=off -c jit=off",
             LOCK_TIMEOUT.as_millis(),
             STATEMENT_TIMEOUT.as_millis()
         );
@@ -176,7 +178,7 @@ impl Mover {
         let mark = format!(
             "UPDATE {} SET failed_at = pg_catalog.now(), error = pg_catalog.left($1, 1000) WHERE {row} AND {IS_DUE} AND {}",
             table(&delayed.table),
-            set_trigger_path(delayed)
+            prepare_triggers(delayed)
         );
         let values = [(&text as _, Type::TEXT)];
         self.client.query_typed(&mark, &values).await?;
@@ -225,23 +227,23 @@ fn move_sql(delayed: &Delayed, layout: &Layout, rows: &str, limit: u32) -> Strin
     let (columns, values): (Vec<_>, Vec<_>) = layout.filled.iter().cloned().unzip();
     format!(
         "WITH due AS MATERIALIZED ({select}),
-           gone AS (DELETE FROM {name} WHERE (no, due_at) IN (SELECT * FROM due) AND {IS_DUE} AND {path} RETURNING *),
+           gone AS (DELETE FROM {name} WHERE (no, due_at) IN (SELECT * FROM due) AND {IS_DUE} AND {prepare} RETURNING *),
            moved AS (INSERT INTO {outbox} ({columns}) SELECT {values} FROM gone ORDER BY gone.due_at, gone.no)
          SELECT count(*)::int4 FROM gone",
         select = select_sql(delayed, rows, limit),
         name = table(&delayed.table),
-        path = set_trigger_path(delayed),
+        prepare = prepare_triggers(delayed),
         outbox = table(&delayed.outbox),
         columns = columns.join(", "),
         values = values.join(", "),
     )
 }
 
-/// Returns a condition that is always true, and gives triggers the `search_path` that clean-up
-/// gives them. It takes effect only after the names of our own statement are resolved.
-fn set_trigger_path(delayed: &Delayed) -> String {
+/// Returns a condition that is always true. It gives triggers the `search_path` that clean-up gives
+/// them, and the usual planner, but only after our own statement is resolved and planned.
+fn prepare_triggers(delayed: &Delayed) -> String {
     let first = literal(&format!("pg_catalog, {}, ", ident(&delayed.outbox.schema)));
     format!(
-        "(SELECT pg_catalog.set_config('search_path', {first} || {ROLE_PATH}, true)) IS NOT NULL"
+        "(SELECT pg_catalog.set_config('search_path', {first} || {ROLE_PATH}, true) || pg_catalog.set_config('enable_sort', 'on', true)) IS NOT NULL"
     )
 }
