@@ -1,6 +1,6 @@
 """customers.py PORT ORDERS: places, pays and ships orders. Sends each request up to three times at once, and again after a failure.
 
-Prints each order as its customer knows it: id, article, state and version.
+Prints each order as its customer knows it: id, article, state and version. One that is not paid in time gets cancelled.
 """
 
 import http.client
@@ -20,7 +20,7 @@ repeats = ThreadPoolExecutor(3 * CUSTOMERS)
 sent: list[str] = []
 
 
-def send_until_answered(path: str, key: str, body: str) -> int:
+def send_until_answered(path: str, key: str, body: str) -> int | None:
     end = time.monotonic() + PATIENCE_SECONDS
     while time.monotonic() < end:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
@@ -29,7 +29,8 @@ def send_until_answered(path: str, key: str, body: str) -> int:
             sent.append(key)
             response = connection.getresponse()
             if response.status == 200:
-                return int(json.loads(response.read())["order"])
+                order: int | None = json.loads(response.read())["order"]
+                return order
             if response.status != 409:
                 raise RuntimeError(f"the shop answered {response.status} to {path} {body}")
         except (OSError, http.client.HTTPException):
@@ -40,7 +41,7 @@ def send_until_answered(path: str, key: str, body: str) -> int:
     raise TimeoutError(f"the shop did not answer for {PATIENCE_SECONDS} s")
 
 
-def request(path: str, **fields: str | int) -> int:
+def request(path: str, **fields: str | int | None) -> int | None:
     key, body = str(uuid.uuid4()), json.dumps(fields)
     copies = [repeats.submit(send_until_answered, path, key, body) for _ in range(random.randint(1, 3))]
     answers = {copy.result() for copy in copies}
@@ -54,8 +55,8 @@ def buy(number: int) -> str:
     time.sleep(0.2)
     article, version = ARTICLES[number % len(ARTICLES)], random.randint(1, len(STATES))
     order = request("/place", article=article)
-    for state in STATES[1:version]:
-        request("/advance", order=order, state=state)
+    if version == 1 or not all(request("/advance", order=order, state=state) for state in STATES[1:version]):
+        return f"{order} {article} Cancelled 2"
     return f"{order} {article} {STATES[version - 1]} {version}"
 
 

@@ -20,6 +20,8 @@ cache = valkey.Valkey("127.0.0.1", int(sys.argv[2]))
 
 def handle(_path: str, _headers: Message, body: str) -> tuple[int, str]:
     order = json.loads(body)
+    if "overdue" in order:
+        return 200, ""  # The shop's own reminder, which has no version.
     line = "{id} {article} {state} {version}".format(**order)
     try:
         cache.eval(STORE_IF_NEWER, 0, str(order["id"]), str(order["version"]), line)

@@ -13,10 +13,11 @@ from serving import serve
 Connection = psycopg.Connection[TupleRow]
 idle: SimpleQueue[Connection] = SimpleQueue()
 
-# A path's statement changes one order. Neither is safe to repeat.
+# A path's statement changes one order, unless that is cancelled. Neither is safe to repeat.
 STATEMENTS = {
-    "/place": "INSERT INTO orders (article) VALUES (%(article)s) RETURNING id, announce(orders)",
-    "/advance": "UPDATE orders SET state = %(state)s, version = version + 1 WHERE id = %(order)s RETURNING id, announce(orders)",
+    "/place": "INSERT INTO orders (article) VALUES (%(article)s) RETURNING id, announce(orders), set_deadline(orders)",
+    "/advance": """UPDATE orders SET state = %(state)s, version = version + 1 WHERE id = %(order)s AND state <> 'Cancelled'
+        RETURNING id, announce(orders), lift_deadline(orders)""",
 }
 
 
@@ -29,8 +30,8 @@ def transact(database: Connection, key: str, path: str, body: str) -> tuple[int,
             return 409, "still in progress: try again"
         if state == "conflict":
             return 422, "this key belongs to another request"
-        [(order, _)] = database.execute(STATEMENTS[path], json.loads(body))
-        answer = json.dumps({"order": order})
+        changed = database.execute(STATEMENTS[path], json.loads(body)).fetchone()
+        answer = json.dumps({"order": changed[0] if changed else None})
         database.execute("SELECT walpost.idempotency_finish(%s, 200, %s)", [key, answer])
         return 200, answer
 
