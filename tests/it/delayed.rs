@@ -227,6 +227,7 @@ fn a_standby_moves_rows_only_after_it_has_taken_over() {
     let ids = schedule(&scene, 1, "now()");
     let _standby = walpost.start();
     until("it is a standby", 60, || {
+        walpost.ready()?;
         (walpost.metric("walpost_role", "standby")? == 1.0).then_some(())
     });
     always("the row waits", 1, || scene.sql.number(LEFT) == 1);
