@@ -28,6 +28,7 @@ macro_rules! pages {
 
 pages! {
     Install "install",
+    Produce "produce",
     Guarantees "guarantees",
     AnyTable "any-table",
     Libraries "libraries",
