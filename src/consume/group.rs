@@ -97,7 +97,6 @@ impl LastFailure {
 impl ClientContext for LastFailure {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         debug!(facility, "{message}");
-        ISSUER.on_log(facility, message, Instant::now());
         if let LogLine::Failure(text) = LogLine::of(facility, message) {
             // With its times each repetition would be news to the log.
             self.set(text.split(" (after ").next().map(str::to_owned));

@@ -1,9 +1,12 @@
 //! What librdkafka logs of itself, sorted by what it is worth to a person.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Instant};
 
 use super::tokens::Tokens;
-use crate::config::{Kafka, kafka::login_hint};
+use crate::{
+    config::{Kafka, kafka::login_hint},
+    token::issuer::ISSUER,
+};
 
 /// One line of librdkafka's log.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,7 +20,9 @@ pub enum LogLine<'a> {
 }
 
 impl<'a> LogLine<'a> {
+    /// Also notes a failure of the OIDC issuer, which only the log has.
     pub fn of(facility: &str, line: &'a str) -> LogLine<'a> {
+        ISSUER.on_log(facility, line, Instant::now());
         // `[thrd:name]: ` names the library's thread.
         let text = match line.strip_prefix("[thrd:") {
             Some(rest) => rest.split_once("]: ").map_or(line, |(_, text)| text),
@@ -107,9 +112,13 @@ pub fn with_login_hint(text: String, kafka: &Kafka) -> String {
         // The brokers' refusal of an expired token is only the consequence.
         return format!("no valid token: {outage}");
     }
-    match is_refused_login(&text).then(|| login_hint(kafka)) {
-        Some(Some(hint)) => format!("{text}; {hint}"),
-        _ => text,
+    if !is_refused_login(&text) {
+        return text;
+    }
+    let text = ISSUER.explain(text, Instant::now());
+    match login_hint(kafka) {
+        Some(hint) => format!("{text}; {hint}"),
+        None => text,
     }
 }
 
