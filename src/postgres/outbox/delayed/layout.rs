@@ -149,20 +149,22 @@ impl Layout {
 /// Checks that the delayed table has what the mover needs, and no value that a move would drop.
 fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<(), String> {
     let (source, target) = (table(&delayed.table), table(&delayed.outbox));
-    let time = Type::TIMESTAMPTZ.oid();
-    let own: [(&str, &str, &dyn Fn(&Column) -> bool); 4] = [
-        ("no", "bigint GENERATED ALWAYS AS IDENTITY", &|column| {
-            column.is_required
-        }),
-        ("due_at", "timestamptz NOT NULL", &|column| {
-            column.type_oid == time && column.is_required
-        }),
-        ("failed_at", "timestamptz", &|column| {
-            column.type_oid == time
-        }),
-        ("error", "text", &|column| column.category == "S"),
+    let definitions = [
+        "bigint GENERATED ALWAYS AS IDENTITY",
+        "timestamptz NOT NULL",
+        "timestamptz",
+        "text",
     ];
-    for (name, definition, fits) in own {
+    let fits = |column: &Column| {
+        let is_time = column.type_oid == Type::TIMESTAMPTZ.oid();
+        match column.name.as_str() {
+            "no" => column.is_required,
+            "due_at" => is_time && column.is_required,
+            "failed_at" => is_time,
+            _ => column.category == "S",
+        }
+    };
+    for (name, definition) in Delayed::OWN_COLUMNS.into_iter().zip(definitions) {
         if !named(waiting, name).is_some_and(fits) {
             return Err(format!(
                 "lacks a column that walpost needs: give it the column `{name} {definition}`"
