@@ -44,7 +44,8 @@ start_part() {
     shop) SHOP_DATABASE=$url "${python[@]}" "$programs/shop.py" "$shop_port" >> "$work/shop.log" 2>&1 {lock}>&- & ;;
     receiver) "${python[@]}" "$programs/projection.py" "$receiver_port" "$valkey_port" >> "$work/receiver.log" 2>&1 {lock}>&- & ;;
     # Its arguments stay in the list of processes, where stop_orders looks for them.
-    valkey) "$valkey" --dir "$work/valkey" --bind 127.0.0.1 --port "$valkey_port" --appendonly yes --set-proc-title no >> "$work/valkey.log" 2>&1 {lock}>&- & ;;
+    # By default it acknowledges writes that it keeps in memory while the disk is busy, and a kill loses those.
+    valkey) "$valkey" --dir "$work/valkey" --bind 127.0.0.1 --port "$valkey_port" --appendonly yes --appendfsync always --set-proc-title no >> "$work/valkey.log" 2>&1 {lock}>&- & ;;
     *) "$binary" --config "$work/$1.toml" consume >> "$work/$1.log" 2>&1 {lock}>&- & ;;
   esac
   part[$1]=$!
