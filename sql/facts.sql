@@ -1,29 +1,17 @@
 -- All that is watched of one slot, in one row of one JSON column.
 -- $1 slot, $2 publication, $3 schemas and $4 names of the outbox tables.
 -- Names in braces: what differs by the server's version and the database's content, put in by the caller.
-WITH wanted AS (
-  SELECT w.* FROM ROWS FROM (pg_catalog.unnest($3), pg_catalog.unnest($4)) WITH ORDINALITY AS w (schema, name, number)
-), tab AS (
-  SELECT w.number, c.oid, c.relkind, c.relispartition, c.relnamespace
-  FROM wanted w JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-    JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-), line AS (
-  -- Each table and the partitioned tables above it: a publication of any of them covers it.
-  SELECT l.number, c.oid, c.relnamespace
-  FROM (SELECT number, oid FROM tab UNION SELECT tab.number, a.relid FROM tab, pg_catalog.pg_partition_ancestors(tab.oid) a) l
-    JOIN pg_catalog.pg_class c ON c.oid = l.oid
-), below AS (
-  -- Each table and all that hold rows of it. Read from pg_inherits, as pg_partition_tree would wait for any DDL on a partition.
-  WITH RECURSIVE b AS (
-    SELECT number, oid FROM tab UNION SELECT b.number, i.inhrelid FROM b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
-  SELECT b.number, c.oid, c.relkind, c.relpersistence, c.relispartition, c.reltoastrelid AS toast FROM b JOIN pg_catalog.pg_class c ON c.oid = b.oid
+WITH wanted AS MATERIALIZED (
+  -- The subqueries hide the number of tables from the planner, which would otherwise compile the statement for seconds.
+  SELECT w.number, (SELECT c.oid FROM pg_catalog.pg_class c
+    WHERE c.relname = w.name AND c.relnamespace = (SELECT n.oid FROM pg_catalog.pg_namespace n WHERE n.nspname = w.schema)) AS oid
+  FROM ROWS FROM (pg_catalog.unnest((SELECT $3)), pg_catalog.unnest((SELECT $4))) WITH ORDINALITY AS w (schema, name, number)
 ), pub AS (
   SELECT p.* , p.xmin::text AS version FROM pg_catalog.pg_publication p WHERE p.pubname = $2
-), rel AS (
-  SELECT line.number, r.oid, r.xmin::text AS version, r.prrelid AS relation, {filter} AS filter, {columns} AS columns
-  FROM pub JOIN pg_catalog.pg_publication_rel r ON r.prpubid = pub.oid JOIN line ON line.oid = r.prrelid
-), sch AS (
-  {schemas}
+), named AS MATERIALIZED (
+  -- Those of the tables, and of the partitioned tables above them, that the publication names.
+  SELECT l.oid FROM wanted w, LATERAL (SELECT w.oid UNION SELECT relid FROM pg_catalog.pg_partition_ancestors(w.oid)) l,
+    LATERAL (SELECT FROM pg_catalog.pg_publication_rel r WHERE r.prrelid = l.oid AND r.prpubid = (SELECT oid FROM pub) OFFSET 0) r
 ), slot AS (
   SELECT *, pg_catalog.age(catalog_xmin) AS catalog_xmin_age FROM pg_catalog.pg_replication_slots WHERE slot_name = $1
 )
@@ -64,54 +52,73 @@ SELECT pg_catalog.json_build_object(
       LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = s.active_pid
       LEFT JOIN pg_catalog.pg_stat_replication r ON r.pid = s.active_pid
     WHERE s.active_pid IS NOT NULL),
-  'tables', (SELECT pg_catalog.json_agg(pg_catalog.json_build_object(
+  -- Each table is looked up on its own, and OFFSET keeps the planner to the catalogue's indexes. So the time grows no faster than their number.
+  'tables', (SELECT pg_catalog.json_agg((
+    WITH tab AS (
+      SELECT c.oid, c.relkind, c.relispartition, c.relnamespace FROM pg_catalog.pg_class c WHERE c.oid = w.oid
+    ), line AS (
+      -- The table and the partitioned tables above it: a publication of any of them covers it.
+      SELECT c.* FROM (SELECT w.oid UNION SELECT relid FROM pg_catalog.pg_partition_ancestors(w.oid)) l,
+        LATERAL (SELECT oid, relnamespace FROM pg_catalog.pg_class WHERE oid = l.oid OFFSET 0) c
+    ), below AS (
+      -- The table and all that hold rows of it. Read from pg_inherits, as pg_partition_tree would wait for any DDL on a partition.
+      WITH RECURSIVE b AS (
+        SELECT w.oid UNION SELECT i.inhrelid FROM b, LATERAL (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = b.oid OFFSET 0) i)
+      SELECT c.* FROM b,
+        LATERAL (SELECT oid, relkind, relpersistence, relispartition, reltoastrelid AS toast FROM pg_catalog.pg_class WHERE oid = b.oid OFFSET 0) c
+    ), rel AS (
+      SELECT r.* FROM line, LATERAL (SELECT r.oid, r.xmin::text AS version, r.prrelid AS relation, {filter} AS filter, {columns} AS columns
+        FROM pg_catalog.pg_publication_rel r WHERE r.prrelid = line.oid AND r.prpubid = (SELECT oid FROM pub) OFFSET 0) r
+    ), sch AS (
+      {schemas}
+    )
+    SELECT pg_catalog.json_build_object(
       'table', (SELECT pg_catalog.json_build_object('oid', oid::bigint, 'kind', relkind, 'partition', relispartition,
           'columns', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object('name', attname, 'generated', attgenerated) ORDER BY attnum), '[]')
             FROM pg_catalog.pg_attribute WHERE attrelid = tab.oid AND attnum > 0 AND NOT attisdropped),
           'unlogged', (SELECT coalesce(pg_catalog.json_agg(b.oid::pg_catalog.regclass::text ORDER BY b.oid), '[]') FROM below b
-            WHERE b.number = tab.number AND (b.oid = tab.oid OR b.relispartition) AND b.relpersistence <> 'p'),
+            WHERE (b.oid = tab.oid OR b.relispartition) AND b.relpersistence <> 'p'),
           'foreign', (SELECT coalesce(pg_catalog.json_agg(b.oid::pg_catalog.regclass::text ORDER BY b.oid), '[]') FROM below b
-            WHERE b.number = tab.number AND b.relispartition AND b.relkind = 'f'),
+            WHERE b.relispartition AND b.relkind = 'f'),
           'children', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object('oid', b.oid::bigint, 'name', b.oid::pg_catalog.regclass::text)
-              ORDER BY b.oid), '[]') FROM below b WHERE b.number = tab.number AND b.oid <> tab.oid AND NOT b.relispartition))
-        FROM tab WHERE tab.number = w.number),
+              ORDER BY b.oid), '[]') FROM below b WHERE b.oid <> tab.oid AND NOT b.relispartition))
+        FROM tab),
       'published', (SELECT pg_catalog.json_build_object(
           -- The only tables that a publication of all tables lists are those of its EXCEPT clause (PostgreSQL 19).
-          'excepted', puballtables AND EXISTS (SELECT FROM rel WHERE rel.number = w.number),
-          'names_table', puballtables OR EXISTS (SELECT FROM rel JOIN tab USING (number) WHERE rel.number = w.number AND rel.relation = tab.oid)
-            OR EXISTS (SELECT FROM sch JOIN tab USING (number) WHERE sch.number = w.number AND sch.schema = tab.relnamespace),
-          'names_root', puballtables
-            OR EXISTS (SELECT FROM rel WHERE rel.number = w.number AND rel.relation NOT IN (SELECT oid FROM tab WHERE tab.number = w.number))
-            OR EXISTS (SELECT FROM sch JOIN line ON line.number = sch.number AND line.relnamespace = sch.schema
-              WHERE sch.number = w.number AND line.oid NOT IN (SELECT oid FROM tab WHERE tab.number = w.number)),
-          'filter', (SELECT pg_catalog.min(filter) FROM rel WHERE rel.number = w.number),
-          'columns', (SELECT columns FROM rel WHERE rel.number = w.number AND columns IS NOT NULL LIMIT 1),
+          'excepted', puballtables AND EXISTS (SELECT FROM rel),
+          'names_table', puballtables OR EXISTS (SELECT FROM rel WHERE rel.relation = w.oid)
+            OR EXISTS (SELECT FROM sch JOIN tab ON sch.schema = tab.relnamespace),
+          'names_root', puballtables OR EXISTS (SELECT FROM rel WHERE rel.relation <> w.oid)
+            OR EXISTS (SELECT FROM sch JOIN line ON line.relnamespace = sch.schema WHERE line.oid <> w.oid),
+          'filter', (SELECT pg_catalog.min(filter) FROM rel),
+          'columns', (SELECT columns FROM rel WHERE columns IS NOT NULL LIMIT 1),
           -- Whatever touches the publication's hold on the table writes one of these rows anew. A table that is not named itself also
           -- leaves the publication by another schema, or as a partition that is detached.
           'fingerprint', pg_catalog.json_build_object(
             'publication', pg_catalog.json_build_object('oid', pub.oid::bigint, 'xmin', pub.version),
             'tables', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object('oid', oid::bigint, 'xmin', version, 'relation', relation::bigint) ORDER BY oid), '[]')
-              FROM rel WHERE rel.number = w.number),
+              FROM rel),
             'schemas', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object('oid', oid::bigint, 'xmin', version, 'schema', schema::bigint) ORDER BY oid), '[]')
-              FROM sch WHERE sch.number = w.number),
+              FROM sch),
             'reach', (SELECT coalesce(pg_catalog.json_agg(version ORDER BY version), '[]') FROM (
-                SELECT line.number, d.xmin::text AS version FROM line JOIN sch ON sch.number = line.number AND sch.schema = line.relnamespace
-                  JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid = line.oid AND d.objsubid = 0
-                    AND d.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass
+                SELECT d.version FROM line JOIN sch ON sch.schema = line.relnamespace,
+                  LATERAL (SELECT d.xmin::text AS version FROM pg_catalog.pg_depend d
+                    WHERE d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid = line.oid AND d.objsubid = 0
+                      AND d.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass OFFSET 0) d
                 UNION ALL
-                SELECT line.number, i.xmin::text FROM line JOIN pg_catalog.pg_inherits i ON i.inhrelid = line.oid
-                WHERE line.oid NOT IN (SELECT rel.relation FROM rel)) r
-              WHERE r.number = w.number AND NOT puballtables AND NOT EXISTS (SELECT FROM rel JOIN tab ON tab.oid = rel.relation WHERE tab.number = w.number)),
+                SELECT i.version FROM line, LATERAL (SELECT xmin::text AS version FROM pg_catalog.pg_inherits WHERE inhrelid = line.oid OFFSET 0) i
+                WHERE line.oid NOT IN (SELECT relation FROM rel)) r
+              WHERE NOT puballtables AND NOT EXISTS (SELECT FROM rel WHERE rel.relation = w.oid)),
             -- A changed definition that rewrites a table gives it a new TOAST table; VACUUM FULL, CLUSTER and TRUNCATE don't. If the table was unlogged
             -- until then, nothing else shows it. PostgreSQL forbids that only where the publication names the table itself.
             'rewritten', (SELECT pg_catalog.json_object_agg(b.toast, b.oid::pg_catalog.regclass::text) FROM below b
-                JOIN pg_catalog.pg_attribute made ON made.attrelid = b.oid AND made.attnum = -1
-                JOIN pg_catalog.pg_attribute toast ON toast.attrelid = b.toast AND toast.attnum = -1
-              WHERE b.number = w.number AND toast.xmin <> made.xmin AND b.oid NOT IN (SELECT rel.relation FROM rel)),
-            'table', (SELECT oid::bigint FROM tab WHERE tab.number = w.number),
-            'filter', (SELECT pg_catalog.min(filter) FROM rel WHERE rel.number = w.number),
-            'columns', (SELECT columns FROM rel WHERE rel.number = w.number AND columns IS NOT NULL LIMIT 1){attached}))
-        FROM pub)) ORDER BY w.number)
+              WHERE b.oid NOT IN (SELECT oid FROM named)
+                AND (SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = b.toast AND attnum = -1)
+                  <> (SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = b.oid AND attnum = -1)),
+            'table', w.oid::bigint,
+            'filter', (SELECT pg_catalog.min(filter) FROM rel),
+            'columns', (SELECT columns FROM rel WHERE columns IS NOT NULL LIMIT 1){attached}))
+        FROM pub))) ORDER BY w.number)
     FROM wanted w),
   'publication', (SELECT pg_catalog.json_build_object(
       'insert', pubinsert, 'update', pubupdate, 'delete', pubdelete, 'truncate', pubtruncate,

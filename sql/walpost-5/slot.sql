@@ -22,26 +22,3 @@ CREATE INDEX dead_letter_ignored ON walpost.dead_letter (id) WHERE status = 'ign
 
 ALTER TABLE walpost.cleanup ADD has_updates boolean NOT NULL DEFAULT false;
 COMMENT ON COLUMN walpost.cleanup.has_updates IS 'the statistics have shown an UPDATE of the table; they are lost in a crash, and this is not';
-
--- Any slot without shards may have published a row, and so may any set of shards. Such a set has all rows only from its latest beginning on.
--- Slots with different conditions do not have the same rows, so then the latest beginning of all counts. Shards of one set whose filters
--- differ leave rows out, and cover nothing.
-CREATE OR REPLACE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
-LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH recorded AS MATERIALIZED (
-    SELECT t.oid, c.*, s.count, row_number() OVER (PARTITION BY t.oid, s.count ORDER BY c.since_xid DESC, c.slot) AS lateness,
-      regexp_replace(f.filter, '( & 2147483647\) % \d+\)), \d+\)', '\1') AS common,
-      coalesce(CASE WHEN s.count = 1 THEN f.filter ELSE substring(f.filter FROM ' & 2147483647\) % \d+\), \d+\) AND (.*)\)$') END, '') AS condition
-    FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace JOIN walpost.covered c ON c.outbox = n.nspname || '.' || t.relname
-      CROSS JOIN walpost.shard(c.slot) s
-      CROSS JOIN LATERAL (SELECT (SELECT jsonb_path_query_first(r.publication, '$[*] ? (@.table == $oid)', jsonb_build_object('oid', t.oid::bigint)) ->> 'filter'
-        FROM walpost.slot r WHERE r.slot = c.slot) AS filter) f
-    WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(coverage.outbox)) || coverage.outbox::oid)
-      AND c.slot = ANY (ARRAY(SELECT h.slot FROM walpost.horizon(coverage.outbox) h))
-  )
-  SELECT w.oid, w.outbox, w.since_xid, CASE WHEN w.since_xid = '0' THEN '' ELSE w.above END, w.order_by
-  FROM recorded w
-  WHERE (w.count = 1 OR w.lateness = 1)
-    AND NOT EXISTS (SELECT FROM recorded r WHERE r.count > 1 GROUP BY r.oid, r.count HAVING count(DISTINCT r.common) > 1)
-  ORDER BY CASE WHEN (SELECT count(DISTINCT r.condition) > 1 FROM recorded r) THEN w.since_xid END DESC, w.since_xid LIMIT 1
-$$;

@@ -14,7 +14,7 @@ use crate::{
         slot::{
             facts::{Names, SlotFacts},
             health::only_as_shards,
-            shards::{Peer, Peers, hashed_type, own_shard, slots_of_shards},
+            shards::{Peer, Peers, Slots, hashed_type, own_shard, slots_of_shards},
         },
     },
     stop,
@@ -110,10 +110,11 @@ async fn check_slots(client: &Client, names: &Names, facts: &SlotFacts, findings
     if facts.schema_version.is_none_or(|version| version < 1) || facts.server.in_recovery {
         return;
     }
+    let slots = Slots::query(client, names).await;
     for (outbox, found) in names.tables.iter().zip(&facts.tables) {
         let Some(found) = &found.table else { continue };
         let name = table(&outbox.table);
-        match Peers::query(client, names, found.oid).await {
+        match slots.as_ref().map(|slots| slots.of_table(found.oid)) {
             Ok(peers) => {
                 let mut judge = Judge {
                     table: &name,
@@ -164,7 +165,7 @@ impl Judge<'_> {
                      the other slots retain WAL"
                 ),
                 "correct `postgres.shard`, or finish the change of their number (`walpost docs shards`) and uninstall each \
-                 slot that is left over",
+                 slot that is left over. A publisher for a second destination needs a `postgres.group` of its own",
             );
         }
     }

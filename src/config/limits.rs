@@ -56,6 +56,16 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
             && !postgres.publication.contains(char::is_control),
         "a publication's name has 1 to 63 bytes and no control characters",
     )?;
+    sound(
+        "postgres.group",
+        postgres.group.len() <= 63 && postgres.group.bytes().all(|c| name(c) || c == b'-'),
+        "a group's name has at most 63 lower-case letters, digits, underscores and hyphens",
+    )?;
+    sound(
+        "postgres.group",
+        postgres.group.is_empty() || !outbox.is_empty(),
+        "applies only to `[[outbox]]` tables: remove it",
+    )?;
     let tick = Duration::from_millis(10);
     sound(
         "postgres.status_interval",

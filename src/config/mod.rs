@@ -144,6 +144,8 @@ pub struct Postgres {
     /// The part of the rows that this publisher has; `None`: all.
     #[serde(deserialize_with = "shard::deserialize")]
     pub shard: Option<Shard>,
+    /// Publishers of a table exclude each other only within a group.
+    pub group: String,
     /// `init` makes a slot that standbys keep in step, so that a promoted one has it. PostgreSQL 17+.
     pub failover_slot: bool,
     /// A file whose first line is the password, read again at each connection.
@@ -189,6 +191,7 @@ impl Default for Postgres {
             slot: "walpost".into(),
             publication: "walpost".into(),
             shard: None,
+            group: String::new(),
             failover_slot: false,
             password_file: None,
             password_command: None,

@@ -6,7 +6,10 @@ use crate::{
     core::dead_letter::state::Status,
     postgres::{
         client::error::{OUR_ROLE, explain, unless_denied},
-        slot::letter_status::{OPEN, quoted},
+        slot::{
+            group::IS_OWN_LETTER,
+            letter_status::{OPEN, quoted},
+        },
     },
 };
 
@@ -70,7 +73,7 @@ pub async fn of_event(
     }))
 }
 
-/// Returns a slot that has a dead letter of the event, and whose name differs from `slot` only by its shard.
+/// Returns a slot of our group that has a dead letter of the event, and whose name differs from `slot` only by its shard.
 pub async fn other_shard(
     client: &Client,
     slot: &str,
@@ -78,7 +81,7 @@ pub async fn other_shard(
 ) -> anyhow::Result<Option<String>> {
     let text = format!(
         "SELECT slot FROM (SELECT * FROM walpost.dead_letter WHERE event_id = ANY ($2) OFFSET 0) d
-         WHERE slot <> $1 AND pg_catalog.regexp_replace(slot, $3, '') = pg_catalog.regexp_replace($1, $3, '')
+         WHERE slot <> $1 AND pg_catalog.regexp_replace(slot, $3, '') = pg_catalog.regexp_replace($1, $3, '') AND {IS_OWN_LETTER}
          ORDER BY {OPEN} DESC, id DESC LIMIT 1"
     );
     let values = [
@@ -90,14 +93,16 @@ pub async fn other_shard(
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }
 
-/// Returns `slot`, and each slot with dead letters whose name differs from it only by its shard.
+/// Returns `slot`, and each slot of its group with dead letters whose name differs from it only by its shard.
 pub async fn with_other_shards(
     client: &Client,
     slot: &str,
 ) -> Result<Vec<String>, tokio_postgres::Error> {
-    let text = "SELECT $1 UNION SELECT slot FROM (SELECT DISTINCT slot FROM walpost.dead_letter) d
-        WHERE pg_catalog.regexp_replace(slot, $2, '') = pg_catalog.regexp_replace($1, $2, '')";
+    let text = format!(
+        "SELECT $1 UNION SELECT slot FROM (SELECT DISTINCT slot, former_group FROM walpost.dead_letter) d
+         WHERE pg_catalog.regexp_replace(slot, $2, '') = pg_catalog.regexp_replace($1, $2, '') AND {IS_OWN_LETTER}"
+    );
     let values = [(&slot as _, Type::TEXT), (&SHARD_SUFFIX as _, Type::TEXT)];
-    let rows = client.query_typed(text, &values).await?;
+    let rows = client.query_typed(&text, &values).await?;
     rows.iter().map(|row| row.try_get(0)).collect()
 }

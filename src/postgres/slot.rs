@@ -6,6 +6,7 @@ pub mod bookkeeping;
 pub mod catch_up;
 pub mod condition;
 pub mod facts;
+pub mod group;
 pub mod halt;
 pub mod hand_over;
 pub mod health;

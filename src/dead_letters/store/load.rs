@@ -18,7 +18,10 @@ use crate::{
     },
     postgres::{
         outbox::table::{RISES, UNIQUE},
-        slot::letter_status::{Condition, IGNORED, OPEN, statement},
+        slot::{
+            group::IS_OWN_LETTER,
+            letter_status::{Condition, IGNORED, OPEN, statement},
+        },
     },
 };
 
@@ -198,7 +201,8 @@ pub async fn load_page(
     loading.after = 0;
     loading.ordered = Some(ordered(client, sources).await?);
     let has_others = statement!(
-        "SELECT EXISTS (SELECT FROM walpost.dead_letter WHERE slot <> $1 AND position_lsn >= $2::text::pg_catalog.pg_lsn AND {IGNORED})"
+        "SELECT EXISTS (SELECT FROM walpost.dead_letter d
+           WHERE slot <> $1 AND position_lsn >= $2::text::pg_catalog.pg_lsn AND {IGNORED} AND {IS_OWN_LETTER})"
     );
     let row = client
         .query_one(has_others, &[&owner.slot, &confirmed])
@@ -227,8 +231,8 @@ async fn ordered(client: &Client, sources: &[Source]) -> Result<Vec<String>, Err
 /// The next page of events with open or ignored letters. One that has neither an id nor a value that stands for it
 /// is not among them: its row comes once more rather than never.
 ///
-/// An event is ignored for its table, whichever slot had it. The stream has the rows of other slots'
-/// letters after a change of shards, and their positions do not identify them.
+/// An event is ignored for its table, whichever slot of the group had it. The stream has the rows of other
+/// slots' letters after a change of shards, and their positions do not identify them.
 async fn load_events(
     client: &Client,
     owner: &Owner,
@@ -239,14 +243,16 @@ async fn load_events(
         format!(
             "(SELECT id, outbox, coalesce(event_id, CASE WHEN outbox = ANY ($4) THEN order_by END), order_by, record_ms,
                 (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, {IGNORED}
-              FROM walpost.dead_letter WHERE {slots} AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
+              FROM walpost.dead_letter d WHERE {slots} AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
         )
     };
     let text = format!(
         "{} UNION ALL {} ORDER BY id LIMIT $3",
         page("slot = $1 AND $5", OPEN),
         page(
-            "($5 OR slot <> $1 AND position_lsn >= $6::text::pg_catalog.pg_lsn)",
+            &format!(
+                "($5 OR slot <> $1 AND position_lsn >= $6::text::pg_catalog.pg_lsn) AND {IS_OWN_LETTER}"
+            ),
             IGNORED
         )
     );

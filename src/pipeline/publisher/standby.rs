@@ -80,18 +80,19 @@ async fn try_tables(
     let (mut taken, mut tables) = (Vec::new(), Vec::new());
     let mut reason = None;
     for &oid in table_oids {
-        let lock = TableLock::new(oid, shards::own_shard(names));
+        let lock = TableLock::new(oid, &names.group, shards::own_shard(names));
         if let Err(holder) = lock.try_take(session).await? {
             reason = Some(format!(
-                "table {} is published by another walpost with another slot ({holder})",
+                "table {} is published by another walpost with another slot ({holder}) and the same `postgres.group`",
                 names.listed()
             ));
             break;
         }
         taken.push(lock);
-        tables.push(hand_over::peers(session, names, oid).await?);
     }
     if reason.is_none() {
+        let slots = hand_over::slots(session, names).await?;
+        tables.extend(table_oids.iter().map(|&oid| slots.of_table(oid)));
         reason = hand_over::take_turn(session, names, &tables).await?;
     }
     if reason.is_some() {

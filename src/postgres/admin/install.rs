@@ -11,7 +11,10 @@ use crate::{
             error::{explain, unless_denied},
             quote::{ident, literal, table},
         },
-        slot::{condition, facts::Names, publication::create_publication, schema_version},
+        slot::{
+            condition, facts::Names, letter_status::OPEN, publication::create_publication,
+            schema_version,
+        },
     },
     stop,
 };
@@ -192,9 +195,13 @@ pub async fn installed_version(client: &Client) -> anyhow::Result<Option<i32>> {
     Ok(Some(row.map_err(explain)?.try_get(0)?))
 }
 
-/// Returns the names of all slots that have a row in `walpost.slot`.
-pub async fn recorded_slots(client: &Client) -> anyhow::Result<Vec<String>> {
-    let text = "SELECT slot FROM walpost.slot";
-    let rows = client.query_typed(text, &[]).await.map_err(explain)?;
+/// Returns the slots whose open dead letters `group` must not take: those that have a row in
+/// `walpost.slot`, and former ones of other groups.
+pub async fn slots_in_use(client: &Client, group: &str) -> anyhow::Result<Vec<String>> {
+    let text = format!(
+        "SELECT slot FROM walpost.slot UNION SELECT slot FROM walpost.dead_letter WHERE {OPEN} AND coalesce(former_group, '') <> {}",
+        literal(group)
+    );
+    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }

@@ -1,5 +1,7 @@
 //! The outbox tables' columns as they are today, for rows that were written before that.
 
+use std::collections::HashMap;
+
 use tokio_postgres::{Client, SimpleQueryMessage, types::Type};
 
 use crate::{
@@ -14,7 +16,10 @@ use crate::{
     postgres::{
         client::error::explain,
         replication::stream::TextRow,
-        slot::{facts::SlotFacts, horizon::was_before},
+        slot::{
+            facts::{SlotFacts, TableFacts},
+            horizon::was_before,
+        },
     },
 };
 
@@ -41,12 +46,13 @@ pub fn query(facts: &SlotFacts) -> String {
     format!(
         "WITH RECURSIVE below (top, oid) AS (
            SELECT oid, oid FROM pg_catalog.pg_class WHERE oid = ANY ('{{{}}}'::pg_catalog.oid[])
-           UNION SELECT b.top, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
+           UNION SELECT b.top, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid),
+         missing AS MATERIALIZED (
+           SELECT DISTINCT ON (b.top, p.attname) b.top, p.attname, (p.attmissingval::text::text[])[1] AS value
+           FROM below b JOIN pg_catalog.pg_attribute p ON p.attrelid = b.oid WHERE p.atthasmissing)
          SELECT a.attrelid::bigint, CASE WHEN NOT a.attisdropped THEN a.attname END, a.atttypid::bigint,
            m.value, m.value IS NOT NULL OR NOT (a.attnotnull OR a.atthasdef), CASE WHEN NOT a.attisdropped THEN {DECLARED} END
-         FROM pg_catalog.pg_attribute a LEFT JOIN LATERAL (
-             SELECT (p.attmissingval::text::text[])[1] AS value FROM below b JOIN pg_catalog.pg_attribute p ON p.attrelid = b.oid
-             WHERE b.top = a.attrelid AND p.attname = a.attname AND p.atthasmissing LIMIT 1) m ON true
+         FROM pg_catalog.pg_attribute a LEFT JOIN missing m ON m.top = a.attrelid AND m.attname = a.attname
          WHERE a.attrelid IN (SELECT top FROM below) AND a.attnum > 0 AND a.attgenerated IN ('', {generated})
            AND NOT (a.attisdropped AND {long_dropped})
          ORDER BY a.attnum",
@@ -56,18 +62,16 @@ pub fn query(facts: &SlotFacts) -> String {
 
 /// `rows`: what [`query`] returned.
 pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
-    let table = |oid: u32| {
-        let of_it = rows
-            .iter()
-            .filter(|row| text(row, 0) == Some(oid.to_string()));
+    let mut by_table: HashMap<_, Vec<_>> = HashMap::new();
+    for row in rows {
+        by_table.entry(text(row, 0)).or_default().push(row);
+    }
+    let table = |found: &TableFacts| {
+        let oid = found.table.as_ref()?.oid;
+        let of_it = by_table.get(&Some(oid.to_string())).into_iter().flatten();
         // With a column list the stream has only some of them, and which was which cannot be told.
-        let has_list = facts.tables.iter().any(|found| {
-            found.table.as_ref().is_some_and(|table| table.oid == oid)
-                && found
-                    .published
-                    .as_ref()
-                    .is_some_and(|published| published.columns.is_some())
-        });
+        let published = found.published.as_ref();
+        let has_list = published.is_some_and(|published| published.columns.is_some());
         let declared = of_it.clone().filter_map(|row| text(row, 5));
         let declared = declared.filter_map(|json| serde_json::from_str(&json).ok());
         let columns = of_it.map(|row| ColumnToday {
@@ -76,14 +80,14 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
             before: (text(row, 4).as_deref() == Some("t"))
                 .then(|| text(row, 3).map(String::into_bytes)),
         });
-        Today {
+        Some(Today {
             oid,
             as_of: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
             columns: columns.filter(|_| !has_list).collect(),
             declared: declared.collect(),
-        }
+        })
     };
-    facts.oids().map(table).collect()
+    facts.tables.iter().filter_map(table).collect()
 }
 
 fn text(row: &TextRow, column: usize) -> Option<String> {

@@ -28,7 +28,8 @@ use crate::{
 };
 
 pub struct Reader {
-    client: Client,
+    /// Readers that take turns may share it, so that many tables need only one connection.
+    client: Arc<Client>,
     table: OutboxTable,
 }
 
@@ -55,11 +56,23 @@ impl Reader {
         if !limit.is_zero() {
             reader.limit_time(limit).await?;
         }
-        if reader.order() == Order::None {
-            return Err(no_order(mapping).into());
-        }
-        reader.may_read(&info.user).await?;
+        reader.check(&info.user).await?;
         Ok(reader)
+    }
+
+    /// Refuses a table that lacks its `order_by` column or that `role` may not read.
+    pub async fn check(&self, role: &str) -> anyhow::Result<()> {
+        if self.order() == Order::None {
+            return Err(no_order(&self.shape().mapping).into());
+        }
+        self.may_read(role).await
+    }
+
+    /// Opens a connection without time limits, for [`Reader::describe_on`].
+    pub async fn connect(info: &ConnInfo, application: &str) -> anyhow::Result<Arc<Client>> {
+        let client = sql::connect(info, application).await?;
+        sql::without_time_limits(&client).await.map_err(explain)?;
+        Ok(Arc::new(client))
     }
 
     /// Lets the server end a statement, an idle transaction or a write after `limit`.
@@ -77,13 +90,15 @@ impl Reader {
         mapping: &Arc<Mapping>,
         application: &str,
     ) -> anyhow::Result<Reader> {
-        let client = sql::connect(info, application).await?;
-        sql::without_time_limits(&client).await.map_err(explain)?;
-        Reader::describe_on(client, mapping).await
+        Reader::describe_on(Reader::connect(info, application).await?, mapping).await
     }
 
     /// Like [`Reader::describe`], on a connection whose time limits the caller has set.
-    pub async fn describe_on(client: Client, mapping: &Arc<Mapping>) -> anyhow::Result<Reader> {
+    pub async fn describe_on(
+        client: impl Into<Arc<Client>>,
+        mapping: &Arc<Mapping>,
+    ) -> anyhow::Result<Reader> {
+        let client = client.into();
         // A transaction may wait for a slow caller. The bytes of an SQL_ASCII database are taken as
         // they are, as in the stream.
         let settings =

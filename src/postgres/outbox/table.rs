@@ -63,6 +63,7 @@ pub struct OutboxTable {
     /// The column that holds the event's time.
     pub time_column: Option<String>,
     columns: Vec<Column>,
+    /// Only those of the table's columns: a database has two types for each of its tables.
     known_types: Types,
     /// It is not partitioned. Queries then leave out the tables that inherit from it, which are
     /// configured themselves or refused.
@@ -98,7 +99,10 @@ impl OutboxTable {
     /// Reads the catalogue. This waits while the table is locked exclusively.
     pub async fn describe(client: &Client, mapping: &Arc<Mapping>) -> anyhow::Result<OutboxTable> {
         let attributes = attributes(client, mapping).await?;
-        let known_types = known_types(client).await?;
+        let types = attributes
+            .iter()
+            .map(|one| (one.column.type_oid, one.base_type_oid));
+        let known_types = Types::new(types.filter(|(oid, _)| *oid >= FIRST_OF_USERS));
         let declared = columns::declared(client, mapping).await?;
         let read = || attributes.iter().filter(|attribute| attribute.is_read);
         let relation = Relation {
@@ -237,6 +241,7 @@ struct Attribute {
     is_read: bool,
     type_name: String,
     base_type_name: String,
+    base_type_oid: u32,
     has_ordered_index: bool,
     has_unique_index: bool,
     has_sequence: bool,
@@ -261,6 +266,7 @@ impl Attribute {
             is_nullable: row.try_get(8)?,
             is_in_primary_key: row.try_get(9)?,
             base_type_name: row.try_get(10)?,
+            base_type_oid: row.try_get(11)?,
         })
     }
 }
@@ -277,11 +283,15 @@ async fn attributes(client: &Client, mapping: &Mapping) -> anyhow::Result<Vec<At
           {UNIQUE},
           {RISES}, NOT a.attnotnull,
           EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey::int2[])),
-          pg_catalog.format_type(coalesce(b.under, a.atttypid), NULL)
+          pg_catalog.format_type(b.oid, NULL), b.oid
         FROM pg_catalog.pg_attribute a
           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-          LEFT JOIN ({}) b ON b.oid = a.atttypid
-        WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum", types());
+          CROSS JOIN LATERAL (WITH RECURSIVE chain (oid, depth) AS (
+              SELECT a.atttypid, 0
+              UNION ALL SELECT (SELECT t.typbasetype FROM pg_catalog.pg_type t WHERE t.oid = chain.oid AND t.typtype = 'd'), depth + 1
+              FROM chain WHERE chain.oid >= {FIRST_OF_USERS})
+            SELECT oid FROM chain WHERE oid IS NOT NULL ORDER BY depth DESC LIMIT 1) b
+        WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum");
     let TableName { schema, name } = &mapping.table;
     let rows = client
         .query_typed(

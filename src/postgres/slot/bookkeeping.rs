@@ -34,20 +34,24 @@ const NEW_EPOCH: &str = "(extract(epoch FROM pg_catalog.clock_timestamp()) * 100
 /// leaves the requests as they are.
 pub async fn creating(
     client: &Client,
-    slot: &str,
+    names: &Names,
     requests: Option<&[Request]>,
 ) -> anyhow::Result<()> {
     // Another generation: positions of an earlier slot of this name may come again. Another epoch: a publisher that connects again
     // compares the new slot with nothing of the old one.
     let text = format!(
         "WITH {REQUEST}, {}
-        INSERT INTO walpost.slot AS s (slot, state, life, epoch) VALUES ($1, 'creating', {NEW_GENERATION}, {NEW_EPOCH})
+        INSERT INTO walpost.slot AS s (slot, state, life, epoch, group_name) VALUES ($1, 'creating', {NEW_GENERATION}, {NEW_EPOCH}, $3)
         ON CONFLICT (slot) DO UPDATE SET state = 'creating', life = greatest(s.life + 1, excluded.life, (SELECT pg_catalog.max(life) + 1 FROM ranked)),
           confirmed_lsn = NULL, committed_at = NULL, epoch = s.epoch + 1, updated_at = pg_catalog.now()",
         backfill::rank_unfinished()
     );
     let requests = requests.map(backfill::as_json);
-    let values: &[(&(dyn ToSql + Sync), Type)] = &[(&slot, Type::TEXT), (&requests, Type::TEXT)];
+    let values: &[(&(dyn ToSql + Sync), Type)] = &[
+        (&names.slot, Type::TEXT),
+        (&requests, Type::TEXT),
+        (&names.group, Type::TEXT),
+    ];
     execute(client, &text, values).await
 }
 
@@ -62,6 +66,9 @@ pub async fn forget(client: &Client, slot: &str) -> anyhow::Result<()> {
 pub async fn remove(client: &Client, slot: &str) -> anyhow::Result<()> {
     let sequence = format!("DROP SEQUENCE IF EXISTS {}", position::sequence(slot));
     execute(client, &sequence, &[]).await?;
+    let group = "UPDATE walpost.dead_letter d SET former_group = nullif(s.group_name, '') FROM walpost.slot s
+        WHERE s.slot = $1 AND d.slot = $1 AND coalesce(d.former_group, '') <> s.group_name";
+    execute(client, group, &[(&slot, Type::TEXT)]).await?;
     let text = format!(
         "WITH {}, line AS (DELETE FROM walpost.timeline WHERE slot = $1), backfill AS (DELETE FROM walpost.backfill WHERE slot = $1),
           passed AS (DELETE FROM walpost.passed WHERE slot = $1), covered AS (DELETE FROM walpost.covered WHERE slot = $1)
@@ -107,8 +114,9 @@ pub async fn made(
     // There is no row yet for a slot that was made by hand.
     let text = format!("WITH line AS (INSERT INTO walpost.timeline (slot, timeline) VALUES ($1, $6)
           ON CONFLICT (slot) DO UPDATE SET timeline = $6), {VISIBLE}, {}
-        INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch, outboxes)
-        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH}, $8::jsonb)
+        INSERT INTO walpost.slot AS s (slot, state, system_identifier, database, plugin, consistent_point, publication, reserved_lsn, life, epoch, outboxes,
+          group_name)
+        VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH}, $8::jsonb, $9)
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
           consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb, outboxes = $8::jsonb,
           confirmed_lsn = NULL, committed_at = NULL,
@@ -124,6 +132,7 @@ pub async fn made(
         (&timeline, Type::INT4),
         (&tables(names), Type::TEXT_ARRAY),
         (&outboxes::as_json(facts, names), Type::TEXT),
+        (&names.group, Type::TEXT),
     ];
     execute(client, &text, values).await
 }

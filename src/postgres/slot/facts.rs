@@ -28,6 +28,8 @@ use crate::{
 pub struct Names {
     pub slot: String,
     pub publication: String,
+    /// See [`group`](super::group).
+    pub group: String,
     /// The outbox tables, in the order of the configuration.
     pub tables: Vec<Outbox>,
     /// The slot is to be one that standbys keep in step.
@@ -88,6 +90,7 @@ impl Names {
         Ok(Names {
             slot: config.postgres.slot.clone(),
             publication: config.postgres.publication.clone(),
+            group: config.postgres.group.clone(),
             tables: mappings.iter().map(|mapping| Outbox::of(mapping)).collect(),
             failover: config.postgres.failover_slot,
             messages: mappings.iter().any(|mapping| mapping.takes_messages()),
@@ -343,6 +346,8 @@ pub struct SlotBookkeeping {
     /// `creating` or `ready`.
     #[serde(default)]
     pub state: String,
+    #[serde(default, rename = "group_name")]
+    pub group: String,
     pub system_identifier: Option<String>,
     pub consistent_point: Option<Lsn>,
     /// The fingerprint when `init` looked.
@@ -362,7 +367,7 @@ pub struct SlotBookkeeping {
     pub outboxes: Option<BTreeMap<u32, String>>,
     /// Its last publisher took the events of `walpost.emit`.
     pub takes_messages: Option<bool>,
-    /// The publisher of another slot takes the events of `walpost.emit`.
+    /// The publisher of another slot of our group takes the events of `walpost.emit`.
     #[serde(default)]
     pub messages_go_elsewhere: bool,
     /// Of the server when a publisher last took the slot over.

@@ -1,4 +1,4 @@
-//! Passes the turn to publish a table from one layout of shards to another.
+//! Passes the turn to publish a table from one layout of shards to another of its group.
 //!
 //! A publisher whose layout lacks the turn takes it once it has the table's locks, and the layout
 //! that has it (the *predecessor*) has passed every slot of its own. One statement then records the
@@ -24,7 +24,7 @@ use super::{
     bookkeeping::execute,
     facts::{Names, SlotFacts},
     letter_status::OPEN,
-    shards::{self, Peer, Peers},
+    shards::{self, Peer, Peers, Slots},
 };
 use crate::{
     core::wal::position::Lsn,
@@ -95,15 +95,11 @@ pub fn plan(peers: &Peers, takes_messages: bool) -> Result<Option<HandOver<'_>>,
     }))
 }
 
-/// Reads the slots of a table, on the session that has its locks.
-pub async fn peers(
-    session: &mut ReplicationSession,
-    names: &Names,
-    table: u32,
-) -> Result<Peers, Failure> {
-    let rows = session.query(&shards::query(table)).await?;
-    let json = rows.first().and_then(|row| row.first()?.as_deref());
-    Peers::parse(names, json.unwrap_or_default()).map_err(Failure::Passing)
+/// Reads the slots of our group, on the session that has the locks of our tables.
+pub async fn slots(session: &mut ReplicationSession, names: &Names) -> Result<Slots, Failure> {
+    let rows = session.query(&shards::query(&names.group)).await?;
+    let rows = rows.iter().filter_map(|row| row.first()?.as_deref());
+    Slots::parse(names, rows).map_err(Failure::Passing)
 }
 
 /// Gives our layout the turn for all its tables, or returns why it must wait. The session holds
@@ -219,7 +215,7 @@ pub mod tests {
         };
         Peer {
             slot: slot.into(),
-            fingerprint: Some(json!({"table": 1, "filter": filter})),
+            filters: Some(shards::Filters::from([(1, filter.clone())]).into()),
             filter,
             begins: Some(Lsn::new(at)),
             position: Some(Lsn::new(at)),

@@ -1,5 +1,7 @@
 //! May the publisher read this slot? What is lost or waiting, and the command that fixes it.
 
+use std::collections::HashMap;
+
 use bytesize::ByteSize;
 use serde_json::Value;
 
@@ -10,6 +12,7 @@ use crate::{
         client::quote::{literal, table},
         slot::{
             facts::{Names, Publication, Slot, SlotBookkeeping, SlotFacts},
+            group,
             outboxes::{former_tables, left_out},
             publication::{columns_are_there, covers, create_publication, wider},
             schema_version,
@@ -65,6 +68,7 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
             "slot {slot} was never initialised in database {database}: run `walpost init`"
         ));
     };
+    group::check(facts, names)?;
     unfinished(record, slot)?;
     match &record.system_identifier {
         Some(was) if *was != facts.server.system_identifier => Err(stop!(
@@ -412,12 +416,12 @@ fn new_since<'a>(
     part: &str,
 ) -> Option<(String, &'a TableName)> {
     let recorded = record.publication.as_ref()?;
-    let recorded = of_tables(recorded);
+    let recorded = of_tables(recorded).iter();
+    let recorded: HashMap<_, _> = recorded.map(|was| (was["table"].as_u64(), was)).collect();
     let mut tables = names.tables.iter().zip(&facts.tables);
     tables.find_map(|(outbox, found)| {
         let print = &found.published.as_ref()?.fingerprint;
-        let was = recorded.iter().find(|was| was["table"] == print["table"])?;
-        let was = was.get(part)?;
+        let was = recorded.get(&print["table"].as_u64())?.get(part)?;
         let now = print.get(part)?.as_object()?;
         let new = now
             .iter()

@@ -1,5 +1,7 @@
 //! Compares the tables of the configuration with those that the slot was recorded to publish.
 
+use std::collections::HashSet;
+
 use super::facts::{Names, SlotFacts};
 
 /// A table that the slot publishes, and that the configuration does not have.
@@ -18,9 +20,10 @@ pub fn former_tables(facts: &SlotFacts, names: &Names) -> Vec<FormerTable> {
         return Vec::new();
     };
     let recorded = record.outboxes.iter().flatten();
+    let ours: HashSet<u32> = facts.oids().collect();
     recorded
         // An earlier release accepts a publication without recording the names.
-        .filter(|(oid, _)| record.has_table(**oid) && !facts.oids().any(|ours| ours == **oid))
+        .filter(|(oid, _)| !ours.contains(oid) && record.has_table(**oid))
         .map(|(oid, name)| FormerTable {
             oid: *oid,
             name: name.clone(),

@@ -1,9 +1,9 @@
-//! The advisory locks that admit one publisher at a time to a slot, and to a table or to each
-//! of its shards.
+//! The advisory locks that admit one publisher at a time to a slot, and within a [`group`] to a
+//! table or to each of its shards.
 //!
 //! They are taken on the replication connection, so they end exactly when its stream does.
 
-use super::lock;
+use super::{group, lock};
 use crate::{config::Shard, error::Failure, postgres::replication::session::ReplicationSession};
 
 pub struct PublisherLock {
@@ -17,9 +17,9 @@ impl PublisherLock {
         PublisherLock { keys }
     }
 
-    fn of_table(oid: u32) -> Self {
-        // Keys are signed, so an OID above 2^31 wraps around.
-        let keys = format!("pg_catalog.hashtext('walpost'), {}", oid.cast_signed());
+    fn of_table(key: u32) -> Self {
+        // Keys are signed, so one above 2^31 wraps around.
+        let keys = format!("pg_catalog.hashtext('walpost'), {}", key.cast_signed());
         PublisherLock { keys }
     }
 
@@ -48,13 +48,15 @@ const FIRST_SHARD_KEY: u32 = 0x7770_0000;
 /// One without a shard has the table's lock alone. Shards share it, and each has a lock of its own,
 /// whose key shows the others how many shards it expects.
 pub struct TableLock {
-    oid: u32,
+    /// The second key of each lock, which stands for the table and the group.
+    table: u32,
     shard: Option<Shard>,
 }
 
 impl TableLock {
-    pub fn new(oid: u32, shard: Option<Shard>) -> Self {
-        TableLock { oid, shard }
+    pub fn new(oid: u32, group: &str, shard: Option<Shard>) -> Self {
+        let table = group::lock_key(group, oid);
+        TableLock { table, shard }
     }
 
     /// Takes the locks, or describes the session that prevents it and keeps none.
@@ -62,7 +64,7 @@ impl TableLock {
         &self,
         session: &mut ReplicationSession,
     ) -> Result<Result<(), String>, Failure> {
-        let table = PublisherLock::of_table(self.oid);
+        let table = PublisherLock::of_table(self.table);
         let Some(shard) = self.shard else {
             if table.try_take(session).await? {
                 return Ok(Ok(()));
@@ -89,7 +91,7 @@ impl TableLock {
 
     /// Releases what [`TableLock::try_take`] took.
     pub async fn release(&self, session: &mut ReplicationSession) -> Result<(), Failure> {
-        let table = PublisherLock::of_table(self.oid);
+        let table = PublisherLock::of_table(self.table);
         let Some(shard) = self.shard else {
             return call(session, "pg_advisory_unlock", &table.keys)
                 .await
@@ -103,7 +105,7 @@ impl TableLock {
     }
 
     fn of_shard(&self, key: u32) -> PublisherLock {
-        let keys = format!("{key}, {}", self.oid.cast_signed());
+        let keys = format!("{key}, {}", self.table.cast_signed());
         PublisherLock { keys }
     }
 
@@ -113,9 +115,9 @@ impl TableLock {
         session: &mut ReplicationSession,
         shard: Shard,
     ) -> Result<Option<u32>, Failure> {
-        let (most, count, oid) = (u32::from(Shard::MOST), shard.count(), self.oid);
+        let (most, count, table) = (u32::from(Shard::MOST), shard.count(), self.table);
         let sql = format!(
-            "SELECT classid FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND granted AND objid = '{oid}' AND objsubid = 2
+            "SELECT classid FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND granted AND objid = '{table}' AND objsubid = 2
                AND (classid::bigint - {FIRST_SHARD_KEY}) / {most} BETWEEN 2 AND {most} AND (classid::bigint - {FIRST_SHARD_KEY}) / {most} <> {count}
                AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) LIMIT 1"
         );

@@ -198,15 +198,14 @@ fn query(variant: &QueryVariant) -> String {
             "pg_catalog.pg_get_expr(r.prqual, r.prrelid)",
             "(SELECT pg_catalog.jsonb_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = r.prrelid AND a.attnum = ANY (r.prattrs::int2[]))",
-            "SELECT DISTINCT line.number, n.oid, n.xmin::text AS version, n.pnnspid AS schema
-             FROM pub JOIN pg_catalog.pg_publication_namespace n ON n.pnpubid = pub.oid
-               JOIN line ON line.relnamespace = n.pnnspid",
+            "SELECT DISTINCT n.* FROM line, LATERAL (SELECT oid, xmin::text AS version, pnnspid AS schema
+               FROM pg_catalog.pg_publication_namespace WHERE pnnspid = line.relnamespace AND pnpubid = (SELECT oid FROM pub) OFFSET 0) n",
         )
     } else {
         (
             "NULL::text",
             "NULL::jsonb",
-            "SELECT NULL::bigint AS number, NULL::oid AS oid, NULL::text AS version, NULL::oid AS schema WHERE false",
+            "SELECT NULL::oid AS oid, NULL::text AS version, NULL::oid AS schema WHERE false",
         )
     };
     // Older servers do not notice that a table became a partition: those that were not made as one
@@ -217,9 +216,8 @@ fn query(variant: &QueryVariant) -> String {
         150_000.. => "",
         _ => {
             ", 'attached', (SELECT pg_catalog.json_object_agg(a.attrelid, a.attrelid::pg_catalog.regclass::text)
-               FROM tab JOIN below b USING (number)
-                 JOIN pg_catalog.pg_attribute a ON a.attrelid = b.oid AND a.attnum = -1
-               WHERE tab.number = w.number AND tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
+               FROM tab, below b, LATERAL (SELECT attrelid, xmin, cmin FROM pg_catalog.pg_attribute WHERE attrelid = b.oid AND attnum = -1 OFFSET 0) a
+               WHERE tab.relkind = 'p' AND b.relispartition AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute c
                  WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND (c.cmin = a.cmin OR c.xmax <> 0)))"
         }
     };
@@ -241,7 +239,8 @@ fn query(variant: &QueryVariant) -> String {
         let noted = position::noted();
         format!(
             "(SELECT j || pg_catalog.jsonb_build_object('timeline', t.timeline, 'noted_lsn', {noted}, 'messages_go_elsewhere',
-                EXISTS (SELECT FROM walpost.slot o WHERE o.slot <> $1 AND pg_catalog.to_jsonb(o) -> 'takes_messages' = 'true'))
+                EXISTS (SELECT FROM walpost.slot o, pg_catalog.to_jsonb(o) k
+                  WHERE o.slot <> $1 AND k -> 'takes_messages' = 'true' AND k -> 'group_name' = j -> 'group_name'))
               FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot), pg_catalog.to_jsonb(s) j WHERE s.slot = $1)"
         )
     } else {

@@ -21,6 +21,7 @@ pub const MIGRATIONS: &[&str] = &[
     include_str!("../../../sql/walpost-4/shards.sql"),
     concat!(
         include_str!("../../../sql/walpost-5/slot.sql"),
+        include_str!("../../../sql/walpost-5/groups.sql"),
         include_str!("../../../sql/walpost-5/consumer.sql"),
     ),
 ];

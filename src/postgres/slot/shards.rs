@@ -1,13 +1,12 @@
-//! The slots that publish one table.
+//! The slots of one [`group`](super::group) that publish one table.
 //!
 //! The slots with one number of shards are a *layout*; a slot without shards has number 1. One
 //! layout at a time has the *turn* to publish the table, and [`hand_over`](super::hand_over) passes
 //! it to another.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use serde::Deserialize;
-use serde_json::Value;
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
@@ -25,14 +24,19 @@ pub fn own_shard(names: &Names) -> Option<Shard> {
     Shard::of_slot(&names.slot).filter(|_| Shard::is_in(condition))
 }
 
+/// The row filter of each table of a slot, by the table's OID.
+pub type Filters = BTreeMap<u32, Option<String>>;
+
 /// A slot that `init` has recorded for the table.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Peer {
     pub slot: String,
     /// The table's row filter, as the server printed it.
+    #[serde(skip)]
     pub filter: Option<String>,
-    /// Of all its tables; `None` once its stream has missed rows.
-    pub fingerprint: Option<Value>,
+    /// Those of all its tables; `None` once its stream has missed rows.
+    #[serde(skip)]
+    pub filters: Option<Arc<Filters>>,
     pub begins: Option<Lsn>,
     /// Where its publisher would go on. It has published all before it, unless it never had the turn.
     pub position: Option<Lsn>,
@@ -53,7 +57,7 @@ pub struct Peer {
 impl Peer {
     pub fn shard(&self) -> Option<Shard> {
         let has_hash = self.filter.as_deref().is_some_and(Shard::is_in_printed);
-        Shard::of_slot(&self.slot).filter(|_| has_hash || self.fingerprint.is_none())
+        Shard::of_slot(&self.slot).filter(|_| has_hash || self.filters.is_none())
     }
 
     /// Returns the number of shards of its layout.
@@ -67,20 +71,80 @@ impl Peer {
     }
 
     /// Returns `where` of each of its tables, by their OIDs; `None` if that is not known.
-    pub fn conditions(&self) -> Option<BTreeMap<u64, &str>> {
-        let fingerprint = self.fingerprint.as_ref()?;
-        let prints = fingerprint.as_array().map(Vec::as_slice);
-        let prints = prints.unwrap_or(std::slice::from_ref(fingerprint)).iter();
-        prints
-            .map(|print| {
-                let filter = print["filter"].as_str().unwrap_or_default();
-                let condition = match self.shard() {
+    pub fn conditions(&self) -> Option<BTreeMap<u32, &str>> {
+        let (filters, shard) = (self.filters.as_ref()?.iter(), self.shard());
+        filters
+            .map(|(oid, filter)| {
+                let filter = filter.as_deref().unwrap_or_default();
+                let condition = match shard {
                     Some(shard) => shard.other_part(filter)?,
                     None => filter,
                 };
-                Some((print["table"].as_u64()?, condition))
+                Some((*oid, condition))
             })
             .collect()
+    }
+}
+
+/// The slots of our group, whatever their tables. One query reads them for all tables.
+pub struct Slots {
+    own: Option<Shard>,
+    all: Vec<(Peer, Arc<Filters>)>,
+}
+
+/// A row of [`query`].
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Recorded {
+    /// A slot, and whether its stream has missed rows. Its tables then have no filters.
+    Slot(Peer, bool),
+    /// A slot's name, and the OID and the row filter of one of its tables.
+    Table(String, u32, Option<String>),
+}
+
+impl Slots {
+    /// Needs schema `walpost`.
+    pub async fn query(client: &Client, names: &Names) -> anyhow::Result<Slots> {
+        let rows = client.query_typed(&query(&names.group), &[]).await;
+        let rows = rows.map_err(explain)?;
+        let rows: Result<Vec<&str>, _> = rows.iter().map(|row| row.try_get(0)).collect();
+        Slots::parse(names, rows?)
+    }
+
+    pub(super) fn parse<'a>(
+        names: &Names,
+        rows: impl IntoIterator<Item = &'a str>,
+    ) -> anyhow::Result<Slots> {
+        let (mut slots, mut tables) = (Vec::new(), BTreeMap::<String, Filters>::new());
+        for row in rows {
+            match serde_json::from_str(row)? {
+                Recorded::Slot(peer, has_missed) => slots.push((peer, has_missed)),
+                Recorded::Table(slot, oid, filter) => {
+                    tables.entry(slot).or_default().insert(oid, filter);
+                }
+            }
+        }
+        slots.sort_by(|(a, _), (b, _)| a.slot.cmp(&b.slot));
+        let with_filters = |(mut peer, has_missed): (Peer, bool)| {
+            let filters = Arc::new(tables.remove(&peer.slot).unwrap_or_default());
+            peer.filters = (!has_missed).then(|| filters.clone());
+            (peer, filters)
+        };
+        Ok(Slots {
+            own: own_shard(names),
+            all: slots.into_iter().map(with_filters).collect(),
+        })
+    }
+
+    /// Returns those that publish the table with this OID.
+    pub fn of_table(&self, oid: u32) -> Peers {
+        let peers = self.all.iter().filter_map(|(peer, filters)| {
+            Some(Peer {
+                filter: filters.get(&oid)?.clone(),
+                ..peer.clone()
+            })
+        });
+        Peers::new(self.own, peers.collect())
     }
 }
 
@@ -97,12 +161,7 @@ impl Peers {
 
     /// Needs schema `walpost`.
     pub async fn query(client: &Client, names: &Names, table: u32) -> anyhow::Result<Peers> {
-        let row = client.query_typed_one(&query(table), &[]).await;
-        Peers::parse(names, row.map_err(explain)?.try_get(0)?)
-    }
-
-    pub(super) fn parse(names: &Names, json: &str) -> anyhow::Result<Peers> {
-        Ok(Peers::new(own_shard(names), serde_json::from_str(json)?))
+        Ok(Slots::query(client, names).await?.of_table(table))
     }
 
     pub fn all(&self) -> &[Peer] {
@@ -199,32 +258,34 @@ impl Peers {
     }
 }
 
-/// Returns the query for a JSON array of [`Peer`]. Columns that an earlier schema lacks are read
+/// Returns the query for [`Slots`]. Columns that an earlier schema lacks are read
 /// from `j`. A position beyond the reserve or the note is not walpost's.
 ///
-/// It calls no function that returns a set. The planner would expect a thousand rows of each call,
-/// and compile the query for a second at each take-over.
-pub fn query(table: u32) -> String {
-    let print = format!("s.publication, '$[*] ? (@.table == {table})'");
+/// Each table has a row of its own, because a replication connection takes only short rows. It must
+/// stay cheap in the planner's eyes, or the server compiles it for a second at each take-over.
+pub fn query(group: &str) -> String {
+    let group = literal(group);
     let missed = format!("(s.publication ->> '{MISSED_AFTER}' IS NOT NULL)");
     let noted = position::noted();
     format!(
-        "SELECT coalesce(pg_catalog.json_agg(p ORDER BY p.slot), '[]')::text FROM (
-           SELECT s.slot, pg_catalog.jsonb_path_query_first({print}) ->> 'filter' AS filter,
-             CASE WHEN NOT {missed} THEN s.publication END AS fingerprint, s.consistent_point AS begins, at.position, s.confirmed_lsn AS progress,
-             j -> 'turn' AS turn, 
+        "WITH s AS MATERIALIZED (
+           SELECT s.*, j, {missed} AS has_missed FROM walpost.slot s, pg_catalog.to_jsonb(s) j WHERE coalesce(j ->> 'group_name', '') = {group})
+         SELECT pg_catalog.json_build_object('table', pg_catalog.json_build_array(s.slot, t -> 'table', t -> 'filter'))::text
+         FROM s, pg_catalog.jsonb_path_query(s.publication, '$[*] ? (@.table > 0)') t
+         UNION ALL SELECT pg_catalog.json_build_object('table', pg_catalog.json_build_array(s.slot, t::bigint, NULL))::text
+         FROM s, pg_catalog.jsonb_object_keys(nullif(j -> 'outboxes', 'null')) t WHERE has_missed
+         UNION ALL SELECT pg_catalog.json_build_object('slot', pg_catalog.json_build_array(p, p.has_missed))::text FROM (
+           SELECT s.slot, s.has_missed, s.consistent_point AS begins, at.position, s.confirmed_lsn AS progress, j -> 'turn' AS turn,
              -- No other shard can begin at a slot that is gone.
              CASE WHEN j ->> 'init_options' NOT LIKE '--from-slot %' OR EXISTS (SELECT FROM pg_catalog.pg_replication_slots
                WHERE '--from-slot ' || slot_name = j ->> 'init_options') THEN j -> 'init_options' END AS init_options,
              (j -> 'takes_messages' = 'true') IS TRUE AS takes_messages,
-             (s.state = 'ready' AND NOT {missed} AND r.wal_status <> 'lost' AND (r.active OR ours.position IS NOT NULL)) IS NOT TRUE AS is_lost,
+             (s.state = 'ready' AND NOT s.has_missed AND r.wal_status <> 'lost' AND (r.active OR ours.position IS NOT NULL)) IS NOT TRUE AS is_lost,
              r.active IS TRUE AS is_read,
              EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.read_to > at.position)) AS has_backfill
-           FROM walpost.slot s CROSS JOIN pg_catalog.to_jsonb(s) j
-             LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database,
+           FROM s LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = s.database,
              LATERAL (SELECT CASE WHEN r.confirmed_flush_lsn <= least(s.reserved_lsn, {noted}) THEN r.confirmed_flush_lsn END AS position) ours,
-             LATERAL (SELECT greatest(s.confirmed_lsn, s.consistent_point, ours.position) AS position) at
-           WHERE pg_catalog.jsonb_path_exists({print}) OR {missed} AND j -> 'outboxes' -> '{table}' IS NOT NULL) p"
+             LATERAL (SELECT greatest(s.confirmed_lsn, s.consistent_point, ours.position) AS position) at) p"
     )
 }
 

@@ -29,9 +29,10 @@ use crate::{
             backfill::Since,
             bookkeeping,
             facts::SlotFacts,
+            group,
             health::{possible_failover, tables},
             outboxes::former_tables,
-            shards::Peers,
+            shards::{Peers, Slots},
             tables::check_table,
         },
     },
@@ -75,6 +76,7 @@ impl Init<'_> {
         let session = setup.session().await?;
         possible(&facts, &session)?;
         possible_failover(&facts, setup.names())?;
+        group::check(&facts, setup.names())?;
         let database = facts.database.clone();
         let place = Place {
             role: &session.role,
@@ -213,11 +215,10 @@ impl Init<'_> {
     /// Judges each `order_by`. The stream needs none, but when `recover` needs one, it is too late
     /// to give the rows a column that rises.
     async fn check_order(&self) -> anyhow::Result<()> {
+        let client = Reader::connect(self.setup.conninfo(), "walpost:init").await?;
+        sql::set_lock_timeout(&client, self.setup.within().timeout).await?;
         for mapping in &mappings(self.config)? {
-            let client = sql::connect(self.setup.conninfo(), "walpost:init").await?;
-            sql::without_time_limits(&client).await.map_err(explain)?;
-            sql::set_lock_timeout(&client, self.setup.within().timeout).await?;
-            let reader = Reader::describe_on(client, mapping).await?;
+            let reader = Reader::describe_on(client.clone(), mapping).await?;
             if reader.order() == Order::None {
                 continue;
             }
@@ -251,15 +252,13 @@ impl Init<'_> {
         let mut total = None;
         let (client, names) = (self.setup.client(), self.setup.names());
         let facts = self.setup.facts().await?;
+        let slots = Slots::query(client, names).await.ok();
         for (outbox, found) in names.tables.iter().zip(&facts.tables) {
             let rows = read_only::count_events(client, outbox).await?;
             // In a change of the number of shards, the old slots publish these rows.
-            let is_published = match &found.table {
-                Some(found) => Peers::query(client, names, found.oid)
-                    .await
-                    .is_ok_and(|peers| peers.strangers().any(|peer| !peer.is_lost)),
-                None => false,
-            };
+            let peers = slots.as_ref().zip(found.table.as_ref());
+            let peers = peers.map(|(slots, found)| slots.of_table(found.oid));
+            let is_published = peers.is_some_and(|peers| peers.strangers().any(|p| !p.is_lost));
             if !is_published && let Some(count @ 1..) = rows {
                 tracing::warn!(
                     "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
@@ -272,9 +271,9 @@ impl Init<'_> {
         Ok(total)
     }
 
-    /// Warns of dead letters whose slot is gone. It may be this slot under a former name.
+    /// Warns of dead letters of our group whose slot is gone. It may be this slot under a former name.
     async fn warn_of_orphaned_letters(&self) -> anyhow::Result<()> {
-        let known = install::recorded_slots(self.setup.client()).await?;
+        let known = install::slots_in_use(self.setup.client(), &self.setup.names().group).await?;
         let open = operator::open(self.setup.client()).await.map_err(explain)?;
         let open = open.into_iter().flatten();
         for (slot, count) in open.filter(|(slot, _)| !known.contains(slot)) {

@@ -119,12 +119,15 @@ impl Setup {
         Session::query(&self.client).await
     }
 
-    /// Opens a reader for each table. Refuses those that cannot be read in the order of their events.
+    /// Opens a reader for each table, all on one connection. Refuses those that cannot be read in the
+    /// order of their events.
     pub async fn readers(&self, config: &Config) -> anyhow::Result<Vec<Reader>> {
         let application = self.within.command.replace(' ', ":");
         let mut readers = Vec::new();
+        let client = Reader::connect(&self.conninfo, &application).await?;
         for mapping in &mappings(config)? {
-            let reader = Reader::open(&self.conninfo, mapping, &application).await?;
+            let reader = Reader::describe_on(client.clone(), mapping).await?;
+            reader.check(&self.conninfo.user).await?;
             warn_all(order_by::check(&reader, true).await?);
             readers.push(reader);
         }
@@ -207,7 +210,7 @@ impl Setup {
                 Step::Prepare => before = self.make_ready(facts, &place).await?,
                 Step::Request(requests) => backfill::request(client, slot, requests).await?,
                 Step::MarkCreating(requests) => {
-                    bookkeeping::creating(client, slot, requests.as_deref()).await?;
+                    bookkeeping::creating(client, &self.names, requests.as_deref()).await?;
                 }
                 Step::DropOld => self.drop_old().await?,
                 Step::CreateSlot => begins = Some(self.create_or_undo(facts).await?),
@@ -359,6 +362,17 @@ impl Setup {
 
 /// Checks that the server is a primary that can decode, and that we can migrate its schema.
 pub fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
+    can_create_slot(facts, session)?;
+    match facts.schema_version {
+        Some(found) if !schema_version::can_migrate(found) => {
+            schema_version::check(found, &facts.database)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the server is a primary that can decode.
+pub fn can_create_slot(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
     if facts.server.in_recovery {
         return Err(stop!(
             Exit::Error,
@@ -372,12 +386,7 @@ pub fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
             session.wal_level
         ));
     }
-    match facts.schema_version {
-        Some(found) if !schema_version::can_migrate(found) => {
-            schema_version::check(found, &facts.database)
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Says what a plan gives up, and refuses it if that can be avoided and it is not forced.

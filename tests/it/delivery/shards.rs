@@ -1,5 +1,6 @@
 //! Several publishers share a table by the hash of the key.
 
+mod groups;
 mod renumbering;
 
 use std::collections::{BTreeSet, HashMap};
@@ -276,7 +277,7 @@ fn keys_of_common_types_are_divided_and_others_refused_on_every_version() {
 fn the_query_of_each_take_over_is_too_cheap_to_be_compiled() {
     let scene = Scene::new();
     scene.ready(1);
-    let query = walpost::postgres::slot::shards::query(1);
+    let query = walpost::postgres::slot::shards::query("");
     let explain = format!("EXPLAIN (FORMAT JSON) {query}");
     let plan = scene.sql.value(&explain).expect("a plan");
     let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();

@@ -19,6 +19,7 @@ use super::*;
 
 pub static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
     slot: "walpost".into(),
+    group: String::new(),
     publication: "walpost".into(),
     tables: vec![Outbox {
         table: TableName::parse(OUTBOX).expect("a name"),

@@ -47,7 +47,7 @@ struct Partition {
     /// It is not recorded yet, and the transaction that created it attached it. Usually that one
     /// wrote no row into it.
     is_new: bool,
-    /// A backfill of all rows was requested after it was attached; with shards, for each slot.
+    /// A backfill of all rows was requested after it was attached: in each group, and with shards for each slot.
     is_backfilled: bool,
 }
 
@@ -57,8 +57,9 @@ pub async fn note_before(
     mappings: &[Arc<Mapping>],
     application: &str,
 ) -> anyhow::Result<()> {
+    let client = Reader::connect(info, application).await?;
     for mapping in mappings {
-        let reader = Reader::describe(info, mapping, application).await?;
+        let reader = Reader::describe_on(client.clone(), mapping).await?;
         let may_read = read_only::may_read(reader.client(), &mapping.table).await;
         let limits = Limits {
             keep: Duration::ZERO,
@@ -157,11 +158,14 @@ impl<'a> Coverage<'a> {
         let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let text = format!(
             "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
-               EXISTS (SELECT FROM pg_catalog.unnest(whole.slots) slot WHERE slot !~ '_shard_[0-9]+_of_[0-9]+$'
-                 OR whole.slots @> ARRAY(SELECT h.slot FROM walpost.horizon({oid}) h))
+               (SELECT pg_catalog.bool_and(g.is_done) FROM (
+                  SELECT (pg_catalog.bool_or(slot = ANY (whole.slots) AND slot !~ '_shard_[0-9]+_of_[0-9]+$')
+                    OR pg_catalog.bool_and(slot = ANY (whole.slots))) IS TRUE AS is_done
+                  FROM walpost.horizon({oid}) h LEFT JOIN walpost.slot s USING (slot) GROUP BY s.group_name) g) IS TRUE
              FROM walpost.partition_coverage({oid}) p, LATERAL (SELECT pg_catalog.array_agg(b.slot) AS slots FROM walpost.backfill b
                WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached) whole
-             WHERE p.attached > (SELECT since_xid FROM walpost.coverage({oid})) AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
+             WHERE CASE WHEN p.attached IS NOT NULL THEN p.attached > (SELECT since_xid FROM walpost.coverage({oid})) END
+               AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
         );
         let rows = self.cleaner.query(&text).await?;
         rows.iter()

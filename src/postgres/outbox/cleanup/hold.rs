@@ -60,7 +60,8 @@ pub async fn find(
            (SELECT name FROM undecided), (SELECT order_type FROM undecided),
            EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = $3 AND b.read_to IS NULL),
            EXISTS (SELECT FROM walpost.slot s WHERE s.slot = $3 AND (s.confirmed_lsn IS NULL
-             OR EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to > s.confirmed_lsn)))",
+             OR EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.read_to > s.confirmed_lsn))),
+           ARRAY(SELECT o.slot FROM walpost.slot o JOIN walpost.slot s ON s.slot = $3 AND s.group_name <> o.group_name)",
         limits.keep.as_millis()
     );
     let values = [&table(outbox), order_by, slot];
@@ -73,7 +74,11 @@ pub async fn find(
     } else if limits.minds_updates && updates::seen(client, outbox).await? {
         Some(Hold::Updated)
     } else if let Some(other) = row.try_get::<_, Option<String>>(2)? {
-        Some(Shard::of_slot(&other).map_or(Hold::OtherSlot(other), Hold::OtherShard))
+        // `--shard` reaches only the slots with our name and our group.
+        let is_ours = without_shard(&other) == without_shard(slot)
+            && !row.try_get::<_, Vec<String>>(8)?.contains(&other);
+        let shard = Shard::of_slot(&other).filter(|_| is_ours);
+        Some(shard.map_or(Hold::OtherSlot(other), Hold::OtherShard))
     } else if let Some(letter) = row.try_get(3)? {
         Some(Hold::Letter(letter))
     } else if let Some(name) = row.try_get(4)? {
@@ -93,6 +98,11 @@ pub async fn find(
         };
         lacks_position.then(|| Hold::OwnSlot(slot.to_owned(), state))
     })
+}
+
+fn without_shard(slot: &str) -> &str {
+    let name = Shard::of_slot(slot).and_then(|shard| slot.strip_suffix(&shard.suffix()));
+    name.unwrap_or(slot)
 }
 
 impl Hold {

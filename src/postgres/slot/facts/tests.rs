@@ -46,6 +46,7 @@ const COLUMNS: [&str; 9] = [
 pub fn names() -> Names {
     Names {
         slot: "walpost".into(),
+        group: String::new(),
         publication: "walpost".into(),
         tables: vec![Outbox {
             table: TableName {

@@ -11,6 +11,7 @@ use crate::{
     postgres::slot::{
         backfill::{Request, Since},
         facts::{Names, SlotFacts},
+        group,
         health::{health, initialised, ours, publication, tables, unfinished, unmoved},
         horizon::Horizon,
         outboxes::former_tables,
@@ -67,6 +68,7 @@ pub fn gap(facts: &SlotFacts, names: &Names) -> Result<Option<Gap>, Stop> {
     if let Some(version) = facts.schema_version {
         schema_version::check(version, &facts.database)?;
     }
+    group::check(facts, names)?;
     let Some(record) = &facts.record else {
         return initialised(facts, names).map(|_| None);
     };

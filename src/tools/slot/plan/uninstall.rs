@@ -8,6 +8,7 @@ use crate::{
         client::quote::table,
         slot::{
             facts::{Names, SlotFacts},
+            group,
             health::{fit_to_run, forgotten_shard, ours},
             outboxes::{former_tables, left_out},
             position::lost_position,
@@ -71,6 +72,7 @@ pub fn possible(facts: &SlotFacts, names: &Names, options: Options) -> Result<()
     if let Some(version) = facts.schema_version {
         schema_version::check(version, &facts.database)?;
     }
+    group::check(facts, names)?;
     let Some(slot) = &facts.slot else {
         let forgotten = forgotten_shard(facts, names).filter(|_| !options.names_shard);
         return forgotten.map_or(Ok(()), |(what, fix)| {
@@ -92,7 +94,7 @@ pub fn held(slot: &str, facts: &SlotFacts) -> Stop {
     )
 }
 
-/// `tables`: the slots of each table, by its OID.
+/// `tables`: our group's slots of each table, by its OID.
 pub fn shared(slot: &str, tables: &[(u32, Peers)]) -> Shared {
     let mut shared = Shared::default();
     for (oid, peers) in tables {

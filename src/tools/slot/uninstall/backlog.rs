@@ -1,4 +1,4 @@
-//! Counts the events that a slot has and no other does.
+//! Counts the events that a slot has and no other of its group does.
 
 use tracing::debug;
 
@@ -13,7 +13,7 @@ use crate::{
         },
         slot::{
             backfill::Since, horizon, outboxes::former_tables, position::lost_position,
-            shards::Peers,
+            shards::Slots,
         },
     },
     tools::slot::{
@@ -32,8 +32,9 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
     let former = former_tables(facts, names).into_iter();
     let tables: Vec<_> = facts.oids().chain(former.map(|table| table.oid)).collect();
     let mut peers = Vec::new();
-    for &oid in tables.iter().filter(|_| facts.record.is_some()) {
-        peers.push((oid, Peers::query(client, names, oid).await?));
+    if facts.record.is_some() {
+        let slots = Slots::query(client, names).await?;
+        peers.extend(tables.iter().map(|&oid| (oid, slots.of_table(oid))));
     }
     let mut backlog = Backlog {
         shared: shared(&names.slot, &peers),
