@@ -358,13 +358,21 @@ fn lost_since(text: &str) -> Result<LostSince, String> {
 
 #[derive(Clone, Debug, Args)]
 pub struct Preview {
-    /// Maximum number of records [default: all that are waiting now]
+    /// Maximum number of records [default: all that are waiting now; with --follow, no limit]
     #[arg(long, value_name = "N")]
     pub limit: Option<u64>,
 
     /// Print the newest rows of each table instead (10, or --limit); works before `walpost init`
     #[arg(long)]
     pub from_table: bool,
+
+    /// Print records as they commit from now on; needs the publication, but no broker and no `walpost init`
+    #[arg(long, conflicts_with = "from_table")]
+    pub follow: bool,
+
+    /// With --follow: stop after this time, and exit with 6
+    #[arg(long, value_name = "DURATION", value_parser = timeout, requires = "follow", conflicts_with = "from_table")]
+    pub timeout: Option<Duration>,
 
     /// No effect: the output is always JSON, one object per line
     #[arg(long)]

@@ -38,6 +38,7 @@ pages! {
     SchemaTypes "schema-types",
     Requests "requests",
     Delayed "delayed",
+    Testing "testing",
     Configuration "configuration",
     Connections "connections",
     Platforms "platforms",

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use tokio::signal::unix::{SignalKind, signal};
 use walpost::{
-    cli::{Cli, Command},
+    cli::{Cli, Command, Preview},
     commands,
     env::Env,
     error::Exit,
@@ -42,6 +42,7 @@ fn main() -> ExitCode {
             | Command::Cleanup(_)
             | Command::Shadow(_)
             | Command::Audit(_)
+            | Command::Preview(Preview { follow: true, .. })
     );
     logging::start(cli.log_format, cli.log_level, reader);
     let outcome = tokio::runtime::Builder::new_multi_thread()

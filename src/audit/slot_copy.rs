@@ -24,7 +24,10 @@ use crate::{
     },
     error::{Exit, Failure, Stop},
     postgres::{
-        admin::slot_position,
+        admin::{
+            create_slot::{Within, create_temporary},
+            slot_position,
+        },
         client::{conninfo::ConnInfo, server_error::ServerError, tls::Stream as Socket},
         outbox::{columns::known_tables, table::known_types},
         replication::{
@@ -87,16 +90,42 @@ impl Unread {
         (names, facts): (&Names, &SlotFacts),
         application: &str,
     ) -> anyhow::Result<Unread> {
+        let mut copy = Unread::connect(info, facts, application).await?;
+        let copied = slot_position::copy(
+            &mut copy.connection,
+            &names.slot,
+            &copy.name,
+            true,
+            PGOUTPUT,
+        );
+        copy.position = copied.await?;
+        Ok(copy)
+    }
+
+    /// Opens the connection and chooses the name. The slot exists only after [`Unread::create`].
+    pub async fn connect(
+        info: &ConnInfo,
+        facts: &SlotFacts,
+        application: &str,
+    ) -> anyhow::Result<Unread> {
         not_waited_for(facts, application)?;
-        let mut connection = connect::connect(info, application).await?;
-        let name = format!("{}_{}", application.replace(':', "_"), connection.pid());
-        let copied = slot_position::copy(&mut connection, &names.slot, &name, true, PGOUTPUT);
-        let position = copied.await?;
+        let connection = connect::connect(info, application).await?;
         Ok(Unread {
+            name: format!("{}_{}", application.replace(':', "_"), connection.pid()),
             connection,
-            name,
-            position,
+            position: Lsn::ZERO,
         })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Creates a slot that is no copy, and has what commits from now on.
+    pub async fn create(self, client: &Client, within: Within) -> anyhow::Result<Unread> {
+        let mut slot = self;
+        slot.position = create_temporary(&mut slot.connection, client, &slot.name, within).await?;
+        Ok(slot)
     }
 }
 

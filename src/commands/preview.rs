@@ -1,11 +1,13 @@
 //! `walpost preview`: the records that would be published next, from a temporary copy of the slot.
 
+mod follow;
 mod line;
 mod printer;
 mod table;
 
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use tracing::{info, warn};
 
 use self::{line::Lines, printer::Printer};
@@ -15,7 +17,7 @@ use crate::{
     config::Config,
     core::{record::row::Origin, wal::position::Lsn},
     env::Env,
-    error::Exit,
+    error::{Exit, Stop},
     postgres::{
         client::{conninfo::ConnInfo, sql},
         replication::stream::Event,
@@ -33,13 +35,20 @@ const APPLICATION: &str = "walpost:preview";
 pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyhow::Result<Exit> {
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
+    if options.follow {
+        follow::follow(config, &info, &names, options).await?;
+        return Ok(Exit::Done);
+    }
     let client = sql::connect(&info, APPLICATION).await?;
     if options.from_table {
         table::from_table(config, &info, &names, &client, options.limit).await?;
         return Ok(Exit::Done);
     }
     let facts = query_facts(&client, &names, &info.user).await?;
-    possible(&facts, &names)?;
+    on_primary(&facts)?;
+    for warning in fit_to_run(&facts, &names)? {
+        warn!("{warning}");
+    }
     if let Some(first) = facts.to_publish() {
         info!(
             "`walpost run` first publishes rows of {}, which `walpost preview --from-table` shows",
@@ -47,57 +56,62 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
         );
     }
 
-    let copy = SlotCopy::open(config, (&info, &client), (&names, &facts), APPLICATION).await?;
-    let preview = Preview {
-        // The copy begins before it.
-        target: copy.end_of_wal().await?,
-        copy,
-        lines: Lines::new(config),
-        printer: Printer::start(),
-        left: options.limit.unwrap_or(u64::MAX),
-        is_empty: true,
-        patience: config.postgres.receive_timeout,
-    };
-    if preview.go().await? {
+    let mut copy = SlotCopy::open(config, (&info, &client), (&names, &facts), APPLICATION).await?;
+    // The copy begins before it. What commits later belongs to the next preview.
+    let target = copy.end_of_wal().await?;
+    let mut preview = Preview::new(config, Printer::start(), options.limit);
+    preview.read(&mut copy, Some(target)).await?;
+    // The copy goes with its connection; the reader of the output may be slow.
+    drop(copy);
+    let is_empty = preview.printed() == 0;
+    preview.finish().await?;
+    if is_empty {
         info!("no event waits in slot {}", names.slot);
     }
     Ok(Exit::Done)
 }
 
-/// What `run` would start with.
-fn possible(facts: &SlotFacts, names: &Names) -> anyhow::Result<()> {
+fn on_primary(facts: &SlotFacts) -> Result<(), Stop> {
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost preview` against the primary";
-        return Err(stop!(Exit::Error, "{text}").into());
-    }
-    for warning in fit_to_run(facts, names)? {
-        warn!("{warning}");
+        return Err(stop!(Exit::Error, "{text}"));
     }
     Ok(())
 }
 
-struct Preview<'a> {
-    copy: SlotCopy<'a>,
+struct Preview {
     lines: Lines,
     printer: Printer,
-    /// How many more records are wanted.
-    left: u64,
-    /// There was no record yet.
-    is_empty: bool,
-    /// Where the log ended at the start. What committed since belongs to the next preview.
-    target: Lsn,
+    limit: u64,
+    printed: u64,
     /// A reader of the output that gets no further for so long is given up: the server keeps its log for
     /// the copy meanwhile.
     patience: Duration,
+    /// It was given up.
+    is_cut: bool,
 }
 
-impl Preview<'_> {
-    /// `true`: nothing was there to print.
-    async fn go(mut self) -> anyhow::Result<bool> {
+impl Preview {
+    fn new(config: &Config, printer: Printer, limit: Option<u64>) -> Preview {
+        Preview {
+            lines: Lines::new(config),
+            printer,
+            limit: limit.unwrap_or(u64::MAX),
+            printed: 0,
+            patience: config.postgres.receive_timeout,
+            is_cut: false,
+        }
+    }
+
+    fn printed(&self) -> u64 {
+        self.printed
+    }
+
+    /// Prints the records that were committed before `target`, or without one all that come.
+    async fn read(&mut self, copy: &mut SlotCopy<'_>, target: Option<Lsn>) -> anyhow::Result<()> {
         let mut ask = ticks();
         let (mut moved, mut read) = (Instant::now(), Instant::now());
-        let mut is_cut = false;
-        while self.left > 0 && !self.copy.is_past(self.target) {
+        while self.printed < self.limit && !target.is_some_and(|target| copy.is_past(target)) {
             let has_room = self.printer.has_room();
             if has_room {
                 read = Instant::now();
@@ -111,27 +125,38 @@ impl Preview<'_> {
                     }
                 }
                 _ = ask.tick() => {
-                    self.copy.ask();
-                    is_cut = read.elapsed() >= self.patience;
-                    if is_cut {
+                    copy.ask();
+                    self.is_cut = read.elapsed() >= self.patience;
+                    if self.is_cut {
                         break;
                     }
                     if !has_room {
                         moved = Instant::now();
                     }
-                    self.copy.is_moving(moved, self.target)?;
+                    match target {
+                        Some(target) => copy.is_moving(moved, target)?,
+                        None => ensure!(
+                            moved.elapsed() < self.patience,
+                            "no answer from PostgreSQL for {} s on the replication connection",
+                            self.patience.as_secs()
+                        ),
+                    }
                 }
-                event = self.copy.next(has_room) => {
-                    if self.on_event(event?).await? {
+                event = copy.next(has_room) => {
+                    // Without a target the server may be idle, so any answer counts.
+                    if self.on_event(copy, event?).await? || target.is_none() {
                         moved = Instant::now();
                     }
                 }
             }
         }
-        // The copy goes with its connection; the reader of the output may be slow.
-        drop(self.copy);
+        Ok(())
+    }
+
+    /// Prints the rest.
+    async fn finish(self) -> anyhow::Result<()> {
         let is_read = self.printer.end().await?;
-        if is_cut && is_read {
+        if self.is_cut && is_read {
             return Err(stop!(
                 Exit::Grace,
                 "the output is incomplete: it was not read for {} s, while the server retained WAL for it. Write it to a file (`walpost preview > \
@@ -140,25 +165,24 @@ impl Preview<'_> {
             )
             .into());
         }
-        Ok(self.is_empty)
+        Ok(())
     }
 
     /// `true`: the server got further.
-    async fn on_event(&mut self, event: Event) -> anyhow::Result<bool> {
+    async fn on_event(&mut self, copy: &mut SlotCopy<'_>, event: Event) -> anyhow::Result<bool> {
         let mut loaded = Ok(());
         let print = |row: Row<'_>| {
             loaded = self.lines.load_schemas(row.shape, row.tuple);
             if loaded.is_err() {
                 return;
             }
-            self.left -= 1;
-            self.is_empty = false;
+            self.printed += 1;
             let (to, place) = (self.printer.line(), (Origin::Stream, row.position));
             self.lines
                 .row(row.shape, row.tuple, place, row.committed_at, to);
             to.push(b'\n');
         };
-        let has_moved = self.copy.on_event(event, print).await?;
+        let has_moved = copy.on_event(event, print).await?;
         loaded.map(|()| has_moved)
     }
 }

@@ -17,7 +17,7 @@ pub use self::{
     gap_report::{GapReport, named},
     init::{Report, init},
     recover::recover,
-    setup::Setup,
+    setup::{Setup, can_create_slot},
     skip::skip,
     uninstall::Uninstall,
 };

@@ -5,6 +5,7 @@ pub mod check;
 pub mod cleanup;
 pub mod cli;
 pub mod find;
+mod follow;
 pub mod from_slot;
 pub mod generated;
 pub mod init;

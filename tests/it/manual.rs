@@ -2,3 +2,5 @@
 
 pub mod alerts;
 pub mod examples;
+mod tenants;
+mod testing;

@@ -20,6 +20,8 @@ const WAITING: usize = 1 << 20;
 
 pub struct Printer {
     lines: Vec<u8>,
+    /// Fewer bytes wait for more.
+    least: usize,
     pieces: mpsc::Sender<Vec<u8>>,
     thread: JoinHandle<io::Result<()>>,
 }
@@ -37,8 +39,17 @@ impl Printer {
         });
         Printer {
             lines: Vec::new(),
+            least: PIECE,
             pieces,
             thread,
+        }
+    }
+
+    /// Prints each line at once.
+    pub fn unbuffered() -> Printer {
+        Printer {
+            least: 1,
+            ..Printer::start()
         }
     }
 
@@ -53,8 +64,9 @@ impl Printer {
 
     /// Hands on what there is, in pieces worth while; `false`: the output is closed. Cancel-safe.
     pub async fn print(&mut self) -> bool {
-        if self.lines.len() < PIECE {
-            return std::future::pending().await;
+        if self.lines.len() < self.least {
+            self.pieces.closed().await;
+            return false;
         }
         self.hand_on().await
     }

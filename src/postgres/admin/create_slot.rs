@@ -19,8 +19,9 @@ use crate::{
             error::{ON_MANAGED, explain},
             quote::ident,
             server_error::ServerError,
+            tls::Stream as Socket,
         },
-        replication::connect,
+        replication::{connect, stream::Replication},
         slot::facts::Names,
     },
     stop,
@@ -67,11 +68,57 @@ async fn create(
     within: Within,
 ) -> Result<Made, Failure> {
     let slot = &names.slot;
-    let deadline = within.deadline;
     let connect = connect::connect(conninfo, "walpost:init");
-    let mut replication = timeout_at(deadline, connect)
+    let mut replication = timeout_at(within.deadline, connect)
         .await
         .map_err(|_| stop!(Exit::Grace, "no replication connection within --timeout"))??;
+    // PostgreSQL 14 knows only the first form, and failover slots are of 17 and later.
+    let options = match names.failover {
+        false => "NOEXPORT_SNAPSHOT",
+        true => "(SNAPSHOT 'nothing', FAILOVER true)",
+    };
+    let kind = format!("LOGICAL pgoutput {options}");
+    create_on(&mut replication, client, (slot, &kind), within).await
+}
+
+/// Creates a slot that ends with this connection, and returns where it begins.
+pub async fn create_temporary(
+    replication: &mut Replication<Socket>,
+    client: &Client,
+    slot: &str,
+    within: Within,
+) -> anyhow::Result<Lsn> {
+    let kind = "TEMPORARY LOGICAL pgoutput NOEXPORT_SNAPSHOT";
+    let made = match create_on(replication, client, (slot, kind), within).await {
+        Ok(made) => made,
+        Err(failure) => return Err(refused(client, failure, slot, within.command).await),
+    };
+    replication.simple_query("RESET lock_timeout").await?;
+    Ok(made.consistent_point)
+}
+
+/// Waits until a temporary slot is gone, whose connection was closed. A server process that still
+/// creates it does not notice that, and is cancelled.
+pub async fn await_removal(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text = "SELECT CASE WHEN confirmed_flush_lsn IS NULL THEN pg_catalog.pg_cancel_backend(active_pid) END
+        FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND temporary";
+    loop {
+        let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
+        if rows.map_err(explain)?.is_empty() {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// `kind`: what follows the slot's name in CREATE_REPLICATION_SLOT.
+async fn create_on(
+    replication: &mut Replication<Socket>,
+    client: &Client,
+    (slot, kind): (&str, &str),
+    within: Within,
+) -> Result<Made, Failure> {
+    let deadline = within.deadline;
     // Also ends the waiting when this process is gone: the server does not notice a closed socket
     // while it waits for a lock. It counts for each lock separately, so the deadline is kept here too.
     let left = deadline.saturating_duration_since(Instant::now());
@@ -80,15 +127,7 @@ async fn create(
     let pid = "SELECT pg_catalog.pg_backend_pid()";
     let pid: i32 = first(&replication.simple_query(pid).await?, 0)?;
     let system = replication.simple_query("IDENTIFY_SYSTEM").await?;
-    // PostgreSQL 14 knows only the first form, and failover slots are of 17 and later.
-    let options = match names.failover {
-        false => "NOEXPORT_SNAPSHOT",
-        true => "(SNAPSHOT 'nothing', FAILOVER true)",
-    };
-    let create = format!(
-        "CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}",
-        ident(slot)
-    );
+    let create = format!("CREATE_REPLICATION_SLOT {} {kind}", ident(slot));
     let mut waiting_for = Vec::new();
     let answer = {
         let mut creation = pin!(replication.simple_query(&create));
