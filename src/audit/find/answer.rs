@@ -48,6 +48,16 @@ pub struct Answer {
     /// What to run next.
     pub command: Option<String>,
     pub notes: Vec<String>,
+    #[serde(skip)]
+    pub identity: Identity,
+}
+
+/// What tells the event from others with its id, as far as its row or its record shows that.
+#[derive(Clone, Debug, Default)]
+pub struct Identity {
+    pub aggregate_type: Option<String>,
+    /// `None` also if the record has it in another form.
+    pub key: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Debug, Serialize)]

@@ -2,9 +2,10 @@
 
 use tokio_postgres::Client;
 
-use super::answer::{Answer, AtConsumer, ConsumerState, State};
+use super::answer::{Answer, AtConsumer, ConsumerState, Identity, State};
 use crate::{
-    config::{Config, consumer::BEFORE_TOPIC},
+    config::{Config, Consumer, consumer::BEFORE_TOPIC},
+    consume::core::identity::{EventIdentity, key_hash, may_equal},
     core::dead_letter::state::Status,
     postgres::admin::{
         consumers::{positions, topics},
@@ -24,14 +25,14 @@ pub struct Inbox {
     pub taken: Option<Taken>,
 }
 
-/// Looks the event up under each topic that a consumer reads. `topic`: only under this one.
+/// Looks the event up under each topic that a consumer reads, or only under the answer's.
 pub async fn look_up(
     client: &Client,
     config: &Config,
-    topic: Option<&str>,
+    answer: &Answer,
     spellings: &[String],
 ) -> anyhow::Result<Vec<Inbox>> {
-    let mut inboxes = Vec::new();
+    let (topic, mut inboxes) = (answer.topic.as_deref(), Vec::new());
     for consumer in &config.consumer {
         if !consumer.queue.is_empty() {
             inboxes.push(Inbox {
@@ -39,7 +40,7 @@ pub async fn look_up(
                 topic: consumer.queue.clone(),
                 is_queue: true,
                 has_guard: !consumer.version.is_empty(),
-                taken: inbox::taken(client, &consumer.name, spellings).await?,
+                taken: taken(client, (consumer, &consumer.name), answer, spellings).await?,
             });
             continue;
         }
@@ -59,7 +60,7 @@ pub async fn look_up(
                 true => consumer.name.clone(),
                 false => format!("{prefix}{topic}"),
             };
-            let taken = inbox::taken(client, &name, spellings).await?;
+            let taken = taken(client, (consumer, &name), answer, spellings).await?;
             inboxes.push(Inbox {
                 name,
                 topic,
@@ -72,20 +73,76 @@ pub async fn look_up(
     Ok(inboxes)
 }
 
+/// Returns what is stored of this event, and not of another one with its id. If nothing tells them
+/// apart, one that was not applied comes first.
+async fn taken(
+    client: &Client,
+    (consumer, name): (&Consumer, &str),
+    answer: &Answer,
+    spellings: &[String],
+) -> anyhow::Result<Option<Taken>> {
+    let (
+        Identity {
+            aggregate_type,
+            key,
+        },
+        is_from_queue,
+    ) = (&answer.identity, !consumer.queue.is_empty());
+    let topic = answer.topic.as_ref().filter(|_| is_from_queue);
+    // A mapping may leave the header of the aggregate type out.
+    let scopes: Vec<_> = aggregate_type.iter().chain(topic).collect();
+    let key_hash = key
+        .as_deref()
+        .filter(|_| is_from_queue && consumer.key.is_empty())
+        .map(key_hash);
+    let mut names = Vec::new();
+    for id in spellings {
+        for scope in &scopes {
+            let scope = Some(scope.as_str());
+            names.extend(
+                EventIdentity {
+                    id,
+                    scope,
+                    key_hash,
+                    is_from_queue,
+                }
+                .longer_name(),
+            );
+        }
+        names.push(id.clone());
+    }
+    let is_in_doubt =
+        answer.row.is_none() && aggregate_type.is_none() || is_from_queue && key_hash.is_none();
+    let is_this = |stored: &Taken| {
+        stored.scope.as_ref().is_none_or(|scope| {
+            let is_unknown = aggregate_type.is_none() && (answer.row.is_none() || !is_from_queue);
+            (is_unknown || scopes.contains(&scope)) && may_equal(stored.key_hash, key_hash)
+        })
+    };
+    let stored = inbox::taken(client, name, &names, is_in_doubt).await?;
+    Ok(stored.into_iter().find(is_this).map(|mut taken| {
+        if let Some(id) = spellings
+            .iter()
+            .filter(|id| taken.name.starts_with(*id))
+            .max_by_key(|id| id.len())
+        {
+            taken.name.clone_from(id);
+        }
+        taken
+    }))
+}
+
 /// Returns the state at each consumer of the event's topic.
 pub async fn states(
     client: &Client,
     config: &Config,
     answer: &Answer,
 ) -> anyhow::Result<Vec<AtConsumer>> {
-    let (topic, id) = (
-        answer.topic.as_deref(),
-        std::slice::from_ref(&answer.event_id),
-    );
+    let id = std::slice::from_ref(&answer.event_id);
     // Positions first: an event that is applied between the two queries must not look passed over.
     let mut passed = Vec::new();
     if let Some((partition, offset)) = answer.partition.zip(answer.offset) {
-        for inbox in look_up(client, config, topic, id).await? {
+        for inbox in look_up(client, config, answer, id).await? {
             let positions = positions(client, &inbox.name).await?;
             if positions
                 .iter()
@@ -122,6 +179,6 @@ pub async fn states(
             topic: inbox.topic,
         }
     };
-    let inboxes = look_up(client, config, topic, id).await?;
+    let inboxes = look_up(client, config, answer, id).await?;
     Ok(inboxes.into_iter().map(state).collect())
 }

@@ -40,6 +40,7 @@ pub struct Located {
     /// As its dead letters have it.
     pub stored_id: String,
     pub key: Option<String>,
+    pub aggregate_type: Option<String>,
     pub shown: TableRow,
     pub facts: RowFacts,
     pub expected: Expected,
@@ -88,6 +89,7 @@ pub async fn locate(
         event_id: text(named.id),
         stored_id: text(row.event_id()),
         key: named.key.map(shown),
+        aggregate_type: row.role(Role::AggregateType).ok().flatten().map(shown),
         shown: TableRow {
             order_by: row.order_by().map(shown),
             occurred_at: time.and_then(|time| Timestamp::from_millisecond(time).ok()),

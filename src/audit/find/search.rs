@@ -12,6 +12,7 @@ use crate::{
     },
     consume::{
         attribute::Attribute,
+        core::identity::scope_headers,
         topic_scan::{Next, Ranges, Record, Scan},
     },
     core::{record::mapping::WAL_POSITION, sink::kafka::partitioner::Partitioner},
@@ -64,6 +65,7 @@ pub struct Hit {
     pub offset: i64,
     pub key: Option<String>,
     pub position: Option<String>,
+    pub aggregate_type: Option<String>,
 }
 
 pub enum Outcome {
@@ -321,6 +323,7 @@ impl Search {
                     offset: record.offset(),
                     key: record.key().map(shown),
                     position: record.header(WAL_POSITION).map(shown),
+                    aggregate_type: record.header(scope_headers(false)[0]).map(shown),
                 });
                 return Next::Nothing;
             }

@@ -137,6 +137,8 @@ impl<'a> Trail<'a> {
             self.answer.topic = Some(row.expected.topic.clone()).filter(|topic| !topic.is_empty());
             self.answer.key = row.key.clone();
             self.answer.row = Some(row.shown.clone());
+            self.answer.identity.aggregate_type = row.aggregate_type.clone();
+            self.answer.identity.key = row.expected.key.clone();
         }
         Ok(unsearched)
     }
@@ -445,8 +447,8 @@ impl<'a> Trail<'a> {
 
     /// `true`: a consumer has read the event, and tells where.
     async fn look_at_consumers(&mut self) -> anyhow::Result<bool> {
-        let topic = self.answer.topic.as_deref();
-        let inboxes = consumers::look_up(self.client, self.config, topic, &self.spellings).await?;
+        let inboxes =
+            consumers::look_up(self.client, self.config, &self.answer, &self.spellings).await?;
         let found = inboxes
             .into_iter()
             .find_map(|inbox| Some((inbox.topic, inbox.is_queue, inbox.taken?)));
@@ -454,18 +456,19 @@ impl<'a> Trail<'a> {
             return Ok(false);
         };
         if is_queue {
-            self.answer.event_id = taken.event_id;
+            self.answer.event_id = taken.name;
             let text = format!("published: a consumer has taken it from queue {topic}");
             self.conclude(State::Published, Some(Proof::Consumer), text);
             return Ok(true);
         }
         self.published(Hit {
-            event_id: taken.event_id,
+            event_id: taken.name,
             topic,
             partition: taken.partition,
             offset: taken.offset,
             key: None,
             position: None,
+            aggregate_type: None,
         });
         self.answer.proof = Some(Proof::Consumer);
         Ok(true)
@@ -536,6 +539,8 @@ impl<'a> Trail<'a> {
         let text = format!("published: topic {topic}, partition {partition}, offset {offset}");
         self.conclude(State::Published, Some(Proof::Record), text);
         let answer = &mut self.answer;
+        let known = &mut answer.identity.aggregate_type;
+        *known = known.take().or(hit.aggregate_type);
         (answer.event_id, answer.topic) = (hit.event_id, Some(hit.topic));
         (answer.partition, answer.offset) = (Some(hit.partition), Some(hit.offset));
         (answer.key, answer.position) = (answer.key.take().or(hit.key), hit.position);

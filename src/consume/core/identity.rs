@@ -29,6 +29,12 @@ pub fn may_equal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one == other)
 }
 
+/// Returns column `key_hash` of the inbox. `KEY_HASH` computes the same in SQL.
+pub fn key_hash(key: &[u8]) -> i32 {
+    let [a, b, c, d, ..] = openssl::sha::sha256(key);
+    i32::from_be_bytes([a, b, c, d])
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Aggregate {
     pub key: Vec<u8>,

@@ -15,7 +15,7 @@ use crate::consume::{
     consumer::Consumer,
     core::{
         Known, Owned, Record,
-        identity::{EventIdentity, StoredEvent, may_equal, other_name},
+        identity::{EventIdentity, StoredEvent, key_hash, may_equal, other_name},
     },
 };
 
@@ -206,12 +206,6 @@ fn identities<'a>(consumer: &Consumer, records: &[&'a Record]) -> Vec<EventIdent
         is_from_queue: consumer.queue.is_some(),
     };
     records.iter().map(identity).collect()
-}
-
-/// Column `key_hash` of the inbox. [`statements::KEY_HASH`] computes the same.
-fn key_hash(key: &[u8]) -> i32 {
-    let [a, b, c, d, ..] = openssl::sha::sha256(key);
-    i32::from_be_bytes([a, b, c, d])
 }
 
 fn all_names(events: &[EventIdentity<'_>]) -> Vec<String> {

@@ -96,3 +96,30 @@ fn an_id_in_the_value_tells_repeats_also_of_earlier_dead_letters() {
     checked.expect(0, &["all 5 sampled records have field payload->id"]);
     run.stop(0);
 }
+
+#[test]
+fn find_tells_two_events_with_one_id_apart() {
+    let mut shop = Shop::new(1);
+    let topic = shop.scene.topic("order");
+    shop.configure(&format!(
+        "{FUNCTION}\n[[outbox]]\ntable = \"public.outbox\"\ntopic = \"{topic}\""
+    ));
+    shop.walpost.init();
+    let id = "0a0a0a0a-0000-4000-8000-000000000007";
+    shop.send_raw(b"a", &[("event_id", id), ("aggregate_type", "payment")]);
+    let mut run = shop.consume();
+    shop.wait_effects(&[id]);
+    let state = || {
+        let answer = shop.walpost.command(&["find", id, "--json"]).json();
+        answer["consumers"][0]["state"].clone()
+    };
+    assert_eq!(state(), "applied");
+    shop.scene.insert_row(&[("event_id", &format!("'{id}'"))]);
+    assert_ne!(state(), "applied");
+
+    shop.scene.sql.run("ALTER TABLE effect ADD UNIQUE (event)");
+    shop.send_raw(b"a", &[("event_id", id), ("aggregate_type", "order")]);
+    shop.wait_letters(&[&format!("{id}@@order pending")]);
+    assert_eq!(state(), "dead_letter");
+    run.stop(0);
+}
