@@ -10,6 +10,7 @@ pub mod attribute;
 pub mod check;
 pub mod cleanup;
 pub mod consumer;
+mod contact;
 pub mod core;
 pub mod database;
 mod deadlocks;

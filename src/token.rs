@@ -3,6 +3,7 @@
 
 pub mod aws;
 mod command;
+pub mod issuer;
 
 use std::{
     path::{Path, PathBuf},

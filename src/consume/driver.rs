@@ -257,7 +257,12 @@ impl Run<'_> {
 
     fn gives_back(&mut self, partitions: &[i32]) -> Result<(), Stop> {
         self.driver.progress.keeps(|one| !partitions.contains(one));
-        self.joining_since.get_or_insert_with(Instant::now);
+        if self.joining_since.is_none() {
+            self.joining_since = Some(Instant::now());
+            // What failed before this join does not explain it.
+            self.driver.progress.lock().kafka_error = None;
+            self.member.context().forget_failure();
+        }
         self.member
             .incremental_unassign(&self.list(partitions, Offset::Invalid)?)
             .map_err(|error| broken(&error))
@@ -332,8 +337,14 @@ impl Run<'_> {
     }
 
     /// Reports a join that takes long without an error.
-    fn watches_join(&self) {
+    fn watches_join(&mut self) {
         let (progress, name) = (&self.driver.progress, &self.driver.consumer.name);
+        if progress.lock().silence.is_some() {
+            // The group is not to blame for this time.
+            self.joining_since = self.joining_since.map(|_| Instant::now());
+            self.member.context().forget_failure();
+            return;
+        }
         let is_long = |since: Instant| since.elapsed() >= LONG_JOIN;
         if !self.joining_since.is_some_and(is_long) || progress.is_failing(Source::Group) {
             return;

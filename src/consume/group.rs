@@ -24,8 +24,9 @@ use tracing::debug;
 use super::progress::{Progress, Source};
 use crate::sink::kafka::{
     factory::{Client, Factory},
-    log_line::{LogLine, failure},
+    log_line::{LogLine, failure, is_refused_login, without_guess},
 };
+use crate::token::issuer::ISSUER;
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]
@@ -47,7 +48,22 @@ pub struct Context {
 impl Context {
     pub fn last_failure(&self) -> Option<String> {
         let outage = self.factory.token_outage();
-        outage.or_else(|| self.last_failure.get())
+        outage.or_else(|| match self.last_failure.get()? {
+            refusal if is_refused_login(&refusal) => Some(ISSUER.explain(refusal, Instant::now())),
+            failure => Some(self.without_guess(failure)),
+        })
+    }
+
+    pub fn forget_failure(&self) {
+        self.last_failure.set(None);
+    }
+
+    /// Settings with which the group was joined are not the cause of a failure.
+    fn without_guess(&self, failure: String) -> String {
+        if self.progress.lock().has_joined {
+            return without_guess(failure);
+        }
+        failure
     }
 }
 
@@ -59,6 +75,10 @@ impl LastFailure {
     fn get(&self) -> Option<String> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         last.clone()
+    }
+
+    fn set(&self, failure: Option<String>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
     /// Adds the cause to an error of a client that is not polled otherwise. Blocks briefly.
@@ -77,10 +97,10 @@ impl LastFailure {
 impl ClientContext for LastFailure {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         debug!(facility, "{message}");
+        ISSUER.on_log(facility, message, Instant::now());
         if let LogLine::Failure(text) = LogLine::of(facility, message) {
             // With its times each repetition would be news to the log.
-            let text = text.split(" (after ").next().map(str::to_owned);
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = text;
+            self.set(text.split(" (after ").next().map(str::to_owned));
         }
     }
 
@@ -137,7 +157,7 @@ impl ClientContext for Context {
     fn error(&self, error: KafkaError, reason: &str) {
         debug!(%error, "{reason}");
         let last = self.last_failure();
-        let reason = last.unwrap_or_else(|| failure(reason).into_owned());
+        let reason = last.unwrap_or_else(|| self.without_guess(failure(reason).into_owned()));
         self.progress.fails(Source::Kafka, reason);
     }
 

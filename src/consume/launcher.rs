@@ -16,7 +16,7 @@ use tracing::{Instrument as _, Span, error, error_span, warn};
 
 use super::{
     consumer::{Consumer, reader},
-    queue,
+    contact, queue,
     roster::Roster,
     subscription::Subscription,
     supervisor::Supervisor,
@@ -109,6 +109,11 @@ impl Launcher {
         let (sender, mut found) = channel(1);
         // Dropping the set aborts its tasks.
         let mut searches = JoinSet::new();
+        let names = self.waiting.iter().map(Supervisor::name);
+        let mut names = names.chain(self.patterns.iter().map(|it| it.template().name.as_str()));
+        let name = names.next().unwrap_or_default().to_owned();
+        drop(names);
+        searches.spawn(contact::watch(self.config.clone(), name, self.roster()));
         for subscription in std::mem::take(&mut self.patterns) {
             searches.spawn(search(
                 self.config.clone(),

@@ -84,6 +84,8 @@ pub struct Seen {
     pub has_joined: bool,
     /// The Kafka client's last error, until the group is joined or an event is settled.
     pub kafka_error: Option<String>,
+    /// Why the broker does not answer. That explains all else, so it is reported first.
+    pub silence: Option<String>,
     /// When the driver's loop last turned, while it runs.
     pub turned: Option<Instant>,
 }
@@ -154,6 +156,16 @@ impl Progress {
         let mut seen = self.lock();
         (seen.has_joined, seen.kafka_error) = (true, None);
         seen.failures.remove(&Source::Group);
+    }
+
+    /// Sets why the broker does not answer. Its first answer outdates the errors of that time.
+    pub fn set_silence(&self, why: Option<String>) {
+        let mut seen = self.lock();
+        if seen.silence.is_some() && why.is_none() && seen.has_joined {
+            seen.kafka_error = None;
+            seen.failures.remove(&Source::Group);
+        }
+        seen.silence = why;
     }
 
     /// Keeps an error of the Kafka client. Returns whether it is new, and so worth a line in the log.
@@ -250,7 +262,8 @@ impl Seen {
             };
             format!("waiting for {what}")
         };
-        trouble
+        (self.silence.clone())
+            .or(trouble)
             .or(stands)
             .or_else(|| (!self.has_joined).then(joins))
     }

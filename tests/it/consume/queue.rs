@@ -678,3 +678,14 @@ fn check_names_what_a_queue_lacks_and_keys_of_kafka_are_refused() {
         .command(&["consume"])
         .expect(2, &["belongs to queue orders"]);
 }
+
+#[test]
+fn an_idle_consumer_names_a_silent_broker() {
+    let mut depot = Depot::with(FUNCTION);
+    let vhost = depot.scene.vhost();
+    let proxy = Proxy::new(vhost.broker.address());
+    depot
+        .walpost
+        .set("rabbitmq.url", vhost.url_at(&proxy.address()));
+    super::reports::assert_silence_is_named(&depot.walpost, &proxy);
+}

@@ -3,7 +3,10 @@
 use serde_json::Value;
 
 use super::{FUNCTION, Shop};
-use crate::{harness::until, manual::alerts::check_consumer_metrics};
+use crate::{
+    harness::{Scene, Walpost, kafka_server::Breakable, proxy::Proxy, until},
+    manual::alerts::check_consumer_metrics,
+};
 
 /// Why the consumer isn't ready, once the reason has these words.
 #[track_caller]
@@ -171,7 +174,7 @@ fn failures_of_dead_letters_are_logged_and_a_token_allows_changes_over_http() {
     shop.send("second", "a", r#"{"fails": "23514"}"#);
     let mut run = shop.consume();
     shop.wait_letters(&["first dead", "second held"]);
-    run.wait_says("dead letter 1 failed: no such article", 60);
+    run.wait_says("dead letter 1 failed: SQLSTATE P0001", 60);
     assert!(run.says("dead=true"), "{}", run.log());
 
     let walpost = &shop.walpost;
@@ -199,4 +202,27 @@ fn failures_of_dead_letters_are_logged_and_a_token_allows_changes_over_http() {
     run.wait_says("dead letter 2 failed", 60);
     assert_eq!(shop.letters()[0], "first ignored");
     run.stop(0);
+}
+
+/// Lets the proxy fall silent between the broker and an idle consumer.
+pub fn assert_silence_is_named(walpost: &Walpost, proxy: &Proxy) {
+    let mut run = walpost.spawn(&["consume"]);
+    walpost.wait_ready();
+    proxy.swallow();
+    until("/ready names the silence", 30, || {
+        let (code, text) = walpost.get("/ready")?;
+        (code == 503 && text.contains("no answer for")).then_some(())
+    });
+    assert!(!run.says("was killed"), "{}", run.log());
+    proxy.forward();
+    proxy.reset_swallowed();
+    walpost.wait_ready();
+    run.stop(0);
+}
+
+#[test]
+fn an_idle_consumer_names_a_silent_broker() {
+    let way = Breakable::take();
+    let shop = Shop::on(Scene::behind(&way), 1, "earliest", FUNCTION);
+    assert_silence_is_named(&shop.walpost, way.proxy());
 }
