@@ -4,8 +4,10 @@ use std::{
     borrow::Cow,
     fmt,
     io::{self, IsTerminal},
+    sync::LazyLock,
 };
 
+use regex::Regex;
 use tracing::{Event, Level, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{
     Layer,
@@ -65,13 +67,25 @@ pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
     }));
 }
 
+/// Hides the password of each HTTP URL. librdkafka logs that of an OIDC issuer as it is configured.
+fn without_passwords(line: &str) -> Cow<'_, str> {
+    static LOGIN: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(r#"((?i-u:https?)://[^ "/:]*:)[^ "]+@"#).expect("a valid pattern")
+    });
+    if !line.contains('@') {
+        return line.into();
+    }
+    LOGIN.replace_all(line, "${1}***@")
+}
+
 /// Completes the commands that a line advises. Each line comes in one write.
 struct Completed<W>(W, fn(&str) -> Cow<'_, str>);
 
 impl<W: io::Write> io::Write for Completed<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let Completed(to, complete) = self;
-        to.write_all(complete(&String::from_utf8_lossy(line)).as_bytes())?;
+        let text = String::from_utf8_lossy(line);
+        to.write_all(complete(&without_passwords(&text)).as_bytes())?;
         Ok(line.len())
     }
 
@@ -121,6 +135,7 @@ where
     ) -> fmt::Result {
         let mut text = String::new();
         context.format_fields(Writer::new(&mut text), event)?;
+        let text = without_passwords(&text);
         let text = complete(&text);
         let text = shown(&text);
         let (name, colour) = match *event.metadata().level() {

@@ -8,13 +8,14 @@ use crate::{
     config::{self, Config, schemas::Decode},
     core::{
         codec::{TypeNames, schema_id},
-        dead_letter::messages::Fault,
+        dead_letter::{
+            messages::Fault,
+            privacy::{UNDECODABLE, with_summary},
+        },
         record::schemas::cache::{Failure, Kind},
     },
     registry::Source,
 };
-
-const UNDECODABLE: &str = "schema_undecodable";
 
 /// The headers with the names that a value's JSON lacks.
 const MESSAGE_HEADER: &str = "walpost_message";
@@ -130,9 +131,11 @@ impl Decoder {
         };
         Ok(match decoded {
             Ok(names) => Some((Ok(json), names)),
-            Err(why) => fault(format!(
-                "the {part} does not fit the schema with id {id}: {why}"
-            )),
+            Err(why) => {
+                let what = format!("the {part} does not fit the schema with id {id}");
+                let summary = format!("{what}: {}", why.summary());
+                fault(with_summary(&format!("{what}: {why}"), &summary))
+            }
         })
     }
 }

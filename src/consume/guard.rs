@@ -11,7 +11,10 @@ use tracing::warn;
 
 use super::{consumer::Consumer, core::Done, progress::Progress, start::connect};
 use crate::{
-    core::dead_letter::circuit_breaker::Guard,
+    core::dead_letter::{
+        circuit_breaker::Guard,
+        privacy::{describe, public},
+    },
     error::{Exit, Stop},
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
@@ -31,9 +34,9 @@ struct Tripped(String);
 /// Logs and counts the events that became dead letters. Too many end the process.
 pub fn count(guard: &mut Guard, done: &Done) -> Result<(), Stop> {
     for (event, fault) in &done.failed {
-        let (code, text) = (&fault.code, &fault.text);
+        let (code, text) = (&fault.code, public(fault));
         warn!(event_id = event, code, "event became a dead letter: {text}");
-        let what = || format!("event {event}: {text} ({code})");
+        let what = || format!("event {event}: {}", describe(fault));
         if !done.old_replays.contains(event) && guard.fails(Instant::now(), what) {
             return Err(Stop::new(Exit::Policy, Tripped(guard.text())));
         }
@@ -102,7 +105,12 @@ pub async fn check(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let values = [(&consumer.name as _, Type::TEXT)];
     let rows = client.query_typed(text, &values).await.map_err(explain)?;
     match rows.first() {
-        Some(row) => Err(halted(consumer, row.try_get(0)?, row.try_get(1)?).into()),
+        Some(row) => {
+            // In a reason that an earlier release stored, the errors may quote events.
+            let reason: &str = row.try_get(1)?;
+            let reason = reason.split("; the first ones").next().unwrap_or_default();
+            Err(halted(consumer, row.try_get(0)?, reason).into())
+        }
         None => Ok(()),
     }
 }

@@ -26,7 +26,10 @@ use super::{
 };
 use crate::{
     config,
-    core::dead_letter::messages::{Class, Fault},
+    core::dead_letter::{
+        messages::{Class, Fault},
+        privacy::with_summary,
+    },
     http_client::Client,
     shutdown::until,
 };
@@ -68,6 +71,8 @@ struct Response {
     status: StatusCode,
     headers: HeaderMap,
     text: String,
+    /// Its `Location` has the path of `consumer.url`, give or take a slash at the end.
+    leads_to_same_path: bool,
 }
 
 impl Receiver {
@@ -170,7 +175,11 @@ impl Receiver {
         url.path_and_query = request.uri().path_and_query().cloned();
         *request.uri_mut() = Uri::from_parts(url)?;
         let response = self.client.send(request, LONGEST_ANSWER).await?;
+        let location = response.headers.get(LOCATION);
+        let location = location.and_then(|text| Uri::try_from(text.as_bytes()).ok());
+        let path = self.url.path().trim_end_matches('/');
         Ok(Response {
+            leads_to_same_path: location.is_some_and(|to| to.path().trim_end_matches('/') == path),
             status: response.status,
             headers: response.headers,
             text: String::from_utf8_lossy(&response.body.unwrap_or_default()).into_owned(),
@@ -211,11 +220,20 @@ impl Response {
             None => self.text.trim().to_owned(),
         };
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
-        Fault {
-            class: Class::Event,
-            code: self.status.as_u16().to_string(),
-            text: text.collect(),
+        let (mut text, code) = (text.collect::<String>(), self.status.as_str());
+        if self.status.is_redirection() {
+            // Any other location may be made of the event.
+            let other = "a redirect, which is not followed: correct consumer.url";
+            text = with_summary(
+                &text,
+                if self.leads_to_same_path {
+                    &text
+                } else {
+                    other
+                },
+            );
         }
+        Fault::event(code, text)
     }
 }
 
@@ -280,6 +298,7 @@ mod tests {
     fn response(status: u16, headers: &[(&'static str, &str)]) -> Response {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
         Response {
+            leads_to_same_path: false,
             status: StatusCode::from_u16(status).unwrap(),
             headers: headers.iter().map(header).collect(),
             text: String::new(),

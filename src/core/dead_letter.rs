@@ -43,6 +43,7 @@ pub mod copy;
 pub mod held_keys;
 pub mod messages;
 mod poison;
+pub mod privacy;
 mod redelivery;
 pub mod reread;
 pub mod row;
@@ -366,9 +367,19 @@ impl DeadLetters {
         let is_first = |lane: LaneId| cx.lanes[lane].dead_letters() == 0;
         let counts = fault.class == Class::Event || row.lane.is_some_and(is_first);
         if counts && row::on_poison(row) != OnPoison::Stop {
-            let what = || format!("event {}: {}", row::event_name(row), fault.text);
+            let what = || {
+                format!(
+                    "event {}: {}",
+                    row::event_name(row),
+                    privacy::public(&fault)
+                )
+            };
             if self.circuit_breaker.fails(cx.now.instant, what) {
-                let text = format!("{}; {}", fault.text, self.circuit_breaker.text());
+                let text = format!(
+                    "{}; {}",
+                    privacy::public(&fault),
+                    self.circuit_breaker.text()
+                );
                 return Err(self.stop_at(cx, seq, fault.code, text));
             }
         }
@@ -406,8 +417,10 @@ impl DeadLetters {
         let is_held = letter.behind.is_some();
 
         if policy == OnPoison::HoldKey && row::hides_address(row) {
-            let fault = letter.fault.map(|fault| (fault.code, fault.text));
-            let (code, text) = fault.unwrap_or_default();
+            let fault = letter
+                .fault
+                .map(|fault| (fault.code.clone(), privacy::public(&fault).into()));
+            let (code, text): (_, String) = fault.unwrap_or_default();
             let text = format!(
                 "{text}. Without its key and topic later events could pass it: give the column its old name back, in the table and the \
                  configuration, until older events are published, or set `on_poison = \"skip\"`"
@@ -416,7 +429,9 @@ impl DeadLetters {
         }
         if policy == OnPoison::Stop && !is_held {
             let unknown = || ("unknown".into(), "it cannot be sent".into());
-            let fault = letter.fault.map(|fault| (fault.code, fault.text));
+            let fault = letter
+                .fault
+                .map(|fault| (fault.code.clone(), privacy::public(&fault).into()));
             let (code, text) = fault.unwrap_or_else(unknown);
             return Err(self.stop_at(cx, seq, code, text));
         }

@@ -450,8 +450,8 @@ fn on_unmappable(
     is_first: bool,
     why: Unmappable,
 ) -> Attempt {
-    let fault = Fault::event(why.code, why.text);
-    match FailedRow::new(cx, dead_letters, seq, is_first, why.code) {
+    let (code, fault) = (why.code, Fault::from(why));
+    match FailedRow::new(cx, dead_letters, seq, is_first, code) {
         Some(failed) => failed.store_or_wait(cx, dead_letters, fault),
         None => dead_letters.on_refused(cx, seq, fault, None).into(),
     }

@@ -17,6 +17,7 @@ use crate::core::{
     dead_letter::messages::Owner,
     wal::position::{Lsn, Position},
 };
+use crate::postgres::client::error::without_data;
 use crate::postgres::slot::timeline::TIMELINE;
 
 pub use self::{
@@ -92,7 +93,7 @@ async fn begin<'a>(
 fn reason(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()
-        .map_or_else(|| error.to_string(), |db| db.message().to_owned())
+        .map_or_else(|| error.to_string(), without_data)
 }
 
 fn lsn(text: Option<String>) -> Option<Lsn> {

@@ -22,7 +22,11 @@ use crate::{
         wal::position::Lsn,
     },
     error::Failure,
-    postgres::client::{conninfo::ConnInfo, error::of_statement, sql},
+    postgres::client::{
+        conninfo::ConnInfo,
+        error::{of_statement, of_write},
+        sql,
+    },
     shutdown::Vital,
 };
 
@@ -260,6 +264,7 @@ impl Task {
         let Some(client) = &mut self.client else {
             return Err(Failure::Passing(anyhow!("no connection to PostgreSQL")).into());
         };
+        let is_write = matches!(request, Request::Write(_));
         let done = match request {
             Request::Load {
                 confirmed,
@@ -299,6 +304,9 @@ impl Task {
         };
         done.map_err(|refused| match refused {
             Refused::Fenced => Unable::Fenced,
+            Refused::Sql(error) if is_write => {
+                of_write(error, "write dead letters", &self.info).into()
+            }
             Refused::Sql(error) => of_statement(error, "write dead letters", &self.info).into(),
         })
     }

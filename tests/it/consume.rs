@@ -6,6 +6,7 @@ mod http;
 mod ids;
 mod late;
 mod pooler;
+mod privacy;
 #[cfg(feature = "rabbitmq")]
 mod queue;
 mod rate;

@@ -10,7 +10,7 @@ use super::{
     identity::Aggregate,
     record::Record,
 };
-use crate::core::dead_letter::{messages::Fault, rule, state::Change};
+use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
 /// What the owner's last transaction left in the partition's row. Random: a database that was put back to a backup must
 /// not come to the same one again.
@@ -81,8 +81,8 @@ impl DeadLetterEnd {
 
     /// After the commit, so that the log agrees with the table.
     pub(super) fn log(&self, id: i64) {
-        if let DeadLetterEnd::Failed(Fault { code, text, .. }, pause) = self {
-            let dead = pause.is_none();
+        if let DeadLetterEnd::Failed(fault, pause) = self {
+            let (code, text, dead) = (&fault.code, public(fault), pause.is_none());
             warn!(code, dead, "dead letter {id} failed: {text}");
         }
     }

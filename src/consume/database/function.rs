@@ -21,9 +21,13 @@ use crate::{
     },
     core::{
         codec::schema_id,
-        dead_letter::messages::{Class, Fault},
+        dead_letter::{
+            messages::Fault,
+            privacy::{public, public_text, with_summary},
+        },
         record::stored::headers_to_json,
     },
+    postgres::client::error::without_data,
 };
 
 /// Calls the function for these records, in order. Unless all is done, no effect is left.
@@ -81,16 +85,19 @@ pub(super) async fn call(
         let what = "the record's value cannot become the jsonb of (walpost.event).payload";
         let has_bom =
             (record.value.as_deref()).is_some_and(|value| value.starts_with(b"\xef\xbb\xbf"));
-        fault.text = if has_bom {
+        let advice = if record.value.as_deref().and_then(schema_id).is_some() {
+            "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`"
+        } else {
+            ""
+        };
+        let summary = if has_bom {
             format!(
                 "{what}: it begins with a byte order mark (BOM), which its producer must leave out"
             )
         } else {
-            format!("{what}: {}", fault.text)
+            format!("{what}: {}{advice}", public(fault))
         };
-        if record.value.as_deref().and_then(schema_id).is_some() {
-            fault.text += "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`";
-        }
+        fault.text = with_summary(&format!("{what}: {}", fault.text), &summary);
     }
     link.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
         .await?;
@@ -146,11 +153,11 @@ fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     if let Some(detail) = db.detail() {
         text = format!("{text}: {detail}");
     }
-    let fault = Fault {
-        class: Class::Event,
-        code: code.code().to_owned(),
-        text,
-    };
+    let summary = without_data(db);
+    if summary != public_text(code.code(), &text) {
+        text = with_summary(&text, &summary);
+    }
+    let fault = Fault::event(code.code(), text);
     Ok(match is_passing(code) {
         true => Answer::Passing(fault),
         false => Answer::Refused(fault),

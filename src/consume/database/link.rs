@@ -14,7 +14,7 @@ use tokio_postgres::{
 use crate::{
     consume::{consumer::Consumer, start},
     error::Failure,
-    postgres::client::{conninfo::ConnInfo, error::explain},
+    postgres::client::{conninfo::ConnInfo, error::without_data},
 };
 
 /// A paused process must not keep its partitions.
@@ -32,7 +32,10 @@ pub struct Lost(pub anyhow::Error);
 
 impl From<tokio_postgres::Error> for Lost {
     fn from(error: tokio_postgres::Error) -> Self {
-        Lost(explain(error))
+        match error.as_db_error() {
+            Some(db) => Lost(anyhow::Error::msg(without_data(db))),
+            None => Lost(error.into()),
+        }
     }
 }
 

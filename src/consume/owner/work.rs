@@ -14,6 +14,7 @@ use crate::consume::{
     database::{Connection, Lost},
     receiver::{Outcome, Receiver},
 };
+use crate::core::dead_letter::privacy::describe;
 
 pub enum Work {
     Sql(Box<sql::Lane>),
@@ -109,9 +110,7 @@ impl Work {
             Work::Sql(lane) => Ok(match lane.step(session, Instant::now).await? {
                 sql::Step::Worked(done) => Next::Again(done),
                 sql::Step::Idle => Next::Rest,
-                sql::Step::Wait(pause, fault) => {
-                    Next::Wait(pause, format!("{} ({})", fault.text, fault.code))
-                }
+                sql::Step::Wait(pause, fault) => Next::Wait(pause, describe(&fault)),
                 sql::Step::Fenced => Next::Fenced,
             }),
             Work::Http(calls) => calls.step(session).await,
@@ -168,14 +167,14 @@ impl Calls {
         while let Some(ended) = next {
             match ended {
                 Ok((of, Outcome::Throttled(fault))) => {
-                    let why = format!("{} ({}): calls are slowed down", fault.text, fault.code);
+                    let why = format!("{}: calls are slowed down", describe(&fault));
                     self.silence = Some(why);
                     self.lane.throttled(of, Instant::now());
                 }
                 Ok((of, Outcome::NotSent)) => self.lane.not_sent(of),
                 Ok((of, Outcome::Answered(answer, pause))) => {
                     if let Answer::Passing(fault) = &answer {
-                        self.silence = Some(format!("{} ({})", fault.text, fault.code));
+                        self.silence = Some(describe(fault));
                     }
                     self.lane.answers(of, answer, pause, Instant::now());
                 }

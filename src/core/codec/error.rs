@@ -1,6 +1,6 @@
 //! Why a schema or a payload is refused.
 
-use std::fmt::{self, Write as _};
+use std::{fmt, ops::Range};
 
 use super::limits::{MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_VALUES};
 
@@ -33,8 +33,17 @@ impl std::error::Error for SchemaError {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mismatch {
     /// The path as text, from the value outwards: each caller adds its step.
-    steps: Vec<String>,
+    steps: Vec<Step>,
     problem: String,
+    /// Where `problem` quotes the event.
+    quote: Range<u16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Step {
+    text: String,
+    /// The event chose this name, and the schema does not have it.
+    is_data: bool,
 }
 
 impl Mismatch {
@@ -42,6 +51,7 @@ impl Mismatch {
         Mismatch {
             steps: Vec::new(),
             problem: problem.to_string(),
+            quote: 0..0,
         }
     }
 
@@ -50,11 +60,21 @@ impl Mismatch {
         Mismatch {
             steps: Vec::new(),
             problem: String::new(),
+            quote: 0..0,
         }
     }
 
     pub(super) fn expected(what: impl fmt::Display, found: impl fmt::Display) -> Self {
-        Mismatch::new(format_args!("expected {what}, found {found}"))
+        Mismatch::quoting(&format!("expected {what}, found "), found, "")
+    }
+
+    /// Makes one whose text has something of the event between `before` and `after`.
+    pub(super) fn quoting(before: &str, quote: impl fmt::Display, after: &str) -> Self {
+        let (before, quote) = (shorten(before, 2000), shorten(&quote.to_string(), 2000));
+        Mismatch {
+            quote: before.len() as u16..(before.len() + quote.len()) as u16,
+            ..Mismatch::new(format_args!("{before}{quote}{after}"))
+        }
     }
 
     pub(super) fn too_large() -> Self {
@@ -90,17 +110,28 @@ impl Mismatch {
         self.steps.len()
     }
 
+    /// Adds the name of one of the schema's fields to the path.
     #[cold]
-    pub(super) fn in_field(mut self, name: &str) -> Self {
+    pub(super) fn in_field(self, name: &str) -> Self {
+        self.in_member(name, false)
+    }
+
+    /// Adds a name that the event chose: the key of a map, or an unknown field.
+    #[cold]
+    pub(super) fn in_key(self, name: &str) -> Self {
+        self.in_member(name, true)
+    }
+
+    fn in_member(mut self, name: &str, is_data: bool) -> Self {
         if self.is_explained() {
             let is_plain = |c: char| c.is_alphanumeric() || c == '_';
             let short = shorten(name, NAME_CHARS);
-            self.steps
-                .push(if !name.is_empty() && short.chars().all(is_plain) {
-                    format!(".{short}")
-                } else {
-                    format!("[{short:?}]")
-                });
+            let text = if !name.is_empty() && short.chars().all(is_plain) {
+                format!(".{short}")
+            } else {
+                format!("[{short:?}]")
+            };
+            self.steps.push(Step { text, is_data });
         }
         self
     }
@@ -108,25 +139,40 @@ impl Mismatch {
     #[cold]
     pub(super) fn in_item(mut self, index: usize) -> Self {
         if self.is_explained() {
-            self.steps.push(format!("[{index}]"));
+            let (text, is_data) = (format!("[{index}]"), false);
+            self.steps.push(Step { text, is_data });
         }
         self
     }
 
     /// Returns the path of the value, such as `$.lines[2].price`.
     pub fn path(&self) -> String {
-        let steps = self.steps.iter().rev().map(String::as_str);
+        let steps = self.steps.iter().rev().map(|step| step.text.as_str());
         ["$"].into_iter().chain(steps).collect()
     }
+
+    /// Returns the text with `*` for each key and value of the event.
+    pub fn summary(&self) -> String {
+        let steps = self.steps.iter().rev();
+        let path: String = steps
+            .map(|step| if step.is_data { ".*" } else { &step.text })
+            .collect();
+        let mut problem = self.problem.clone();
+        if !self.quote.is_empty() {
+            problem.replace_range(usize::from(self.quote.start)..self.quote.end.into(), "*");
+        }
+        format!("${path}: {}", one_line(&problem))
+    }
+}
+
+/// PostgreSQL cannot store a NUL in a dead letter, and a log line has no line break.
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.path())?;
-        // PostgreSQL cannot store a NUL in a dead letter, and a log line has no line break.
-        self.problem
-            .chars()
-            .try_for_each(|c| f.write_char(if c.is_control() { ' ' } else { c }))
+        write!(f, "{}: {}", self.path(), one_line(&self.problem))
     }
 }
 

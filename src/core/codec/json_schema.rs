@@ -144,7 +144,7 @@ fn explain(error: &ValidationError<'_>, level: usize) -> Mismatch {
             Mismatch::new(MISSING_FIELD).in_field(property.as_str().unwrap_or_default())
         }
         Why::AdditionalProperties { unexpected } | Why::UnevaluatedProperties { unexpected } => {
-            Mismatch::new(UNKNOWN_FIELD).in_field(unexpected.first().map_or("", String::as_str))
+            Mismatch::new(UNKNOWN_FIELD).in_key(unexpected.first().map_or("", String::as_str))
         }
         // These would quote the payload even when masked.
         Why::UnevaluatedItems { .. } | Why::AdditionalItems { .. } => {
@@ -174,8 +174,15 @@ fn explain(error: &ValidationError<'_>, level: usize) -> Mismatch {
 
 fn locate(mismatch: Mismatch, error: &ValidationError<'_>) -> Mismatch {
     let steps: Vec<_> = error.instance_path().segments().collect();
+    let keywords = format!("{}/", error.evaluation_path());
+    let is_declared = |name: &str| keywords.contains(&format!("/properties/{name}/"));
     steps.iter().rfold(mismatch, |mismatch, step| match step {
-        LocationSegment::Property(name) => mismatch.in_field(name),
+        LocationSegment::Property(name) if is_declared(name) => mismatch.in_field(name),
+        LocationSegment::Property(name) => mismatch.in_key(name),
+        // The library also takes a key of digits for an index. Items have one of these keywords.
+        LocationSegment::Index(index) if !keywords.to_lowercase().contains("items/") => {
+            mismatch.in_key(&index.to_string())
+        }
         LocationSegment::Index(index) => mismatch.in_item(*index),
     })
 }
@@ -211,9 +218,9 @@ fn to_serde(value: Value<'_>) -> Result<serde_json::Value, Mismatch> {
         Kind::Object => {
             let mut object = serde_json::Map::new();
             for (key, member) in value.members() {
-                let member = to_serde(member).map_err(|e| e.in_field(key))?;
+                let member = to_serde(member).map_err(|e| e.in_key(key))?;
                 if object.insert(key.to_owned(), member).is_some() {
-                    return Err(Mismatch::new(REPEATED_FIELD).in_field(key));
+                    return Err(Mismatch::new(REPEATED_FIELD).in_key(key));
                 }
             }
             object.into()

@@ -364,3 +364,30 @@ fn options_that_a_format_lacks_are_refused() {
         assert!(schema.decode(record, &mut Vec::new()).is_err());
     }
 }
+
+#[test]
+fn a_summary_has_the_schemas_names_and_nothing_of_the_event() {
+    let avro = r#"{"type":"record","name":"R","fields":[{"name":"m","type":{"type":"map","values":"long"}}]}"#;
+    let protobuf = r#"syntax = "proto3"; message R { map<string, int64> m = 1; }"#;
+    let json = r#"{"additionalProperties":false,"properties":{"m":{"additionalProperties":{"type":"integer"}}}}"#;
+    for (format, schema) in [
+        (Format::Avro, avro),
+        (Format::Protobuf, protobuf),
+        (Format::JsonSchema, json),
+    ] {
+        for (payload, path) in [
+            (r#"{"m":{"ann":"ann"}}"#, "$.m.*: "),
+            (r#"{"m":{"4711":"ann"}}"#, "$.m.*: "),
+            (r#"{"m":{"ann":1,"ann":1}}"#, ".*: "),
+            (r#"{"m":{},"ann":1}"#, "$.*: "),
+        ] {
+            let encoded = encoder(format, schema).encode(payload.as_bytes(), &mut Vec::new());
+            let summary = encoded.unwrap_err().summary();
+            assert_has(&summary, path);
+            assert!(
+                !summary.contains("ann") && !summary.contains("4711"),
+                "{summary}"
+            );
+        }
+    }
+}

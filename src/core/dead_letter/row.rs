@@ -147,7 +147,7 @@ impl StoredRow {
                     key,
                     record: None,
                     raw: raw(row),
-                    fault: unmappable.map(|why| Fault::event(why.code, why.text)),
+                    fault: unmappable.map(Fault::from),
                 }
             }
         }

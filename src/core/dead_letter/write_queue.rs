@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use tracing::{debug, warn};
 
 use super::messages::{NewDeadLetter, Noted, Polled, Write};
+use super::privacy::public;
 use crate::{
     core::{
         ledger::{Ledger, RowState, Seq},
@@ -243,7 +244,8 @@ pub fn log_written(write: &Write, noted: Option<&Noted>) {
             }
         }
         Write::Fail(failure) => {
-            let Fault { class, code, text } = &failure.fault;
+            let Fault { class, code, .. } = &failure.fault;
+            let text = public(&failure.fault);
             let (id, dead) = (failure.id, failure.is_dead());
             match class {
                 Class::Setup | Class::Transient => debug!(
@@ -265,7 +267,7 @@ pub fn log_written(write: &Write, noted: Option<&Noted>) {
 
 fn log_new(letter: &NewDeadLetter, fault: &Fault, id: i64) {
     let event_id = letter.event_id.as_deref().unwrap_or("without an id");
-    let Fault { class, code, text } = fault;
+    let (Fault { class, code, .. }, text) = (fault, public(fault));
     let (position, topic) = (letter.place.position, &letter.topic);
     if *class == Class::Setup {
         debug!(id, event_id, %position, topic, code, "dead letter: its topic does not accept records");

@@ -17,6 +17,8 @@ pub struct Unmappable {
     /// A stable name for metrics and filters.
     pub code: &'static str,
     pub text: String,
+    /// The same without what `text` quotes of the event, if it may quote any.
+    pub summary: Option<Box<str>>,
 }
 
 impl Unmappable {
@@ -24,6 +26,7 @@ impl Unmappable {
         Unmappable {
             code,
             text: text.into(),
+            summary: None,
         }
     }
 }

@@ -83,7 +83,7 @@ impl Schemas {
                 let (schema, to) = (self.cache.get(rule, &self.subject, version)?, &mut self.key);
                 to.clear();
                 let encoded = schema.encoder().encode_key(key, to);
-                encoded.map_err(|why| mismatch("key", schema, why))?;
+                encoded.map_err(|why| mismatch("key", schema, &why, ""))?;
                 self.warnings.note(schema, &[]);
                 Some(&self.key[..])
             }
@@ -128,7 +128,7 @@ impl Schemas {
         let version = name(rule, row, "", &mut self.subject)?;
         let schema = self.cache.get(rule, &self.subject, version)?;
         let checked = schema.schema.validate(payload);
-        checked.map_err(|why| mismatch("payload", schema, why))
+        checked.map_err(|why| mismatch("payload", schema, &why, ""))
     }
 }
 
@@ -167,13 +167,17 @@ fn misfit(rule: &Rule, schema: &Loaded, why: &Mismatch) -> Unmappable {
         Version::NewestFitting => "; it fits no other version either",
         _ => "",
     };
-    mismatch("payload", schema, format_args!("{why}{advice}"))
+    mismatch("payload", schema, why, advice)
 }
 
 #[cold]
-fn mismatch(part: &str, schema: &Loaded, why: impl std::fmt::Display) -> Unmappable {
-    let text = format!("the {part} does not fit {}: {why}", schema.title);
-    Unmappable::new(MISMATCH, text)
+fn mismatch(part: &str, schema: &Loaded, why: &Mismatch, advice: &str) -> Unmappable {
+    let what = format!("the {part} does not fit {}", schema.title);
+    Unmappable {
+        code: MISMATCH,
+        text: format!("{what}: {why}{advice}"),
+        summary: Some(format!("{what}: {}{advice}", why.summary()).into()),
+    }
 }
 
 /// Writes the row's subject, and returns its version, which is empty for the latest.

@@ -2,7 +2,7 @@
 //! and change. <https://www.postgresql.org/docs/current/errcodes-appendix.html>
 
 use anyhow::anyhow;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, SqlState};
 
 use super::{conninfo::ConnInfo, quote::ident};
 use crate::{
@@ -141,6 +141,21 @@ pub fn of_statement(error: tokio_postgres::Error, doing: &str, info: &ConnInfo) 
     }
 }
 
+/// The same for a statement that writes an event's data.
+pub fn of_write(error: tokio_postgres::Error, doing: &str, info: &ConnInfo) -> Failure {
+    let Some(db) = error.as_db_error() else {
+        return of_statement(error, doing, info);
+    };
+    let (text, code) = (without_data(db), format!(" ({})", db.code().code()));
+    let text = format!("cannot {doing}: {}", text.trim_end_matches(&code));
+    classify(
+        db.code(),
+        &text,
+        During::Statement,
+        &Who { host: None, info },
+    )
+}
+
 pub(super) fn message(error: &tokio_postgres::error::DbError) -> String {
     let detail = error.detail().map(|detail| format!(" ({detail})"));
     format!("{}{}", error.message(), detail.unwrap_or_default())
@@ -155,6 +170,39 @@ pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
         .detail()
         .map_or_else(String::new, |detail| format!(": {detail}"));
     anyhow::anyhow!("{} ({}){detail}", db.message(), db.code().code())
+}
+
+/// Describes the error of a statement that has an event's data, without that data. The server's
+/// message is kept where it names only objects and the server's state; otherwise the result has
+/// the SQLSTATE, and the table, column and constraint.
+pub fn without_data(error: &DbError) -> String {
+    let code = error.code().code();
+    // A function can raise any code with any text.
+    let is_raised = error.file().is_some_and(|file| {
+        ["pl_", "plpy", "plperl", "pltcl"]
+            .iter()
+            .any(|language| file.starts_with(language))
+    });
+    // A name or a statement that is made of the event's values has no fixed place in the source.
+    let is_dynamic =
+        |context: &str| context.contains("EXECUTE") || context.contains("RETURN QUERY");
+    let is_in_source = error.position().is_some() && !error.where_().is_some_and(is_dynamic);
+    let is_safe = match code.get(..2).unwrap_or_default() {
+        "08" | "25" | "40" | "53" | "55" | "57" | "58" => true,
+        "42" => is_in_source || *error.code() == SqlState::INSUFFICIENT_PRIVILEGE,
+        _ => false,
+    };
+    if is_safe && !is_raised {
+        return format!("{} ({code})", error.message());
+    }
+    let names = [
+        ("table", error.table()),
+        ("column", error.column()),
+        ("constraint", error.constraint()),
+    ];
+    let names = names.into_iter().filter(|_| !is_raised);
+    let names = names.filter_map(|(kind, name)| Some(format!(", {kind} {}", name?)));
+    format!("SQLSTATE {code}{}", names.collect::<String>())
 }
 
 /// An error whose cause is a missing right, with the command that gives it.

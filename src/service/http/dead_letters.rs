@@ -21,9 +21,11 @@ use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
     audit::repeat::resend_refusal,
     config::Config,
-    core::dead_letter::state::Status,
+    core::dead_letter::{privacy::public_text, state::Status},
     dead_letters::{
-        operator::{Book, Outcome, Refusal, Selection, Verb, act_for, content_bytes, one, page},
+        operator::{
+            Book, Listed, Outcome, Refusal, Selection, Verb, act_for, content_bytes, one, page,
+        },
         operator_session::OperatorSession,
     },
     time::{TimeRange, parse_time},
@@ -164,11 +166,8 @@ pub async fn list<P: HasLetters>(
     let operator = &letters.operator;
     let (selection, with_content) =
         selection(operator.book(), &flags).map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
-    let is_operator = with_content || shared.is_operator(&headers, &client);
-    if with_content {
-        // The application's data is not for everybody who may look at figures.
-        shared.allow(&headers, &client)?;
-    } else if !is_operator {
+    let is_operator = has_token(&shared, (&headers, &client), &selection, with_content)?;
+    if !is_operator {
         letters.wait_for_turn(&client).await?;
     }
     let list = answer(with_content, async {
@@ -184,7 +183,10 @@ pub async fn list<P: HasLetters>(
         let (mut text, mut after, mut so_far) = (String::from("["), 0, 0);
         loop {
             let letters = page(&session.client, &selection, with_content, after, so_far).await;
-            let letters = letters.map_err(|error| operator.trouble(error))?;
+            let mut letters = letters.map_err(|error| operator.trouble(error))?;
+            if !is_operator {
+                letters.iter_mut().for_each(hide_quotes);
+            }
             let Some(last) = letters.last() else { break };
             (after, so_far) = (last.letter.id, so_far + letters.len() as u64);
             for letter in &letters {
@@ -211,6 +213,28 @@ pub async fn list<P: HasLetters>(
                 "the list is longer than {LONGEST_LIST} bytes: ask for less with limit, since or status"
             ),
         )),
+    }
+}
+
+/// Returns whether the request has the token. Refuses one without it that asks for the
+/// application's data, or selects by key, which would confirm a guess.
+pub fn has_token(
+    process: &impl Probed,
+    (headers, client): (&HeaderMap, &Client),
+    selection: &Selection,
+    with_content: bool,
+) -> Result<bool, Forbidden> {
+    if with_content || selection.key.is_some() {
+        return process.allow(headers, client).map(|()| true);
+    }
+    Ok(process.is_operator(headers, client))
+}
+
+/// Shortens the error to what a client without the token may see.
+pub fn hide_quotes(listed: &mut Listed) {
+    let code = listed.letter.error_code.as_deref().unwrap_or_default();
+    if let Some(text) = &mut listed.letter.error_text {
+        *text = public_text(code, text).into_owned();
     }
 }
 

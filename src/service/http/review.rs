@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::{
     Client,
-    dead_letters::{Flags, HasLetters, Refused, answer, refused, selection},
+    dead_letters::{
+        Flags, HasLetters, Refused, answer, has_token, hide_quotes, refused, selection,
+    },
 };
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
@@ -99,6 +101,12 @@ async fn entries<P: Reviewed>(
     if !(is_operator || client.is_here) {
         // It has addresses and names of operators, and the text of errors.
         entries.iter_mut().for_each(|entry| entry.detail = None);
+    } else if !is_operator {
+        // The server's error for a skipped transaction may quote a row.
+        let details = entries.iter_mut().filter_map(|entry| entry.detail.as_mut());
+        for error in details.filter_map(|detail| detail.get_mut("error")) {
+            *error = "its text needs the token".into();
+        }
     }
     Ok(Json(entries))
 }
@@ -135,7 +143,7 @@ async fn browse<P: Reviewed>(
     if with_content {
         return Err(bad("payloads are in /api/dead-letters only".into()));
     }
-    let is_operator = process.is_operator(&headers, &client);
+    let is_operator = has_token(&process, (&headers, &client), &selection, false)?;
     if !is_operator {
         letters.wait_for_turn(&client).await?;
     }
@@ -168,6 +176,7 @@ async fn read_page(
     let mut contents = if with_summaries {
         summaries(client, book, &ids).await?
     } else {
+        listed.iter_mut().for_each(hide_quotes);
         Default::default()
     };
     let shown = listed.into_iter().map(|listed| Shown {

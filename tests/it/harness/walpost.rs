@@ -278,7 +278,7 @@ impl Walpost {
     }
 
     /// The address as `Host`, unless the headers name one.
-    fn request(
+    pub fn request(
         &self,
         method: &str,
         path: &str,

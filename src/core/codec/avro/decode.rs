@@ -72,7 +72,7 @@ impl<'a> Decoder<'a> {
             Shape::Map(values) => self.blocks(*b"{}", |this, _| {
                 let key = utf8(this.reader.sized()?)?;
                 write_key(this.out, key);
-                this.value(*values).map_err(|e| e.in_field(key))
+                this.value(*values).map_err(|e| e.in_key(key))
             }),
             _ => self.scalar(shape),
         }

@@ -219,7 +219,7 @@ impl Walk<'_> {
                     self.spend(1)?;
                     self.distance += DROPPED_FIELD;
                 }
-                None => return Err(self.fail(UNKNOWN_FIELD).in_field(name)),
+                None => return Err(self.fail(UNKNOWN_FIELD).in_key(name)),
             }
         }
         // Names alone rule out most branches of a union, so check them before any value.
@@ -256,11 +256,11 @@ impl Walk<'_> {
     fn map(&mut self, values: Id, value: Value<'_>) -> Result<(), Mismatch> {
         self.begin_block(value.members().count())?;
         if let Some(key) = value.repeated_key(self.stack) {
-            return Err(self.fail(REPEATED_FIELD).in_field(key));
+            return Err(self.fail(REPEATED_FIELD).in_key(key));
         }
         for (key, member) in value.members() {
             write_sized(self.out, key.as_bytes());
-            self.value(values, member).map_err(|e| e.in_field(key))?;
+            self.value(values, member).map_err(|e| e.in_key(key))?;
         }
         self.out.push(0);
         Ok(())

@@ -157,8 +157,7 @@ impl Decoder<'_> {
         for (key, entries) in members {
             let key = utf8(&key)?;
             write_key(self.out, key);
-            self.single(&values, &entries)
-                .map_err(|e| e.in_field(key))?;
+            self.single(&values, &entries).map_err(|e| e.in_key(key))?;
         }
         self.budget.close(self.out, b'}');
         Ok(())

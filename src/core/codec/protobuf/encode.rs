@@ -77,7 +77,7 @@ impl Walk<'_> {
             match field.or_else(|| message.get_field_by_json_name(name)) {
                 Some(field) => given.push((field, name, member)),
                 None if self.drop_unknown_fields => {}
-                None => return Err(Mismatch::new(UNKNOWN_FIELD).in_field(name)),
+                None => return Err(Mismatch::new(UNKNOWN_FIELD).in_key(name)),
             }
         }
         given.sort_by_key(|(field, ..)| field.number());
@@ -186,14 +186,13 @@ impl Walk<'_> {
             write_tag(self.out, 1, keys.wire_type());
             if scalar::encode_text(&keys, key, self.out).is_none() {
                 let problem = format!("expected {} as the key", scalar::describe(&keys));
-                return Err(Mismatch::new(problem).in_field(key));
+                return Err(Mismatch::new(problem).in_key(key));
             }
             if !seen.insert(self.out[start..].to_vec()) {
-                return Err(Mismatch::new(REPEATED_FIELD).in_field(key));
+                return Err(Mismatch::new(REPEATED_FIELD).in_key(key));
             }
             write_tag(self.out, 2, values.wire_type());
-            self.untagged(&values, member)
-                .map_err(|e| e.in_field(key))?;
+            self.untagged(&values, member).map_err(|e| e.in_key(key))?;
             insert_length(self.out, start);
         }
         Ok(())
@@ -204,7 +203,7 @@ impl Walk<'_> {
             return Ok(());
         }
         if let Some(key) = value.repeated_key(&mut Vec::new()) {
-            return Err(Mismatch::new(REPEATED_FIELD).in_field(key));
+            return Err(Mismatch::new(REPEATED_FIELD).in_key(key));
         }
         let member = |name| {
             let missing = || Mismatch::new(MISSING_FIELD).in_field(name);
@@ -227,7 +226,7 @@ impl Walk<'_> {
             let mut names = value.members().map(|(name, _)| name);
             let unknown = names.find(|name| !["@type", "value"].contains(name));
             if let Some(name) = unknown.filter(|_| !self.drop_unknown_fields) {
-                return Err(Mismatch::new(UNKNOWN_FIELD).in_field(name));
+                return Err(Mismatch::new(UNKNOWN_FIELD).in_key(name));
             }
             let encoded = self.message(&message, member("value")?);
             encoded.map_err(|mismatch| mismatch.in_field("value"))?;

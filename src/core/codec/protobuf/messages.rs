@@ -120,10 +120,8 @@ impl Messages {
     #[cold]
     fn lacks(&self, name: &str) -> Mismatch {
         let names = list(self.all.iter().map(|it| it.descriptor.full_name()));
-        Mismatch::new(format_args!(
-            "`protobuf_message` gives {}, but the schema has only {names}",
-            shorten(name, 100)
-        ))
+        let after = format!(", but the schema has only {names}");
+        Mismatch::quoting("`protobuf_message` gives ", shorten(name, 100), &after)
     }
 
     pub fn describe_unsent(&self, position: usize) -> String {
