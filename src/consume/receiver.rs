@@ -71,6 +71,8 @@ struct Response {
     status: StatusCode,
     headers: HeaderMap,
     text: String,
+    /// Its `Location` has the path of `consumer.url`, give or take a slash at the end.
+    leads_to_same_path: bool,
 }
 
 impl Receiver {
@@ -173,7 +175,11 @@ impl Receiver {
         url.path_and_query = request.uri().path_and_query().cloned();
         *request.uri_mut() = Uri::from_parts(url)?;
         let response = self.client.send(request, LONGEST_ANSWER).await?;
+        let location = response.headers.get(LOCATION);
+        let location = location.and_then(|text| Uri::try_from(text.as_bytes()).ok());
+        let path = self.url.path().trim_end_matches('/');
         Ok(Response {
+            leads_to_same_path: location.is_some_and(|to| to.path().trim_end_matches('/') == path),
             status: response.status,
             headers: response.headers,
             text: String::from_utf8_lossy(&response.body.unwrap_or_default()).into_owned(),
@@ -216,11 +222,16 @@ impl Response {
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
         let (mut text, code) = (text.collect::<String>(), self.status.as_str());
         if self.status.is_redirection() {
-            // The location may repeat the URL, with the values of its placeholders.
-            let summary = format!(
-                "HTTP status {code}, a redirect, which is not followed: correct consumer.url"
+            // Any other location may be made of the event.
+            let other = "a redirect, which is not followed: correct consumer.url";
+            text = with_summary(
+                &text,
+                if self.leads_to_same_path {
+                    &text
+                } else {
+                    other
+                },
             );
-            text = with_summary(&text, &summary);
         }
         Fault::event(code, text)
     }
@@ -287,6 +298,7 @@ mod tests {
     fn response(status: u16, headers: &[(&'static str, &str)]) -> Response {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
         Response {
+            leads_to_same_path: false,
             status: StatusCode::from_u16(status).unwrap(),
             headers: headers.iter().map(header).collect(),
             text: String::new(),

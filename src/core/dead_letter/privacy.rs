@@ -28,14 +28,16 @@ pub fn public_text<'a>(code: &str, text: &'a str) -> Cow<'a, str> {
     let is_plain = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_uppercase();
     match code {
         _ if code.len() == 3 && code.bytes().all(|byte| byte.is_ascii_digit()) => {
-            format!("HTTP status {code}").into()
+            format!("HTTP error ({code})").into()
         }
         _ if code.len() == 5 && code.bytes().all(is_plain) => format!("SQLSTATE {code}").into(),
         MISMATCH => "the event does not fit its schema".into(),
         UNDECODABLE if text.contains(" does not fit ") => {
             "the record does not fit its schema".into()
         }
-        "topic_invalid" if text.starts_with('"') => "the row gives no valid topic name".into(),
+        "topic_invalid" if text.starts_with('"') => {
+            "what the row gives is not a valid topic name".into()
+        }
         "PRECONDITION_FAILED" => "RabbitMQ refuses the message".into(),
         // A route may be made of the key or a header.
         _ => text
@@ -77,7 +79,7 @@ mod tests {
         for (code, text, expected) in [
             ("23502", "Failing row contains (ann)", "SQLSTATE 23502"),
             ("P0001", "no user ann", "SQLSTATE P0001"),
-            ("422", "no user ann", "HTTP status 422"),
+            ("422", "no user ann", "HTTP error (422)"),
             (
                 MISMATCH,
                 "$.ann: found 1",
@@ -92,7 +94,7 @@ mod tests {
             (
                 "topic_invalid",
                 "\"ann!\" is not",
-                "the row gives no valid topic name",
+                "what the row gives is not a valid topic name",
             ),
             (
                 "NO_ROUTE",

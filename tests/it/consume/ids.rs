@@ -99,7 +99,12 @@ fn an_id_in_the_value_tells_repeats_also_of_earlier_dead_letters() {
 
 #[test]
 fn find_tells_two_events_with_one_id_apart() {
-    let shop = Shop::new(1);
+    let mut shop = Shop::new(1);
+    let topic = shop.scene.topic("order");
+    shop.configure(&format!(
+        "{FUNCTION}\n[[outbox]]\ntable = \"public.outbox\"\ntopic = \"{topic}\""
+    ));
+    shop.walpost.init();
     let id = "0a0a0a0a-0000-4000-8000-000000000007";
     shop.send_raw(b"a", &[("event_id", id), ("aggregate_type", "payment")]);
     let mut run = shop.consume();

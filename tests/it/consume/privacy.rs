@@ -120,7 +120,7 @@ fn answers_of_a_receiver() {
     let mut shop = Shop::with(1, &handler);
     shop.send("1", MARKER, MARKER);
     let run = start(&mut shop.walpost, "consume");
-    assert_private(&shop.scene, &shop.walpost, run, 1, &["HTTP status 422"]);
+    assert_private(&shop.scene, &shop.walpost, run, 1, &["HTTP error (422)"]);
 }
 
 #[test]
@@ -132,6 +132,7 @@ fn misfits_of_a_publisher_and_dead_letters_without_a_summary() {
         .set("registry.url", registry.url.as_str())
         .set("registry.token", MARKER)
         .set("outbox.format", "avro");
+    registry.require(&format!("Bearer {MARKER}"));
     let field = json!({"name": "prices", "type": {"type": "map", "values": "long"}});
     let schema = json!({"type": "record", "name": "Order", "fields": [field]});
     let subject = format!("{}-value", scene.topic("order"));
