@@ -73,6 +73,8 @@ impl Kinds {
         let all_tables = all_tables && setting("WALPOST_TEST_PG_VERSION", 15) < 19;
         let count = setting("TORTURE_SHARDS", 1);
         let shard = Shard::new((seed % count + 1) as u8, count as u8);
+        // A shard needs a row filter.
+        let all_tables = all_tables && shard.is_none();
         Kinds {
             servers,
             take_overs,

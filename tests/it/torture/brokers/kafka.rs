@@ -69,7 +69,7 @@ impl Brokers for Pair {
     }
 
     fn least_room(&self) -> u64 {
-        1
+        if is_distant() { 1_000 } else { 1 }
     }
 
     fn connect(&self, walpost: &mut Walpost, wire: &Proxy) {
