@@ -7,6 +7,7 @@
 //! applied when is decided in [`mod@core`], and nowhere else. A RabbitMQ [`queue`] has a driver of its own, and one owner.
 
 pub mod attribute;
+pub mod call_stats;
 pub mod check;
 pub mod cleanup;
 pub mod consumer;

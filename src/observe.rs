@@ -1,6 +1,7 @@
 //! The state of a pipeline as `/ready`, `/metrics` and `/api/status` report it: a snapshot, and
 //! the texts and numbers derived from it. It has no HTTP, and publishing never depends on it.
 
+pub mod backlog;
 pub mod delayed;
 pub mod forecast;
 pub mod history;

@@ -10,7 +10,50 @@ COMMENT ON COLUMN walpost.consumer_dead_letter.shared_id IS 'the id that the han
 ALTER TABLE walpost.consumer_version ADD scope text;
 COMMENT ON COLUMN walpost.consumer_version.scope IS 'the aggregate type that uses the row of a plain key; NULL: any';
 
--- After a dead letter is closed: the next one of its aggregate no longer waits.
+ALTER TABLE walpost.consumer_dead_letter ADD version bigint, ADD is_accepted boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version; dead letters with code version_gap are applied in this order';
+COMMENT ON COLUMN walpost.consumer_dead_letter.is_accepted IS 'an operator has replayed it although its version is out of order';
+
+-- One missing event can leave very many with code version_gap, and no statement may read them all.
+CREATE INDEX consumer_dead_letter_gap ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), version, id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code = 'version_gap';
+CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code IS DISTINCT FROM 'version_gap';
+CREATE INDEX consumer_dead_letter_due ON walpost.consumer_dead_letter (consumer, partition, id)
+  WHERE status IN ('pending', 'replaying') AND (status = 'replaying' OR next_retry_at IS NOT NULL);
+
+-- The replay of an event whose version is out of order accepts that.
+CREATE OR REPLACE FUNCTION walpost.consumer_replay(id bigint) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l record;
+  earlier bigint;
+BEGIN
+  -- As in consumer_act. The error's code is read under this lock, because the partition's owner may change it.
+  PERFORM FROM walpost.consumer_position p JOIN walpost.consumer_dead_letter d ON d.consumer = p.consumer AND d.partition = p.partition
+  WHERE d.id = consumer_replay.id FOR UPDATE OF p;
+  SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted INTO l
+  FROM walpost.consumer_dead_letter d WHERE d.id = consumer_replay.id;
+  IF NOT FOUND OR coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
+    RETURN walpost.consumer_act(id, 'replay', ARRAY['pending', 'dead'], 'replaying', '{}');
+  END IF;
+  IF l.is_accepted AND l.status = 'replaying' THEN
+    RETURN l.status;
+  END IF;
+  -- The lower versions that wait go first, or they would be late.
+  FOR earlier IN
+    SELECT o.id FROM walpost.consumer_dead_letter o
+    WHERE l.error_code = 'version_gap' AND o.consumer = l.consumer AND sha256(o.key) = sha256(l.key) AND o.key = l.key
+      AND o.status = 'pending' AND o.error_code = 'version_gap' AND coalesce(o.scope = l.scope, true) AND (o.version, o.id) < (l.version, l.id)
+    UNION ALL SELECT l.id
+  LOOP
+    PERFORM walpost.consumer_act(earlier, 'replay', ARRAY['pending', 'dead'], 'replaying', jsonb_build_object('accepted', l.error_code));
+    UPDATE walpost.consumer_dead_letter d SET is_accepted = true WHERE d.id = earlier;
+  END LOOP;
+  RETURN 'replaying';
+END $$;
+
+-- After a dead letter is closed, or has begun to wait for a version: the next one of its aggregate no longer waits.
 CREATE OR REPLACE FUNCTION walpost.consumer_release(letter_id bigint) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -21,19 +64,19 @@ BEGIN
   SELECT d.consumer, d.key, d.scope INTO closed FROM walpost.consumer_dead_letter d WHERE d.id = letter_id;
   SELECT o.id, o.scope INTO following FROM walpost.consumer_dead_letter o
   WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
-    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND coalesce(o.scope = closed.scope, true)
+    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND coalesce(o.scope = closed.scope, true)
   ORDER BY o.id LIMIT 1;
   candidates := ARRAY[following.id];
   -- One without a scope has held the key in every scope. Only this case reads all dead letters of the key.
   IF closed.scope IS NULL AND following.scope IS NOT NULL THEN
     candidates := ARRAY(SELECT min(o.id) FROM walpost.consumer_dead_letter o
       WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
-        AND o.status IN ('pending', 'replaying', 'held', 'dead') GROUP BY o.scope);
+        AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' GROUP BY o.scope);
   END IF;
   UPDATE walpost.consumer_dead_letter n SET status = 'replaying', replaying_since = clock_timestamp(), held_behind = NULL
   WHERE n.status = 'held' AND n.id = ANY (candidates) AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
     WHERE o.consumer = n.consumer AND sha256(o.key) = sha256(n.key) AND o.key = n.key
-      AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.id < n.id AND coalesce(o.scope = n.scope, true));
+      AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND o.id < n.id AND coalesce(o.scope = n.scope, true));
 END $$;
 
 CREATE TABLE walpost.consumer_first_start (

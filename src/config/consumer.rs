@@ -39,6 +39,10 @@ pub struct Consumer {
     /// The header or path with the version of the key's aggregate. Empty: no version guard.
     #[serde(default)]
     pub version: String,
+    #[serde(default)]
+    pub version_gaps: VersionGaps,
+    /// The version that a key begins with, if gaps hold. `None`: any.
+    pub first_version: Option<i64>,
     /// Applies if there is a registry.
     #[serde(default)]
     pub decode: Decode,
@@ -91,6 +95,15 @@ pub struct Consumer {
 pub enum From {
     Earliest,
     Latest,
+}
+
+/// What becomes of an event whose version is not the next one of its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VersionGaps {
+    #[default]
+    Allow,
+    Hold,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -314,6 +327,17 @@ impl Consumer {
             "event_id",
             !self.event_id.is_empty(),
             "name a header, or a field such as \"payload->id\"",
+        )?;
+        let holds = self.version_gaps == VersionGaps::Hold;
+        sound(
+            "version_gaps",
+            !(holds && self.version.is_empty()),
+            "\"hold\" needs `version`: name the header, or a field such as \"payload->version\"",
+        )?;
+        sound(
+            "first_version",
+            holds || self.first_version.is_none(),
+            "is for `version_gaps = \"hold\"` alone: set that, or leave it out",
         )?;
         let is_sql = self.handler == Handler::Sql;
         sound(

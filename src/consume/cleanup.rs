@@ -14,13 +14,14 @@ use tokio_postgres::{
 use tracing::{info, warn};
 
 use super::{
-    consumer::Consumer, core::identity::scope_headers, progress::Progress, start::connect,
+    consumer::Consumer, core::identity::scope_headers, database::statements::GAP,
+    progress::Progress, start::connect,
 };
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
-        slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, statement},
+        slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, PENDING, statement},
     },
 };
 
@@ -37,12 +38,12 @@ fn count_open() -> &'static str {
     )
 }
 
-/// A key that is being replayed is left out: `max_held_rows` must not end the process that works it off.
+/// Counts held letters and gap letters. A key that is being replayed is left out: `max_held_rows` must not end the process that works it off.
 fn count_stuck() -> &'static str {
     statement!(
         "SELECT coalesce(pg_catalog.sum(held), 0)::bigint FROM (
-          SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {MAY_RUN}
-          GROUP BY key HAVING pg_catalog.bool_and({HELD})) AS keys"
+          SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND ({MAY_RUN} OR {PENDING} AND {GAP})
+          GROUP BY key HAVING pg_catalog.bool_and({HELD} OR {PENDING} AND next_retry_at IS NULL)) AS keys"
     )
 }
 

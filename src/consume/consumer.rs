@@ -7,8 +7,14 @@ use std::{
 };
 
 use super::{
-    attribute::Attribute, core::Settings, database::statements, decoder::Decoder, queue::Queue,
-    rate_limit::RateLimit, receiver::Receiver,
+    attribute::Attribute,
+    call_stats::CallStats,
+    core::{Settings, VersionGaps},
+    database::statements,
+    decoder::Decoder,
+    queue::Queue,
+    rate_limit::RateLimit,
+    receiver::Receiver,
 };
 use crate::{
     config::{
@@ -70,6 +76,7 @@ pub struct Consumer {
     /// `None`: records pass as they are.
     pub decoder: Option<Decoder>,
     pub handler: Handler,
+    pub calls: CallStats,
     /// Of one statement.
     pub timeout: Duration,
     pub workers: usize,
@@ -132,6 +139,7 @@ impl Consumer {
             version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),
             decoder: Decoder::new(config, one),
             handler,
+            calls: CallStats::default(),
             timeout: one.timeout,
             workers: one.workers,
             keep: one.keep,
@@ -141,6 +149,12 @@ impl Consumer {
                 retry_limit: one.retry_limit,
                 transaction: one.timeout,
                 retry_after: config.dead_letters.retry_after.clone(),
+                version_gaps: match one.version_gaps {
+                    config::consumer::VersionGaps::Allow => VersionGaps::Allow,
+                    config::consumer::VersionGaps::Hold => VersionGaps::Hold {
+                        first: one.first_version,
+                    },
+                },
             },
         })
     }

@@ -21,6 +21,7 @@
 //! | an event is remembered until the time at which it claims to occur, should that be later | `FORGET` in `cleanup.rs` |
 //! | later events of an aggregate with an open letter become letters | [`Known::decide`] |
 //! | an event or a letter with a lower version than its key's last applied one is passed over | [`Versions`] |
+//! | with `version_gaps = "hold"`, an event that is ahead waits until its predecessor's transaction makes it due | [`Versions`] |
 //! | a letter claims its event's id | [`Session::commit`] |
 //! | only the first open letter of a key is run, locked and with its status read again | [`Session::letter`] |
 //! | the next ones join it only up to the first that waits for its time or an operator | [`Session::followers`] |
@@ -44,6 +45,6 @@ pub use self::{
     identity::Aggregate,
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session, Token},
-    versions::Versions,
+    versions::{GapPlace, VersionGaps, Versions},
     window::Window,
 };

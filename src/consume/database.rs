@@ -8,7 +8,7 @@ mod link;
 pub mod statements;
 mod versions;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use futures_util::future::{join, join_all, join3};
 use tokio_postgres::types::Type;
@@ -22,8 +22,8 @@ use self::{
 use super::{
     consumer::Consumer,
     core::{
-        Aggregate, Answer, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned, Record,
-        Session, Token, identity::EventIdentity,
+        Aggregate, Answer, DeadLetter, DeadLetterEnd, GapPlace, Known, Lookup, NewDeadLetter,
+        Owned, Record, Session, Token, identity::EventIdentity,
     },
     deadlocks::Deadlocks,
     group::offsets::Offsets,
@@ -264,8 +264,23 @@ impl Session for Connection {
         versions::raise(&self.link, &self.consumer, raised).await
     }
 
+    async fn first_gap_letters(
+        &mut self,
+        of: &[Aggregate],
+    ) -> Result<Vec<(Aggregate, GapPlace)>, Lost> {
+        versions::first_gap_letters(&self.link, &self.consumer, of).await
+    }
+
+    async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
+        versions::wake_gap_letters(&self.link, &self.consumer, applied).await
+    }
+
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
-        function::call(&self.link, &self.consumer, &self.deadlocks, records).await
+        let began = Instant::now();
+        let answer = function::call(&self.link, &self.consumer, &self.deadlocks, records).await;
+        let is_repeated = matches!(answer, Ok(Answer::Passing(_)) | Err(_));
+        self.consumer.calls.record(began, is_repeated);
+        answer
     }
 
     async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Lost> {
@@ -298,7 +313,12 @@ impl Session for Connection {
             (&most, Type::INT8),
             (&FOLLOWER_BYTES, Type::INT8),
         ];
-        let rows = self.link.query(statements::followers(), &values).await?;
+        let text = if letter.is_gap {
+            statements::gap_followers()
+        } else {
+            statements::followers()
+        };
+        let rows = self.link.query(text, &values).await?;
         let partition = self.open.unwrap_or_default();
         let mut followers = Vec::new();
         for row in &rows {

@@ -181,6 +181,7 @@ impl Run<'_> {
             Change::Assign(partitions) => {
                 self.joining_since = None;
                 self.driver.progress.joins();
+                self.driver.progress.lock().rebalances += 1;
                 for partition in &partitions {
                     self.begin(*partition)?;
                 }

@@ -9,7 +9,10 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
-use super::{consumer::Consumer, core::Done, progress::Progress, start::connect};
+use super::{
+    consumer::Consumer, core::Done, database::statements::NO_GAP, progress::Progress,
+    start::connect,
+};
 use crate::{
     core::dead_letter::{
         circuit_breaker::Guard,
@@ -84,7 +87,7 @@ async fn store(reason: &str, info: &ConnInfo, consumer: &Consumer) -> anyhow::Re
     let text = statement!(
         "UPDATE walpost.consumer_dead_letter SET halt_reason = $2
         WHERE id = (SELECT pg_catalog.max(id) FROM walpost.consumer_dead_letter
-          WHERE consumer = $1 AND {OPEN} AND error_code IS NOT NULL AND acted_at IS NULL)
+          WHERE consumer = $1 AND {OPEN} AND error_code IS NOT NULL AND {NO_GAP} AND acted_at IS NULL)
         RETURNING id"
     );
     let values = [

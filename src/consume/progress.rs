@@ -9,7 +9,7 @@ use std::{
 use rdkafka::Statistics;
 
 use super::core::Done;
-use crate::core::dead_letter::messages::DeadLetterCounts;
+use crate::{core::dead_letter::messages::DeadLetterCounts, observe::backlog::LagSamples};
 
 /// A handler may fail for so long before the process isn't ready.
 const HANDLER_PATIENCE: Duration = Duration::from_secs(2);
@@ -72,6 +72,9 @@ pub struct Seen {
     pub stale: u64,
     pub held: u64,
     pub failed: u64,
+    /// Assignments by the group, or subscriptions to the queue.
+    pub rebalances: u64,
+    pub lag_samples: LagSamples,
     /// Of all processes.
     pub letters: Option<DeadLetterCounts>,
     /// Held letters of keys that have no letter in replay.
@@ -104,13 +107,13 @@ impl Progress {
         seen.applied += done.applied;
         seen.duplicates += done.duplicates.count() + done.copies.count();
         seen.stale += done.stale.count();
-        seen.held += done.held;
+        seen.held += done.held + done.gaps.count();
         seen.failed += done.failed.len() as u64;
     }
 
     pub fn moves(&self, partition: i32, position: i64, oldest: Option<i64>) {
-        let mut seen = self.lock();
-        let seen = seen.partitions.entry(partition).or_default();
+        let mut all = self.lock();
+        let seen = all.partitions.entry(partition).or_default();
         if position != seen.position {
             seen.stands_since = None;
         }
@@ -120,6 +123,7 @@ impl Progress {
         }
         (seen.position, seen.oldest) = (position, oldest);
         seen.watch();
+        sample_lag(&mut all);
     }
 
     /// The largest end counts: a client that may not fetch keeps reporting an old one.
@@ -132,10 +136,12 @@ impl Progress {
 
     /// The same for a queue, which can also shrink.
     pub fn sets_end(&self, partition: i32, end: Option<i64>) {
-        if let Some(seen) = self.lock().partitions.get_mut(&partition) {
+        let mut all = self.lock();
+        if let Some(seen) = all.partitions.get_mut(&partition) {
             seen.end = end;
             seen.watch();
         }
+        sample_lag(&mut all);
     }
 
     /// Sets the partitions whose events do not reach this database, each with its position and end.
@@ -178,6 +184,7 @@ impl Progress {
     pub fn keeps(&self, is_kept: impl Fn(&i32) -> bool) {
         let mut seen = self.lock();
         seen.partitions.retain(|partition, _| is_kept(partition));
+        sample_lag(&mut seen);
         seen.failures.retain(|source, _| match source {
             Source::Database(partition)
             | Source::Handler(partition)
@@ -216,7 +223,14 @@ impl Progress {
                 self.sees_end(*number, partition.ls_offset);
             }
         }
+        sample_lag(&mut self.lock());
     }
+}
+
+fn sample_lag(seen: &mut Seen) {
+    let lags = seen.partitions.values().filter_map(Partition::lag);
+    let (lag, partitions) = lags.fold((0, 0), |(sum, count), lag| (sum + lag, count + 1));
+    seen.lag_samples.add(Instant::now(), lag, partitions);
 }
 
 impl Seen {

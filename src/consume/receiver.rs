@@ -4,7 +4,7 @@ mod request;
 mod target;
 mod throttle;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use axum::http::{
@@ -21,6 +21,7 @@ use self::{
     throttle::{Throttle, Turn},
 };
 use super::{
+    call_stats::CallStats,
     core::{Answer, Record},
     rate_limit::RateLimit,
 };
@@ -121,7 +122,12 @@ impl Receiver {
     }
 
     /// Never fails: no answer is an answer, too. After `finishing` no request begins.
-    pub async fn call(&self, record: &Record, finishing: &CancellationToken) -> Outcome {
+    pub async fn call(
+        &self,
+        record: &Record,
+        finishing: &CancellationToken,
+        stats: &CallStats,
+    ) -> Outcome {
         let fault = |code: &str, text| Fault {
             class: Class::Event,
             code: code.into(),
@@ -141,6 +147,7 @@ impl Receiver {
         let Some(turn) = until(finishing, self.turn()).await.flatten() else {
             return Outcome::NotSent;
         };
+        let began = Instant::now();
         let fault = match timeout(self.timeout, self.ask(record, &target)).await {
             Ok(Ok(response)) => {
                 let outcome = response.outcome(&self.done_statuses);
@@ -148,6 +155,11 @@ impl Receiver {
                     Outcome::Throttled(_) => self.throttle.slow_down(turn, response.pause()),
                     _ => self.throttle.speed_up(turn),
                 }
+                let is_final = matches!(
+                    outcome,
+                    Outcome::Answered(Answer::Done | Answer::Refused(_), _)
+                );
+                stats.record(began, !is_final);
                 return outcome;
             }
             Ok(Err(error)) => fault("no_answer", format!("{error:#}")),
@@ -156,6 +168,7 @@ impl Receiver {
                 fault("timeout", format!("no answer within {seconds} s"))
             }
         };
+        stats.record(began, true);
         Outcome::Answered(Answer::Passing(fault), None)
     }
 

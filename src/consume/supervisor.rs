@@ -69,10 +69,12 @@ impl Supervisor {
     pub fn new(
         config: Arc<Config>,
         info: ConnInfo,
-        consumer: Consumer,
+        mut consumer: Consumer,
         accept_gap: bool,
         unchecked: &watch::Sender<()>,
     ) -> Self {
+        // The consumers of several topics are clones of one.
+        consumer.calls = Default::default();
         let progress = Arc::<Progress>::default();
         progress.lock().is_queue = consumer.queue.is_some();
         Supervisor {

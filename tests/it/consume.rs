@@ -2,6 +2,7 @@
 
 mod crashes;
 mod function;
+mod gaps;
 mod http;
 mod ids;
 mod late;

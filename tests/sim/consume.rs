@@ -7,6 +7,7 @@
 
 mod application;
 mod database;
+mod gaps;
 mod history;
 mod pace;
 mod topic;

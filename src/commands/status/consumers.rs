@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use comfy_table::{Table, presets};
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
@@ -23,6 +23,7 @@ use crate::{
     core::dead_letter::messages::DeadLetterCounts,
     env::Env,
     error::Exit,
+    observe::backlog::Backlog,
     postgres::{
         admin::consumers::{count_dead_letters, positions, topics},
         client::conninfo::ConnInfo,
@@ -47,6 +48,8 @@ pub struct Seen {
     /// As the process says that answers at `http.listen`; `null` without one.
     ready: Option<bool>,
     reason: Option<String>,
+    /// In the partitions of that process.
+    backlog: Option<Backlog>,
 }
 
 #[derive(Debug, Serialize)]
@@ -148,6 +151,9 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         gap,
         partitions,
         dead_letters,
+        backlog: answer
+            .as_ref()
+            .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     })
@@ -220,8 +226,11 @@ pub fn text(all: &[Seen]) -> String {
         } else {
             "topic"
         };
+        let backlog = seen
+            .backlog
+            .map_or_else(String::new, |it| format!("backlog: {it}\n"));
         texts.push(format!(
-            "consumer {consumer} of {kind} {topic}: {state}\n{}\ndead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
+            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
         ));
     }

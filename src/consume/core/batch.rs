@@ -2,12 +2,13 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     decision::{Cause, Decision, Known, NewDeadLetter, Wait},
     record::Record,
-    versions::Versions,
+    session::Session,
+    versions::{VersionGaps, Versions},
 };
 use crate::core::{
     Random,
@@ -28,6 +29,7 @@ pub struct Settings {
     pub transaction: Duration,
     /// Pauses before a letter is tried again, at most.
     pub retry_after: Vec<Duration>,
+    pub version_gaps: VersionGaps,
 }
 
 impl Settings {
@@ -47,6 +49,8 @@ pub struct Done {
     /// Events and letters that the version guard passed over.
     pub stale: PassedOver,
     pub held: u64,
+    /// Events that became gap letters.
+    pub gaps: PassedOver,
     /// Events that became letters other than held ones, and why.
     pub failed: Vec<(String, Fault)>,
     /// Ids of those of `failed` that were replayed and are older than the inbox. That is no sign of a
@@ -67,10 +71,17 @@ impl Done {
                 info!(partition, events, first_ids, "events passed over as {why}");
             }
         }
+        if self.gaps.count > 0 {
+            let (events, first_ids) = (self.gaps.count, self.gaps.first_ids.join(", "));
+            warn!(
+                partition,
+                events, first_ids, "events wait for an earlier version of their keys (version_gap)"
+            );
+        }
     }
 }
 
-/// Events that were settled without an effect or a dead letter, for one reason.
+/// Events that were settled without a call, for one reason.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PassedOver {
     count: u64,
@@ -119,8 +130,19 @@ impl<'a> Batch<'a> {
         self.done.stale.add(event_id);
     }
 
-    pub fn versions(&self) -> &Versions {
-        &self.versions
+    /// Stores the applied versions. A new gap letter whose predecessor is applied by now becomes due.
+    pub async fn store_versions<S: Session>(
+        &mut self,
+        session: &mut S,
+        gaps: VersionGaps,
+    ) -> Result<(), S::Lost> {
+        let waiting = self.letters.iter().filter(|letter| letter.is_gap());
+        let waiting: Vec<_> = waiting.map(|letter| letter.record).collect();
+        let stored = self.versions.store(session, &waiting, gaps).await?;
+        for letter in self.letters.iter_mut().filter(|letter| letter.is_gap()) {
+            letter.retry_after = stored.has_no_gap(letter.record).then_some(Duration::ZERO);
+        }
+        Ok(())
     }
 
     pub fn dead_letters(&self) -> &[NewDeadLetter<'a>] {
@@ -148,6 +170,16 @@ impl<'a> Batch<'a> {
             Decision::Repeated => {
                 self.done.duplicates.add(&record.event_id);
                 self.repeated.push(record);
+            }
+            Decision::Keep(wait @ Wait::Version(_)) => {
+                self.done.gaps.add(&record.event_id);
+                known.versions.add_gap_letter(record);
+                let (cause, retry_after) = (Cause::Waits(wait), None);
+                self.letters.push(NewDeadLetter {
+                    record,
+                    cause,
+                    retry_after,
+                });
             }
             Decision::Keep(wait) => {
                 match wait.fault() {

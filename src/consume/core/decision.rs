@@ -2,12 +2,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{identity::may_equal, record::Record, versions::Versions};
-use crate::core::dead_letter::{
-    messages::{Class, Fault},
-    rule,
-    state::Status,
+use super::{
+    identity::may_equal,
+    record::Record,
+    versions::{VersionVerdict, Versions},
 };
+use crate::core::dead_letter::{messages::Fault, rule, state::Status};
 
 /// What the database knows of some records, in one partition.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Known {
     pub names: HashMap<i64, String>,
     /// Names with a dead letter, open or closed.
     pub with_letter: HashSet<String>,
-    /// Keys with an open letter, and the scopes of those letters.
+    /// Keys with an open letter other than a gap letter, and the scopes of those letters.
     pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
     /// The inbox may have forgotten events up to this time: those of this partition, and of any. In milliseconds
     /// since 1970.
@@ -52,18 +52,32 @@ pub enum Wait {
     Held,
     /// An operator: whether its event was applied is forgotten.
     OlderThanInbox,
+    /// This version of its aggregate.
+    Version(i64),
+    /// An operator: this higher version was applied first.
+    Late(i64),
 }
 
 impl Wait {
     /// What the letter reports. A held one has no fault of its own.
     pub fn fault(self) -> Option<Fault> {
-        let text = "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
-            replay it if it was not, else ignore it";
-        (self == Wait::OlderThanInbox).then(|| Fault {
-            class: Class::Event,
-            code: "older_than_inbox".into(),
-            text: text.into(),
-        })
+        let (code, text) = match self {
+            Wait::Held => return None,
+            Wait::OlderThanInbox => (
+                "older_than_inbox",
+                "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
+                 replay it if it was not, else ignore it".into(),
+            ),
+            Wait::Version(missing) => (
+                "version_gap",
+                format!("it waits for version {missing} of its key, and then follows by itself; a replay accepts the gap"),
+            ),
+            Wait::Late(applied) => (
+                "version_late",
+                format!("its key is already at version {applied}: replay it to apply it out of order, else ignore it"),
+            ),
+        };
+        Some(Fault::event(code, text))
     }
 }
 
@@ -88,7 +102,14 @@ impl NewDeadLetter<'_> {
         if self.cause == Cause::Waits(Wait::Held) {
             return rule::first_status(true);
         }
+        if self.is_gap() {
+            return Status::Pending;
+        }
         rule::after_failure(self.retry_after).target()
+    }
+
+    pub fn is_gap(&self) -> bool {
+        matches!(self.cause, Cause::Waits(Wait::Version(_)))
     }
 }
 
@@ -101,7 +122,8 @@ impl Known {
             return Decision::Duplicate;
         }
         // Whether it was applied before makes no difference, so no operator has to decide that.
-        if self.versions.is_stale(record) {
+        let verdict = self.versions.judge(record);
+        if verdict == VersionVerdict::Stale {
             return Decision::Stale;
         }
         // Without a key it may have been in any partition.
@@ -125,7 +147,11 @@ impl Known {
         match rule::behind(record.key.as_deref(), holder) {
             Some(_) => Decision::Keep(Wait::Held),
             None if record.must_be_stored => Decision::Keep(Wait::Held),
-            None => Decision::Call,
+            None => match verdict {
+                VersionVerdict::Gap(missing) => Decision::Keep(Wait::Version(missing)),
+                VersionVerdict::Late(applied) => Decision::Keep(Wait::Late(applied)),
+                VersionVerdict::Apply | VersionVerdict::Stale => Decision::Call,
+            },
         }
     }
 

@@ -11,11 +11,11 @@ use std::{
 use super::{
     batch::{Batch, Done, PAUSE, Settings},
     blame::{Call, Health, Suspect},
-    decision::{Decision, Known},
+    decision::{Decision, Known, Wait},
     record::Record,
-    session::{Answer, DeadLetterEnd, Lookup, Owned, Session},
+    session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session},
     turns::Turns,
-    versions::Versions,
+    versions::{VersionVerdict, Versions},
 };
 use crate::{
     backoff::Backoff,
@@ -98,6 +98,8 @@ struct Running {
     version: Versions,
     /// The id of its event, if it is stale and so resolved without a call.
     stale_id: Option<String>,
+    /// The key of a gap letter, which does not hold it in the database.
+    gap_key: Option<Vec<u8>>,
 }
 
 /// What follows from an answer.
@@ -225,7 +227,7 @@ impl Lane {
         let Some(mut known) = session.look_up(&self.owned, &asked).await? else {
             return Ok(Step::Fenced);
         };
-        known.versions = Versions::read(session, &asked).await?;
+        known.versions = Versions::read(session, &asked, self.settings.version_gaps).await?;
         Ok(Step::Calls(self.decide(records, known, free)))
     }
 
@@ -280,6 +282,11 @@ impl Lane {
     fn candidates(&self, now: Instant, free: usize) -> Vec<usize> {
         let is_silent = self.health.is_silent();
         let mut busy = Busy::default();
+        busy.keys.extend(
+            self.letters
+                .values()
+                .filter_map(|letter| letter.gap_key.clone()),
+        );
         let mut found = Vec::new();
         for (at, entry) in self.queue.iter().enumerate() {
             match entry.state {
@@ -336,8 +343,12 @@ impl Lane {
                 }
                 Decision::Stale | Decision::Keep(_) | Decision::Refuse => {
                     entry.state = State::Waits(decision);
-                    if decision != Decision::Stale {
-                        known.hold(&entry.record);
+                    match decision {
+                        Decision::Stale => {}
+                        Decision::Keep(Wait::Version(_)) => {
+                            known.versions.add_gap_letter(&entry.record)
+                        }
+                        _ => known.hold(&entry.record),
                     }
                     // The inbox will have it when its repetition is looked at.
                     busy.events.insert(entry.record.event_id.clone());
@@ -386,7 +397,9 @@ impl Lane {
                 }
             }
         }
-        batch.versions().store(session).await?;
+        batch
+            .store_versions(session, self.settings.version_gaps)
+            .await?;
         let settled = self.queue.iter().take_while(|entry| entry.is_settled());
         let position = settled.last().map(|last| last.record.offset + 1);
         let owned = Owned {
@@ -430,14 +443,33 @@ impl Lane {
             return Ok(Step::Fenced);
         }
         let running: Vec<_> = self.letters.keys().copied().collect();
-        let Some(letter) = self.turns.next(session, &running).await? else {
+        let must_wait = |letter: &DeadLetter| {
+            letter.is_gap
+                && self.queue.iter().any(|entry| match entry.state {
+                    State::Calling(_) => entry.record.key == letter.record.key,
+                    State::New(_) => letter.yields_to(&entry.record),
+                    _ => false,
+                })
+        };
+        let Some(letter) = self.turns.next(session, &running, must_wait).await? else {
             session.rollback().await?;
             return Ok(Step::Idle);
         };
-        let versions = Versions::read(session, &[&letter.record]).await?;
+        let versions =
+            Versions::read(session, &[&letter.record], self.settings.version_gaps).await?;
+        let out_of_order = letter.end_by_version(&versions);
+        // It is written while the version is locked.
+        if let Some(end) = &out_of_order {
+            session.end_letter(letter.id, end).await?;
+        }
         self.owned.token = session.commit(&self.owned, &[]).await?;
+        if let Some(end) = out_of_order {
+            end.log(letter.id);
+            self.turns.ends(letter.id);
+            return Ok(Step::Worked(Done::default()));
+        }
         let fault = letter.record.fault.clone();
-        let is_stale = versions.is_stale(&letter.record);
+        let is_stale = versions.judge_letter(&letter) == VersionVerdict::Stale;
         let end = if is_stale {
             Some(DeadLetterEnd::Resolved)
         } else {
@@ -452,6 +484,7 @@ impl Lane {
             end,
             version,
             stale_id: is_stale.then(|| letter.record.event_id.clone()),
+            gap_key: letter.record.key.clone().filter(|_| letter.is_gap),
         };
         self.letters.insert(letter.id, running);
         if has_ended {
@@ -624,6 +657,7 @@ mod tests {
             retry_limit: Duration::from_secs(3600),
             transaction: Duration::ZERO,
             retry_after: Vec::new(),
+            version_gaps: Default::default(),
         };
         let (mut lane, start) = (Lane::new(owned, settings, 1, 0), Instant::now());
         lane.push(Record::default());

@@ -6,9 +6,10 @@ use std::{collections::HashMap, time::Duration};
 use tracing::warn;
 
 use super::{
-    decision::{Known, NewDeadLetter},
+    decision::{Known, NewDeadLetter, Wait},
     identity::Aggregate,
     record::Record,
+    versions::{GapPlace, VersionVerdict, Versions},
 };
 use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
@@ -62,6 +63,37 @@ pub struct DeadLetter {
     /// Failed ones since it became a letter.
     pub attempts: u32,
     pub record: Record,
+    /// It has waited for a version: see [`super::Versions`].
+    pub is_gap: bool,
+    /// An operator has replayed it although its version is out of order.
+    pub is_accepted: bool,
+}
+
+impl DeadLetter {
+    /// Whether this record, which is read and not settled, goes first. A change can have several
+    /// events, and a gap letter would make all but the first of them late.
+    pub fn yields_to(&self, record: &Record) -> bool {
+        let own = &self.record;
+        self.is_gap
+            && record.key == own.key
+            && record.scope == own.scope
+            && record.version < own.version
+    }
+
+    /// Returns its end if its version is out of order.
+    pub(super) fn end_by_version(&self, versions: &Versions) -> Option<DeadLetterEnd> {
+        match versions.judge_letter(self) {
+            VersionVerdict::Apply | VersionVerdict::Stale => None,
+            VersionVerdict::Late(applied) => {
+                Some(DeadLetterEnd::Failed(Wait::Late(applied).fault()?, None))
+            }
+            VersionVerdict::Gap(missing) => Some(DeadLetterEnd::Waits {
+                fault: Wait::Version(missing).fault()?,
+                version: self.record.version?,
+                is_due: versions.has_no_gap(&self.record),
+            }),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +101,12 @@ pub enum DeadLetterEnd {
     Resolved,
     /// `None`: it is dead.
     Failed(Fault, Option<Duration>),
+    /// It is a gap letter from now on, which costs no attempt.
+    Waits {
+        fault: Fault,
+        version: i64,
+        is_due: bool,
+    },
 }
 
 impl DeadLetterEnd {
@@ -76,6 +114,7 @@ impl DeadLetterEnd {
         match self {
             DeadLetterEnd::Resolved => Change::Resolve,
             DeadLetterEnd::Failed(_, pause) => rule::after_failure(*pause),
+            DeadLetterEnd::Waits { .. } => Change::Fail,
         }
     }
 
@@ -125,15 +164,28 @@ pub trait Session {
         versions: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Lost>;
 
+    /// Reads the place of the first open gap letter of each of these aggregates that has one.
+    async fn first_gap_letters(
+        &mut self,
+        of: &[Aggregate],
+    ) -> Result<Vec<(Aggregate, GapPlace)>, Self::Lost>;
+
+    /// Makes those gap letters due whose predecessors are these versions, or lower ones.
+    async fn wake_gap_letters(
+        &mut self,
+        applied: &HashMap<Aggregate, i64>,
+    ) -> Result<(), Self::Lost>;
+
     /// Calls the handler for these records, in order. Unless all is done, no effect is left.
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Self::Lost>;
 
     /// Locks a letter of the partition that is due or was asked for, if it is the first open one of its key, and makes it
-    /// `replaying`. Not one of `except`.
+    /// `replaying`. Not one of `except`. Gap letters come after all others of their key, by version.
     async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Self::Lost>;
 
     /// Locks up to `most` open letters that come next in the key of this one, in order. They end before the first that
-    /// waits for its time or an operator, or that is of another partition.
+    /// waits for its time or an operator, or that is of another partition. A gap letter is followed by the
+    /// next gap letters, due or not, and any other letter by none of them.
     async fn followers(
         &mut self,
         letter: &DeadLetter,

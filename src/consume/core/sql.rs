@@ -14,7 +14,7 @@ use super::{
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
     turns::Turns,
-    versions::Versions,
+    versions::{VersionGaps, VersionVerdict, Versions},
 };
 use crate::{
     backoff::Backoff,
@@ -143,7 +143,10 @@ impl Lane {
         }
         if may_run
             && (self.letter_steps > 0 || self.queue.is_empty())
-            && let Some(letter) = self.letters.next(session, &[]).await?
+            && let Some(letter) = self
+                .letters
+                .next(session, &[], |it| yields(it, &self.queue))
+                .await?
         {
             let left = std::mem::take(&mut self.letter_steps);
             let step = self.run(session, letter, now()).await?;
@@ -183,7 +186,7 @@ impl Lane {
         records: &[Record],
         now: impl Fn() -> Instant,
     ) -> Result<(Step, bool), S::Lost> {
-        let mut known = claim(session, records).await?;
+        let mut known = claim(session, records, self.settings.version_gaps).await?;
         let (mut batch, mut calls) = (Batch::default(), Vec::new());
         for record in records {
             match known.decide(record) {
@@ -235,7 +238,7 @@ impl Lane {
         records: &[Record],
         now: impl Fn() -> Instant,
     ) -> Result<(Step, bool), S::Lost> {
-        let mut known = claim(session, records).await?;
+        let mut known = claim(session, records, self.settings.version_gaps).await?;
         let mut batch = Batch::default();
         let (mut began, limit) = (now(), self.settings.retry_limit);
         // The first record, if it had its tries and it isn't known whether others do better: they are asked.
@@ -327,7 +330,7 @@ impl Lane {
         &mut self,
         session: &mut S,
         records: &[Record],
-        batch: Batch<'_>,
+        mut batch: Batch<'_>,
     ) -> Result<(Step, bool), S::Lost> {
         let last = records.last().expect("a batch has records").offset;
         let position = last + 1;
@@ -338,7 +341,9 @@ impl Lane {
         if !batch.repeated().is_empty() {
             session.unclaim(batch.repeated()).await?;
         }
-        batch.versions().store(session).await?;
+        batch
+            .store_versions(session, self.settings.version_gaps)
+            .await?;
         let token = session.commit(&owned, batch.dead_letters()).await?;
         self.owned = Owned { token, ..owned };
         for (_, suspect) in self.suspects.extract_if(|offset, _| *offset < position) {
@@ -369,22 +374,28 @@ impl Lane {
         if self.followers > 0 && letter.record.key.is_some() {
             followers = session.followers(&letter, self.followers).await?;
         }
-        let callable = followers.iter().take_while(|it| it.record.fault.is_none());
-        let followers = &followers[..callable.count()];
-        let records = [&letter].into_iter().chain(followers);
-        let mut records: Vec<_> = records.map(|it| &it.record).collect();
-        let mut versions = Versions::read(session, &records).await?;
-        let mut batch = Batch::default();
-        records.retain(|record| {
-            let is_stale = versions.is_stale(record);
-            if is_stale {
-                batch.count_stale(&record.event_id);
-            } else {
-                versions.raise(record);
-                batch.apply(record);
+        let may_follow = |it: &&DeadLetter| it.record.fault.is_none() && !yields(it, &self.queue);
+        followers.truncate(followers.iter().take_while(may_follow).count());
+        let all = || [&letter].into_iter().chain(&followers);
+        let records: Vec<_> = all().map(|it| &it.record).collect();
+        let mut versions = Versions::read(session, &records, self.settings.version_gaps).await?;
+        if let Some(end) = letter.end_by_version(&versions) {
+            return self.end(session, &letter, end, Batch::default()).await;
+        }
+        let (mut batch, mut records, mut taken) = (Batch::default(), Vec::new(), 0);
+        for one in all() {
+            match versions.judge_letter(one) {
+                VersionVerdict::Stale => batch.count_stale(&one.record.event_id),
+                VersionVerdict::Apply => {
+                    versions.raise(&one.record);
+                    batch.apply(&one.record);
+                    records.push(&one.record);
+                }
+                VersionVerdict::Gap(_) | VersionVerdict::Late(_) => break,
             }
-            !is_stale
-        });
+            taken += 1;
+        }
+        let followers = &followers[..taken - 1];
         if records.is_empty() {
             return self.resolve(session, &letter, followers, batch).await;
         }
@@ -447,9 +458,11 @@ impl Lane {
         session: &mut S,
         letter: &DeadLetter,
         end: DeadLetterEnd,
-        batch: Batch<'_>,
+        mut batch: Batch<'_>,
     ) -> Result<Step, S::Lost> {
-        batch.versions().store(session).await?;
+        batch
+            .store_versions(session, self.settings.version_gaps)
+            .await?;
         session.end_letter(letter.id, &end).await?;
         self.owned.token = session.commit(&self.owned, &[]).await?;
         end.log(letter.id);
@@ -459,10 +472,18 @@ impl Lane {
     }
 }
 
+fn yields(letter: &DeadLetter, queue: &VecDeque<Record>) -> bool {
+    letter.is_gap && queue.iter().any(|record| letter.yields_to(record))
+}
+
 /// Claims the records' events, and reads what is known of them and of their keys' versions.
-async fn claim<S: Session>(session: &mut S, records: &[Record]) -> Result<Known, S::Lost> {
+async fn claim<S: Session>(
+    session: &mut S,
+    records: &[Record],
+    gaps: VersionGaps,
+) -> Result<Known, S::Lost> {
     let records: Vec<_> = records.iter().collect();
     let mut known = session.claim(&records).await?;
-    known.versions = Versions::read(session, &records).await?;
+    known.versions = Versions::read(session, &records, gaps).await?;
     Ok(known)
 }

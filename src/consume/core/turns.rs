@@ -30,15 +30,22 @@ impl Turns {
         self.suspects.get(&id)
     }
 
-    /// Locks the next letter of this round, or the first of the next round. Not one of `running`.
+    /// Locks the next letter of this round, or the first of the next round. Not one of `running`, and
+    /// none that `must_wait`.
     pub async fn next<S: Session>(
         &mut self,
         session: &mut S,
         running: &[i64],
+        must_wait: impl Fn(&DeadLetter) -> bool,
     ) -> Result<Option<DeadLetter>, S::Lost> {
+        let mut deferred = Vec::new();
         loop {
-            let except = [running, &self.tried].concat();
+            let except = [running, &self.tried, &deferred].concat();
             if let Some(letter) = session.letter(&except).await? {
+                if must_wait(&letter) {
+                    deferred.push(letter.id);
+                    continue;
+                }
                 return Ok(Some(letter));
             }
             // The others did not come up in a whole round: an operator has closed them.

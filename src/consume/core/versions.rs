@@ -3,41 +3,155 @@
 //!
 //! Versions are read before the handler is called, and stored in the transaction that settles the
 //! event. Records without a version cause no statement.
+//!
+//! With [`VersionGaps::Hold`] an event that is ahead waits as a *gap letter*:
+//!
+//! - A gap letter does not hold its key, or the missing event could not pass.
+//! - Gap letters run by version, and only while their aggregate has no other open dead letter.
+//! - No event overtakes a gap letter of its own version or a lower one.
+//! - The transaction that stores a version makes the gap letters of the next one due.
+//!
+//! After 1, the versions 4 and 3 wait. 2 is applied and makes 3 due, and 3 makes 4 due. If 5 arrives
+//! meanwhile, it waits too.
 
 use std::collections::HashMap;
 
-use super::{identity::Aggregate, record::Record, session::Session};
+use super::{
+    identity::Aggregate,
+    record::Record,
+    session::{DeadLetter, Session},
+};
+
+/// What becomes of an event whose version is not the next one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum VersionGaps {
+    #[default]
+    Allow,
+    /// `first`: the version that an aggregate begins with. `None`: any.
+    Hold { first: Option<i64> },
+}
+
+/// What an event's version says about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VersionVerdict {
+    Apply,
+    Stale,
+    /// It waits for this version.
+    Gap(i64),
+    /// This higher version was applied, and the event must not be passed over.
+    Late(i64),
+}
+
+/// A place in the order of gap letters: the version, then the dead letter's id.
+pub type GapPlace = (i64, i64);
 
 /// The highest version of some aggregates.
 #[derive(Clone, Debug, Default)]
-pub struct Versions(HashMap<Aggregate, i64>);
+pub struct Versions {
+    applied: HashMap<Aggregate, i64>,
+    first_gap_letters: HashMap<Aggregate, GapPlace>,
+    gaps: VersionGaps,
+}
 
 impl Versions {
     /// Reads the stored versions of these records' aggregates.
-    pub async fn read<S: Session>(session: &mut S, records: &[&Record]) -> Result<Self, S::Lost> {
+    pub async fn read<S: Session>(
+        session: &mut S,
+        records: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Self, S::Lost> {
         let guarded = records.iter().filter_map(|it| it.aggregate_and_version());
-        let mut aggregates: Vec<_> = guarded.map(|(aggregate, _)| aggregate).collect();
+        let aggregates = distinct(guarded.map(|(aggregate, _)| aggregate));
+        let mut versions = Versions {
+            gaps,
+            ..Versions::default()
+        };
         if aggregates.is_empty() {
-            return Ok(Versions::default());
+            return Ok(versions);
         }
-        aggregates.sort_unstable();
-        aggregates.dedup();
-        let stored = session.versions(&aggregates).await?;
-        Ok(Versions(stored.into_iter().collect()))
+        versions
+            .applied
+            .extend(session.versions(&aggregates).await?);
+        if gaps != VersionGaps::Allow {
+            versions
+                .first_gap_letters
+                .extend(session.first_gap_letters(&aggregates).await?);
+        }
+        Ok(versions)
     }
 
-    /// Stores these versions as applied.
-    pub async fn store<S: Session>(&self, session: &mut S) -> Result<(), S::Lost> {
-        if self.0.is_empty() {
-            return Ok(());
+    /// Stores these versions as applied, and makes due what has waited for them. Returns the stored
+    /// versions of `waiting`, the records that become gap letters in this transaction.
+    pub async fn store<S: Session>(
+        &self,
+        session: &mut S,
+        waiting: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Versions, S::Lost> {
+        let mut stored = Versions {
+            gaps,
+            ..Versions::default()
+        };
+        if !waiting.is_empty() {
+            // Read again under the lock: another partition's owner may have closed the gap.
+            let guarded = waiting.iter().filter_map(|it| it.aggregate_and_version());
+            let all = guarded
+                .map(|(aggregate, _)| aggregate)
+                .chain(self.applied.keys().cloned());
+            stored
+                .applied
+                .extend(session.versions(&distinct(all)).await?);
+            stored.merge(self);
         }
-        session.raise_versions(&self.0).await
+        if !self.applied.is_empty() {
+            session.raise_versions(&self.applied).await?;
+            if gaps != VersionGaps::Allow {
+                session.wake_gap_letters(&self.applied).await?;
+            }
+        }
+        Ok(stored)
     }
 
-    pub fn is_stale(&self, record: &Record) -> bool {
-        record
-            .aggregate_and_version()
-            .is_some_and(|(aggregate, version)| self.0.get(&aggregate) > Some(&version))
+    pub fn judge(&self, record: &Record) -> VersionVerdict {
+        self.judge_at(record, Some(i64::MAX))
+    }
+
+    pub fn judge_letter(&self, letter: &DeadLetter) -> VersionVerdict {
+        if letter.is_accepted && self.gaps != VersionGaps::Allow {
+            return VersionVerdict::Apply;
+        }
+        // The session returns gap letters in their order.
+        self.judge_at(&letter.record, Some(letter.id).filter(|_| !letter.is_gap))
+    }
+
+    /// Whether the record's predecessor is applied.
+    pub fn has_no_gap(&self, record: &Record) -> bool {
+        !matches!(self.judge_at(record, None), VersionVerdict::Gap(_))
+    }
+
+    /// `id`: its place among the gap letters of its version. `None`: it is their first.
+    fn judge_at(&self, record: &Record, id: Option<i64>) -> VersionVerdict {
+        let Some((aggregate, version)) = record.aggregate_and_version() else {
+            return VersionVerdict::Apply;
+        };
+        let applied = self.applied.get(&aggregate).copied();
+        let VersionGaps::Hold { first } = self.gaps else {
+            return if applied > Some(version) {
+                VersionVerdict::Stale
+            } else {
+                VersionVerdict::Apply
+            };
+        };
+        let waiting = self.first_gap_letters.get(&aggregate).zip(id);
+        match (
+            applied.or(first.map(|first| first.saturating_sub(1))),
+            waiting,
+        ) {
+            (Some(last), _) if version < last => VersionVerdict::Late(last),
+            (Some(last), _) if version > last.saturating_add(1) => VersionVerdict::Gap(last + 1),
+            (_, Some((place, id))) if *place < (version, id) => VersionVerdict::Gap(place.0),
+            _ => VersionVerdict::Apply,
+        }
     }
 
     /// Takes the record's version into account.
@@ -47,16 +161,32 @@ impl Versions {
         }
     }
 
+    /// Takes into account that the record becomes a gap letter.
+    pub fn add_gap_letter(&mut self, record: &Record) {
+        if let Some((aggregate, version)) = record.aggregate_and_version() {
+            let place = (version, i64::MAX - 1);
+            let first = self.first_gap_letters.entry(aggregate).or_insert(place);
+            *first = place.min(*first);
+        }
+    }
+
     pub fn merge(&mut self, other: &Versions) {
-        for (aggregate, version) in &other.0 {
+        for (aggregate, version) in &other.applied {
             self.raise_to(aggregate.clone(), *version);
         }
     }
 
     fn raise_to(&mut self, aggregate: Aggregate, version: i64) {
-        let highest = self.0.entry(aggregate).or_insert(version);
+        let highest = self.applied.entry(aggregate).or_insert(version);
         *highest = version.max(*highest);
     }
+}
+
+fn distinct(aggregates: impl Iterator<Item = Aggregate>) -> Vec<Aggregate> {
+    let mut aggregates: Vec<_> = aggregates.collect();
+    aggregates.sort_unstable();
+    aggregates.dedup();
+    aggregates
 }
 
 #[cfg(test)]
@@ -82,8 +212,43 @@ mod tests {
             (Some("b"), Some(-1), false),
             (None, Some(1), false),
         ] {
-            let found = versions.is_stale(&record(key, version));
+            let found = versions.judge(&record(key, version)) == VersionVerdict::Stale;
             assert_eq!(found, is_stale, "{key:?} {version:?}");
+        }
+    }
+
+    #[test]
+    fn with_hold_only_the_last_version_and_the_next_are_applied() {
+        use VersionVerdict::{Apply, Gap, Late};
+        let record = |version| Record {
+            key: Some("a".into()),
+            version: Some(version),
+            ..Record::default()
+        };
+        for (first, applied, waiting, version, expected) in [
+            (None, None, None, 7, Apply),
+            (Some(1), None, None, 1, Apply),
+            (Some(1), None, None, 2, Gap(1)),
+            (Some(5), None, None, 3, Late(4)),
+            (Some(1), Some(5), None, 4, Late(5)),
+            (None, Some(5), Some(7), 5, Apply),
+            (None, Some(5), Some(7), 6, Apply),
+            (None, Some(5), Some(6), 6, Gap(6)),
+            (None, Some(5), None, i64::MAX, Gap(6)),
+            (None, Some(i64::MAX), None, i64::MAX, Apply),
+            (Some(i64::MIN), None, None, i64::MIN, Apply),
+        ] {
+            let mut versions = Versions {
+                gaps: VersionGaps::Hold { first },
+                ..Versions::default()
+            };
+            applied.inspect(|it| versions.raise(&record(*it)));
+            waiting.inspect(|it| versions.add_gap_letter(&record(*it)));
+            assert_eq!(
+                versions.judge(&record(version)),
+                expected,
+                "{version} after {applied:?}"
+            );
         }
     }
 }

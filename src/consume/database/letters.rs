@@ -64,6 +64,7 @@ pub(super) async fn insert(
             (&status, Type::TEXT),
             (&record.scope, Type::TEXT),
             (&shared_id, Type::TEXT),
+            (&record.version, Type::INT8),
         ],
     )
     .await
@@ -106,6 +107,8 @@ pub(super) async fn from_row(
         id: row.try_get("id")?,
         attempts: attempts.unsigned_abs(),
         record: complete(record, consumer),
+        is_gap: row.try_get("is_gap")?,
+        is_accepted: row.try_get("is_accepted")?,
     })
 }
 
@@ -113,7 +116,24 @@ pub(super) async fn from_row(
 pub(super) async fn end(link: &Link, id: i64, end: &DeadLetterEnd) -> Result<(), Lost> {
     let DeadLetterEnd::Failed(fault, retry_after) = end else {
         let values: [Typed<'_>; 1] = [(&id, Type::INT8)];
-        link.query(statements::resolve(), &values).await?;
+        if let DeadLetterEnd::Waits {
+            fault,
+            version,
+            is_due,
+        } = end
+        {
+            let values: [Typed<'_>; 6] = [
+                (&id, Type::INT8),
+                (&fault.class.name(), Type::TEXT),
+                (&fault.code, Type::TEXT),
+                (&fault.text, Type::TEXT),
+                (version, Type::INT8),
+                (is_due, Type::BOOL),
+            ];
+            link.query(statements::wait_for_version(), &values).await?;
+        } else {
+            link.query(statements::resolve(), &values).await?;
+        }
         return link.query(statements::RELEASE, &values).await.map(drop);
     };
     let retry_after = retry_after.map(|after| after.as_secs_f64());

@@ -8,6 +8,10 @@ use crate::{
     },
 };
 
+/// Whether a dead letter waits for a version. The indexes of `sql/walpost-5/consumer.sql` have the same conditions.
+pub const GAP: &str = "error_code = 'version_gap'";
+pub const NO_GAP: &str = "error_code IS DISTINCT FROM 'version_gap'";
+
 /// Partitions that were added to the topic later begin at their first record. There is no row if the consumer has no position at all.
 pub const TAKE_OVER: &str = r#"INSERT INTO walpost.consumer_position AS p (consumer, partition, topic, next_offset, token, added_at)
     SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
@@ -75,7 +79,7 @@ pub fn known() -> &'static str {
         held.keys, held.scopes
         FROM (SELECT pg_catalog.array_agg(key) AS keys, pg_catalog.array_agg(scope) AS scopes FROM (
           SELECT DISTINCT key, scope FROM walpost.consumer_dead_letter
-          WHERE consumer = $1 AND {OPEN} AND key = ANY ($4)
+          WHERE consumer = $1 AND {OPEN} AND {NO_GAP} AND key = ANY ($4)
             AND pg_catalog.sha256(key) = ANY (ARRAY(SELECT pg_catalog.sha256(k) FROM pg_catalog.unnest($4) AS k))) AS letters) AS held"
     )
 }
@@ -94,15 +98,15 @@ pub fn insert_letter() -> &'static str {
     statement!(
         r#"INSERT INTO walpost.consumer_dead_letter
           (consumer, event_id, event_type, partition, "offset", key, headers, value, record_at, status, replaying_since, held_behind,
-           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, scope, shared_id)
+           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, scope, shared_id, version)
         SELECT $1, $2, $3, $4, $5, $6, $7, $8, pg_catalog.to_timestamp($9 / 1000.0),
           CASE WHEN NOT $10 THEN $15 WHEN first.id IS NULL THEN {released} ELSE {held} END, pg_catalog.clock_timestamp(),
           CASE WHEN $10 THEN first.id END,
           $11, $12, $13, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END,
-          pg_catalog.clock_timestamp() + $14 * interval '1 second', $16, $17
+          pg_catalog.clock_timestamp() + $14 * interval '1 second', $16, $17, $18
         FROM (SELECT (SELECT id FROM walpost.consumer_dead_letter
           WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($6) AND key = $6 AND coalesce(scope = $16, true)
-            AND {OPEN} ORDER BY id LIMIT 1 FOR SHARE) AS id) AS first
+            AND {OPEN} AND {NO_GAP} ORDER BY id LIMIT 1 FOR SHARE) AS id) AS first
         ON CONFLICT (consumer, event_id) DO NOTHING"#,
         released = target(Change::Release),
         held = quoted(first_status(true))
@@ -111,7 +115,7 @@ pub fn insert_letter() -> &'static str {
 
 /// What a call needs of letter `d`.
 const LETTER: &str = r#"d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
-    (extract(epoch FROM d.record_at) * 1000)::bigint AS at"#;
+    (extract(epoch FROM d.record_at) * 1000)::bigint AS at, d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted"#;
 
 /// A held one becomes `replaying` when the one before it is closed.
 pub fn letter() -> &'static str {
@@ -124,10 +128,14 @@ pub fn letter() -> &'static str {
             AND (d.{REPLAYING} OR d.next_retry_at <= pg_catalog.clock_timestamp())
             AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
               WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
-                AND o.{OPEN} AND o.id < d.id AND coalesce(o.scope = d.scope, true))
+                AND o.{OPEN} AND o.{NO_GAP} AND o.id < CASE WHEN d.{GAP} THEN {last} ELSE d.id END AND coalesce(o.scope = d.scope, true))
+            AND (d.{NO_GAP} OR NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
+              WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
+                AND o.{OPEN} AND o.{GAP} AND (o.version, o.id) < (d.version, d.id) AND coalesce(o.scope = d.scope, true)))
           ORDER BY d.id LIMIT 1 FOR UPDATE SKIP LOCKED)
         RETURNING {LETTER}",
-        to = target(Change::Due)
+        to = target(Change::Due),
+        last = i64::MAX
     )
 }
 
@@ -142,12 +150,44 @@ pub fn followers() -> &'static str {
               pg_catalog.sum(bytes) OVER so_far AS bytes
             FROM (SELECT id, status, partition, scope, coalesce(pg_catalog.octet_length(value), 0) + pg_catalog.pg_column_size(headers) AS bytes
               FROM walpost.consumer_dead_letter
-              WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($3) AND key = $3 AND {OPEN} AND id > $4
+              WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($3) AND key = $3 AND {OPEN} AND {NO_GAP} AND id > $4
                 AND coalesce(scope = (TABLE head), true)
               ORDER BY id LIMIT $5) AS behind
             WINDOW so_far AS (ORDER BY id)) AS summed
           WHERE may_run AND bytes <= $6))
         ORDER BY d.id FOR UPDATE"
+    )
+}
+
+/// The same for a gap letter: the next gap letters by version, whose predecessors the caller checks.
+pub fn gap_followers() -> &'static str {
+    statement!(
+        "WITH head AS (SELECT scope, version FROM walpost.consumer_dead_letter WHERE id = $4)
+        SELECT {LETTER} FROM walpost.consumer_dead_letter d WHERE d.{OPEN} AND d.{GAP} AND d.id = ANY (ARRAY(
+          SELECT id FROM (
+            SELECT id, pg_catalog.bool_and(partition = $2 AND scope IS NOT DISTINCT FROM (SELECT scope FROM head)) OVER so_far AS may_run,
+              pg_catalog.sum(bytes) OVER so_far AS bytes
+            FROM (SELECT id, version, partition, scope, coalesce(pg_catalog.octet_length(value), 0) + pg_catalog.pg_column_size(headers) AS bytes
+              FROM walpost.consumer_dead_letter
+              WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($3) AND key = $3 AND {OPEN} AND {GAP}
+                AND (version, id) > ((SELECT version FROM head), $4) AND coalesce(scope = (SELECT scope FROM head), true)
+              ORDER BY version, id LIMIT $5) AS behind
+            WINDOW so_far AS (ORDER BY version, id)) AS summed
+          WHERE may_run AND bytes <= $6))
+        ORDER BY d.version, d.id FOR UPDATE"
+    )
+}
+
+/// Makes letter `$1` a gap letter of version `$5`, which is due if `$6`.
+pub fn wait_for_version() -> &'static str {
+    statement!(
+        "UPDATE walpost.consumer_dead_letter
+        SET status = {to}, error_class = $2, error_code = $3, error_text = $4, version = $5, last_failed_at = pg_catalog.clock_timestamp(),
+          first_failed_at = coalesce(first_failed_at, pg_catalog.clock_timestamp()), held_behind = NULL,
+          next_retry_at = CASE WHEN $6 THEN pg_catalog.clock_timestamp() END
+        WHERE id = $1 AND {from}",
+        to = target(Change::Fail),
+        from = allows(Change::Fail)
     )
 }
 

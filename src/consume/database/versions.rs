@@ -1,4 +1,4 @@
-//! The rows of `walpost.consumer_version`.
+//! The rows of `walpost.consumer_version`, and the dead letters that wait for a version.
 //!
 //! An aggregate's row is named by the hash of its scope, a zero byte and its key. But in a topic the
 //! first scope that stores a version of a key takes the row of the plain key. So a topic with one
@@ -9,8 +9,17 @@ use std::collections::HashMap;
 
 use tokio_postgres::types::Type;
 
-use super::link::{Link, Lost, Typed};
-use crate::consume::{consumer::Consumer, core::Aggregate};
+use super::{
+    link::{Link, Lost, Typed},
+    statements::GAP,
+};
+use crate::{
+    consume::{
+        consumer::Consumer,
+        core::{Aggregate, GapPlace},
+    },
+    postgres::slot::letter_status::{OPEN, PENDING, statement},
+};
 
 /// Locks rows `$2` without writing them. All transactions take these locks in one order.
 const LOCK: &str = "INSERT INTO walpost.consumer_version (consumer, key_sha256)
@@ -109,4 +118,57 @@ pub(super) async fn raise(
         (&versions, Type::INT8_ARRAY),
     ];
     link.query(RAISE, &values).await.map(drop)
+}
+
+pub(super) async fn first_gap_letters(
+    link: &Link,
+    consumer: &Consumer,
+    aggregates: &[Aggregate],
+) -> Result<Vec<(Aggregate, GapPlace)>, Lost> {
+    let text = statement!(
+        "SELECT e.number, first.version, first.id
+        FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) WITH ORDINALITY AS e (key, scope, number),
+          LATERAL (SELECT d.version, d.id FROM walpost.consumer_dead_letter d
+            WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key) AND d.key = e.key
+              AND d.{OPEN} AND d.{GAP} AND coalesce(d.scope = e.scope, true) ORDER BY d.version, d.id LIMIT 1) AS first"
+    );
+    let (keys, scopes): (Vec<_>, Vec<_>) = aggregates.iter().map(|it| (&it.key, &it.scope)).unzip();
+    let values: [Typed<'_>; 3] = [
+        (&consumer.name, Type::TEXT),
+        (&keys, Type::BYTEA_ARRAY),
+        (&scopes, Type::TEXT_ARRAY),
+    ];
+    let mut places = Vec::new();
+    for row in link.query(text, &values).await? {
+        let number: i64 = row.try_get("number")?;
+        places.push((
+            aggregates[number as usize - 1].clone(),
+            (row.try_get("version")?, row.try_get("id")?),
+        ));
+    }
+    Ok(places)
+}
+
+pub(super) async fn wake_gap_letters(
+    link: &Link,
+    consumer: &Consumer,
+    applied: &HashMap<Aggregate, i64>,
+) -> Result<(), Lost> {
+    let text = statement!(
+        "UPDATE walpost.consumer_dead_letter SET next_retry_at = pg_catalog.clock_timestamp()
+        WHERE {PENDING} AND next_retry_at IS NULL AND id = ANY (ARRAY(
+          SELECT woken.id FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4)) AS e (key, scope, next),
+            LATERAL (SELECT d.id FROM walpost.consumer_dead_letter d
+              WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key) AND d.key = e.key
+                AND d.{OPEN} AND d.{GAP} AND d.version <= e.next AND coalesce(d.scope = e.scope, true) OFFSET 0) AS woken))"
+    );
+    let (keys, scopes): (Vec<_>, Vec<_>) = applied.keys().map(|it| (&it.key, &it.scope)).unzip();
+    let next: Vec<_> = applied.values().map(|it| it.saturating_add(1)).collect();
+    let values: [Typed<'_>; 4] = [
+        (&consumer.name, Type::TEXT),
+        (&keys, Type::BYTEA_ARRAY),
+        (&scopes, Type::TEXT_ARRAY),
+        (&next, Type::INT8_ARRAY),
+    ];
+    link.query(text, &values).await.map(drop)
 }

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::consume::{
+    call_stats::CallStats,
     consumer::{Consumer, Handler},
     core::{Answer, Done, Owned, Record, http, sql},
     database::{Connection, Lost},
@@ -25,6 +26,7 @@ pub enum Work {
 pub struct Calls {
     lane: http::Lane,
     receiver: Arc<Receiver>,
+    stats: CallStats,
     under_way: JoinSet<(http::For, Outcome)>,
     /// Ends the calls that wait for the receiver's rate limit.
     finishing: CancellationToken,
@@ -56,6 +58,7 @@ impl Work {
             } => Work::Http(Box::new(Calls {
                 lane: http::Lane::new(owned, settings, *concurrency, seed),
                 receiver: receiver.clone(),
+                stats: consumer.calls.clone(),
                 under_way: JoinSet::new(),
                 finishing: CancellationToken::new(),
                 silence: None,
@@ -149,7 +152,9 @@ impl Calls {
             http::Step::Calls(calls) => {
                 for (of, record) in calls {
                     let (receiver, finishing) = (self.receiver.clone(), self.finishing.clone());
-                    let call = async move { (of, receiver.call(&record, &finishing).await) };
+                    let stats = self.stats.clone();
+                    let call =
+                        async move { (of, receiver.call(&record, &finishing, &stats).await) };
                     self.under_way.spawn(call);
                 }
                 Next::Again(Done::default())

@@ -14,8 +14,8 @@ use axum::{
 };
 use jiff::Timestamp;
 use prometheus_client::{
-    encoding::prometheus_text,
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    encoding::{EncodeMetric, MetricEncoder, prometheus_text},
+    metrics::{MetricType, counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    consume::{progress::Seen, roster::Roster, supervisor::ConsumerHandle},
+    consume::{call_stats::CallStats, progress::Seen, roster::Roster, supervisor::ConsumerHandle},
     observe::metrics::process,
 };
 
@@ -78,6 +78,7 @@ impl ConsumerApi {
             "ready": reason.is_none(),
             "reason": reason,
             "partitions": partitions.collect::<Vec<_>>(),
+            "backlog": seen.lag_samples.backlog(),
             "dead_letters": seen.letters,
         });
         if let Some(queue) = &handle.consumer.queue {
@@ -105,11 +106,12 @@ impl Probed for ConsumerApi {
     }
 
     fn metrics_text(&self) -> String {
-        let metrics = Metrics::default();
+        let mut metrics = Metrics::default();
         for handle in self.roster.handles() {
             let seen = handle.progress.lock().clone();
             let is_ready = seen.trouble(self.not_ready_after).is_none();
             metrics.add(&handle.consumer.name, &seen, is_ready);
+            metrics.add_calls(&handle.consumer.name, &handle.consumer.calls);
         }
         for name in self.roster.failed_searches().keys() {
             metrics.set_ready(name, false);
@@ -208,6 +210,24 @@ struct Metrics {
     oldest: Family<Labels, Gauge>,
     events: Family<Labels, Counter>,
     letters: Family<Labels, Gauge>,
+    handler_seconds: Histograms,
+    retries: Family<Labels, Counter>,
+    rebalances: Family<Labels, Counter>,
+}
+
+/// A family of histograms that exist already.
+#[derive(Debug, Default)]
+struct Histograms(Vec<(Labels, Histogram)>);
+
+impl EncodeMetric for Histograms {
+    fn encode(&self, mut encoder: MetricEncoder) -> std::fmt::Result {
+        let mut all = self.0.iter();
+        all.try_for_each(|(labels, one)| one.encode(encoder.encode_family(labels)?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
 }
 
 impl Metrics {
@@ -216,10 +236,21 @@ impl Metrics {
         self.ready.get_or_create(&labels).set(is_ready.into());
     }
 
+    fn add_calls(&mut self, name: &str, calls: &CallStats) {
+        let labels = vec![("consumer", name.to_owned())];
+        self.retries.get_or_create(&labels).inc_by(calls.retries());
+        self.handler_seconds
+            .0
+            .push((labels, calls.seconds().clone()));
+    }
+
     fn add(&self, name: &str, seen: &Seen, is_ready: bool) {
         let consumer = || ("consumer", name.to_owned());
         let with = |label, value: &str| vec![consumer(), (label, value.to_owned())];
         self.set_ready(name, is_ready);
+        self.rebalances
+            .get_or_create(&vec![consumer()])
+            .inc_by(seen.rebalances);
         for (number, partition) in seen.reported() {
             if let Some(lag) = partition.lag() {
                 self.lag
@@ -278,6 +309,21 @@ impl Metrics {
         );
         all.register("consumer_events", "Events that were settled", self.events);
         all.register("consumer_dead_letters", "Open dead letters", self.letters);
+        all.register(
+            "consumer_handler_seconds",
+            "Time of a call of the function, or of a request",
+            self.handler_seconds,
+        );
+        all.register(
+            "consumer_retries",
+            "Calls that failed for a transient reason, or were throttled",
+            self.retries,
+        );
+        all.register(
+            "consumer_rebalances",
+            "Assignments by the group, or subscriptions to the queue",
+            self.rebalances,
+        );
         all
     }
 }

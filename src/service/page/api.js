@@ -49,6 +49,7 @@
  * @property {boolean} ready
  * @property {string | null} reason
  * @property {{partition: number, lag: number | null}[]} partitions
+ * @property {{trend: "grows" | "stands"} | {trend: "shrinks", seconds_left: number} | null} backlog
  * @property {Counts | null} dead_letters
  *
  * @typedef {{ready: boolean, reason: string | null, consumers: Consumer[]}} ConsumerStatus

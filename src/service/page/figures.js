@@ -75,6 +75,13 @@ function lagOf(partitions) {
   return known.length ? known.reduce((a, b) => a + b) : null;
 }
 
+/** @param {Consumer["backlog"]} backlog */
+function outlookOf(backlog) {
+  if (!backlog) return UNKNOWN;
+  if (backlog.trend === "shrinks") return `gone in ${duration(backlog.seconds_left)}`;
+  return backlog.trend === "grows" ? "grows" : "does not shrink";
+}
+
 /** @param {Consumers} process @param {History | null} hour @returns {Figure[]} */
 function consumerFigures(process, hour) {
   const partitions = process.consumers.flatMap((consumer) => consumer.partitions);
@@ -141,6 +148,7 @@ function showConsumers(process) {
       one.ready ? "ready" : `not ready: ${one.reason}`,
       count(lagOf(one.partitions)),
       slowest?.lag && !one.queue ? `${count(slowest.lag)} in partition ${slowest.partition}` : UNKNOWN,
+      outlookOf(one.backlog),
       count(totals?.applied),
       count(totals?.duplicates),
       count(one.dead_letters && sum(one.dead_letters, OPEN)),

@@ -689,3 +689,17 @@ fn an_idle_consumer_names_a_silent_broker() {
         .set("rabbitmq.url", vhost.url_at(&proxy.address()));
     super::reports::assert_silence_is_named(&depot.walpost, &proxy);
 }
+
+#[test]
+fn a_message_waits_for_its_predecessor() {
+    use super::gaps::{HOLD, holds_gaps};
+    let depot = Depot::with(&format!("{FUNCTION}\n{HOLD}"));
+    let send = |id: &str, key: &str, payload: &str| depot.send(id, key, payload);
+    let repair = || depot.scene.sql.run("INSERT INTO mended VALUES ('c2')");
+    holds_gaps(
+        (&depot.scene, &mut depot.walpost.twin()),
+        send,
+        || depot.effects(),
+        repair,
+    );
+}

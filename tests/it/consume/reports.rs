@@ -153,11 +153,21 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
         metric("oldest_unapplied_seconds", "").filter(|age| *age >= 1.0)
     });
     check_consumer_metrics(&shop.walpost.get("/metrics").expect("an answer").1);
+    until("the backlog has a trend", 20, || {
+        (shop.walpost.api_status()["backlog"]["trend"] == "stands").then_some(())
+    });
     let status = shop.walpost.command(&["status", "--json"]).json();
     let expected = serde_json::json!([{ "partition": 0, "position": 7, "end": 8, "lag": 1 }]);
     assert_eq!(status["consumers"][0]["partitions"], expected);
     let status = shop.walpost.command(&["status"]);
-    status.expect(0, &["running", "2 pending, 0 replaying, 1 held"]);
+    status.expect(
+        0,
+        &[
+            "running",
+            "backlog: does not shrink",
+            "2 pending, 0 replaying, 1 held",
+        ],
+    );
     sql.run("COMMIT");
     run.stop(0);
 }

@@ -109,7 +109,7 @@ fn conditions(sql: &Sql) {
         let expected = match name {
             "dead_letter_due" => allows(Change::Due).to_string(),
             "dead_letter_ignored" => "'ignored'".to_string(),
-            "consumer_dead_letter_open" => SCHEDULED.to_string(),
+            "consumer_dead_letter_open" | "consumer_dead_letter_due" => SCHEDULED.to_string(),
             _ => OPEN.to_string(),
         };
         assert_eq!(named(object.get(1)), named(&expected), "{name}");

@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, Known, Lookup, NewDeadLetter, Owned,
-        Record, Session, Token, decision::Wait,
+        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, GapPlace, Known, Lookup,
+        NewDeadLetter, Owned, Record, Session, Token, decision::Wait,
     },
     core::dead_letter::{
         messages::{Class, Fault},
@@ -21,6 +21,7 @@ use walpost::{
 };
 
 use super::{
+    gaps::Stored,
     topic::Kind,
     world::{self, Claim, Rule, Shared, Status, World},
 };
@@ -42,6 +43,11 @@ pub struct Transaction {
     ended: Vec<(usize, DeadLetterEnd)>,
     effects: Vec<usize>,
     next: Option<(i64, i64)>,
+    /// Keys whose versions are locked.
+    keys: HashSet<Vec<u8>>,
+    raised: Stored,
+    /// Gap letters that become due.
+    woken: Vec<usize>,
 }
 
 /// The connection is lost.
@@ -165,6 +171,9 @@ impl World {
                 continue;
             }
             match self.events[*event].key {
+                _ if letter.is_gap => {
+                    found.extend(self.is_next_gap_letter(*event).then_some(*event))
+                }
                 Some(key) if self.has(Rule::HeadFirst) => {
                     let first = first.entry(key).or_insert((letter.number, *event));
                     *first = (*first).min((letter.number, *event));
@@ -214,7 +223,9 @@ impl World {
         letters: &BTreeMap<usize, world::DeadLetter>,
         duplicates: HashSet<i64>,
     ) -> Known {
-        let open = letters.iter().filter(|(_, letter)| letter.status.is_open());
+        let open = letters
+            .iter()
+            .filter(|(_, letter)| letter.status.is_open() && !letter.is_gap);
         let keys = open.filter_map(|(event, _)| self.events[*event].key);
         let keys = keys.filter(|_| self.has(Rule::HoldKey));
         let forgets = self.has(Rule::OlderThanInbox);
@@ -251,18 +262,40 @@ impl World {
         let open = self.open.remove(&session).expect("an open transaction");
         self.apply(&open.effects);
         self.disk.before[open.part] = self.disk.letters.clone();
+        for (key, version) in open.raised {
+            let stored = self.disk.versions.entry(key).or_insert(version);
+            *stored = version.max(*stored);
+        }
+        for event in open.woken {
+            self.disk.letters.get_mut(&event).expect("a letter").is_due = true;
+        }
+        let has_ended = open
+            .ended
+            .iter()
+            .any(|(event, _)| Some(*event) == open.letter);
         for (event, end) in open.ended {
+            let is_late =
+                matches!(&end, DeadLetterEnd::Failed(fault, _) if fault.code == "version_late");
+            if is_late && self.disk.letters[&event].is_gap {
+                self.check_overtaken(event);
+            }
             let letter = self.disk.letters.get_mut(&event).expect("it was locked");
             // The handler `sql` starts and ends a letter in one transaction.
-            if self.http.is_none() {
+            if self.http.is_none() || open.letter == Some(event) {
                 start(&mut letter.status);
             }
             if letter.status.apply(end.change()) {
+                (letter.is_gap, letter.is_late) = (false, is_late);
+                if let DeadLetterEnd::Waits { is_due, .. } = end {
+                    (letter.is_gap, letter.is_due) = (true, is_due);
+                    continue;
+                }
                 letter.is_due = letter.status.allows(Change::Due);
                 letter.attempts += 1;
             }
         }
         if self.http.is_some()
+            && !has_ended
             && let Some(event) = open.letter
         {
             let letter = self.disk.letters.get_mut(&event).expect("it was locked");
@@ -282,6 +315,7 @@ impl World {
             self.moves(open.part, next);
             self.disk.token[open.part] = token;
         }
+        self.check_gap_letters();
     }
 
     fn moves(&mut self, part: usize, next: i64) {
@@ -454,12 +488,65 @@ impl Session for Connection {
         .await
     }
 
-    async fn versions(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
-        unreachable!("events without versions cause no statement")
+    async fn versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
+        self.statement(|world| {
+            assert!(
+                world.holds_gaps,
+                "events without versions cause no statement"
+            );
+            world.lock_versions(self.id, of.iter())?;
+            let stored = |it: &Aggregate| Some((it.clone(), *world.disk.versions.get(&it.key)?));
+            Some(of.iter().filter_map(stored).collect())
+        })
+        .await
     }
 
-    async fn raise_versions(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
-        unreachable!("events without versions cause no statement")
+    async fn raise_versions(&mut self, raised: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
+        self.statement(|world| {
+            world.lock_versions(self.id, raised.keys())?;
+            let open = world.open.get_mut(&self.id).expect("a transaction");
+            open.raised.extend(
+                raised
+                    .iter()
+                    .map(|(it, version)| (it.key.clone(), *version)),
+            );
+            Some(())
+        })
+        .await
+    }
+
+    async fn first_gap_letters(
+        &mut self,
+        of: &[Aggregate],
+    ) -> Result<Vec<(Aggregate, GapPlace)>, Lost> {
+        self.statement(|world| {
+            Some(
+                of.iter()
+                    .filter_map(|it| world.first_gap_letter(it))
+                    .collect(),
+            )
+        })
+        .await
+    }
+
+    async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
+        self.statement(|world| {
+            for (aggregate, version) in applied {
+                let mut woken = world.gap_letters(&aggregate.key);
+                woken.retain(|event| {
+                    world.events[*event].version <= Some(version + 1)
+                        && world.has(Rule::WakeGapLetters)
+                });
+                world
+                    .open
+                    .get_mut(&self.id)
+                    .expect("a transaction")
+                    .woken
+                    .extend(woken);
+            }
+            Some(())
+        })
+        .await
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
@@ -490,6 +577,8 @@ impl Session for Connection {
     async fn letter(&mut self, except: &[i64]) -> Result<Option<DeadLetter>, Lost> {
         let id = self.id;
         let chosen = self.statement(|world| {
+            // One that was passed over is not run.
+            world.open.get_mut(&id).expect("a transaction").letter = None;
             let mut runnable = world.runnable(world.open[&id].part);
             runnable.retain(|event| !except.contains(&(*event as i64)));
             if runnable.is_empty() {
@@ -508,12 +597,15 @@ impl Session for Connection {
                 return Some(None);
             }
             let (attempts, part, offset) = (letter.attempts, letter.part, letter.offset);
+            let (is_gap, is_accepted) = (letter.is_gap, letter.is_accepted);
             let record = world.record(part, offset, event, false);
             world.open.get_mut(&id).expect("a transaction").letter = Some(event);
             Some(Some(DeadLetter {
                 id: event as i64,
                 attempts,
                 record,
+                is_gap,
+                is_accepted,
             }))
         })
         .await
@@ -527,14 +619,25 @@ impl Session for Connection {
         let (id, first) = (self.id, letter.id as usize);
         self.statement(|world| {
             let head = &world.disk.letters[&first];
+            let place = |event: usize, it: &world::DeadLetter| {
+                if it.is_gap {
+                    (world.events[event].version, event)
+                } else {
+                    (None, it.number)
+                }
+            };
             let mut behind: Vec<_> = world.disk.letters.iter().collect();
             behind.retain(|(event, it)| {
                 let is_of_key = world.events[**event].key == world.events[first].key;
-                is_of_key && it.status.is_open() && it.number > head.number
+                is_of_key
+                    && it.status.is_open()
+                    && it.is_gap == head.is_gap
+                    && place(**event, it) > place(first, head)
             });
-            behind.sort_by_key(|(_, it)| it.number);
-            let may_follow =
-                |it: &world::DeadLetter| rule::may_run(it.status) && it.part == head.part;
+            behind.sort_by_key(|(event, it)| place(**event, it));
+            let may_follow = |it: &world::DeadLetter| {
+                (it.is_gap || rule::may_run(it.status)) && it.part == head.part
+            };
             if !world.has(Rule::FollowInOrder) {
                 behind.retain(|(_, it)| may_follow(it));
             }
@@ -543,6 +646,8 @@ impl Session for Connection {
                 id: *event as i64,
                 attempts: it.attempts,
                 record: world.record(it.part, it.offset, *event, false),
+                is_gap: it.is_gap,
+                is_accepted: it.is_accepted,
             });
             let followers: Vec<_> = followers.collect();
             let open = world.open.get_mut(&id).expect("a transaction");
@@ -635,6 +740,24 @@ impl Lookup for Connection {
 }
 
 impl World {
+    /// Locks the versions of these keys, if the session has a transaction. `None`: it must wait.
+    fn lock_versions<'a>(
+        &mut self,
+        session: usize,
+        of: impl Iterator<Item = &'a Aggregate>,
+    ) -> Option<()> {
+        if !self.open.contains_key(&session) {
+            return Some(());
+        }
+        let keys: HashSet<_> = of.map(|it| it.key.clone()).collect();
+        let mut others = self.open.iter().filter(|(other, _)| **other != session);
+        others
+            .all(|(_, open)| open.keys.is_disjoint(&keys))
+            .then_some(())?;
+        self.open.get_mut(&session)?.keys.extend(keys);
+        Some(())
+    }
+
     fn put_letter(&mut self, session: usize, part: usize, letter: &NewDeadLetter<'_>) {
         let event: usize = letter.record.event_id.parse().expect("a number");
         self.note(|| {
@@ -655,7 +778,7 @@ impl World {
             self.fail("a record that was read again was taken for an old one");
         }
         let status = letter.status();
-        if status == Status::Pending && letter.retry_after.is_none() {
+        if status == Status::Pending && letter.retry_after.is_none() && !letter.is_gap() {
             self.fail("a letter is pending without a retry");
         }
         let row = world::DeadLetter {
@@ -666,6 +789,9 @@ impl World {
             attempts: 0,
             is_due: letter.retry_after.is_some(),
             is_old,
+            is_gap: letter.is_gap(),
+            is_late: matches!(letter.cause, Cause::Waits(Wait::Late(_))),
+            is_accepted: false,
         };
         let keeps_claim = self.has(Rule::LetterClaims);
         let open = self.open.get_mut(&session).expect("a transaction");

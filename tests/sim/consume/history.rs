@@ -10,7 +10,7 @@ use std::{
 };
 
 use walpost::{
-    consume::core::{Record, Session, Settings, sql},
+    consume::core::{Record, Session, Settings, VersionGaps, sql},
     core::dead_letter::state::Change,
 };
 
@@ -78,6 +78,7 @@ fn often(rule: Option<Rule>) -> &'static [Fault] {
         Some(Rule::MovedKeys | Rule::MovedBetweenOld) => {
             &[Fault::Grow, Fault::CleanUp, Fault::Repeat]
         }
+        Some(Rule::BehindGapLetter) => &[Fault::ReleaseLate],
         Some(Rule::FollowInOrder) => &[Fault::CleanUp, Fault::ReleaseLate],
         Some(Rule::BoundAfterClaim | Rule::UndatedIsOld) => &[Fault::CleanUp, Fault::Repeat],
         _ => &[],
@@ -136,7 +137,13 @@ async fn own(world: Shared, session: usize, part: usize, start: Instant) {
         world: world.clone(),
         id: session,
     };
+    let version_gaps = if world.borrow().holds_gaps {
+        VersionGaps::Hold { first: Some(1) }
+    } else {
+        VersionGaps::Allow
+    };
     let settings = Settings {
+        version_gaps,
         batch_rows: 1 + world.borrow_mut().dice.below(4),
         retry_limit: Duration::from_secs(RETRY_LIMIT as u64),
         transaction: Duration::from_secs(100),
@@ -350,6 +357,16 @@ impl World {
 
     fn change(&mut self, event: usize, change: Change) {
         self.note(|| format!("an operator acts on letter {event}: {change:?}"));
+        if self.holds_gaps
+            && change == Change::Replay
+            && self.disk.letters[&event].status.allows(change)
+        {
+            // The function waits for the partition's transaction.
+            if self.is_locked(self.disk.letters[&event].part) {
+                return;
+            }
+            self.accept(event);
+        }
         let letter = self.disk.letters.get_mut(&event).expect("a letter");
         letter.status.apply(change);
     }
@@ -407,6 +424,10 @@ pub fn run(seed: u64, without: Option<Rule>, with_trace: bool) -> Result<(), Str
         claims: world.dice.one_in(2),
         ..Application::default()
     });
+    world.holds_gaps = match without {
+        Some(rule) => matches!(rule, Rule::WakeGapLetters | Rule::BehindGapLetter),
+        None => world.dice.one_in(3),
+    };
     let steps = 100 + world.dice.below(900);
     let mut history = History {
         members: vec![0; world.parts()],

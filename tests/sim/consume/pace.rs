@@ -34,6 +34,7 @@ fn settings() -> Settings {
         retry_limit: Duration::from_secs(3600),
         transaction: TIMEOUT,
         retry_after: Vec::new(),
+        version_gaps: Default::default(),
     }
 }
 
@@ -151,6 +152,17 @@ impl Session for Bench {
         unreachable!("events without versions cause no statement")
     }
 
+    async fn first_gap_letters(
+        &mut self,
+        _: &[Aggregate],
+    ) -> Result<Vec<(Aggregate, (i64, i64))>, ()> {
+        unreachable!("events without versions cause no statement")
+    }
+
+    async fn wake_gap_letters(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), ()> {
+        unreachable!("events without versions cause no statement")
+    }
+
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, ()> {
         self.calls += 1;
         if let Some(code) = self.lacks
@@ -180,6 +192,8 @@ impl Session for Bench {
             id,
             attempts: 0,
             record: record(id),
+            is_gap: false,
+            is_accepted: false,
         }))
     }
 

@@ -15,6 +15,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Event {
     pub key: Option<&'static str>,
+    pub version: Option<i64>,
     pub at: i64,
     pub kind: Kind,
     /// An operator has mended what made it fail.
@@ -49,14 +50,16 @@ impl World {
             false => 0,
         };
         let (event, at) = (self.events.len(), self.now + ahead);
+        let version = self.next_version(key);
         self.events.push(Event {
             key,
+            version,
             at,
             kind,
             is_mended: false,
             unanswered: None,
         });
-        if key.is_some() && self.dice.one_in(10) {
+        if key.is_some() && self.dice.one_in(if self.holds_gaps { 4 } else { 10 }) {
             self.late.push_back(event);
         } else {
             self.publish(event, false);
@@ -178,7 +181,9 @@ impl World {
     }
 
     pub fn record(&self, part: usize, offset: i64, event: usize, is_replay: bool) -> Record {
-        let Event { key, at, .. } = self.events[event];
+        let Event {
+            key, at, version, ..
+        } = self.events[event];
         let is_undated = is_replay && self.is_undated;
         Record {
             partition: part as i32,
@@ -188,6 +193,7 @@ impl World {
             at: if is_undated { at.max(self.now) } else { at },
             is_undated: is_undated && self.has(Rule::UndatedIsOld),
             is_replay,
+            version,
             ..Record::default()
         }
     }

@@ -50,6 +50,9 @@ impl World {
                 None => return Err("lost".into()),
             }
         }
+        if self.holds_gaps {
+            return self.version_verdict();
+        }
         // Adding partitions moves keys, and their order with them.
         if self.has_grown() {
             return Ok(());

@@ -9,7 +9,7 @@ use std::{
 pub use walpost::core::dead_letter::state::Status;
 
 use crate::{
-    consume::{database::Transaction, topic::Event},
+    consume::{database::Transaction, gaps::Stored, topic::Event},
     dice::Dice,
 };
 
@@ -56,6 +56,8 @@ rules! {
     GapStops
     MovedKeys
     MovedBetweenOld
+    WakeGapLetters
+    BehindGapLetter
 }
 
 #[derive(Clone, Debug)]
@@ -70,6 +72,10 @@ pub struct DeadLetter {
     pub is_due: bool,
     /// Whether its event was applied is forgotten.
     pub is_old: bool,
+    /// Its code is `version_gap`, or `version_late`.
+    pub is_gap: bool,
+    pub is_late: bool,
+    pub is_accepted: bool,
 }
 
 /// A row of the inbox.
@@ -93,6 +99,7 @@ pub struct Disk {
     /// Of each partition: letters as they were before the owner's last commit.
     pub before: Vec<BTreeMap<usize, DeadLetter>>,
     pub effects: Vec<usize>,
+    pub versions: Stored,
 }
 
 impl Disk {
@@ -146,6 +153,11 @@ pub struct World {
     pub outages: usize,
     /// Lost to retention, and accepted.
     pub skipped: BTreeSet<usize>,
+
+    /// Events with a key have versions from 1 on, and gaps hold.
+    pub holds_gaps: bool,
+    /// An operator has accepted their versions, also if a backup lacks that.
+    pub accepted: BTreeSet<usize>,
 }
 
 #[derive(Default)]
@@ -196,6 +208,8 @@ impl World {
             outage: false,
             outages: 1,
             skipped: BTreeSet::new(),
+            holds_gaps: false,
+            accepted: BTreeSet::new(),
             dice,
         }
     }

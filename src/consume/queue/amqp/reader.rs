@@ -205,6 +205,7 @@ impl Reader {
         drop(database);
         info!(host = client.host(), "subscribed to the queue");
         reading.progress.joins();
+        reading.progress.lock().rebalances += 1;
         reading.progress.works(Source::Queue);
         let is_counted = has_messages && stored.is_ok();
         let ended = pump.run(connection, &mut self.reading, is_counted).await;
