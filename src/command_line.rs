@@ -19,12 +19,18 @@ const WITHOUT_SHARD: [&str; 2] = ["consume", "shadow"];
 struct Options {
     config: Option<String>,
     shard: Option<String>,
+    /// The configuration is that of a consumer alone, so it does not fit `replay`.
+    lacks_outbox: bool,
 }
 
 /// Sets the options that advice repeats. Only the first call counts.
-pub fn repeat(config: Option<&Path>, shard: Option<String>) {
+pub fn repeat(config: Option<&Path>, shard: Option<String>, lacks_outbox: bool) {
     let config = config.map(|path| shell_word(&path.to_string_lossy()));
-    OPTIONS.get_or_init(|| Options { config, shard });
+    OPTIONS.get_or_init(|| Options {
+        config,
+        shard,
+        lacks_outbox,
+    });
 }
 
 /// Returns the whole command for these arguments, such as `recover --all`.
@@ -77,7 +83,7 @@ impl Options {
     fn missing_in(&self, arguments: &str) -> String {
         let verb = arguments.split(' ').next().unwrap_or_default();
         let mut missing = String::new();
-        if WITHOUT_CONFIG.contains(&verb) {
+        if WITHOUT_CONFIG.contains(&verb) || (self.lacks_outbox && verb == "replay") {
             return missing;
         }
         let shard = self.shard.as_ref();
@@ -109,9 +115,10 @@ mod tests {
         let options = Options {
             config: Some(shell_word("it's.toml")),
             shard: Some("2/4".into()),
+            lacks_outbox: true,
         };
-        let text = "`walpost init --shard 1/4`, `walpost docs shards`, `walpost run && walpost shadow`, `walpost cut";
-        let whole = r"`walpost init --shard 1/4 --config 'it'\''s.toml'`, `walpost docs shards`, `walpost run --config 'it'\''s.toml' --shard 2/4 && walpost shadow --config 'it'\''s.toml'`, `walpost cut";
+        let text = "`walpost init --shard 1/4`, `walpost docs shards`, `walpost replay`, `walpost run && walpost shadow`, `walpost cut";
+        let whole = r"`walpost init --shard 1/4 --config 'it'\''s.toml'`, `walpost docs shards`, `walpost replay`, `walpost run --config 'it'\''s.toml' --shard 2/4 && walpost shadow --config 'it'\''s.toml'`, `walpost cut";
         assert_eq!(options.complete(text, str::to_owned), whole);
         assert_eq!(options.complete(whole, str::to_owned), whole);
         assert_eq!(Options::default().complete(text, str::to_owned), text);

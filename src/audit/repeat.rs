@@ -243,9 +243,7 @@ pub async fn resend_refusal(
 ) -> Option<String> {
     let check = async {
         for (section, mapping) in config.outbox.iter().zip(&mappings(config)?) {
-            if scope::unreadable(config).is_some()
-                || !(outbox.is_empty() || mapping.table.is(outbox))
-            {
+            if !(outbox.is_empty() || mapping.table.is(outbox)) {
                 continue;
             }
             let reader = Reader::describe(info, mapping, APPLICATION).await?;
@@ -253,6 +251,16 @@ pub async fn resend_refusal(
             let Some(chosen) = Chosen::event(&reader, event_id).await? else {
                 continue;
             };
+            if are_different_events(&reader, &chosen).await? {
+                return Ok(Some(format!(
+                    "event {event_id} was not resent: several events of table {} have this id. Select the row by `walpost replay` \
+                     with --from-seq instead",
+                    mapping.table
+                )));
+            }
+            if scope::unreadable(config).is_some() {
+                continue;
+            }
             let repeat = Repeat {
                 config,
                 info,
@@ -292,4 +300,20 @@ pub async fn resend_refusal(
         );
         None
     })
+}
+
+/// Returns whether the rows of one event id differ in topic or key. Some libraries write a row for
+/// each handler of one event.
+pub async fn are_different_events(reader: &Reader, chosen: &Chosen) -> anyhow::Result<bool> {
+    let (mut namer, mut first, mut differ) = (Namer::default(), None, false);
+    reader.begin().await?;
+    let mut tuples = chosen.rows(reader).await?;
+    while let Some(tuple) = tuples.next().await? {
+        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+        let named = namer.name(&row);
+        let address = digest((named.topic, named.key));
+        differ |= *first.get_or_insert(address) != address;
+    }
+    reader.end().await?;
+    Ok(differ)
 }

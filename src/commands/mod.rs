@@ -54,7 +54,11 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     };
     let (config, settings) = config::load(cli.config.as_deref(), &env)?;
     let shard = shards::named(&config, &settings);
-    command_line::repeat(cli.config.as_deref(), shard.clone());
+    command_line::repeat(
+        cli.config.as_deref(),
+        shard.clone(),
+        config.outbox.is_empty(),
+    );
     shards::announce(&config, &cli.command)?;
     match cli.command {
         Command::Init(options) => init::init(&config, &env, &options, shard.is_some()).await,

@@ -45,10 +45,10 @@ async fn find(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<Str
     let since: Option<i64> = row.try_get(0)?;
     let since = since.map(Timestamp::from_second).transpose()?;
     let since = since.map_or("TIME_OF_THE_FIRST_EVENT".into(), |at| at.to_string());
-    // Without this process's `--config`: the publisher has a configuration of its own.
     Ok(Some(format!(
         "queue {} was deleted, with its messages and its bindings. Once it is created and bound again, \
-         run `walpost replay --from {since}` with the publisher's configuration",
+         run `walpost replay --from {since}` with the publisher's configuration (if rows are backdated or lack \
+         a time, select them by --from-seq instead)",
         consumer.topic
     )))
 }

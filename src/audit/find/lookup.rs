@@ -9,6 +9,7 @@ use super::{APPLICATION, answer::TableRow, search::Expected};
 use crate::{
     audit::{
         identity::{Namer, shown, zone_margin},
+        repeat::are_different_events,
         scope,
     },
     config::Config,
@@ -24,6 +25,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, sql},
         outbox::{
+            around::Chosen,
             audited::{self, RowFacts},
             reader::Reader,
         },
@@ -41,6 +43,8 @@ pub struct Located {
     pub stored_id: String,
     pub key: Option<String>,
     pub aggregate_type: Option<String>,
+    /// The table has another event with this id.
+    pub shares_id: bool,
     pub shown: TableRow,
     pub facts: RowFacts,
     pub expected: Expected,
@@ -84,7 +88,12 @@ pub async fn locate(
         .key
         .filter(|_| !scope::has_encoded_keys(&shape.mapping));
     let text = |id: Option<&[u8]>| String::from_utf8_lossy(id.unwrap_or_default()).into_owned();
+    let shares_id = match Chosen::event(reader, &text(row.event_id())).await? {
+        Some(chosen) => are_different_events(reader, &chosen).await?,
+        None => false,
+    };
     Ok(Some(Located {
+        shares_id,
         mapping: shape.mapping.clone(),
         event_id: text(named.id),
         stored_id: text(row.event_id()),

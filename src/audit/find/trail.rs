@@ -112,6 +112,9 @@ impl<'a> Trail<'a> {
             }
             self.answer.notes.push(format!("{error:#}"));
         }
+        if self.row.as_ref().is_some_and(|row| row.shares_id) {
+            self.doubt_shared_id();
+        }
         self.answer.consumers = consumers::states(self.client, self.config, &self.answer).await?;
         Ok(self.answer)
     }
@@ -560,6 +563,19 @@ impl<'a> Trail<'a> {
         let id = self.answer.dead_letter.unwrap_or_default();
         let text = format!("published: the broker acknowledged it when dead letter {id} was sent");
         self.conclude(State::Published, Some(Proof::DeadLetter), text);
+    }
+
+    /// One published event says nothing about the others with its id.
+    fn doubt_shared_id(&mut self) {
+        let audit = self.command("audit");
+        self.note(format!(
+            "its table has several events with this id, and one was followed: `{audit}` checks each"
+        ));
+        if self.answer.state == State::Published {
+            let one = &self.answer.summary;
+            let text = format!("unknown: the id is not unique; one of its events is {one}");
+            self.conclude(State::Unknown, None, text);
+        }
     }
 
     fn waiting(&mut self, why: &str) {

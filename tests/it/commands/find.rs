@@ -294,3 +294,20 @@ fn an_event_of_another_shard_is_followed_in_its_own_slot() {
             .expect(code, &["shards 1/2, 2/2", "set `postgres.shard`"]);
     }
 }
+
+#[test]
+fn an_id_of_two_events_is_neither_called_published_nor_resent() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.sql.run(
+        "DO $$ BEGIN EXECUTE (SELECT string_agg(format('ALTER TABLE public.outbox DROP CONSTRAINT %I', conname), ';')
+         FROM pg_constraint WHERE conrelid = 'public.outbox'::regclass AND contype IN ('p', 'u')); END $$",
+    );
+    let id = scene.insert("a", 1).remove(0);
+    scene.insert_row(&[("event_id", &format!("'{id}'")), ("aggregate_id", "'b'")]);
+    publish(&scene, &walpost);
+    let answer = walpost.command(&["find", &id, "--json"]).json();
+    assert_eq!(answer["state"], "unknown", "{answer}");
+    let resent = walpost.command(&["dead-letters", "resend", "--event-id", &id]);
+    resent.expect(1, &["several events"]);
+}
