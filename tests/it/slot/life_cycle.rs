@@ -186,7 +186,7 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
     );
     operator.run("COMMIT");
     walpost
-        .command(&["uninstall", "--yes"])
+        .command(&["uninstall", "--yes", "--force"])
         .expect(0, &["without this slot"]);
 
     let (old, new) = (scene.tag.clone(), format!("{}_b", scene.tag));
