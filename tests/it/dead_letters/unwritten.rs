@@ -93,7 +93,7 @@ fn a_key_of_any_length_is_kept_and_a_letter_that_the_table_refuses_holds_up_no_o
         .map(|key| scene.row(&[("aggregate_id", key), ("payload", &payload)]))
         .join("; ");
     let ids = scene.sql.column(&format!("BEGIN; {rows}; COMMIT"));
-    let words = ["walpost.dead_letter refuses it", "\"ours\"", &ids[1]];
+    let words = ["walpost.dead_letter refuses it", "constraint ours", &ids[1]];
     run.expect_end(5, &words, 60);
     let kept: Vec<String> = letters(&scene).into_iter().map(|l| l.event_id).collect();
     assert!(kept.contains(&ids[0]), "{kept:?}");
