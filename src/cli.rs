@@ -2,7 +2,9 @@
 
 mod audit;
 pub mod dead_letters;
+pub mod docs;
 mod import_debezium;
+pub mod logging;
 mod page;
 mod replay;
 mod shadow;
@@ -22,11 +24,13 @@ pub use replay::Replay;
 pub use shadow::{Ignored, Shadow};
 
 use crate::{
+    base::{
+        table_name::TableName,
+        time::{parse_duration, parse_time},
+    },
+    cli::docs::Page,
     config::Shard,
     core::wal::position::Lsn,
-    docs::Page,
-    table_name::TableName,
-    time::{parse_duration, parse_time},
 };
 
 /// Publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.

@@ -34,5 +34,3 @@ pub mod roster;
 pub mod start;
 pub mod subscription;
 pub mod supervisor;
-pub mod topic_reader;
-pub mod topic_scan;

@@ -6,11 +6,13 @@ use std::process::ExitCode;
 
 use tokio::signal::unix::{SignalKind, signal};
 use walpost::{
-    cli::{Cli, Command, Preview},
+    base::error::Exit,
+    cli::{
+        Cli, Command, Preview,
+        logging::{self, Reader},
+    },
     commands,
-    env::Env,
-    error::Exit,
-    logging::{self, Reader},
+    os::env::Env,
 };
 
 /// The Kafka client's too, where the platform has it so: each record has a dozen allocations there that
@@ -56,7 +58,7 @@ fn main() -> ExitCode {
             let is_publisher = matches!(cli.command, Command::Run(_));
             let command = commands::execute(cli, Env::of_process());
             let outcome = match is_publisher {
-                true => walpost::reactor::block_on(&runtime, command)?,
+                true => walpost::os::reactor::block_on(&runtime, command)?,
                 false => runtime.block_on(command),
             };
             // A name look-up that hangs must not keep the process from ending.

@@ -33,8 +33,8 @@ use crate::{
     config::{Config, Delayed, mappings},
     core::record::relation::Mapping,
     dead_letters::{operator, operator_session::OperatorSession, writer::Writer},
-    env::Env,
     observe::{metrics::Metrics, snapshot::State, wal},
+    os::{env::Env, shutdown::Shutdown},
     postgres::{
         client::conninfo::ConnInfo,
         slot::{
@@ -42,7 +42,6 @@ use crate::{
             monitor::{Monitor, Refresh},
         },
     },
-    shutdown::Shutdown,
     sink::{SinkIo, with_sink},
 };
 

@@ -18,7 +18,7 @@ use self::{
 use crate::{
     config::Config,
     consume::launcher::Launcher,
-    env::Env,
+    os::env::Env,
     pipeline::{OnStop, Pipeline},
 };
 

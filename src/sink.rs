@@ -14,14 +14,13 @@ use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
 use self::{contact::OnContact, profile::Profile, sample::Sample};
 use crate::{
+    base::{error::Stop, finding::Findings},
     config::Config,
     core::{
         Now,
         dead_letter::copy::Copy,
         sink::{ClosureKind, Sink},
     },
-    error::Stop,
-    finding::Findings,
 };
 
 /// Evaluates an expression in which `$io` names the [`SinkIo`] that the configuration selects.

@@ -13,9 +13,9 @@ use std::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_postgres::NoTls;
 use walpost::{
+    base::error::{Exit, Failure},
     config::Postgres,
-    env::{Env, Secret},
-    error::{Exit, Failure},
+    os::env::{Env, Secret},
     postgres::{
         client::{conninfo::ConnInfo, sql},
         replication::connect,

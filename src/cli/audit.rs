@@ -7,7 +7,7 @@ use clap::Args;
 use jiff::Timestamp;
 
 use super::timeout;
-use crate::{table_name::TableName, time::parse_time};
+use crate::base::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
 pub struct Find {

@@ -6,7 +6,7 @@ use clap::{
 };
 use jiff::Timestamp;
 
-use crate::{core::dead_letter::state::Status, time::parse_time};
+use crate::{base::time::parse_time, core::dead_letter::state::Status};
 
 #[derive(Clone, Debug, Args)]
 pub struct DeadLetters {

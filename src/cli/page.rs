@@ -7,7 +7,7 @@ use clap::{
     builder::{EnumValueParser, PossibleValue, TypedValueParser},
 };
 
-use crate::docs::Page;
+use crate::cli::docs::Page;
 
 /// Wraps clap's parser, so that help, completion and errors still list the pages.
 #[derive(Clone)]

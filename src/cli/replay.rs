@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 
-use crate::{table_name::TableName, time::parse_time};
+use crate::base::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("range").args(["from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]

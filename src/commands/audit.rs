@@ -13,19 +13,20 @@ use anyhow::Context as _;
 
 use super::{output::Out, progress::Progress};
 use crate::{
-    audit::{
-        report::{Example, Report},
-        table::{Asked, Audit, Observer, Options, possible},
+    base::{
+        error::{Exit, Stop},
+        time::TimeRange,
     },
     cli,
     config::{Config, mappings},
-    consume::topic_scan::Scan,
-    env::Env,
-    error::{Exit, Stop},
+    kafka::topic_scan::Scan,
+    os::{env::Env, shutdown::Shutdown},
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
-    shutdown::Shutdown,
     stop,
-    time::TimeRange,
+    tools::audit::{
+        report::{Example, Report},
+        table::{Asked, Audit, Observer, Options, possible},
+    },
 };
 
 /// For one request to Kafka.

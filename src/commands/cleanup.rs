@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use super::output::{Out, agreed};
 use crate::{
+    base::error::Exit,
     cli,
     config::{Config, Mode, Outbox, mappings},
     core::wal::position::Lsn,
-    env::Env,
-    error::Exit,
+    os::{env::Env, shutdown::Shutdown},
     pipeline::cleanup::limits,
     postgres::{
         client::{conninfo::ConnInfo, quote::table, sql},
@@ -32,7 +32,6 @@ use crate::{
             query::query_facts,
         },
     },
-    shutdown::Shutdown,
     stop,
 };
 

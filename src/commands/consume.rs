@@ -1,6 +1,6 @@
 //! `walpost consume`: applies the events of a topic until a signal or a fatal error.
 
-use crate::{cli, config::Config, env::Env, error::Exit, service};
+use crate::{base::error::Exit, cli, config::Config, os::env::Env, service};
 
 pub async fn consume(config: &Config, env: &Env, options: &cli::Consume) -> anyhow::Result<Exit> {
     let mut names = options.names.clone();

@@ -8,13 +8,13 @@ use tokio_postgres::Client;
 
 use super::{output::Out, status::publisher};
 use crate::{
+    base::error::Exit,
     cli,
     config::Config,
     core::wal::position::Lsn,
     dead_letters::operator,
-    env::Env,
-    error::Exit,
     observe::status::{InFlight, PublisherPart},
+    os::env::Env,
     postgres::{
         admin::{activity::has_publisher, slot_position},
         client::{conninfo::ConnInfo, error::explain, sql},

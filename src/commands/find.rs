@@ -1,13 +1,13 @@
 //! `walpost find`: where one event is.
 
 use crate::{
-    audit::find::{Limits, NEWEST_RECORDS, find_with},
+    base::error::Exit,
     cli,
     commands::output::{Out, print},
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::client::conninfo::ConnInfo,
+    tools::audit::find::{Limits, NEWEST_RECORDS, find_with},
 };
 
 pub async fn find(config: &Config, env: &Env, options: &cli::Find) -> anyhow::Result<Exit> {

@@ -15,7 +15,7 @@ use clap_mangen::{
 };
 
 use super::output::TO_STDOUT;
-use crate::{cli::Cli, docs::Page};
+use crate::cli::{Cli, docs::Page};
 
 pub fn completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();

@@ -5,17 +5,20 @@ mod report;
 
 use self::report::Initialised;
 use crate::{
+    base::error::Exit,
     cli,
-    commands::{output::Out, progress::follow, shards},
+    commands::{output::Out, progress::follow},
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::{
         admin::script::{self, Runner},
         client::conninfo::ConnInfo,
         slot::facts::Names,
     },
-    tools::slot::{self, Setup, plan::init::Options},
+    tools::{
+        check::shards,
+        slot::{self, Setup, plan::init::Options},
+    },
 };
 
 /// `names_shard`: the configuration says which shard is meant, or that none is.

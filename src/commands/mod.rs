@@ -1,14 +1,12 @@
 //! One file per command.
 
 mod audit;
-pub mod check;
 pub mod cleanup;
 pub mod consume;
 mod dead_letters;
 pub mod drain;
 mod find;
 mod generate;
-mod import_debezium;
 pub mod init;
 pub(crate) mod output;
 pub mod preview;
@@ -17,8 +15,6 @@ pub mod recover;
 pub mod replay;
 pub mod resume;
 mod run;
-mod shadow;
-mod shards;
 pub mod skip;
 pub mod status;
 pub mod uninstall;
@@ -26,12 +22,15 @@ pub mod uninstall;
 pub use output::is_closed_pipe;
 
 use crate::{
-    audit::slot_copy,
-    cli::{Cli, Command},
-    command_line, config, docs,
-    env::Env,
-    error::Exit,
+    base::{command_line, error::Exit},
+    cli::{Cli, Command, docs},
+    config,
+    os::env::Env,
     stop,
+    tools::{
+        check::{self, shards},
+        debezium::{import as import_debezium, shadow},
+    },
 };
 
 /// Runs the command that was asked for. Its results are on stdout; the caller prints the error.

@@ -6,9 +6,12 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 
-pub use crate::terminal::quantity;
+pub use crate::os::terminal::quantity;
 use crate::{
-    command_line::complete, error::Exit, stop, terminal::shown, time::TimeRange, tools::slot::Say,
+    base::{command_line::complete, error::Exit, time::TimeRange},
+    os::terminal::shown,
+    stop,
+    tools::slot::Say,
 };
 
 /// Where the lines go while a command works.

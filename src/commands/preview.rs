@@ -11,13 +11,12 @@ use anyhow::ensure;
 use tracing::{info, warn};
 
 use self::{line::Lines, printer::Printer};
-use super::slot_copy::{Row, SlotCopy, ticks};
 use crate::{
+    base::error::{Exit, Stop},
     cli,
     config::Config,
     core::{record::row::Origin, wal::position::Lsn},
-    env::Env,
-    error::{Exit, Stop},
+    os::env::Env,
     postgres::{
         client::{conninfo::ConnInfo, sql},
         replication::stream::Event,
@@ -28,6 +27,7 @@ use crate::{
         },
     },
     stop,
+    tools::audit::slot_copy::{Row, SlotCopy, ticks},
 };
 
 const APPLICATION: &str = "walpost:preview";

@@ -1,11 +1,11 @@
 //! `walpost recover`.
 
 use crate::{
+    base::error::Exit,
     cli::{self, LostSince},
     commands::{output::Out, progress::follow},
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     tools::slot::{
         self, Setup,

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use self::topics::{Topic, Topics};
 use crate::{
-    audit::repeat::Repeat,
+    base::error::{Exit, Stop},
     cli,
     commands::{
         output::{Out, quantity},
@@ -24,8 +24,7 @@ use crate::{
         wal::position::Lsn,
     },
     dead_letters::store::{self, Refused},
-    env::Env,
-    error::{Exit, Stop},
+    os::{env::Env, shutdown::Shutdown},
     pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
@@ -44,10 +43,12 @@ use crate::{
             query::query_facts,
         },
     },
-    shutdown::Shutdown,
     sink::{SinkIo, with_sink},
     stop,
-    tools::slot::{GapReport, named},
+    tools::{
+        audit::repeat::Repeat,
+        slot::{GapReport, named},
+    },
 };
 
 const APPLICATION: &str = "walpost:replay";

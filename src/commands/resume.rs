@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use crate::{
+    base::error::Exit,
     cli,
     commands::output::Out,
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::{
         client::{conninfo::ConnInfo, sql},
         slot::{

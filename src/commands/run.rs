@@ -1,6 +1,6 @@
 //! `walpost run`: publishes until a signal or a fatal error.
 
-use crate::{cli, config::Config, env::Env, error::Exit, pipeline::OnStop, service};
+use crate::{base::error::Exit, cli, config::Config, os::env::Env, pipeline::OnStop, service};
 
 pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Result<Exit> {
     let on_stop = if options.exit_on_stop {

@@ -1,7 +1,7 @@
 //! `walpost skip`.
 
 use crate::{
-    cli, commands::output::Out, config::Config, env::Env, error::Exit,
+    base::error::Exit, cli, commands::output::Out, config::Config, os::env::Env,
     postgres::client::conninfo::ConnInfo, tools::slot,
 };
 

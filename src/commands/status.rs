@@ -21,21 +21,23 @@ use tokio::{
 use tokio_postgres::Client;
 
 use crate::{
+    base::{
+        command_line::{complete, complete_in_json},
+        error::{Exit, Stop},
+        finding::split,
+    },
     cli,
-    command_line::{complete, complete_in_json},
     commands::output::TO_STDOUT,
     config::{Config, Delayed},
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
-    env::Env,
-    error::{Exit, Stop},
-    finding::split,
-    http_client,
+    net::http_client,
     observe::{
         delayed::DelayedStatus,
         status::{PublisherPart, RoleName, StatusObject, object},
         wal::duration,
     },
+    os::{env::Env, terminal::shown},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::delayed,
@@ -47,7 +49,6 @@ use crate::{
             timeline::History,
         },
     },
-    terminal::shown,
 };
 
 /// Between two looks of `--watch`.
@@ -183,7 +184,7 @@ async fn query(
             );
         }
     }
-    super::shards::warn_of_missing(client, names, &facts).await;
+    crate::tools::check::shards::warn_of_missing(client, names, &facts).await;
     let publisher = publisher(&config.http.listen, names, &facts).await;
     let mut object = object(names, Some(&facts), letters, publisher.as_ref());
     if object.delayed.is_empty() {
@@ -214,11 +215,7 @@ async fn query_delayed(client: &Client, config: &Config) -> Vec<DelayedStatus> {
 }
 
 /// What the publisher of this slot says at `http.listen`; `None` without an answer.
-pub(super) async fn publisher(
-    listen: &str,
-    names: &Names,
-    facts: &SlotFacts,
-) -> Option<PublisherPart> {
+pub async fn publisher(listen: &str, names: &Names, facts: &SlotFacts) -> Option<PublisherPart> {
     let answer = timeout(ASK_TIMEOUT, ask(listen)).await.ok()?;
     let answer = answer
         .inspect_err(|error| tracing::debug!("no publisher answers at http.listen: {error:#}"));
@@ -331,7 +328,7 @@ fn headline(o: &StatusObject) -> String {
 }
 
 /// Says how many events wait in open dead letters; `None` without any.
-pub(super) fn unpublished(letters: &DeadLetterCounts) -> Option<String> {
+pub fn unpublished(letters: &DeadLetterCounts) -> Option<String> {
     match letters.pending + letters.replaying + letters.held + letters.dead {
         0 => None,
         1 => Some("1 event is not published".into()),

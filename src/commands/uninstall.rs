@@ -4,10 +4,10 @@ use std::io::{self, IsTerminal as _};
 
 use super::output::{Out, agreed};
 use crate::{
+    base::error::Exit,
     cli,
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::client::conninfo::ConnInfo,
     stop,
     tools::slot::{Uninstall, plan::uninstall::Options},

@@ -6,7 +6,7 @@ use regex::Regex;
 use serde::Deserialize;
 
 use super::{Problem, schemas::Decode, units};
-use crate::{core::record::topic_template::is_valid_topic, table_name::TableName};
+use crate::{base::table_name::TableName, core::record::topic_template::is_valid_topic};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]

@@ -16,9 +16,10 @@ use tracing::warn;
 
 use super::{Kafka, Problem};
 use crate::{
+    base::error::{Exit, Stop},
     core::sink::kafka::partitioner::Partitioner,
-    error::{Exit, Stop},
-    stop, text_file,
+    os::text_file,
+    stop,
 };
 
 /// Java's default: producers of other services and we agree on a key's partition.
@@ -448,7 +449,7 @@ mod tests {
     /// The settings go through a hash map: of two names of one property either could win.
     #[test]
     fn settings_of_a_producer_have_one_name_for_each_property() {
-        let ours = crate::sink::kafka::settings::main_producer(
+        let ours = crate::kafka::settings::main_producer(
             "a:1",
             &producer_settings(&kafka("topic.partitioner", "murmur2")).unwrap(),
             &crate::config::Delivery::default(),

@@ -19,9 +19,12 @@ use super::{
     variables::{LISTS, OUTSIDE, PREFIX, Variable, variables},
 };
 use crate::{
-    env::{Env, Setting},
-    error::{Exit, Stop},
-    stop, text_file,
+    base::error::{Exit, Stop},
+    os::{
+        env::{Env, Setting},
+        text_file,
+    },
+    stop,
 };
 
 const DEFAULT_FILE: &str = "walpost.toml";

@@ -4,6 +4,10 @@ use std::sync::Arc;
 
 use super::{Config, Outbox, Problem, outbox::Fields, schemas};
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     core::record::{
         cloudevents::RESERVED,
         mapping::{
@@ -15,9 +19,7 @@ use crate::{
         routing::{Rewrite, Route},
         topic_template::{Part, Template},
     },
-    error::{Exit, Stop},
     stop,
-    table_name::TableName,
 };
 
 /// Attributes of a CloudEvent that no additional column gives: roles do, or the headers, which have the trace context.

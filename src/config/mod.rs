@@ -43,8 +43,8 @@ pub use shard::Shard;
 pub use token::Token;
 
 use crate::{
-    env::Secret,
-    token::{Command, PasswordSource},
+    net::token::{Command, PasswordSource},
+    os::env::Secret,
 };
 
 /// The whole of walpost.toml.

@@ -9,7 +9,7 @@ use super::{
     layers::Source,
     variables::{OUTSIDE, Variable},
 };
-use crate::env::Setting;
+use crate::os::env::Setting;
 
 /// Kafka properties that hold no secret and explain a login that fails. Any other may hold one.
 const HARMLESS: [&str; 3] = ["security.protocol", "sasl.mechanism", "sasl.mechanisms"];

@@ -16,11 +16,11 @@ use super::{
     units,
 };
 use crate::{
+    base::table_name::TableName,
     core::record::{
         mapping::{Additional, ColumnText, Encoding, Format, OnPoison, Preset},
         path::Path,
     },
-    table_name::TableName,
 };
 
 /// A table to publish. Empty text stands for "none" throughout.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use crate::text_file::locate;
+use crate::os::text_file::locate;
 
 /// Resolves each relative path among the file's values. A key holds a path if it ends in `_file`,
 /// is in a table that ends in `_files`, is `token.file` or `outbox.schemas`,

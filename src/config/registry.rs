@@ -6,7 +6,7 @@ use hyper::Uri;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{Consumer, Outbox, Problem, schemas::Decode, token::at_most_one, units};
-use crate::{core::codec, env::Secret};
+use crate::{core::codec, os::env::Secret};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]

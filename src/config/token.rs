@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{Problem, units};
-use crate::token::{Command, Source, aws::is_region};
+use crate::net::token::{Command, Source, aws::is_region};
 
 /// `[kafka.token]`. At most one key is set.
 #[derive(Clone, Debug, Default, Deserialize)]

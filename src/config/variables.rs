@@ -10,8 +10,8 @@ use toml::{
 
 use super::{Config, layers::candidates};
 use crate::{
-    env::Env,
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
+    os::env::Env,
     stop,
 };
 

@@ -10,6 +10,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
 use crate::{
+    base::finding::Findings,
     config::{
         Config,
         kafka::{producer_settings, read_property_files},
@@ -21,13 +22,12 @@ use crate::{
         start::{self, Topic, compare},
         subscription::Subscription,
     },
-    finding::Findings,
-    postgres::client::conninfo::ConnInfo,
-    sink::kafka::{
+    kafka::{
         cluster::{Cluster, Settings},
         factory::{self, Factory},
         settings::main_producer,
     },
+    postgres::client::conninfo::ConnInfo,
 };
 
 /// How long the brokers may take to answer.

@@ -17,16 +17,18 @@ use super::{
     receiver::Receiver,
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::{
         self, Config,
         consumer::{BEFORE_TOPIC, CONCURRENCY, From},
         kafka::{consumer_settings, read_property_files},
     },
-    error::{Exit, Stop},
+    kafka::{errors::check_properties, factory::Factory, settings::member},
     postgres::client::quote::table,
-    sink::kafka::{errors::check_properties, factory::Factory, settings::member},
     stop,
-    table_name::TableName,
 };
 
 /// What applies the events.

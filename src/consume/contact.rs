@@ -14,10 +14,11 @@ use crate::{
         Config,
         kafka::{consumer_settings, read_property_files},
     },
+    kafka::{factory::Factory, settings::probe_producer},
     observe::snapshot::UNANSWERED,
     sink::{
         contact::{Contact, OnContact},
-        kafka::{self, factory::Factory, settings::probe_producer},
+        kafka,
     },
 };
 

@@ -30,7 +30,7 @@ use super::{
     queue_gap, start,
 };
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     postgres::client::conninfo::ConnInfo,
     stop,
 };

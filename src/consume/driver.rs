@@ -31,11 +31,11 @@ use super::{
     records::{Records, broken, is_final, is_gap},
 };
 use crate::{
+    base::error::{Exit, Stop},
     core::dead_letter::circuit_breaker::Guard,
-    error::{Exit, Stop},
+    kafka::{bootstrap::Bootstrap, factory::Factory},
+    os::shutdown::Shutdown,
     postgres::client::conninfo::ConnInfo,
-    shutdown::Shutdown,
-    sink::kafka::{bootstrap::Bootstrap, factory::Factory},
     stop,
 };
 

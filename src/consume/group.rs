@@ -22,11 +22,13 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use super::progress::{Progress, Source};
-use crate::sink::kafka::{
-    factory::{Client, Factory},
-    log_line::{LogLine, failure, is_refused_login, without_guess},
+use crate::{
+    kafka::{
+        factory::{Client, Factory},
+        log_line::{LogLine, failure, is_refused_login, without_guess},
+    },
+    net::token::issuer::ISSUER,
 };
-use crate::token::issuer::ISSUER;
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]

@@ -14,11 +14,11 @@ use super::{
     start::connect,
 };
 use crate::{
+    base::error::{Exit, Stop},
     core::dead_letter::{
         circuit_breaker::Guard,
         privacy::{describe, public},
     },
-    error::{Exit, Stop},
     postgres::{
         client::{conninfo::ConnInfo, error::explain},
         slot::letter_status::{OPEN, statement},

@@ -22,11 +22,13 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
+    base::error::Exit,
     config::Config,
-    env::Env,
-    error::Exit,
+    os::{
+        env::Env,
+        shutdown::{Shutdown, Vital},
+    },
     postgres::client::conninfo::ConnInfo,
-    shutdown::{Shutdown, Vital},
     stop,
 };
 

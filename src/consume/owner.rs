@@ -29,10 +29,14 @@ use super::{
     start::sorted,
 };
 use crate::{
-    backoff::Backoff,
-    error::{Failure, Stop},
-    retry::{Attempted, Retried, keep_trying},
-    shutdown::{Vital, until},
+    base::{
+        backoff::Backoff,
+        error::{Failure, Stop},
+    },
+    os::{
+        retry::{Attempted, Retried, keep_trying},
+        shutdown::{Vital, until},
+    },
 };
 
 /// With nothing to do, the partition is looked at this often: for letters that are due or that operators act on, and

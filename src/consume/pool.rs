@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{consumer::Consumer, database::Connection, deadlocks::Deadlocks};
-use crate::{error::Failure, postgres::client::conninfo::ConnInfo};
+use crate::{base::error::Failure, postgres::client::conninfo::ConnInfo};
 
 pub struct Pool {
     info: ConnInfo,

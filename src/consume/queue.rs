@@ -41,8 +41,8 @@ use super::{
     queue_gap,
 };
 use crate::{
+    base::error::Exit,
     config::RabbitMq,
-    error::Exit,
     postgres::client::{conninfo::ConnInfo, error::explain},
     stop,
 };
@@ -204,7 +204,7 @@ mod amqp {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn read(_: Reading) -> Result<(), crate::error::Stop> {
+    pub async fn read(_: Reading) -> Result<(), crate::base::error::Stop> {
         unreachable!("{ABSENT}")
     }
 }

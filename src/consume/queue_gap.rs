@@ -6,7 +6,10 @@ use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
 use crate::{
-    command_line, consume::consumer::Consumer, error::Exit, postgres::client::error::explain, stop,
+    base::{command_line, error::Exit},
+    consume::consumer::Consumer,
+    postgres::client::error::explain,
+    stop,
 };
 
 /// RabbitMQ has said that the queue does not exist, or has ended a subscription because of that.

@@ -31,8 +31,8 @@ use crate::{
         messages::{Class, Fault},
         privacy::with_summary,
     },
-    http_client::Client,
-    shutdown::until,
+    net::http_client::Client,
+    os::shutdown::until,
 };
 
 /// Of an answer's body, in bytes: an error's text. A longer one ends the connection.

@@ -27,12 +27,12 @@ use super::{
     core::{Record, identity::scope_headers},
     group::{Context, Member, offsets::Offsets},
 };
-use crate::core::{
-    dead_letter::messages::{Class, Fault},
-    record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
-};
 use crate::{
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
+    core::{
+        dead_letter::messages::{Class, Fault},
+        record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
+    },
     stop,
 };
 

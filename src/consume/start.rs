@@ -20,15 +20,15 @@ use super::{
     queue,
 };
 use crate::{
+    base::error::{Exit, Failure, Stop},
     config::consumer::From,
-    error::{Exit, Failure, Stop},
+    kafka::{
+        factory::{self, Factory},
+        topic_id::topic_id,
+    },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         slot::schema_version,
-    },
-    sink::kafka::{
-        factory::{self, Factory},
-        topic_id::topic_id,
     },
     stop,
 };

@@ -14,11 +14,11 @@ use super::{
     start::list_topics,
 };
 use crate::{
+    base::error::{Exit, Stop},
     config::{
         self, Config,
         consumer::{BEFORE_TOPIC, MOST_TOPICS},
     },
-    error::{Exit, Stop},
     stop,
 };
 

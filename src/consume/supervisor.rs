@@ -26,15 +26,16 @@ use super::{
     start::{self, agree, check, connect},
 };
 use crate::{
-    backoff::Backoff,
+    base::{backoff::Backoff, error::Failure},
     config::Config,
     core::dead_letter::circuit_breaker::Guard,
     dead_letters::operator_session::OperatorSession,
-    error::Failure,
+    kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
+    os::{
+        retry::{Attempted, Retried, keep_trying},
+        shutdown::Shutdown,
+    },
     postgres::client::conninfo::ConnInfo,
-    retry::{Attempted, Retried, keep_trying},
-    shutdown::Shutdown,
-    sink::kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
 };
 
 /// librdkafka's default of `session.timeout.ms`.

@@ -33,6 +33,7 @@ use bytes::Bytes;
 use tracing::{info, warn};
 
 use crate::{
+    base::error::Failure,
     core::{
         clock::Now,
         dead_letter::{
@@ -61,7 +62,6 @@ use crate::{
         sink::{Counters, Sink},
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
-    error::Failure,
 };
 
 /// An input from PostgreSQL, a task or a timer. Each message of the stream is one, so large

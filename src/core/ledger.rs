@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 pub use crate::core::wal::position::ConfirmedLsn;
 use crate::{
+    base::faults::Planted,
     core::{
         record::{
             GIANT,
@@ -28,7 +29,6 @@ use crate::{
         wal::position::{Lsn, PgTime, Position},
     },
     fault,
-    faults::Planted,
 };
 
 /// A row's number, counted from 1 over the life of the process; a sink's reports name records by it.

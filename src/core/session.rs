@@ -45,6 +45,7 @@ use self::{
     table::{Requested, TableReader},
 };
 use crate::{
+    base::error::{Exit, Failure},
     core::{
         clock::Now,
         dead_letter::{Poison, messages::OwnDeadLetters},
@@ -57,7 +58,6 @@ use crate::{
             position::{Lsn, PgTime},
         },
     },
-    error::{Exit, Failure},
     fault, stop,
 };
 

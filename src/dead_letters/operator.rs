@@ -25,7 +25,7 @@ pub use select::{Order, Selection, content_bytes, ids, page, window};
 pub use skipped::Skipped;
 
 use crate::{
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
     postgres::{
         client::{
             conninfo::ConnInfo,
@@ -120,12 +120,12 @@ mod tests {
     /// The manual's page can't fall behind.
     #[test]
     fn the_manual_has_every_status_and_the_rights_that_are_printed() {
-        let manual = crate::docs::Page::DeadLetters.text();
+        let manual = crate::cli::docs::Page::DeadLetters.text();
         for status in Status::ALL {
             let row = format!("\n| `{}` | ", status.name());
             assert!(manual.contains(&row), "{row}");
         }
-        let rights = include_str!("../../sql/operators.sql");
+        let rights = include_str!("../../sql/templates/operators.sql");
         let grants = rights
             .lines()
             .filter_map(|line| line.strip_prefix("-- GRANT"));

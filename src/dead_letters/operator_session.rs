@@ -152,7 +152,7 @@ mod tests {
     use super::*;
     use crate::{
         config,
-        env::{Env, Secret},
+        os::env::{Env, Secret},
     };
 
     #[tokio::test]

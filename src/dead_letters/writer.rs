@@ -16,18 +16,18 @@ use tracing::debug;
 
 use super::store::{self, Closed, Loading, Moved, Refused, STATEMENT_TIMEOUT, Source, find_event};
 use crate::{
+    base::error::Failure,
     config::Config,
     core::{
         dead_letter::messages::{DeadLetter, Fate, Owner, Reply, Request, RequestError, Written},
         wal::position::Lsn,
     },
-    error::Failure,
+    os::shutdown::Vital,
     postgres::client::{
         conninfo::ConnInfo,
         error::{of_statement, of_write},
         sql,
     },
-    shutdown::Vital,
 };
 
 /// Nothing here waits for locks of others for long. The server ends what takes too long itself: a

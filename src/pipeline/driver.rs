@@ -20,6 +20,7 @@ use super::{
     source::{Input, RowSource},
 };
 use crate::{
+    base::error::{Exit, Failure, Stop},
     config::Config,
     core::{
         Command, Engine, Event, Now, OwnDeadLetters, Settings, Start, TICK, Undecodable,
@@ -32,15 +33,13 @@ use crate::{
         wal::position::Lsn,
     },
     dead_letters::writer::Writer,
-    error::{Exit, Failure, Stop},
-    memory,
     observe::{metrics::Metrics, snapshot::State},
+    os::{memory, shutdown::Shutdown},
     postgres::{
         client::server_error::ServerError,
         slot::{monitor::Monitor, publication::Missed},
     },
     registry::Source,
-    shutdown::Shutdown,
     sink::{self, SinkIo},
 };
 

@@ -38,14 +38,18 @@ use self::{
 pub use self::{halt::OnStop, slot::Slot};
 use super::driver::Driver;
 use crate::{
-    backoff::Backoff,
+    base::{
+        backoff::Backoff,
+        error::{Exit, Failure, Stop},
+    },
     config::Config,
     core::{Start, record::relation::Mapping, wal::position::Lsn},
-    error::{Exit, Failure, Stop},
     observe::{metrics::Metrics, snapshot::Role},
+    os::{
+        retry::{Attempted, Retried, keep_trying},
+        shutdown::Shutdown,
+    },
     postgres::replication::session::ReplicationSession,
-    retry::{Attempted, Retried, keep_trying},
-    shutdown::Shutdown,
     sink::SinkIo,
     stop,
 };

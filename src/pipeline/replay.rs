@@ -22,6 +22,7 @@ use super::{
     source::{Input, RowSource},
 };
 use crate::{
+    base::error::{Exit, Failure},
     config::Config,
     core::{
         Event, OwnDeadLetters, Start, TICK,
@@ -33,10 +34,9 @@ use crate::{
         session::table::{Reached, Requested, TableRow},
         wal::position::Lsn,
     },
-    error::{Exit, Failure},
     observe::snapshot::State,
+    os::shutdown::Shutdown,
     postgres::outbox::ranges::Ranges,
-    shutdown::Shutdown,
     sink::{SinkIo, with_sink},
     stop,
 };

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    error::Failure,
+    base::error::Failure,
     observe::snapshot::State,
     postgres::{
         client::{conninfo::ConnInfo, error::CannotConnectNow, sql},

@@ -10,8 +10,8 @@ use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
+    base::error::Failure,
     core::{Event, session::table::Reached, wal::pgoutput::message::StatusUpdate},
-    error::Failure,
     postgres::{
         client::server_error::ServerError,
         replication::stream::{self, Stream},

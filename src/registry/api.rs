@@ -20,9 +20,8 @@ use crate::{
         codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
         record::schemas::cache::{Failure, Kind},
     },
-    env::Secret,
-    http_client::{Client, Response},
-    text_file,
+    net::http_client::{Client, Response},
+    os::{env::Secret, text_file},
 };
 
 /// All but the unreserved characters of RFC 3986.

@@ -12,7 +12,7 @@ use crate::{
         codec::{MAX_SCHEMA_BYTES, Reference, Schema},
         record::schemas::cache::{Failure, Kind, Loaded},
     },
-    text_file,
+    os::text_file,
 };
 
 /// Of files and folders together. With [`MAX_DEPTH`] it also ends a cycle of links.

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use self::connections::Connections;
 pub use self::guard::Guard;
 use crate::{
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
     stop,
 };
 

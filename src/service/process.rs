@@ -5,7 +5,7 @@ use axum::Router;
 use tokio::task::JoinHandle;
 
 use super::http::{self, Guard};
-use crate::{config, shutdown::Shutdown};
+use crate::{config, os::shutdown::Shutdown};
 
 pub struct Process {
     shutdown: Shutdown,

@@ -1,7 +1,7 @@
 //! What commands need to know about a sink without connecting to it.
 
 use super::{SinkIo, with_sink};
-use crate::{config::Config, core::sink::Fault, finding::Findings};
+use crate::{base::finding::Findings, config::Config, core::sink::Fault};
 
 pub struct Profile {
     /// The broker's name in messages, such as `Kafka`.

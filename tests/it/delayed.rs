@@ -4,7 +4,7 @@ mod acceptance;
 mod tables;
 
 use serde_json::Value;
-use walpost::docs::Page;
+use walpost::cli::docs::Page;
 
 use crate::harness::{Scene, Walpost, always, sql::Sql, until};
 

@@ -85,7 +85,7 @@ fn torture() {
 #[ignore = "minutes of random faults; scripts/torture --prove runs it"]
 fn prove() {
     use occasion::Occasion;
-    use walpost::faults::Planted;
+    use walpost::base::faults::Planted;
     const AHEAD: &[&str] = &["slot ahead", "lost"];
     // The promise that each one breaks, by what must be found.
     let all: [(Planted, &[&str]); 9] = [

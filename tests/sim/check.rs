@@ -1,8 +1,8 @@
 //! The verdict of a history, by the checker that `audit` and torture use.
 
 use walpost::{
-    checker::{Arrived, Committed, Fault, judge},
     core::dead_letter::state::Status,
+    tools::audit::rules::{Arrived, Committed, Fault, judge},
 };
 
 use crate::{

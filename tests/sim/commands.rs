@@ -10,7 +10,7 @@ mod uninstall;
 
 use std::{fmt::Debug, time::Duration};
 
-use walpost::error::Stop;
+use walpost::base::error::Stop;
 
 use self::{drain::Drain, init::Init, recover::Recover, skip::Skip, uninstall::Uninstall};
 use crate::{

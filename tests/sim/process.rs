@@ -13,6 +13,7 @@ use std::{
 use anyhow::anyhow;
 use jiff::{SignedDuration, Timestamp};
 use walpost::{
+    base::error::{Exit, Failure},
     config::{self, Outbox},
     core::{
         Command, Engine, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start, TICK,
@@ -31,7 +32,6 @@ use walpost::{
         },
         wal::position::Lsn,
     },
-    error::{Exit, Failure},
     stop,
 };
 

@@ -5,14 +5,13 @@ use jiff::Timestamp;
 use tracing::warn;
 
 use crate::{
-    audit::{
+    base::{command_line::walpost, time::in_utc},
+    cli,
+    commands::output::{self, quantity},
+    tools::audit::{
         RESEND_IS_LATE,
         report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
     },
-    cli,
-    command_line::walpost,
-    commands::output::{self, quantity},
-    time::in_utc,
 };
 
 /// With `--json` only the warnings, which go to the log.

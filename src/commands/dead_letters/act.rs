@@ -12,18 +12,20 @@ use tokio::time::{Instant, sleep};
 
 use super::Operator;
 use crate::{
-    audit::repeat::resend_refusal,
+    base::{
+        command_line::walpost,
+        error::{Exit, Stop},
+    },
     cli::dead_letters::{Ignore, Replay, Resend, Selectors},
-    command_line::walpost,
     commands::output::TO_STDOUT,
     config::Config,
     core::dead_letter::state::Change,
     dead_letters::operator::{
         Book, Fared, Outcome, Selection, Verb, act, fared, held_behind, ids, is_read, one,
     },
-    error::{Exit, Stop},
+    os::terminal::shown,
     stop,
-    terminal::shown,
+    tools::audit::repeat::resend_refusal,
 };
 
 /// How long `replay` and `resend` wait for the publisher.

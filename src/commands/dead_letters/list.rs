@@ -8,12 +8,12 @@ use jiff::Timestamp;
 
 use super::Operator;
 use crate::{
+    base::error::{Exit, Stop},
     cli::dead_letters::List,
     commands::output::TO_STDOUT,
     dead_letters::operator::{DeadLetter, Listed, page},
-    error::{Exit, Stop},
+    os::terminal::shown,
     stop,
-    terminal::shown,
 };
 
 /// A table for people ends after this many unless more is asked for.

@@ -8,13 +8,13 @@ mod show;
 use tokio_postgres::Client;
 
 use crate::{
+    base::error::Exit,
     cli::dead_letters::{DeadLetters, Selectors, Verb},
     commands::output::Out,
     config::Config,
     consume::subscription::Subscription,
     dead_letters::operator::{Book, Selection, prepare, trouble},
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::client::{conninfo::ConnInfo, sql},
     stop,
 };

@@ -15,13 +15,13 @@ use super::{
     list::{position, seconds},
 };
 use crate::{
+    base::error::Exit,
     cli::dead_letters::Show,
     commands::output::TO_STDOUT,
     consume::database::function,
     dead_letters::operator::{Content, Deed, Listed, deeds, one},
-    error::Exit,
+    os::terminal::shown,
     stop,
-    terminal::shown,
 };
 
 /// Longest value that is shown to people, in characters.

@@ -5,11 +5,11 @@ use tokio::time::Instant;
 
 use super::script_options;
 use crate::{
+    base::error::Exit,
     cli,
     commands::output::Out,
     config::Config,
-    env::Env,
-    error::Exit,
+    os::env::Env,
     postgres::{
         admin::{
             install::{Place, installed_version, make_schema},

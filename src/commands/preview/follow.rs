@@ -17,10 +17,10 @@ use tracing::{Level, info, warn};
 
 use super::{APPLICATION, Preview, on_primary, printer::Printer};
 use crate::{
-    audit::slot_copy::{SlotCopy, Unread, is_before_publication},
+    base::error::{Exit, Stop},
     cli,
     config::Config,
-    error::{Exit, Stop},
+    os::terminal::quantity,
     postgres::{
         admin::{
             create_slot::{Within, await_removal},
@@ -36,8 +36,10 @@ use crate::{
         },
     },
     stop,
-    terminal::quantity,
-    tools::slot::can_create_slot,
+    tools::{
+        audit::slot_copy::{SlotCopy, Unread, is_before_publication},
+        slot::can_create_slot,
+    },
 };
 
 /// Without `--timeout`: how long the new slot may wait for open transactions.

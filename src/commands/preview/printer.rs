@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use tokio::sync::mpsc;
 
-use crate::terminal::shown;
+use crate::os::terminal::shown;
 
 /// Lines go out in pieces of about this size.
 const PIECE: usize = 32 << 10;

@@ -3,15 +3,15 @@
 use anyhow::Context as _;
 
 use crate::{
-    audit::{
-        Repair,
-        repeat::{Repeat, SetBack},
-    },
+    base::error::Exit,
     commands::output::quantity,
-    error::Exit,
     pipeline::replay::{Filter, Filtered},
     postgres::outbox::around::Chosen,
     stop,
+    tools::audit::{
+        Repair,
+        repeat::{Repeat, SetBack},
+    },
 };
 
 /// Refuses a range that ends before the newest row of one of its keys.

@@ -11,6 +11,7 @@ use tokio::{
 
 use super::{ASK_TIMEOUT, QUERY_TIMEOUT, WATCH_EVERY, ask};
 use crate::{
+    base::error::Exit,
     cli,
     config::Config,
     consume::{
@@ -21,14 +22,12 @@ use crate::{
         subscription::Subscription,
     },
     core::dead_letter::messages::DeadLetterCounts,
-    env::Env,
-    error::Exit,
     observe::backlog::Backlog,
+    os::{env::Env, terminal::shown},
     postgres::{
         admin::consumers::{count_dead_letters, positions, topics},
         client::conninfo::ConnInfo,
     },
-    terminal::shown,
 };
 
 /// One consumer, as `status --json` has it.

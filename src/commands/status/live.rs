@@ -4,7 +4,7 @@ use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
 
 use super::{ASK_TIMEOUT, get};
-use crate::{commands::output, error::Exit, stop};
+use crate::{base::error::Exit, commands::output, stop};
 
 /// Asks `/live` at `http.listen` and no server, so an outage of PostgreSQL or Kafka does not get the container restarted.
 pub async fn live(listen: &str) -> anyhow::Result<Exit> {

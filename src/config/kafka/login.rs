@@ -2,7 +2,7 @@
 //! advises to recompile it for others.
 
 use super::{Properties, is_true};
-use crate::text_file::suspect;
+use crate::os::text_file::suspect;
 
 const WITH_PASSWORD: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 

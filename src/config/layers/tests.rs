@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::table_name::TableName;
 use crate::{
+    base::table_name::TableName,
     config::Guard,
     core::record::mapping::{Format, OnPoison, Preset},
 };
@@ -75,7 +75,7 @@ fn bad(text: &str, env: &[(&str, &str)]) -> String {
 /// The manual's list of keys can't fall behind: it is read here, and every key is in it.
 #[test]
 fn the_manual_lists_every_key_with_its_default() {
-    let manual = crate::docs::Page::Configuration.text();
+    let manual = crate::cli::docs::Page::Configuration.text();
     let blocks = manual.split("```toml\n").skip(1);
     let block = blocks
         .filter_map(|text| text.split("```").next())

@@ -1,7 +1,7 @@
 //! Key `delayed` of an `[[outbox]]`: the table in which events wait until they are due.
 
 use super::Outbox;
-use crate::{config::Problem, core::record::path::Path, table_name::TableName};
+use crate::{base::table_name::TableName, config::Problem, core::record::path::Path};
 
 /// A table of delayed events, with what their move into the outbox depends on.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 
 use percent_encoding::percent_decode_str;
 
-use crate::env::Secret;
+use crate::os::env::Secret;
 
 const FORM: &str = "write amqp://user:password@host:port/vhost, with amqps:// for TLS and commas \
     between several hosts; percent-encode characters such as @ / ? # % in user, password and vhost";

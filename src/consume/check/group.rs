@@ -11,7 +11,7 @@ use crate::{
         group::offsets::{self, Offsets},
         start::Topic,
     },
-    sink::kafka::{group_rights::may_join, tools::Tools},
+    kafka::{group_rights::may_join, tools::Tools},
 };
 
 /// `client`: of the consumer's database, if that is ready.

@@ -28,7 +28,7 @@ use crate::{
         start::{Ends, Topic},
     },
     core::codec::schema_id,
-    sink::kafka::tools::Tools,
+    kafka::tools::Tools,
 };
 
 /// The sample: so many records of each of so many partitions, as far as they come in time.

@@ -18,7 +18,7 @@ use super::{
     versions::{VersionVerdict, Versions},
 };
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{Random, dead_letter::messages::Fault},
 };
 

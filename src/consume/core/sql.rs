@@ -17,7 +17,7 @@ use super::{
     versions::{VersionGaps, VersionVerdict, Versions},
 };
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{Random, dead_letter::messages::Fault},
 };
 

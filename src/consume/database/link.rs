@@ -12,8 +12,8 @@ use tokio_postgres::{
 };
 
 use crate::{
+    base::error::Failure,
     consume::{consumer::Consumer, start},
-    error::Failure,
     postgres::client::{conninfo::ConnInfo, error::without_data},
 };
 

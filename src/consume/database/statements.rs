@@ -8,7 +8,7 @@ use crate::{
     },
 };
 
-/// Whether a dead letter waits for a version. The indexes of `sql/walpost-5/consumer.sql` have the same conditions.
+/// Whether a dead letter waits for a version. The indexes of `sql/migrations/5c-consumer.sql` have the same conditions.
 pub const GAP: &str = "error_code = 'version_gap'";
 pub const NO_GAP: &str = "error_code IS DISTINCT FROM 'version_gap'";
 

@@ -15,6 +15,7 @@ use tokio_postgres::Client;
 use tracing::warn;
 
 use crate::{
+    base::error::{Exit, Failure, Stop},
     consume::{
         consumer::Consumer,
         group::{
@@ -24,9 +25,8 @@ use crate::{
         progress::{Progress, Source},
         start::{self, Topic},
     },
-    error::{Exit, Failure, Stop},
+    kafka::factory::Factory,
     postgres::client::conninfo::ConnInfo,
-    sink::kafka::factory::Factory,
     stop,
 };
 

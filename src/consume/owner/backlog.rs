@@ -7,11 +7,11 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::{
+    base::error::Failure,
     consume::{
         consumer::Consumer, database::Lost, group::offsets::Offsets, pool::Pool, records::Records,
         start::sorted,
     },
-    error::Failure,
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -1,7 +1,7 @@
 //! A queue's part of `walpost check`. It takes no message, because returning one counts as a delivery.
 
 use super::{Arguments, Depth, IS_STREAM, Queue, STORE_AFTER_RETURNS, arguments, depth, is_stream};
-use crate::finding::Findings;
+use crate::base::finding::Findings;
 
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
 

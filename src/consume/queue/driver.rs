@@ -16,6 +16,7 @@ use tracing::{Instrument as _, warn};
 
 use super::{PARTITION, Queue, Reading, lock::Lock, read};
 use crate::{
+    base::error::{Exit, Stop},
     consume::{
         consumer::Consumer,
         feed::Feed,
@@ -25,9 +26,8 @@ use crate::{
         progress::{Progress, Source},
     },
     core::dead_letter::circuit_breaker::Guard,
-    error::{Exit, Stop},
+    os::shutdown::Shutdown,
     postgres::client::conninfo::ConnInfo,
-    shutdown::Shutdown,
     stop,
 };
 

@@ -11,12 +11,12 @@ use tokio_postgres::{Client, types::Type};
 use tracing::{info, warn};
 
 use crate::{
+    base::error::{Failure, Stop},
     consume::{
         consumer::Consumer,
         progress::{Progress, Source},
         start::connect_with,
     },
-    error::{Failure, Stop},
     postgres::client::{conninfo::ConnInfo, error::explain},
 };
 

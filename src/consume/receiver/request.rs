@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-use crate::{config, consume::core::Record, core::record::stored::Header, text_file};
+use crate::{config, consume::core::Record, core::record::stored::Header, os::text_file};
 
 /// Headers of a record, at most. The library for HTTP panics at some more.
 pub const MOST_HEADERS: usize = 10_000;

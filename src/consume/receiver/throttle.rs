@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::sleep_until;
 
-use crate::backoff::Backoff;
+use crate::base::backoff::Backoff;
 
 /// The gap after the first refusal, and the longest one. Below a call a second the pauses set the pace.
 const FIRST_GAP: Duration = Duration::from_millis(2);

@@ -7,7 +7,7 @@ use tracing::{debug, info, warn};
 
 use super::messages::{Owner, Polled, Request};
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{clock::Now, random::Random},
 };
 

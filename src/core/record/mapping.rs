@@ -3,11 +3,11 @@
 use serde::Deserialize;
 
 use crate::{
+    base::table_name::TableName,
     core::record::{
         column_types::Form, own_messages::is_reserved, path::column_of, relation::Field,
         routing::Route, schemas::rule::Rules, topic_template::Template,
     },
-    table_name::TableName,
 };
 
 /// What a column is for.

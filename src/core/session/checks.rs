@@ -17,12 +17,12 @@ use super::{
     state::StreamState,
 };
 use crate::{
+    base::error::Stop,
     core::{
         clock::{Now, TICK},
         ledger::Ledger,
         wal::position::Lsn,
     },
-    error::Stop,
 };
 
 /// The slot is checked this often even if there is nothing to confirm.

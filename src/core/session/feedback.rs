@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 
 use crate::{
+    base::error::Failure,
     core::{
         clock::{Now, TICK},
         ledger::ConfirmedLsn,
         settings::Settings,
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
-    error::Failure,
 };
 
 /// A new confirmed position is reported at once, but not more often than this.

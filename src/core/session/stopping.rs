@@ -18,6 +18,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    base::error::{Exit, Failure},
     core::{
         clock::Now,
         dead_letter::Poison,
@@ -25,7 +26,6 @@ use crate::{
         record::row::Reread,
         wal::position::Lsn,
     },
-    error::{Exit, Failure},
     stop,
 };
 

@@ -7,6 +7,10 @@ use bytes::Bytes;
 use tracing::info;
 
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        faults::Planted,
+    },
     core::{
         clock::Now,
         dead_letter::{DeadLetters, StreamRow},
@@ -23,8 +27,6 @@ use crate::{
             position::Lsn,
         },
     },
-    error::{Exit, Failure},
-    faults::Planted,
     stop,
 };
 

@@ -48,7 +48,7 @@ use super::{
     Stall, Status, Ticket,
 };
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{clock::Now, ledger::Seq, random::Random, record::mapper::Record},
     fault,
 };

@@ -4,6 +4,7 @@ use tokio_postgres::{Client, Error, error::SqlState};
 
 use super::{COLUMNS, Moved, Refused, fetch::body, reason};
 use crate::{
+    base::table_name::TableName,
     config::{Outbox, Shard},
     core::{
         dead_letter::messages::{Body, DeadLetter},
@@ -20,7 +21,6 @@ use crate::{
         outbox::{copy::Rows, read_only},
         slot::condition,
     },
-    table_name::TableName,
 };
 
 /// An outbox table, where rows of an event may still be.

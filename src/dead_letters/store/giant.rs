@@ -100,7 +100,7 @@ pub(super) async fn get(
 ) -> Result<Option<Vec<u8>>, Error> {
     moved.add(length as u64);
     // A raw row becomes a tuple in the same buffer, so its other columns need room.
-    let Some(mut payload) = crate::memory::buffer(length as usize + PART) else {
+    let Some(mut payload) = crate::os::memory::buffer(length as usize + PART) else {
         return Ok(None);
     };
     let text = "SELECT pg_catalog.substr(payload, $2, $3) FROM walpost.dead_letter WHERE id = $1";

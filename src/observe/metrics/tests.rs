@@ -147,7 +147,7 @@ fn the_manual_lists_every_metric() {
         ..Streaming::begin(std::time::Instant::now())
     });
     drop(now);
-    let manual = crate::docs::Page::Metrics.text();
+    let manual = crate::cli::docs::Page::Metrics.text();
     let text = metrics.text(&state, "s", Duration::from_secs(60));
     let names = text
         .lines()

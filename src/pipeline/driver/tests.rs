@@ -19,8 +19,8 @@ use crate::{
         dispatch::tests::tuple,
         record::{column_types::Types, mapping::Role, today::Today},
     },
-    env::{Env, Secret},
     observe::status::PublisherPart,
+    os::env::{Env, Secret},
     postgres::{
         client::conninfo::ConnInfo,
         replication::stream::Stream,

@@ -11,11 +11,12 @@ use super::{
     take_over::{IDLE_TIMEOUT, Owned},
 };
 use crate::{
+    base::error::{Exit, Failure, Stop},
     core::{
         Start, dead_letter::messages::Owner, record::relation::Mapping, session::table::Requested,
         wal::position::Lsn,
     },
-    error::{Exit, Failure, Stop},
+    os::shutdown::Shutdown,
     pipeline::{
         driver::Driver,
         source::{locks::Locks, table::TableSource, time_limit::TimeLimit},
@@ -27,7 +28,6 @@ use crate::{
         },
         slot::backfill::Work,
     },
-    shutdown::Shutdown,
     sink::SinkIo,
     stop,
 };

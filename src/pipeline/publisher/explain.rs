@@ -6,8 +6,8 @@ use tracing::warn;
 
 use super::slot::Slot;
 use crate::{
+    base::error::{Exit, Failure, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Failure, Stop},
     postgres::{
         client::server_error::ServerError, outbox::gap::at_stake, slot::publication::Missed,
     },

@@ -12,8 +12,9 @@ use tracing::{debug, error, info, warn};
 
 use super::{explain::explain_stop, slot::Slot};
 use crate::{
-    error::{Exit, Failure, Stop},
+    base::error::{Exit, Failure, Stop},
     observe::snapshot::Role,
+    os::shutdown::Shutdown,
     postgres::{
         client::sql,
         slot::{
@@ -22,7 +23,6 @@ use crate::{
             health::{Unfinished, WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
         },
     },
-    shutdown::Shutdown,
     stop,
 };
 

@@ -4,7 +4,7 @@
 use anyhow::anyhow;
 
 use crate::{
-    error::Failure,
+    base::error::Failure,
     postgres::{replication::session::ReplicationSession, slot::facts::SlotFacts},
 };
 

@@ -7,8 +7,8 @@ use tracing::{debug, warn};
 
 use super::server::ServerId;
 use crate::{
+    base::error::{Failure, Stop},
     core::{Undecodable, ledger::ConfirmedLsn, record::relation::Mapping, wal::position::Lsn},
-    error::{Failure, Stop},
     observe::snapshot::State,
     postgres::{
         client::conninfo::ConnInfo,

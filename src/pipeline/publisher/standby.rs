@@ -7,8 +7,8 @@ use tracing::warn;
 
 use super::slot::Slot;
 use crate::{
+    base::error::Failure,
     core::wal::position::Lsn,
-    error::Failure,
     observe::snapshot::Role,
     postgres::{
         client::server_error::ServerError,

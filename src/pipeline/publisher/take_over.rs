@@ -20,8 +20,8 @@ use super::{
     standby,
 };
 use crate::{
+    base::error::Failure,
     core::{Start, dead_letter::messages::Owner, wal::position::Lsn},
-    error::Failure,
     pipeline::driver::Driver,
     postgres::{
         outbox::stream_schema,

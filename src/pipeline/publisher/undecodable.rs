@@ -7,7 +7,9 @@ use anyhow::anyhow;
 
 use super::slot::Slot;
 use crate::{
-    backoff::Backoff, core::wal::position::Lsn, error::Failure, memory::NoRoom,
+    base::{backoff::Backoff, error::Failure},
+    core::wal::position::Lsn,
+    os::memory::NoRoom,
     postgres::slot::health::give_up_wal,
 };
 

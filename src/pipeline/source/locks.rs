@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 use crate::{
-    error::Failure,
+    base::error::Failure,
     postgres::{replication::session::ReplicationSession, slot::publisher_lock},
 };
 

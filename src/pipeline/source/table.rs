@@ -4,8 +4,8 @@ use std::{pin::Pin, sync::Arc, time::Instant};
 
 use super::{Input, RowSource, locks::Locks, time_limit::TimeLimit};
 use crate::{
+    base::error::Failure,
     core::{Event, session::table::Reached},
-    error::Failure,
     postgres::{outbox::ranges::Ranges, slot::backfill::Work},
 };
 

@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, Row, types::Type};
 
 use crate::{
+    base::table_name::TableName,
     core::record::column_types::{Form, UUID},
     postgres::{
         client::quote::ident,
@@ -16,7 +17,6 @@ use crate::{
             table::{RISES, UNIQUE, known_types},
         },
     },
-    table_name::TableName,
 };
 
 /// A column, as far as it tells what it is for.

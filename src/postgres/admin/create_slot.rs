@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
+    base::error::{Exit, Failure, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Failure, Stop},
     postgres::{
         admin::{
             activity::{blamed, blockers},

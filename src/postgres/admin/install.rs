@@ -4,8 +4,8 @@
 use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
+    base::error::{Exit, Stop},
     core::record::mapping::{Mapping, Preset},
-    error::{Exit, Stop},
     postgres::{
         client::{
             error::{explain, unless_denied},
@@ -29,8 +29,8 @@ pub struct Place<'a> {
 /// it would not have.
 pub fn outbox_sql(mapping: &Mapping, version_num: Option<i32>) -> Result<String, Stop> {
     let text = match mapping.preset {
-        Preset::Walpost => include_str!("../../../sql/outbox.sql"),
-        Preset::Debezium => include_str!("../../../sql/outbox-debezium.sql"),
+        Preset::Walpost => include_str!("../../../sql/templates/outbox.sql"),
+        Preset::Debezium => include_str!("../../../sql/templates/outbox-debezium.sql"),
     };
     let makes = |column: &str| text.contains(&format!("\n  {column} "));
     if let Some(column) = mapping.lacking(makes).next() {

@@ -6,8 +6,8 @@ use tokio::time::timeout;
 use tokio_postgres::types::Type;
 
 use crate::{
+    base::error::Stop,
     config::{Config, Delayed, mappings},
-    error::Stop,
     postgres::{
         admin::install::outbox_sql,
         client::{
@@ -122,7 +122,7 @@ pub async fn for_publisher(
             .replace("{table}", &names.listed());
         filled.trim_end().to_owned()
     };
-    let roles = fill(include_str!("../../../sql/roles.sql"));
+    let roles = fill(include_str!("../../../sql/templates/roles.sql"));
     let mut parts = vec![(Runner::Dba, format!("-- Role and schema.\n{roles}"))];
     if let Some(level) = &server.wal_level {
         let text = format!(
@@ -135,7 +135,7 @@ pub async fn for_publisher(
         let table = format!("-- The outbox table.\n{}", table.trim_end());
         parts.push((Runner::Owner, table));
     }
-    let grants = fill(include_str!("../../../sql/grants.sql"));
+    let grants = fill(include_str!("../../../sql/templates/grants.sql"));
     parts.push((Runner::Owner, format!("-- Rights.\n{grants}")));
     for one in config.outbox.iter().filter_map(Delayed::of) {
         let text = format!(
@@ -156,7 +156,7 @@ pub async fn for_publisher(
     parts.push((Runner::Walpost, schema(&ident(&conninfo.user))));
     parts.push((
         Runner::Walpost,
-        include_str!("../../../sql/operators.sql")
+        include_str!("../../../sql/templates/operators.sql")
             .trim_end()
             .to_owned(),
     ));

@@ -68,7 +68,7 @@ impl ServerSettings {
         client: &Client,
         names: &Names,
     ) -> Result<ServerSettings, tokio_postgres::Error> {
-        let text = include_str!("../../../sql/server-settings.sql");
+        let text = include_str!("../../../sql/queries/server-settings.sql");
         let (schemas, tables) = names.schemas_and_tables();
         let rows = client
             .query_typed(

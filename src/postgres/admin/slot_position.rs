@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
+    base::error::Exit,
     core::wal::position::Lsn,
-    error::Exit,
     postgres::{
         client::{
             error::explain, quote::literal, server_error::ServerError, tls::Stream as Socket,

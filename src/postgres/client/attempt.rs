@@ -13,7 +13,7 @@ use super::{
     socket::Reading,
 };
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     stop,
 };
 

@@ -18,7 +18,7 @@ use super::{
     socket::{Reading, Socket, connect},
     tls::{self, Stream, Transport},
 };
-use crate::error::Failure;
+use crate::base::error::Failure;
 
 /// A stream that is ready for the start-up packet.
 pub struct Opened {
@@ -272,7 +272,7 @@ fn configure(socket: &TcpStream, tcp: &Tcp) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Env, Secret};
+    use crate::os::env::{Env, Secret};
 
     #[tokio::test]
     async fn a_host_that_starts_beside_ours_does_not_mean_that_ours_stops() {

@@ -32,11 +32,11 @@ pub use settings::{Root, SessionAttrs, SslMode, Tcp, Tls};
 
 use super::{authentication::RequireAuth, tls};
 use crate::{
+    base::error::{Exit, Stop},
     config::Postgres,
-    env::{Env, Secret, Setting},
-    error::{Exit, Stop},
+    net::token::PasswordSource,
+    os::env::{Env, Secret, Setting},
     stop,
-    token::PasswordSource,
 };
 
 /// Start-up parameters of every connection, so that neither a role's nor a database's settings

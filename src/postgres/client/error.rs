@@ -6,7 +6,7 @@ use tokio_postgres::error::{DbError, SqlState};
 
 use super::{conninfo::ConnInfo, quote::ident};
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     stop,
 };
 
@@ -243,7 +243,7 @@ pub fn row_security_fix(error: &tokio_postgres::Error, role: &str) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::docs::Page;
+    use crate::cli::docs::Page;
 
     #[test]
     fn the_page_for_managed_servers_has_their_commands() {

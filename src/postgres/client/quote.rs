@@ -4,11 +4,11 @@
 use std::{collections::HashSet, sync::LazyLock};
 
 use crate::{
+    base::table_name::TableName,
     core::record::{
         column_types::{BYTEA, JSON, JSONB},
         path::Path,
     },
-    table_name::TableName,
 };
 
 /// Words that cannot be a table's or column's plain name, of PostgreSQL 14 to 19.

@@ -32,7 +32,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use crate::reactor;
+use crate::os::reactor;
 
 /// Time from one read to the next. Longer lets the socket's buffer fill up, and the walsender waits.
 const GATHER: Duration = Duration::from_micros(200);

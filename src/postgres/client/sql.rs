@@ -19,7 +19,7 @@ use super::{
     socket::Reading,
     tls::Done,
 };
-use crate::error::{Exit, Failure, Stop};
+use crate::base::error::{Exit, Failure, Stop};
 
 /// Besides what every connection pins: a paused publisher must not hold row locks for ever.
 const IDLE_IN_TRANSACTION: &str = "-c idle_in_transaction_session_timeout=5s";

@@ -33,7 +33,7 @@ use super::{
     conninfo::{ConnInfo, Root, SslMode, Tls},
     socket::Socket,
 };
-use crate::env::Secret;
+use crate::os::env::Secret;
 
 /// A TLS record carries one small message and a read returns one record, so what the socket has
 /// is gathered below TLS: one system call instead of thousands.

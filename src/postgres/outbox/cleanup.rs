@@ -21,8 +21,8 @@ pub use self::{
 use self::{coverage::Coverage, hold::Hold};
 use super::{read_only, reader::Reader, table::Order};
 use crate::{
+    base::error::Exit,
     core::wal::position::Lsn,
-    error::Exit,
     postgres::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},

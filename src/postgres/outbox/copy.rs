@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream::Fuse};
 use tokio_postgres::{Client, CopyOutStream, Error};
 
 use crate::{
-    memory,
+    os::memory,
     postgres::client::{copy_chunks::announced, error::explain},
 };
 

@@ -10,9 +10,9 @@ use tokio_postgres::{Client, Error, error::SqlState};
 use self::layout::Layout;
 use super::reader::Reader;
 use crate::{
+    base::error::{Exit, Stop},
     config::Delayed,
     core::record::path::Path,
-    error::{Exit, Stop},
     postgres::client::{
         error::{explain, unless_denied},
         quote::{ident, literal, table},

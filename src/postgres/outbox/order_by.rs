@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use self::sample::{Row, Sample};
 use crate::{
-    error::Exit,
+    base::error::Exit,
     postgres::{
         client::error::explain,
         outbox::{

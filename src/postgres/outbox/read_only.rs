@@ -11,6 +11,7 @@ use tokio_postgres::{Client, Error, SimpleQueryMessage, types::Type};
 use tracing::warn;
 
 use crate::{
+    base::table_name::TableName,
     postgres::{
         client::{
             error::explain,
@@ -18,7 +19,6 @@ use crate::{
         },
         slot::{condition, facts::Outbox, tables::no_table},
     },
-    table_name::TableName,
 };
 
 /// Rows are counted this far; counting on would take long on a large table.

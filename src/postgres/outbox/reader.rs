@@ -13,8 +13,8 @@ use super::{
     table::{Order, OrderColumn, OutboxTable},
 };
 use crate::{
+    base::error::{Exit, Stop},
     core::record::{mapping::Mapping, path::Path, relation::Shape},
-    error::{Exit, Stop},
     postgres::{
         client::{
             conninfo::ConnInfo,

@@ -2,8 +2,8 @@
 
 use super::{columns, table::types};
 use crate::{
+    base::error::Failure,
     core::record::{relation::Types, today::Today},
-    error::Failure,
     postgres::{replication::session::ReplicationSession, slot::facts::SlotFacts},
 };
 

@@ -8,6 +8,10 @@ use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
 use super::columns;
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     core::{
         record::{
             column_types::FIRST_OF_USERS,
@@ -17,7 +21,6 @@ use crate::{
         },
         wal::pgoutput::{Column, Relation},
     },
-    error::{Exit, Stop},
     postgres::{
         client::{
             error::explain,
@@ -26,7 +29,6 @@ use crate::{
         slot::condition,
     },
     stop,
-    table_name::TableName,
 };
 
 /// Before the name of a column's collation, where equal texts may differ.

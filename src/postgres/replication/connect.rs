@@ -3,13 +3,15 @@
 use tokio_postgres::config::ChannelBinding;
 
 use super::stream::{Replication, StartUp};
-use crate::error::Failure;
-use crate::postgres::client::{
-    connect::{Opened, open},
-    conninfo::ConnInfo,
-    error::Refused,
-    socket::Reading,
-    tls::Stream,
+use crate::{
+    base::error::Failure,
+    postgres::client::{
+        connect::{Opened, open},
+        conninfo::ConnInfo,
+        error::Refused,
+        socket::Reading,
+        tls::Stream,
+    },
 };
 
 /// A connection in replication mode with the start-up parameters that every connection pins.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::poll_read_buf;
 
 use super::truncate::{Abridged, BEGINNING, HEAD, abridged, cut};
-use crate::{error::Failure, memory};
+use crate::{base::error::Failure, os::memory};
 
 /// In bytes: one read takes up to this much. Reading seldom is what keeps the walsender from waking us
 /// for every message. Longer messages are held only if they are needed.

@@ -12,8 +12,8 @@ use super::{
     stream::{Replication, Stream, TextRow},
 };
 use crate::{
+    base::error::Failure,
     core::wal::position::Lsn,
-    error::Failure,
     postgres::client::{conninfo::ConnInfo, tls},
 };
 

@@ -19,15 +19,17 @@ use postgres_protocol::{
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::framed::Framed;
-use crate::core::wal::{
-    pgoutput::{bytes::Reader, message::StatusUpdate},
-    position::Lsn,
+use crate::{
+    base::error::Failure,
+    core::wal::{
+        pgoutput::{bytes::Reader, message::StatusUpdate},
+        position::{Lsn, PgTime},
+    },
+    postgres::client::{
+        quote::{ident, literal},
+        server_error::ServerError,
+    },
 };
-use crate::postgres::client::{
-    quote::{ident, literal},
-    server_error::ServerError,
-};
-use crate::{core::wal::position::PgTime, error::Failure};
 
 /// How a connection introduces itself.
 pub struct StartUp<'a> {

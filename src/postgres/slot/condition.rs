@@ -8,9 +8,12 @@ use serde_json::Value;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::Shard,
     core::record::column_types::FIRST_OF_USERS,
-    error::{Exit, Stop},
     postgres::{
         client::{
             error::explain,
@@ -19,7 +22,6 @@ use crate::{
         slot::facts::{Names, Outbox, SlotFacts, TableFacts},
     },
     stop,
-    table_name::TableName,
 };
 
 /// The first version of PostgreSQL with row filters.

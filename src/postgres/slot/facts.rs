@@ -15,12 +15,14 @@ use super::{
     health::MISSED_AFTER,
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::{self, Config},
     core::{quiet, record::mapping::Mapping, wal::position::Lsn},
-    error::{Exit, Stop},
     postgres::client::quote::table,
     stop,
-    table_name::TableName,
 };
 
 /// What the configuration calls the things that are watched.

@@ -5,7 +5,7 @@
 
 use super::facts::{Names, SlotFacts};
 use crate::{
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
     stop,
 };
 

@@ -27,8 +27,8 @@ use super::{
     shards::{self, Peer, Peers, Slots},
 };
 use crate::{
+    base::error::Failure,
     core::wal::position::Lsn,
-    error::Failure,
     postgres::{client::quote::literal, replication::session::ReplicationSession},
 };
 

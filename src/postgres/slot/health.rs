@@ -6,8 +6,11 @@ use bytesize::ByteSize;
 use serde_json::Value;
 
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::Shard,
-    error::{Exit, Stop},
     postgres::{
         client::quote::{literal, table},
         slot::{
@@ -19,7 +22,6 @@ use crate::{
         },
     },
     stop,
-    table_name::TableName,
 };
 
 /// The check before and during publishing. `Ok` carries warnings; an error is an end with exit

@@ -9,7 +9,7 @@ use tokio::{
 use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     postgres::{
         client::{error::explain, quote::literal},
         replication::stream::Replication,

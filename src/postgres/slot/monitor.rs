@@ -25,8 +25,8 @@ use self::connection::{Attempt, BoxFuture, Hints, ServerStopping, SideConnection
 pub use self::statements::Claim;
 use super::facts::{Names, SlotFacts};
 use crate::{
+    base::error::{Exit, Failure, Stop},
     core::{Checked, Note, SlotNews, ledger::ConfirmedLsn, wal::position::Lsn},
-    error::{Exit, Failure, Stop},
     postgres::client::conninfo::ConnInfo,
 };
 

@@ -1,12 +1,12 @@
 //! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
 use crate::{
+    base::error::{Exit, Stop},
     config::Shard,
     core::{
         record::path::{column_of, is_malformed},
         wal::position::Lsn,
     },
-    error::{Exit, Stop},
     postgres::{
         client::quote::{ident, table},
         slot::{

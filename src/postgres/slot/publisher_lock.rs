@@ -4,7 +4,9 @@
 //! They are taken on the replication connection, so they end exactly when its stream does.
 
 use super::{group, lock};
-use crate::{config::Shard, error::Failure, postgres::replication::session::ReplicationSession};
+use crate::{
+    base::error::Failure, config::Shard, postgres::replication::session::ReplicationSession,
+};
 
 pub struct PublisherLock {
     /// The two keys, as SQL.

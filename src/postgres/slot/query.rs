@@ -251,7 +251,7 @@ fn query(variant: &QueryVariant) -> String {
     } else {
         "NULL"
     };
-    include_str!("../../../sql/facts.sql")
+    include_str!("../../../sql/queries/facts.sql")
         .replace("{timeline}", TIMELINE)
         .replace("{wal_lsn}", wal_lsn)
         .replace("{filter}", filter)

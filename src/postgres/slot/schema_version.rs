@@ -1,28 +1,28 @@
 //! The `walpost` schema: its version and the statements that bring it there.
 
 use crate::{
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
     stop,
 };
 
 /// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
 /// never changes.
 pub const MIGRATIONS: &[&str] = &[
-    include_str!("../../../sql/walpost.sql"),
+    include_str!("../../../sql/migrations/1-schema.sql"),
     concat!(
-        include_str!("../../../sql/walpost-2/cleanup.sql"),
-        include_str!("../../../sql/walpost-2/consumer.sql"),
-        include_str!("../../../sql/walpost-2/quiet.sql"),
+        include_str!("../../../sql/migrations/2a-cleanup.sql"),
+        include_str!("../../../sql/migrations/2b-consumer.sql"),
+        include_str!("../../../sql/migrations/2c-quiet.sql"),
     ),
     concat!(
-        include_str!("../../../sql/walpost-3/idempotency.sql"),
-        include_str!("../../../sql/walpost-3/versions.sql"),
+        include_str!("../../../sql/migrations/3a-idempotency.sql"),
+        include_str!("../../../sql/migrations/3b-versions.sql"),
     ),
-    include_str!("../../../sql/walpost-4/shards.sql"),
+    include_str!("../../../sql/migrations/4-shards.sql"),
     concat!(
-        include_str!("../../../sql/walpost-5/slot.sql"),
-        include_str!("../../../sql/walpost-5/groups.sql"),
-        include_str!("../../../sql/walpost-5/consumer.sql"),
+        include_str!("../../../sql/migrations/5a-slot.sql"),
+        include_str!("../../../sql/migrations/5b-groups.sql"),
+        include_str!("../../../sql/migrations/5c-consumer.sql"),
     ),
 ];
 
@@ -127,7 +127,7 @@ fn from_older_6() -> String {
     .fold(MIGRATIONS[0].to_owned(), |text, (from, to)| {
         text.replace(from, to)
     });
-    include_str!("../../../sql/walpost-from-6.sql").replace("{version_1}", &version_1)
+    include_str!("../../../sql/migrations/1-from-old-6.sql").replace("{version_1}", &version_1)
 }
 
 #[cfg(test)]

@@ -6,10 +6,12 @@ use super::{
     publication::columns_are_there,
 };
 use crate::{
-    error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     postgres::client::quote::table,
     stop,
-    table_name::TableName,
 };
 
 /// Each table that is there can be published from and has every column that becomes something.

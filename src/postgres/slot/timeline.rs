@@ -2,8 +2,8 @@
 //! that stands beyond that place was made or moved on the new server, by somebody else.
 
 use crate::{
+    base::error::Failure,
     core::wal::position::Lsn,
-    error::Failure,
     postgres::{client::conninfo::ConnInfo, replication::connect, slot::facts::SlotFacts},
 };
 
@@ -61,7 +61,7 @@ fn end_of(timeline: u32, file: &str) -> Option<Lsn> {
 #[tokio::test]
 async fn a_history_that_is_known_takes_no_connection() {
     // Nothing listens there.
-    let url = crate::env::Secret::new("postgres://nobody@127.0.0.1:1/none");
+    let url = crate::os::env::Secret::new("postgres://nobody@127.0.0.1:1/none");
     let (limit, env) = (std::time::Duration::from_secs(1), Default::default());
     let info = ConnInfo::new(Some(&url), None, limit, &env).unwrap();
     let mut facts = crate::postgres::slot::facts::tests::facts();

@@ -19,7 +19,7 @@ use tracing::info;
 
 use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
-    audit::repeat::resend_refusal,
+    base::time::{TimeRange, parse_time},
     config::Config,
     core::dead_letter::{privacy::public_text, state::Status},
     dead_letters::{
@@ -28,7 +28,7 @@ use crate::{
         },
         operator_session::OperatorSession,
     },
-    time::{TimeRange, parse_time},
+    tools::audit::repeat::resend_refusal,
 };
 
 /// From the turn at the connection to the answer of the database.

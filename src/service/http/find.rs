@@ -17,10 +17,10 @@ use super::{
     probes::Probed,
 };
 use crate::{
-    audit::find::{Answer, WITHIN, find},
+    base::error::Exit,
     config::Config,
-    error::Exit,
     postgres::client::conninfo::ConnInfo,
+    tools::audit::find::{Answer, WITHIN, find},
 };
 
 #[derive(Clone)]

@@ -17,10 +17,11 @@ use axum::http::{
 };
 
 use crate::{
+    base::error::{Exit, Stop},
     config,
     dead_letters::operator::Actor,
-    error::{Exit, Stop},
-    stop, text_file,
+    os::text_file,
+    stop,
 };
 
 /// A request that is not allowed: the answer's code, and why.

@@ -86,12 +86,12 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
 /// A database that is not running.
 fn nowhere() -> ConnInfo {
     let postgres = config::Postgres {
-        url: Some(crate::env::Secret::new(
+        url: Some(crate::os::env::Secret::new(
             "postgres://nobody@127.0.0.1:1/none",
         )),
         ..config::Postgres::default()
     };
-    ConnInfo::resolve(&postgres, &crate::env::Env::default()).unwrap()
+    ConnInfo::resolve(&postgres, &crate::os::env::Env::default()).unwrap()
 }
 
 /// Status line and headers, and the body.

@@ -12,21 +12,23 @@ use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout
 
 use self::{keys::Compared, topic::Topic};
 use crate::{
+    base::finding::{Findings, Then},
     config::{
         Config,
         kafka::{PARTITIONER, quiet_settings, read_property_files, uses_oidc},
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
-    finding::{Findings, Then},
-    sink::kafka::{
+    kafka::{
         cluster::{Broker, Cluster, Found, Settings},
         factory::Factory,
         log_line::{is_missing_token, is_refused_login, with_login_hint},
-        newest::newest,
         settings::{main_producer, reader},
         tools::Tools,
     },
-    sink::sample::{Sample, Unknown},
+    sink::{
+        kafka::newest::newest,
+        sample::{Sample, Unknown},
+    },
 };
 
 /// How long the brokers may take to answer.

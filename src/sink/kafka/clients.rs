@@ -8,18 +8,17 @@ use std::{
 use rdkafka::{ClientConfig, admin::AdminClient, client::DefaultClientContext};
 use tokio::sync::mpsc;
 
-use super::{
-    context::Deliveries,
-    credential_files::Files,
-    errors::no_producer,
-    factory::{Client, Factory},
-    producer::Producer,
-    settings,
-};
+use super::{context::Deliveries, producer::Producer};
 use crate::{
     config::{Config, kafka::read_property_files},
     core::sink::kafka::{Source, pool::Pool},
-    shutdown::Vital,
+    kafka::{
+        credential_files::Files,
+        errors::no_producer,
+        factory::{Client, Factory},
+        settings,
+    },
+    os::shutdown::Vital,
 };
 
 /// Time between two looks at the files of a client that was locked out.

@@ -7,13 +7,13 @@ use std::sync::{
 
 use tokio::{sync::Notify, task::spawn_blocking};
 
-use super::{
-    cluster::Caller,
-    factory::Factory,
-    log_line::{with_login_hint, without_guess},
-};
 use crate::{
     config::Kafka,
+    kafka::{
+        cluster::Caller,
+        factory::Factory,
+        log_line::{with_login_hint, without_guess},
+    },
     sink::contact::{self, ANSWER_WITHIN, OnContact},
 };
 

@@ -21,14 +21,14 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::{
-    log_line::{LogLine, failure, learned_broker, without_guess},
-    throttle,
-};
-use crate::core::{
-    ledger::Seq,
-    record::GIANT,
-    sink::kafka::{ClientReport, Outcome, Settled, Source, UNCONFIRMED},
+use super::throttle;
+use crate::{
+    core::{
+        ledger::Seq,
+        record::GIANT,
+        sink::kafka::{ClientReport, Outcome, Settled, Source, UNCONFIRMED},
+    },
+    kafka::log_line::{LogLine, failure, learned_broker, without_guess},
 };
 
 /// librdkafka's `RD_KAFKA_OFFSET_INVALID`.
@@ -280,11 +280,11 @@ mod tests {
             record::{headers::Headers, mapper::Record},
             sink::kafka::Enqueue as _,
         },
-        sink::kafka::{
+        kafka::{
             factory::Factory,
-            producer::Producer,
             settings::{main_producer, probe_producer},
         },
+        sink::kafka::producer::Producer,
     };
 
     const DOWN: KafkaError = KafkaError::Global(Code::AllBrokersDown);

@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     core::dead_letter::copy::Copy,
-    sink::kafka::{
+    kafka::{
         errors::code_name,
         factory::{Client, Factory},
     },

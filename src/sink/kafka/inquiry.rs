@@ -20,15 +20,17 @@ use rdkafka::{
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use super::{
-    context::Context,
-    factory,
-    log_line::with_origin,
-    topic_id::{NoAnswer, may_write},
-};
-use crate::core::sink::kafka::{
-    Answer, TopicState,
-    partition_health::{Health, Leader},
+use super::context::Context;
+use crate::{
+    core::sink::kafka::{
+        Answer, TopicState,
+        partition_health::{Health, Leader},
+    },
+    kafka::{
+        factory,
+        log_line::with_origin,
+        topic_id::{NoAnswer, may_write},
+    },
 };
 
 /// The client closes its connection to a configured address once it has learned the advertised ones.

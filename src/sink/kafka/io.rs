@@ -15,15 +15,16 @@ use super::{
     contact,
     context::Deliveries,
     copies::{Copies, ROOM_KIBIBYTES},
-    log_line::{with_login_hint, with_origin},
     metadata::{Metadata, Response},
     producer::{Producer, Queue},
     profile::PROFILE,
-    settings::DEFAULT_BATCH_SIZE,
-    tools::Tools,
     topic_limits::TopicLimits,
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        finding::Findings,
+    },
     config::{
         Config,
         kafka::{PARTITIONER, producer_settings},
@@ -36,8 +37,11 @@ use crate::{
             partitioner::Partitioner, pool::Pool,
         },
     },
-    error::{Exit, Stop},
-    finding::Findings,
+    kafka::{
+        log_line::{with_login_hint, with_origin},
+        settings::DEFAULT_BATCH_SIZE,
+        tools::Tools,
+    },
     sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
     stop,
 };

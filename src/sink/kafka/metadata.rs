@@ -18,7 +18,7 @@ use crate::{
         LaneId,
         kafka::{Answer, TopicQuestion, TopicState},
     },
-    shutdown::Vital,
+    os::shutdown::Vital,
 };
 
 /// One question waits no longer for its answer.

@@ -19,8 +19,10 @@ use rdkafka::{
 use tokio::{sync::oneshot, time::timeout};
 use tracing::debug;
 
-use super::factory::{Client, Factory};
-use crate::sink::sample::MAX_BYTES;
+use crate::{
+    kafka::factory::{Client, Factory},
+    sink::sample::MAX_BYTES,
+};
 
 /// The sample: this many records of each partition, of at most this many partitions in all.
 const RECORDS: i64 = 5;

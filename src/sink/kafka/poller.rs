@@ -14,7 +14,8 @@ use rdkafka::{
     producer::{BaseProducer, Producer as _},
 };
 
-use super::{bootstrap::Bootstrap, context::Context, factory::Client};
+use super::context::Context;
+use crate::kafka::{bootstrap::Bootstrap, factory::Client};
 
 /// One call of `poll` hands over reports as they come, for so long. The thread ends between two calls.
 const POLL: Duration = Duration::from_millis(100);

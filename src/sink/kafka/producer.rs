@@ -24,18 +24,22 @@ use rdkafka::{
 };
 
 use super::{
-    bootstrap::Bootstrap,
     context::{Context, Deliveries},
-    errors::code_name,
-    factory::{Client, Factory},
     inquiry::Inquiry,
     poller::Poller,
 };
-use crate::config::kafka::DEFAULT_MESSAGE_MAX_BYTES;
-use crate::core::{
-    ledger::Seq,
-    record::mapper::Record,
-    sink::kafka::{Enqueue, Fatal, Source, error_code::Code},
+use crate::{
+    config::kafka::DEFAULT_MESSAGE_MAX_BYTES,
+    core::{
+        ledger::Seq,
+        record::mapper::Record,
+        sink::kafka::{Enqueue, Fatal, Source, error_code::Code},
+    },
+    kafka::{
+        bootstrap::Bootstrap,
+        errors::code_name,
+        factory::{Client, Factory},
+    },
 };
 
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.

@@ -1,6 +1,7 @@
 //! Kafka's [`Profile`].
 
 use crate::{
+    base::finding::Findings,
     config::{Config, is_local, kafka},
     core::sink::{
         Fault,
@@ -9,7 +10,6 @@ use crate::{
             topic_settings::Limit,
         },
     },
-    finding::Findings,
     sink::profile::Profile,
 };
 

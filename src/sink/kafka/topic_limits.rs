@@ -12,13 +12,13 @@ use rdkafka::{
 };
 use tokio::sync::mpsc;
 
-use super::factory::Client;
 use crate::{
     core::sink::{
         LaneId,
         kafka::topic_settings::{Limit, TopicSettings, Window},
     },
-    shutdown::Vital,
+    kafka::factory::Client,
+    os::shutdown::Vital,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);

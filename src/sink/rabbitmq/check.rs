@@ -20,6 +20,7 @@ use super::{
     tools::Tools,
 };
 use crate::{
+    base::finding::{Findings, Then},
     config::{Config, RabbitMq},
     core::sink::{
         ClosureKind,
@@ -29,7 +30,6 @@ use crate::{
             routing::SHORT_STRING,
         },
     },
-    finding::{Findings, Then},
     sink::sample::Sample,
 };
 

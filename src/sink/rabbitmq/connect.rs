@@ -26,7 +26,7 @@ use super::tools::admit;
 use crate::{
     config::{RabbitMq, rabbitmq::url::Host},
     core::sink::rabbitmq::message::FRAME_MAX,
-    text_file,
+    os::text_file,
 };
 
 /// The limit for one host, from the name's look-up to the end of the login.

@@ -21,14 +21,16 @@ use super::{
     tools::Tools,
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        finding::Findings,
+    },
     config::Config,
     core::{
         Now,
         dead_letter::copy::Copy,
         sink::rabbitmq::{Command, Event, RabbitMqSink, Settings},
     },
-    error::{Exit, Stop},
-    finding::Findings,
     sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
     stop,
 };

@@ -1,9 +1,9 @@
 //! RabbitMQ's [`Profile`].
 
 use crate::{
+    base::finding::Findings,
     config::{Config, RabbitMq, is_local},
     core::sink::rabbitmq::message::too_large,
-    finding::Findings,
     sink::profile::Profile,
 };
 

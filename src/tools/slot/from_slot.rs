@@ -14,10 +14,9 @@ use super::{
     setup::{Setup, warn_all},
 };
 use crate::{
-    audit::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
+    base::error::{Exit, Stop},
     config::Config,
     core::wal::position::Lsn,
-    error::{Exit, Stop},
     postgres::{
         admin::{
             activity::older_than_publication,
@@ -36,6 +35,7 @@ use crate::{
         },
     },
     stop,
+    tools::audit::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
 };
 
 const APPLICATION: &str = "walpost:init";

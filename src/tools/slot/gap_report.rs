@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::{postgres::outbox::sequence_gaps::SequenceGaps, terminal::quantity};
+use crate::{os::terminal::quantity, postgres::outbox::sequence_gaps::SequenceGaps};
 
 /// Rows that are gone, or transactions that were rolled back.
 #[derive(Serialize)]

@@ -8,9 +8,9 @@ use super::{
     setup::{Setup, possible, warn_all},
 };
 use crate::{
+    base::error::Stop,
     config::{Config, Delayed, mappings},
     dead_letters::operator,
-    error::Stop,
     postgres::{
         admin::install::{self, Place},
         client::{

@@ -17,8 +17,8 @@ use serde_json::Value;
 
 pub use self::risks::Survey;
 use crate::{
+    base::error::{Exit, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Stop},
     postgres::slot::{backfill::Request, facts::SlotFacts},
     stop,
 };

@@ -14,20 +14,20 @@ use self::{
 use super::{
     gap_report::GapReport,
     plan::{
-        Cost, Plan,
-        recover::{self as planning, Gap, Marks, Options, Rows},
+        Cost, Plan, recover as planning,
+        recover::{Gap, Marks, Options, Rows},
     },
     setup::{Setup, possible, warn_all},
 };
 use crate::{
     config::Config,
     core::wal::position::Lsn,
+    os::terminal::quantity,
     postgres::{
         outbox::reader::Reader,
         slot::{backfill::Request, facts::SlotFacts, horizon},
     },
     sink::profile::Profile,
-    terminal::quantity,
 };
 
 pub async fn recover<'a>(

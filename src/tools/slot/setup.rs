@@ -12,9 +12,9 @@ use super::{
     survey::Surveyor,
 };
 use crate::{
+    base::error::{Exit, Stop},
     config::{Config, mappings},
     core::wal::position::Lsn,
-    error::{Exit, Stop},
     postgres::{
         admin::{
             activity::{blamed, blockers},

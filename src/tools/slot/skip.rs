@@ -18,6 +18,7 @@ use super::{
     setup::{admit, record_forced},
 };
 use crate::{
+    base::error::{Failure, Stop},
     config::{Config, Mode, mappings},
     core::{
         record::{column_types::Types, relation::Relations},
@@ -30,8 +31,7 @@ use crate::{
         },
     },
     dead_letters::operator::{Skipped, letter_order},
-    error::{Failure, Stop},
-    memory::NoRoom,
+    os::memory::NoRoom,
     postgres::{
         admin::slot_position,
         client::{conninfo::ConnInfo, error::explain, server_error::ServerError, sql, tls},

@@ -11,17 +11,20 @@ use tokio_postgres::Client;
 use super::{
     Say,
     plan::{
-        Cost, CostKind, Plan,
-        uninstall::{self as planning, Backlog, Options, Step, held},
+        Cost, CostKind, Plan, uninstall as planning,
+        uninstall::{Backlog, Options, Step, held},
     },
     setup::record_forced,
     survey::Surveyor,
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::Config,
     core::wal::position::Lsn,
     dead_letters::operator,
-    error::{Exit, Stop},
     postgres::{
         admin::{
             leftovers::{self, Leftover},
@@ -45,7 +48,6 @@ use crate::{
         },
     },
     stop,
-    table_name::TableName,
 };
 
 /// For another command to end, or the session of one that was killed.

@@ -114,7 +114,7 @@ fn a_table_whose_rows_are_updated_is_told() {
         .command(&["check"])
         .expect(0, &["any-table.md#refuse-updates"]);
     scene.sql.run(crate::manual::examples::sql(
-        walpost::docs::Page::AnyTable,
+        walpost::cli::docs::Page::AnyTable,
         "Refuse updates",
     ));
     let completed = format!(

@@ -6,7 +6,7 @@ mod rewritten;
 
 use std::thread;
 
-use walpost::{postgres::outbox::read_only, table_name::TableName};
+use walpost::{base::table_name::TableName, postgres::outbox::read_only};
 
 use crate::harness::{
     Run, Scene, Walpost, block_on,

@@ -6,8 +6,8 @@ mod renumbering;
 use std::collections::{BTreeSet, HashMap};
 
 use walpost::{
-    checker::{Verdict, judge},
     core::wal::position::Position,
+    tools::audit::rules::{Verdict, judge},
 };
 
 use crate::harness::{Run, Scene, Walpost, records::Record, until};

@@ -12,7 +12,7 @@ use rdkafka::{
     error::KafkaError,
     message::Headers,
 };
-use walpost::{checker::Arrived, core::wal::position::Position};
+use walpost::{core::wal::position::Position, tools::audit::rules::Arrived};
 
 /// A record as the broker has it; null and empty stay apart.
 #[derive(Clone, Debug, PartialEq)]

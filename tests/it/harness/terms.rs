@@ -8,8 +8,8 @@ use std::{
 };
 
 use walpost::{
-    checker::{Arrived, Committed, Fault, Verdict, judge},
     core::wal::position::Lsn,
+    tools::audit::rules::{Arrived, Committed, Fault, Verdict, judge},
 };
 
 use super::{Walpost, batches::Batches, records::Record};

@@ -13,7 +13,7 @@ use clap::Parser as _;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use regex::Regex;
 use serde_json::Value;
-use walpost::{cli::Cli, docs::Page};
+use walpost::cli::{Cli, docs::Page};
 
 use crate::harness::{
     Scene, Walpost, free_port,

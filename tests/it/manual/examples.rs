@@ -5,14 +5,14 @@ use std::{fs, sync::LazyLock};
 use clap::ValueEnum;
 use serde_json::Value;
 use walpost::{
+    cli::docs::Page,
     config::{
         self,
         kafka::{consumer_settings, producer_settings, read_property_files},
     },
-    docs::Page,
-    env::Env,
+    kafka::{errors::check_properties, settings::main_producer},
+    os::env::Env,
     postgres::client::conninfo::ConnInfo,
-    sink::kafka::{errors::check_properties, settings::main_producer},
 };
 
 use crate::{
@@ -56,7 +56,7 @@ fn create_table(name: &str) -> &'static str {
 }
 
 /// The first block of SQL below a heading.
-pub fn sql(page: walpost::docs::Page, heading: &str) -> &'static str {
+pub fn sql(page: walpost::cli::docs::Page, heading: &str) -> &'static str {
     let block = page.section(heading).split_once("```sql");
     let block = block.and_then(|(_, rest)| rest.split_once("```"));
     block.expect("a block of SQL").0

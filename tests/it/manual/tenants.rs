@@ -1,6 +1,6 @@
 //! The recipe for a schema for each tenant, and many tables in one slot.
 
-use walpost::docs::Page;
+use walpost::cli::docs::Page;
 
 use super::examples::sql;
 use crate::harness::Scene;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use walpost::docs::Page;
+use walpost::cli::docs::Page;
 
 use crate::harness::{Scene, Walpost, postgres::bin};
 

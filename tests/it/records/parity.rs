@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use walpost::docs::Page;
+use walpost::cli::docs::Page;
 
 use self::shapes::{Shape, hex};
 use crate::harness::{Scene, Walpost, records::Record};

@@ -289,7 +289,8 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     run.stop(0);
 
     // Somebody else may be allowed to look, and nothing else.
-    let grants = crate::manual::examples::sql(walpost::docs::Page::Install, "A role for monitors");
+    let grants =
+        crate::manual::examples::sql(walpost::cli::docs::Page::Install, "A role for monitors");
     scene.sql.run(&format!(
         "CREATE ROLE monitor LOGIN PASSWORD 'x'; SET ROLE app_owner; GRANT CONNECT ON DATABASE {tag} TO monitor; RESET ROLE; SET ROLE walpost;
          {grants} RESET ROLE"

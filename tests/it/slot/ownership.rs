@@ -13,7 +13,7 @@ use walpost::{
         wal::position::{Lsn, Position},
     },
     dead_letters::store::{self, Moved, Refused, Source},
-    env::Env,
+    os::env::Env,
     postgres::{
         client::conninfo::ConnInfo,
         slot::{

@@ -7,8 +7,8 @@ use std::{
 };
 
 use walpost::{
-    checker::{Arrived, Committed, Fault, Verdict, judge},
     core::wal::position::Position,
+    tools::audit::rules::{Arrived, Committed, Fault, Verdict, judge},
 };
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use walpost::faults::Planted;
+use walpost::base::faults::Planted;
 
 use super::{
     keeper::{Keeper, SEES_WITHIN},

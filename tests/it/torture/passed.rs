@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use walpost::{
-    checker::Committed,
     core::wal::position::{Lsn, Position},
+    tools::audit::rules::Committed,
 };
 
 use super::{evidence::Evidence, history::History, observer::Sample, publication::Gap};

@@ -1,8 +1,8 @@
 //! `walpost recover`.
 
 use walpost::{
+    base::error::Exit,
     core::wal::position::Lsn,
-    error::Exit,
     stop,
     tools::slot::plan::recover::{Marks, Rows, gap, plan, requests},
 };

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use walpost::{
+    base::error::Exit,
     core::wal::position::Lsn,
-    error::Exit,
     stop,
     tools::slot::plan::{
         Survey,

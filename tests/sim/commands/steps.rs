@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use walpost::{
+    base::error::Exit,
     core::wal::position::Lsn,
-    error::Exit,
     postgres::slot::{backfill::Request, publication::covers},
     stop,
     tools::slot::plan::{Plan, Step},

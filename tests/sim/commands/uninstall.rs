@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use walpost::{
-    error::Exit,
+    base::error::Exit,
     stop,
     tools::slot::plan::uninstall::{Backlog, Options, Step, plan, possible},
 };

@@ -1,9 +1,10 @@
-//! What `sql/facts.sql` reads, and what else the real plans of the commands need.
+//! What `sql/queries/facts.sql` reads, and what else the real plans of the commands need.
 
 use std::sync::LazyLock;
 
 use serde_json::json;
 use walpost::{
+    base::table_name::TableName,
     postgres::{
         outbox::old_rows::OldRows,
         slot::{
@@ -11,7 +12,6 @@ use walpost::{
             horizon::Horizon,
         },
     },
-    table_name::TableName,
     tools::slot::plan::Survey,
 };
 

@@ -13,15 +13,17 @@ use super::{
     pump::{Ended, Pump, Unreadable},
 };
 use crate::{
-    backoff::Backoff,
+    base::{
+        backoff::Backoff,
+        error::{Failure, Stop},
+    },
     consume::{
         progress::Source,
         queue::{Reading, admission::Admission},
         queue_gap::{self, QueueDeleted},
         start::{connect, sorted},
     },
-    error::{Failure, Stop},
-    shutdown::{Vital, until},
+    os::shutdown::{Vital, until},
     sink::rabbitmq::connect::Client,
 };
 

@@ -158,7 +158,7 @@ fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
     let Err(Failure::Stop(stop)) = reading.run.engine.turn(reading.run.now, &mut commands) else {
         panic!("it goes on");
     };
-    assert_eq!(stop.exit, crate::error::Exit::Policy);
+    assert_eq!(stop.exit, crate::base::error::Exit::Policy);
     let text = stop.to_string();
     for words in ["topic_invalid", "goes on with the rows of the table"] {
         assert!(text.contains(words), "{text}");

@@ -193,7 +193,7 @@ fn every_option_of_the_router_has_its_like() {
 /// The manual's table has each of them, and the keys that take their place.
 #[test]
 fn the_manual_has_every_option_of_the_router() {
-    let manual = crate::docs::Page::Move.text();
+    let manual = crate::cli::docs::Page::Move.text();
     for option in [
         "table.field.event.id",
         "table.field.event.key",

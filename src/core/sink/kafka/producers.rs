@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::error_code::Code;
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{ledger::Seq, record::mapper::Record},
     fault,
 };

@@ -7,7 +7,7 @@ use super::{
     queue::{Entry, KeyQueue},
 };
 use crate::{
-    backoff::Backoff,
+    base::backoff::Backoff,
     core::{
         ledger::Seq,
         sink::{Closure, LaneState, Stall},

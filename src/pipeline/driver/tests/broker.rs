@@ -14,6 +14,7 @@ use rdkafka::{
 };
 
 use crate::{
+    base::{error::Stop, finding::Findings},
     config::Config,
     core::{
         Now,
@@ -23,8 +24,6 @@ use crate::{
             topic_settings::TopicSettings,
         },
     },
-    error::Stop,
-    finding::Findings,
     sink::{
         self, Fixes, OnFailure, SinkIo, contact::OnContact, kafka::KafkaIo, profile::Profile,
         sample::Sample,

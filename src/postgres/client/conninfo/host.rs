@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::keywords::Parameters;
-use crate::error::Stop;
+use crate::base::error::Stop;
 
 /// Debian's directory of sockets, used when no host is given.
 pub const SOCKETS: &str = "/var/run/postgresql";

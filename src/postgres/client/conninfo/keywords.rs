@@ -7,10 +7,12 @@ use std::{
 
 use super::{service, string, unsupported};
 use crate::{
-    env::{Env, Secret, Setting},
-    error::{Exit, Stop},
+    base::error::{Exit, Stop},
+    os::{
+        env::{Env, Secret, Setting},
+        text_file::locate,
+    },
     stop,
-    text_file::locate,
 };
 
 /// libpq's keyword and variable; "" where libpq has no variable. PGPASSWORD is not here: the

@@ -11,7 +11,10 @@ use anyhow::bail;
 use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
-use crate::{env::Secret, text_file, token::PasswordSource};
+use crate::{
+    net::token::PasswordSource,
+    os::{env::Secret, text_file},
+};
 
 /// Where a password may come from, in this order.
 #[derive(Clone, Debug, Default)]

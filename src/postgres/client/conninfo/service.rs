@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use crate::text_file;
+use crate::os::text_file;
 
 /// The parameters of `[service]`; `None` when the file or the section isn't there.
 pub fn read(file: &Path, service: &str) -> Result<Option<Vec<(String, String)>>, String> {

@@ -9,7 +9,7 @@ use std::{
 use tokio_postgres::config::ChannelBinding;
 
 use super::keywords::Parameters;
-use crate::{env::Secret, error::Stop, postgres::client::authentication::RequireAuth};
+use crate::{base::error::Stop, os::env::Secret, postgres::client::authentication::RequireAuth};
 
 /// Per address, from the name's look-up to the end of the login. libpq waits for ever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use tracing::debug;
 
 use super::{Cleaner, Which, coverage::Coverage, hold::Hold, updates};
 use crate::{
-    error::Exit,
+    base::error::Exit,
     postgres::{
         client::{
             error::explain,

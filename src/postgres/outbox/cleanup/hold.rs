@@ -5,7 +5,7 @@ use std::fmt;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::{Limits, updates};
-use crate::{config::Shard, postgres::client::quote::table, table_name::TableName};
+use crate::{base::table_name::TableName, config::Shard, postgres::client::quote::table};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hold {

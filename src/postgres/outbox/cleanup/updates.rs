@@ -11,8 +11,8 @@ use tokio_postgres::{Client, Error, types::Type};
 
 use super::Cleaner;
 use crate::{
+    base::table_name::TableName,
     postgres::client::quote::{literal, table},
-    table_name::TableName,
 };
 
 /// A session reports its counts within 10 s after its transaction.

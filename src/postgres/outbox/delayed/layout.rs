@@ -4,12 +4,14 @@ use tokio_postgres::{Client, Error, types::Type};
 
 use super::missing;
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
+    },
     config::Delayed,
     core::record::path::column_of,
-    error::{Exit, Stop},
     postgres::client::quote::{self, ident, table},
     stop,
-    table_name::TableName,
 };
 
 /// The catalogue is searched by name, which needs no right on the schema. Views have no entry.

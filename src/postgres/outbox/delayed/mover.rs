@@ -8,8 +8,8 @@ use tokio_postgres::{Client, Error, SimpleQueryMessage, error::SqlState, types::
 
 use super::{Backlog, IS_DUE, IS_TO_RETRY, backlog, explain_failure, layout::Layout};
 use crate::{
+    base::error::Stop,
     config::Delayed,
-    error::Stop,
     postgres::{
         client::{
             conninfo::ConnInfo,

@@ -250,7 +250,7 @@ fn a_failover_slot_is_asked_for_and_warned_about() {
 fn every_table_of_several_is_looked_at() {
     let mut names = names();
     let second = crate::postgres::slot::facts::Outbox {
-        table: crate::table_name::TableName {
+        table: crate::base::table_name::TableName {
             schema: "sales".into(),
             name: "events".into(),
         },
@@ -297,7 +297,7 @@ fn every_table_of_several_is_looked_at() {
 fn an_attached_partition_of_any_table_is_told_and_one_that_went_away_is_not() {
     let mut names = names();
     let second = crate::postgres::slot::facts::Outbox {
-        table: crate::table_name::TableName {
+        table: crate::base::table_name::TableName {
             schema: "sales".into(),
             name: "events".into(),
         },

@@ -14,8 +14,8 @@ use tracing::{debug, warn};
 
 use super::{Claim, Seen, StreamEnd, statements};
 use crate::{
+    base::error::Failure,
     core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
-    error::Failure,
     postgres::{
         client::{
             conninfo::ConnInfo,

@@ -6,8 +6,8 @@
 use serde_json::Value;
 
 use crate::{
+    base::finding::Findings,
     core::{record::mapping::Encoding, sink::kafka::partitioner::Partitioner},
-    finding::Findings,
     sink::{
         kafka::newest::Sampled,
         sample::{Expected, Row},
@@ -191,7 +191,7 @@ impl Compared<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::Level;
+    use crate::base::finding::Level;
 
     const PARTITIONS: usize = 6;
     const JAVA: &str = "murmur2_random";

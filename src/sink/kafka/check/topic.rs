@@ -3,9 +3,9 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
+    base::finding::Findings,
     core::sink::kafka::{TopicState, topic_settings::Window},
-    finding::Findings,
-    sink::kafka::{
+    kafka::{
         cluster::{Found, Settings},
         tools::Tools,
     },
@@ -219,7 +219,7 @@ fn length(millis: i64) -> String {
 mod tests {
     use super::*;
     use crate::{
-        config::Kafka, core::sink::kafka::partition_health::tests::health, finding::Level,
+        base::finding::Level, config::Kafka, core::sink::kafka::partition_health::tests::health,
     };
 
     /// Warnings and failures of a topic with two replicas, of which so many are in sync in each partition.

@@ -2,8 +2,8 @@
 
 use super::on_primary;
 use crate::{
+    base::error::Stop,
     core::wal::position::Lsn,
-    error::Stop,
     postgres::slot::{
         facts::{Names, SlotFacts},
         health::{health, unmoved},
@@ -35,7 +35,7 @@ pub fn is_drained(facts: &SlotFacts, names: &Names, target: Lsn) -> Result<bool,
 mod tests {
     use super::*;
     use crate::{
-        error::Exit,
+        base::error::Exit,
         postgres::slot::facts::tests::{facts, names},
     };
 

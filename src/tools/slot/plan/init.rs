@@ -2,8 +2,8 @@
 
 use super::{Cost, CostKind, Plan, Step, Survey, new_slot, risks};
 use crate::{
+    base::error::{Exit, Stop},
     core::record::row::Reread,
-    error::{Exit, Stop},
     postgres::slot::{
         backfill::{Request, Since},
         facts::{Names, SlotFacts},

@@ -6,8 +6,8 @@
 
 use super::{Step, held};
 use crate::{
+    base::error::{Exit, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Stop},
     postgres::{
         client::quote::literal,
         slot::{

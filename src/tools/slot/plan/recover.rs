@@ -6,8 +6,12 @@ use serde_json::json;
 
 use super::{Cost, CostKind, Plan, Step, Survey, held, new_slot, risks};
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        time::in_utc,
+    },
     core::{record::row::Reread, wal::position::Lsn},
-    error::{Exit, Stop},
+    os::terminal::quantity,
     postgres::slot::{
         backfill::{Request, Since},
         facts::{Names, SlotFacts},
@@ -20,8 +24,6 @@ use crate::{
         schema_version,
     },
     stop,
-    terminal::quantity,
-    time::in_utc,
 };
 
 /// How far this machine's clock may be ahead of the server's.

@@ -2,8 +2,8 @@
 
 use super::{Cost, CostKind, Plan, Survey, on_primary, risks::CLOSE_LETTERS};
 use crate::{
+    base::error::{Exit, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Stop},
     postgres::slot::{
         facts::{Names, SlotFacts},
         health::{health, unmoved},

@@ -2,8 +2,9 @@
 
 use super::{Cost, CostKind, Plan, Survey, on_primary, reader, risks};
 use crate::{
+    base::error::{Exit, Stop},
     core::wal::position::Lsn,
-    error::{Exit, Stop},
+    os::terminal::quantity,
     postgres::{
         client::quote::table,
         slot::{
@@ -17,7 +18,6 @@ use crate::{
         },
     },
     stop,
-    terminal::quantity,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! What the tables show of rows that were deleted in the gap, and so are lost.
 
 use crate::{
+    base::time::in_utc,
     postgres::{
         client::quote::{ident, table},
         outbox::{
@@ -10,7 +11,6 @@ use crate::{
         },
         slot::horizon::Horizon,
     },
-    time::in_utc,
     tools::slot::{
         gap_report::{GapReport, counted},
         plan::{Cost, CostKind},

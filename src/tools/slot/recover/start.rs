@@ -4,8 +4,12 @@
 use jiff::Timestamp;
 
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        time::in_utc,
+    },
     core::wal::position::Lsn,
-    error::{Exit, Stop},
+    os::terminal::quantity,
     postgres::{
         client::quote::table,
         outbox::{
@@ -21,8 +25,6 @@ use crate::{
         },
     },
     stop,
-    terminal::quantity,
-    time::in_utc,
     tools::slot::{setup::Setup, survey::Surveyor},
 };
 

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use walpost::{
-    audit::book::{
-        Arrival, Book, Event, NONE, Partition, Place, Route, Seen, Share, Standing, Topic, digest,
-    },
-    audit::evidence::Relation,
-    checker::{Arrived, Committed, Fault, judge},
     core::wal::position::{Lsn, Position},
+    tools::audit::{
+        book::{
+            Arrival, Book, Event, NONE, Partition, Place, Route, Seen, Share, Standing, Topic,
+            digest,
+        },
+        evidence::Relation,
+        rules::{Arrived, Committed, Fault, judge},
+    },
 };
 
 use crate::harness::Dice;

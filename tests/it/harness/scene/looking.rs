@@ -6,8 +6,8 @@ use std::{
 };
 
 use walpost::{
-    checker::{Committed, Verdict, judge},
     core::wal::position::{Lsn, Position},
+    tools::audit::rules::{Committed, Verdict, judge},
 };
 
 use super::Scene;

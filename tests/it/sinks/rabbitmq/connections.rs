@@ -7,9 +7,9 @@ use openssl::ssl::{Ssl, SslAcceptor, SslMethod, SslVerifyMode};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_openssl::SslStream;
 use walpost::{
+    cli::docs::Page,
     config::{self, Config},
-    docs::Page,
-    env::Env,
+    os::env::Env,
     sink::rabbitmq::connect::connect,
 };
 

@@ -1,0 +1,135 @@
+//! Deliberate faults, which prove that the tests find real ones: `scripts/simulate --prove` and
+//! `scripts/torture --prove`. A branch under [`fault!`](crate::fault) is no product logic: only the
+//! feature `faults` compiles it in, and the variable `FAULT` names the one fault that is on.
+
+use std::sync::{
+    LazyLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+/// Returns whether this variant of [`Planted`] is on. Without the feature `faults` it is `false`.
+#[macro_export]
+macro_rules! fault {
+    ($variant:ident) => {
+        $crate::base::faults::Planted::$variant.is_on()
+    };
+}
+
+macro_rules! planted {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
+        /// A deliberate fault.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Planted {
+            $($(#[$doc])* $variant,)*
+        }
+
+        const NAMES: &[(Planted, &str)] = &[$((Planted::$variant, $name),)*];
+    };
+}
+
+// `scripts/simulate` reads the names from these lines, and skips a line that ends in a comment.
+planted! {
+    /// A row lets the slot pass as soon as it is enqueued.
+    ConfirmBeforeDelivery = "confirm-before-delivery",
+    /// A keepalive's position is confirmed although rows are open.
+    ConfirmKeepalives = "confirm-keepalives",
+    /// The slot passes rows whose dead letters are not written yet.
+    ConfirmUnwritten = "confirm-unwritten",
+    /// A record that was not delivered counts as delivered.
+    DropOutcome = "drop-outcome",
+
+    /// A publisher sends although another one may have the slot.
+    SendUnverified = "send-unverified",
+    /// A check that began before a doubt ends it.
+    TrustOldChecks = "trust-old-checks",
+    /// A new stream uses the numbers of the last one's rows again.
+    CountFromOne = "count-from-one",
+    /// Rows that were settled are left out, although another publisher had the slot since.
+    KeepAllSettled = "keep-all-settled",
+    /// A new stream passes the row of a dead letter at once, although a standby may lack the letter.
+    PassKnown = "pass-known",
+    /// Any number of rows is in flight.
+    NoBound = "no-bound",
+    /// Rows in flight have any number of bytes.
+    NoByteBound = "no-byte-bound",
+
+    /// Several records go to a partition whose broker knows nothing of the producer.
+    TrustBrokers = "trust-brokers",
+    /// A success without an offset settles its row.
+    TrustImplied = "trust-implied",
+    /// A record is settled although an earlier one of its partition is sent again.
+    SettleBehindFailure = "settle-behind-failure",
+    /// Rows pass others that wait for their topic.
+    PassWaiting = "pass-waiting",
+    /// A record that could not be sent now is never sent.
+    ForgetFailed = "forget-failed",
+    /// A new producer begins while the last one still has records.
+    ReplaceEarly = "replace-early",
+    /// The records of one partition go through different producers.
+    AnyProducer = "any-producer",
+    /// Suspects go while others are on their way.
+    AloneInCompany = "alone-in-company",
+    /// A closed topic is asked for again without a pause.
+    AskAtOnce = "ask-at-once",
+
+    /// Rows that are dead letters are sent when they are read again.
+    ForgetLetters = "forget-letters",
+    /// Held keys are free after a start.
+    ForgetKeys = "forget-keys",
+    /// Rows pass a dead letter of their key.
+    PassHeld = "pass-held",
+    /// A key is free although it has letters left.
+    ReleaseEarly = "release-early",
+    /// Letters are sent before rows of their key that wait.
+    TakeTooFar = "take-too-far",
+    /// Letters that are sent again have any number of bytes.
+    TakeTooMuch = "take-too-much",
+    /// What the database did not write is not written again.
+    ForgetWrites = "forget-writes",
+
+    /// Of rows that are read again: they are sent although they have open letters.
+    SendLeft = "send-left",
+    /// Their letters keep the places of an earlier generation.
+    KeepPlaces = "keep-places",
+    /// Letters of a table are sent before their rows are read.
+    SendUnread = "send-unread",
+    /// A range of a table counts as done while its rows are on their way.
+    NoteEarly = "note-early",
+
+    /// The first row after a change of the publication is lost.
+    LoseAtChange = "lose-at-change", // Only on real servers.
+}
+
+static IS_ARMED: AtomicBool = AtomicBool::new(false);
+
+impl Planted {
+    /// Returns the fault that `FAULT=name` turns on.
+    pub fn named(name: &str) -> Option<Self> {
+        let found = NAMES.iter().find(|(_, known)| *known == name);
+        found.map(|(fault, _)| *fault)
+    }
+
+    pub fn name(self) -> &'static str {
+        NAMES[self as usize].1
+    }
+
+    #[inline]
+    pub fn is_on(self) -> bool {
+        static ON: LazyLock<Option<Planted>> =
+            LazyLock::new(|| Planted::named(&std::env::var("FAULT").ok()?));
+        cfg!(feature = "faults") && *ON == Some(self)
+    }
+
+    /// Makes the next [`Self::strikes`] return `true`, if this fault is on.
+    pub fn arm(self) {
+        if self.is_on() {
+            IS_ARMED.store(true, Relaxed);
+        }
+    }
+
+    /// Returns `true` once after each [`Self::arm`].
+    #[inline]
+    pub fn strikes(self) -> bool {
+        self.is_on() && IS_ARMED.swap(false, Relaxed)
+    }
+}

@@ -1,0 +1,183 @@
+//! The manual: the pages of `docs/`, which `walpost docs` prints.
+
+mod wrap;
+
+use std::fmt::Write as _;
+
+use clap::ValueEnum;
+
+macro_rules! pages {
+    ($($page:ident $name:literal,)*) => {
+        /// A page of the manual.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+        pub enum Page {
+            $(#[value(help = title(include_str!(concat!("../../docs/", $name, ".md"))))] $page,)*
+        }
+
+        impl Page {
+            pub fn name(self) -> &'static str {
+                match self { $(Page::$page => $name,)* }
+            }
+
+            pub fn text(self) -> &'static str {
+                match self { $(Page::$page => include_str!(concat!("../../docs/", $name, ".md")),)* }
+            }
+        }
+    };
+}
+
+pages! {
+    Install "install",
+    Produce "produce",
+    Guarantees "guarantees",
+    AnyTable "any-table",
+    Libraries "libraries",
+    Records "records",
+    Rabbitmq "rabbitmq",
+    Schemas "schemas",
+    SchemaTypes "schema-types",
+    Requests "requests",
+    Delayed "delayed",
+    Testing "testing",
+    Configuration "configuration",
+    Connections "connections",
+    Platforms "platforms",
+    Move "move",
+    Debezium "debezium",
+    Operations "operations",
+    Page "page",
+    Kubernetes "kubernetes",
+    Find "find",
+    Incidents "incidents",
+    Recovery "recovery",
+    Failover "failover",
+    DeadLetters "dead-letters",
+    Consume "consume",
+    ConsumeFailures "consume-failures",
+    ConsumeSeveral "consume-several",
+    ConsumeRabbitmq "consume-rabbitmq",
+    Projections "projections",
+    Cleanup "cleanup",
+    Metrics "metrics",
+    Performance "performance",
+    Shards "shards",
+    Architecture "architecture",
+}
+
+/// The width of a page that goes to a pipe, and the most that a wide terminal gets.
+const WIDTH: u16 = 100;
+
+impl Page {
+    /// The page, wrapped for standard output.
+    pub fn wrapped(self) -> String {
+        let size = console::Term::stdout().size_checked();
+        let columns = size.map_or(WIDTH, |(_, columns)| columns.clamp(40, WIDTH));
+        wrap::wrap(self.text(), columns)
+    }
+
+    /// What is below this heading, up to the next one.
+    pub fn section(self, heading: &str) -> &'static str {
+        let (_, below) = self
+            .text()
+            .split_once(&format!("# {heading}\n"))
+            .unwrap_or_default();
+        below.split("\n#").next().unwrap_or_default()
+    }
+}
+
+/// Its first line, which is a heading.
+fn title(text: &'static str) -> &'static str {
+    let line = text.lines().next().unwrap_or_default();
+    line.trim_start_matches("# ")
+}
+
+/// One line for each page.
+pub fn list() -> String {
+    let mut list = String::new();
+    for page in Page::value_variants() {
+        let title = title(page.text());
+        let question = title.split_once(": ").map_or(title, |(_, rest)| rest);
+        let _ = writeln!(list, "{:17} {question}", page.name());
+    }
+    list.push_str("\nwalpost docs PAGE prints one.");
+    list
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use super::*;
+
+    const README: &str = include_str!("../../README.md");
+
+    /// Name and text of README and pages.
+    fn files() -> impl Iterator<Item = (String, &'static str)> {
+        let pages = Page::value_variants().iter();
+        let pages = pages.map(|page| (format!("docs/{}.md", page.name()), page.text()));
+        pages.chain([("README.md".to_owned(), README)])
+    }
+
+    /// As GitHub makes them: headings in lower case, blanks as hyphens, without punctuation.
+    fn anchors(text: &str) -> Vec<String> {
+        let mut is_code = false;
+        let headings = text.lines().filter(|line| {
+            is_code ^= line.trim_start().starts_with("```");
+            !is_code && line.starts_with('#')
+        });
+        let anchor = |line: &str| {
+            let heading = line.trim_start_matches('#').trim().to_lowercase();
+            let kept = heading.chars().filter_map(|c| match c {
+                ' ' => Some('-'),
+                c => (c.is_alphanumeric() || matches!(c, '-' | '_')).then_some(c),
+            });
+            kept.collect()
+        };
+        headings.map(anchor).collect()
+    }
+
+    #[test]
+    fn links_lead_somewhere() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+        for (name, text) in files() {
+            let folder = root.join(&name);
+            let folder = folder.parent().expect("a folder");
+            for link in text.split("](").skip(1) {
+                let link = link.split(')').next().expect("the link's end");
+                if link.starts_with("http") {
+                    continue;
+                }
+                let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+                let target = match file {
+                    "" => text.to_owned(),
+                    file => fs::read(folder.join(file))
+                        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+                        .unwrap_or_else(|error| panic!("{name}: {link}: {error}")),
+                };
+                assert!(
+                    anchor.is_empty() || anchors(&target).iter().any(|known| known == anchor),
+                    "{name}: {link} is no heading"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn pages_are_short_and_the_readme_leads_to_each() {
+        assert!(README.lines().count() <= 200);
+        for page in Page::value_variants() {
+            assert!(page.text().lines().count() < 300, "{page:?}");
+            let link = format!("(docs/{}.md)", page.name());
+            assert!(README.contains(&link), "{link}");
+        }
+        let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
+        let count = pages
+            .expect("docs/")
+            .filter(|entry| {
+                let path = entry.as_ref().expect("an entry").path();
+                path.extension().is_some_and(|kind| kind == "md")
+            })
+            .count();
+        assert_eq!(count, Page::value_variants().len(), "a page isn't printed");
+    }
+}

@@ -1,0 +1,187 @@
+//! Fits a page of Markdown into a terminal. Code blocks stay as they are, so that they can be copied.
+
+use std::sync::LazyLock;
+
+use comfy_table::{Table, presets};
+use regex::{Captures, Regex};
+
+/// A link: its text, and its target without the anchor.
+static LINK: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"\[((?:`[^`]*`|[^\[\]`])+)\]\(([^)#]*)[^)]*\)").expect("a pattern")
+});
+
+/// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
+pub fn wrap(page: &str, width: u16) -> String {
+    let mut out = Vec::new();
+    let mut lines = page.lines().peekable();
+    while let Some(line) = lines.next() {
+        let text = line.trim_start();
+        if text.starts_with("```") {
+            out.push(line.to_owned());
+            for line in lines.by_ref() {
+                out.push(line.to_owned());
+                if line.trim_start().starts_with("```") {
+                    break;
+                }
+            }
+        } else if text.starts_with('|') {
+            let mut rows = vec![text];
+            while let Some(row) = lines.next_if(|line| line.trim_start().starts_with('|')) {
+                rows.push(row.trim_start());
+            }
+            table(&rows, width.into(), &mut out);
+        } else if text.is_empty() || text.starts_with('#') {
+            out.push(line.to_owned());
+        } else {
+            let mut joined = line.to_owned();
+            while let Some(more) = lines.next_if(|line| continues(line)) {
+                joined.push(' ');
+                joined.push_str(more.trim());
+            }
+            paragraph(&plain_links(&joined), width.into(), &mut out);
+        }
+    }
+    out.join("\n")
+}
+
+/// A terminal cannot follow a link, so its target is named as `walpost docs` takes it.
+fn plain_links(text: &str) -> String {
+    let plain = |link: &Captures| match link[2].trim_end_matches(".md") {
+        page if page.is_empty() || page == &link[1] => link[1].to_owned(),
+        page => format!("{} (see {page})", &link[1]),
+    };
+    LINK.replace_all(text, plain).into_owned()
+}
+
+/// Whether a line belongs to the paragraph or list item above it.
+fn continues(line: &str) -> bool {
+    let text = line.trim_start();
+    !text.is_empty()
+        && !text.starts_with(['#', '|'])
+        && !text.starts_with("```")
+        && marker(text) == 0
+}
+
+/// The length of the `- ` or `1. ` that begins a list item; 0 for other text.
+fn marker(text: &str) -> usize {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let mark = if digits > 0 { ". " } else { "- " };
+    if text[digits..].starts_with(mark) {
+        digits + 2
+    } else {
+        0
+    }
+}
+
+fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
+    let body = text.trim_start();
+    let bar = if body.starts_with("| ") { 2 } else { 0 };
+    let indent = text.len() - body.len() + marker(body) + bar;
+    let (mut line, body) = (text[..indent].to_owned(), &text[indent..]);
+    let length = |text: &str| text.chars().count();
+    // A command in backticks stays on one line if it fits on one.
+    let mut in_code = false;
+    let pieces = body.split(|c| {
+        in_code ^= c == '`';
+        c == ' ' && !in_code
+    });
+    let words = pieces.flat_map(|piece| {
+        let is_long = indent + length(piece) > width;
+        piece.split(move |c| is_long && c == ' ')
+    });
+    for word in words.filter(|word| !word.is_empty()) {
+        if line.len() > indent {
+            if length(&line) + 1 + length(word) > width {
+                out.push(std::mem::replace(&mut line, " ".repeat(indent)));
+            } else {
+                line.push(' ');
+            }
+        }
+        line.push_str(word);
+    }
+    out.push(line);
+}
+
+/// `rows` are the header, the line below it, and the body.
+fn table(rows: &[&str], width: usize, out: &mut Vec<String>) {
+    let cells = |row: &&str| -> Vec<String> {
+        let row = plain_links(row.trim_end()).replace("\\|", "\0");
+        let cells = row[1..].split_terminator('|');
+        cells.map(|cell| cell.trim().replace('\0', "|")).collect()
+    };
+    let rows: Vec<_> = rows.iter().map(cells).collect();
+    let (header, body) = (&rows[0], rows.iter().skip(2));
+    let mut table = Table::new();
+    table.load_style(presets::ASCII_MARKDOWN);
+    table.set_header(header).add_rows(body.clone());
+    if table.lines().all(|line| line.chars().count() <= width) {
+        return out.extend(table.lines());
+    }
+    // Cells that are wrapped side by side cannot be copied or searched, so each row becomes a list.
+    if let Some(name) = header.first().filter(|name| !name.is_empty()) {
+        paragraph(&format!("{name}:"), width, out);
+    }
+    for (n, row) in body.enumerate() {
+        out.extend((n > 0).then(String::new));
+        let mut cells = header.iter().zip(row);
+        if let Some((_, first)) = cells.next() {
+            paragraph(&format!("| {first}"), width, out);
+        }
+        for (name, cell) in cells.filter(|(_, cell)| !cell.is_empty()) {
+            let colon = if name.is_empty() { "" } else { ": " };
+            paragraph(&format!("  - {name}{colon}{cell}"), width, out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::*;
+    use crate::cli::docs::Page;
+
+    #[test]
+    fn prose_is_wrapped_and_code_is_kept() {
+        let page = "# A title\n\nFirst run\nthe `walpost init` command.\n\n- one two three four five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
+        let wrapped = "# A title\n\nFirst run the\n`walpost init`\ncommand.\n\n- one two three four\n  five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
+        assert_eq!(wrap(page, 22), wrapped);
+    }
+
+    #[test]
+    fn a_table_that_does_not_fit_becomes_lists() {
+        let page = "| key | use |\n|---|---|\n| `a` | one two three four |";
+        assert!(wrap(page, 30).ends_with("| `a` | one two three four |"));
+        assert_eq!(
+            wrap(page, 21),
+            "key:\n| `a`\n  - use: one two\n    three four"
+        );
+    }
+
+    #[test]
+    fn a_link_names_its_page() {
+        let page = "Set [`[kafka]`](configuration.md#kafka), then [go\non](#next).";
+        let plain = "Set `[kafka]` (see configuration), then go on.";
+        assert_eq!(wrap(page, 80), plain);
+    }
+
+    #[test]
+    fn every_page_keeps_its_words_and_fits_but_for_code_and_long_words() {
+        for page in Page::value_variants() {
+            let wrapped = wrap(page.text(), 80);
+            let plain = plain_links(page.text());
+            let words = plain.split_whitespace();
+            for word in words.filter(|word| !word.contains('|')) {
+                assert!(wrapped.contains(word), "{page:?}: {word}");
+            }
+            for line in wrapped.split("```").step_by(2).flat_map(str::lines) {
+                assert!(
+                    line.chars().count() <= 80
+                        || line.split_whitespace().count() <= 2
+                        || line.starts_with('#'),
+                    "{page:?}: {line}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,464 @@
+//! Reads ranges of a topic's partitions for `find` and `audit`, without copying a record. It joins no group, commits no
+//! offset and creates no topic. Its calls block.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
+    pin::pin,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use futures_util::FutureExt as _;
+use rdkafka::{
+    Message as _, Offset, TopicPartitionList,
+    admin::{AdminClient, AdminOptions, ResourceSpecifier},
+    client::DefaultClientContext,
+    consumer::{BaseConsumer, Consumer as _},
+    error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
+    message::{BorrowedMessage, Headers as _},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::{
+    config::{
+        Config,
+        kafka::{PARTITIONER, producer_settings, read_property_files},
+    },
+    consume::group::LastFailure,
+    core::sink::kafka::{TopicState, partitioner::Partitioner},
+    kafka::{
+        errors::check_properties,
+        factory::{Client, Factory},
+        settings,
+        tools::Tools,
+    },
+    sink::kafka::inquiry::answer,
+};
+
+/// Brokers that send none of the records that they have for so long are given up.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A partition ends early behind another producer's open transaction, which is waited for this long.
+const OPEN_TRANSACTION: Duration = Duration::from_secs(5);
+
+/// A partition that is new, or whose leader changes, refuses requests for a moment.
+const ATTEMPTS: u32 = 5;
+
+type Consumer = Client<BaseConsumer<LastFailure>>;
+
+/// Offsets by partition.
+pub type Ranges = BTreeMap<i32, Range<i64>>;
+
+/// What is read after a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    Record,
+    OtherPartitions,
+    Nothing,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct Read {
+    /// No range has a record that was not read.
+    pub is_complete: bool,
+    /// An offset had no record, as after a compaction.
+    pub has_gaps: bool,
+}
+
+pub struct Record<'a>(BorrowedMessage<'a>);
+
+impl Record<'_> {
+    pub fn partition(&self) -> i32 {
+        self.0.partition()
+    }
+
+    pub fn offset(&self) -> i64 {
+        self.0.offset()
+    }
+
+    /// In milliseconds since 1970.
+    pub fn timestamp(&self) -> i64 {
+        self.0.timestamp().to_millis().unwrap_or_default()
+    }
+
+    pub fn key(&self) -> Option<&[u8]> {
+        self.0.key()
+    }
+
+    pub fn value(&self) -> Option<&[u8]> {
+        self.0.payload()
+    }
+
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        // The client library's wrapper panics at a name that is not UTF-8. Such a header is left out.
+        let headers = self.0.headers().into_iter().flat_map(|all| {
+            let get = move |at| catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()?;
+            (0..all.count()).filter_map(get)
+        });
+        headers.map(|header| (header.key.as_bytes(), header.value))
+    }
+
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.headers().find(|one| one.0 == name.as_bytes())?.1
+    }
+}
+
+/// A client that is closed on a thread of its own, because closing can wait for a broker without a limit.
+struct Detached<T: Send + 'static>(Option<T>);
+
+impl<T: Send + 'static> Detached<T> {
+    fn get(&mut self, make: impl FnOnce() -> KafkaResult<T>) -> anyhow::Result<&T> {
+        let client = self.0.take().map_or_else(make, Ok);
+        Ok(self.0.insert(client.context("make a Kafka client")?))
+    }
+}
+
+impl<T: Send + 'static> Drop for Detached<T> {
+    fn drop(&mut self) {
+        if let Some(client) = self.0.take() {
+            let _ = thread::Builder::new().spawn(move || drop(client));
+        }
+    }
+}
+
+pub struct Scan {
+    /// Of clients without a group, which close at once even if no broker answers.
+    factory: Factory,
+    reader_factory: Factory,
+    asker: Detached<Consumer>,
+    reader: Detached<Consumer>,
+    admin: Detached<Client<AdminClient<DefaultClientContext>>>,
+    partitioner: Partitioner,
+    tools: Tools,
+    /// For one request.
+    timeout: Duration,
+    stop: CancellationToken,
+    answers: bool,
+}
+
+impl Scan {
+    /// Does not connect. Once `stop` is cancelled, calls fail.
+    pub fn open(
+        config: &Config,
+        client_id: &str,
+        timeout: Duration,
+        stop: CancellationToken,
+    ) -> anyhow::Result<Scan> {
+        let mut properties = producer_settings(&config.kafka)?;
+        properties.extend(read_property_files(&config.kafka)?);
+        let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
+        let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, value)| value));
+        let mut settings = settings::reader(&config.kafka.brokers, &properties, client_id);
+        settings
+            .set("allow.auto.create.topics", "false")
+            // The client counts what it reads ahead as compressed, so it may be many times as much here.
+            .set("queued.max.messages.kbytes", "4096")
+            .set("fetch.message.max.bytes", "262144")
+            .set("queued.min.messages", "20000")
+            .set("fetch.queue.backoff.ms", "1")
+            .set("fetch.wait.max.ms", "10");
+        check_properties(&settings)?;
+        let reader_factory = Factory::new(settings.clone(), &config.kafka);
+        // The ends of the partitions must include records that lie behind an open transaction.
+        settings
+            .remove("group.id")
+            .set("isolation.level", "read_uncommitted");
+        Ok(Scan {
+            factory: Factory::new(settings, &config.kafka),
+            reader_factory,
+            asker: Detached(None),
+            reader: Detached(None),
+            admin: Detached(None),
+            partitioner,
+            tools: Tools::new(&config.kafka, 0),
+            timeout,
+            stop,
+            answers: false,
+        })
+    }
+
+    pub fn partitioner(&self) -> Partitioner {
+        self.partitioner
+    }
+
+    /// Whether the last request got an answer, be it a refusal.
+    pub fn answers(&self) -> bool {
+        self.answers
+    }
+
+    /// Returns the names of the topics that the login may see.
+    pub fn topics(&mut self) -> anyhow::Result<Vec<String>> {
+        let metadata = self.ask(|client, timeout| client.fetch_metadata(None, timeout))?;
+        let topics = metadata.topics().iter();
+        Ok(topics.map(|topic| topic.name().to_owned()).collect())
+    }
+
+    /// Returns the offsets that each partition has now. A topic that does not exist has no partition.
+    pub fn extents(&mut self, topic: &str) -> anyhow::Result<Ranges> {
+        let found = self.ask(|client, timeout| {
+            answer(&client.fetch_metadata(Some(topic), timeout)?, topic, |_| {
+                None
+            })
+        })?;
+        if found.state == TopicState::Denied {
+            return Err(denied(&self.tools, topic));
+        }
+        let partitions: Vec<i32> = (0..).take(found.partitions).collect();
+        let lows = self.offsets(topic, &partitions, Offset::Beginning)?;
+        let ends = self.offsets(topic, &partitions, Offset::End)?;
+        let extent = |partition: &i32| {
+            let both = lows.get(partition).zip(ends.get(partition));
+            let (low, end) = both.with_context(|| {
+                format!("Kafka does not tell the offsets of partition {partition} of topic {topic}")
+            })?;
+            anyhow::Ok((*partition, *low..*end))
+        };
+        partitions.iter().map(extent).collect()
+    }
+
+    /// Cuts off the beginnings of the extents, up to the first record with this timestamp or a later one.
+    pub fn since(&mut self, topic: &str, extents: &Ranges, millis: i64) -> anyhow::Result<Ranges> {
+        let partitions: Vec<i32> = extents.keys().copied().collect();
+        let starts = self.offsets(topic, &partitions, Offset::Offset(millis.max(0)))?;
+        let cut = |(partition, extent): (&i32, &Range<i64>)| {
+            let start = starts.get(partition).copied().unwrap_or(extent.end);
+            (*partition, start.min(extent.end)..extent.end)
+        };
+        Ok(extents.iter().map(cut).collect())
+    }
+
+    /// Returns the timestamp of the first record of each range that has one.
+    pub fn oldest(
+        &mut self,
+        topic: &str,
+        ranges: &Ranges,
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<BTreeMap<i32, i64>> {
+        let mut oldest = BTreeMap::new();
+        self.read(topic, ranges, deadline, |record| {
+            oldest.insert(record.partition(), record.timestamp());
+            Next::OtherPartitions
+        })?;
+        Ok(oldest)
+    }
+
+    /// `None`: the login may not see the topic's settings.
+    pub fn is_compacted(&mut self, topic: &str) -> Option<bool> {
+        let admin = self.admin.get(|| self.factory.create(DefaultClientContext));
+        let options = AdminOptions::new().request_timeout(Some(self.timeout));
+        let resources = [ResourceSpecifier::Topic(topic)];
+        let mut request = pin!(admin.ok()?.describe_configs(&resources, &options));
+        let began = Instant::now();
+        while began.elapsed() < self.timeout && !self.stop.is_cancelled() {
+            if let Some(answers) = request.as_mut().now_or_never() {
+                let settings = answers.ok()?.pop()?.ok()?;
+                let policy = settings.get("cleanup.policy")?.value.as_ref()?;
+                return Some(policy.contains("compact"));
+            }
+            thread::sleep(Duration::from_millis(2));
+        }
+        None
+    }
+
+    /// Passes on the records of the ranges, those of a partition in their order, until `deadline`.
+    pub fn read(
+        &mut self,
+        topic: &str,
+        ranges: &Ranges,
+        deadline: Option<Instant>,
+        on_record: impl FnMut(&Record<'_>) -> Next,
+    ) -> anyhow::Result<Read> {
+        let mut left = ranges.clone();
+        left.retain(|_, range| !range.is_empty());
+        if left.is_empty() {
+            let (is_complete, has_gaps) = (true, false);
+            return Ok(Read {
+                is_complete,
+                has_gaps,
+            });
+        }
+        let mut list = TopicPartitionList::new();
+        for (partition, range) in &left {
+            list.add_partition_offset(topic, *partition, Offset::Offset(range.start))?;
+        }
+        let make = || self.reader_factory.create(LastFailure::default());
+        let client = self.reader.get(make)?;
+        client.assign(&list).context("read the topic")?;
+        let reading = Reading {
+            client,
+            topic,
+            left,
+            tools: &self.tools,
+            stop: &self.stop,
+        };
+        let read = reading.go(deadline, on_record);
+        // A pause outlasts the assignment.
+        client.resume(&list)?;
+        client.unassign()?;
+        read
+    }
+
+    fn offsets(
+        &mut self,
+        topic: &str,
+        partitions: &[i32],
+        at: Offset,
+    ) -> anyhow::Result<BTreeMap<i32, i64>> {
+        if partitions.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        self.ask(|client, timeout| {
+            let mut list = TopicPartitionList::new();
+            for partition in partitions {
+                list.add_partition_offset(topic, *partition, at)?;
+            }
+            let found = client.offsets_for_times(list, timeout)?;
+            found.elements().iter().try_for_each(|one| one.error())?;
+            Ok(offsets_in(&found))
+        })
+    }
+
+    /// All attempts together take no longer than the timeout.
+    fn ask<T>(
+        &mut self,
+        request: impl Fn(&Consumer, Duration) -> KafkaResult<T>,
+    ) -> anyhow::Result<T> {
+        self.answers = false;
+        let client = self
+            .asker
+            .get(|| self.factory.create(LastFailure::default()))?;
+        self.factory.wait_for_token()?;
+        let (began, mut attempts) = (Instant::now(), 0);
+        loop {
+            ensure!(!self.stop.is_cancelled(), "interrupted");
+            attempts += 1;
+            let error = match request(client, self.timeout.saturating_sub(began.elapsed())) {
+                Ok(answer) => {
+                    self.answers = true;
+                    return Ok(answer);
+                }
+                Err(error) => error,
+            };
+            let pause = Duration::from_millis(100) * attempts;
+            if attempts == ATTEMPTS || began.elapsed() + pause >= self.timeout {
+                let error = LastFailure::explain(client, error);
+                return Err(error.context("cannot reach Kafka (`walpost check` tells more)"));
+            }
+            thread::sleep(pause);
+        }
+    }
+}
+
+/// One call of [`Scan::read`].
+struct Reading<'a> {
+    client: &'a Consumer,
+    topic: &'a str,
+    /// What is not read yet.
+    left: Ranges,
+    tools: &'a Tools,
+    stop: &'a CancellationToken,
+}
+
+impl Reading<'_> {
+    fn go(
+        mut self,
+        deadline: Option<Instant>,
+        mut on_record: impl FnMut(&Record<'_>) -> Next,
+    ) -> anyhow::Result<Read> {
+        let (client, mut read) = (self.client, Read::default());
+        let (mut moved, mut ended) = (Instant::now(), Vec::new());
+        while !self.left.is_empty() {
+            let now = Instant::now();
+            ensure!(!self.stop.is_cancelled(), "interrupted");
+            ensure!(
+                now - moved < PATIENCE,
+                "Kafka sent no records of topic {} for {} s: `walpost check` tells whether the brokers can be used",
+                self.topic,
+                PATIENCE.as_secs()
+            );
+            let is_blocked =
+                now - moved >= OPEN_TRANSACTION && self.left.keys().all(|one| ended.contains(one));
+            if is_blocked || deadline.is_some_and(|deadline| now >= deadline) {
+                return Ok(read);
+            }
+            let record = match client.poll(Duration::from_millis(50)) {
+                Some(Ok(message)) => Record(message),
+                Some(Err(KafkaError::MessageConsumption(Code::TopicAuthorizationFailed))) => {
+                    bail!(denied(self.tools, self.topic))
+                }
+                Some(Err(KafkaError::PartitionEOF(partition))) => {
+                    if !ended.contains(&partition) {
+                        ended.push(partition);
+                    }
+                    self.pass_markers()?;
+                    continue;
+                }
+                // The client library tries again.
+                Some(Err(error)) => {
+                    debug!(%error, "cannot read a topic");
+                    continue;
+                }
+                None => continue,
+            };
+            let (partition, offset) = (record.partition(), record.offset());
+            let Some(range) = self.left.get_mut(&partition) else {
+                continue;
+            };
+            moved = now;
+            read.has_gaps |= offset > range.start;
+            let next = match range.contains(&offset) {
+                true => on_record(&record),
+                false => Next::Record,
+            };
+            range.start = range.start.max(offset + 1);
+            match next {
+                Next::Nothing => return Ok(read),
+                Next::Record if !range.is_empty() => {}
+                Next::Record | Next::OtherPartitions => self.end(partition)?,
+            }
+        }
+        read.is_complete = true;
+        Ok(read)
+    }
+
+    /// Only the client's own position passes the markers of Kafka's transactions.
+    fn pass_markers(&mut self) -> KafkaResult<()> {
+        for (partition, position) in offsets_in(&self.client.position()?) {
+            if self
+                .left
+                .get(&partition)
+                .is_some_and(|range| position >= range.end)
+            {
+                self.end(partition)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, partition: i32) -> KafkaResult<()> {
+        self.left.remove(&partition);
+        let mut list = TopicPartitionList::new();
+        list.add_partition(self.topic, partition);
+        self.client.pause(&list)
+    }
+}
+
+fn denied(tools: &Tools, topic: &str) -> anyhow::Error {
+    let allow = tools.allow_reading(topic);
+    anyhow!("this login may not read topic {topic}: allow it with `{allow}`")
+}
+
+fn offsets_in(list: &TopicPartitionList) -> BTreeMap<i32, i64> {
+    let known = list
+        .elements()
+        .into_iter()
+        .filter_map(|one| match one.offset() {
+            Offset::Offset(offset) => Some((one.partition(), offset)),
+            _ => None,
+        });
+    known.collect()
+}

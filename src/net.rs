@@ -1,0 +1,4 @@
+//! Clients that belong to no one server: HTTP, and the sources of login tokens.
+
+pub mod http_client;
+pub mod token;

@@ -1,0 +1,319 @@
+//! Whether publishing rows again leaves an old record last in a compacted topic, where Kafka then removes the newest.
+//!
+//! That happens to a key whose last repeated row is followed by a row that is not repeated, unless that row has a dead letter
+//! or a later one still waits in the slot. The table decides, so the topic is not read.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::{
+    book::digest,
+    identity::{Namer, Repair},
+    letters::TableLetters,
+    scope,
+    slot_copy::Row,
+    slot_proof::SlotProof,
+};
+use crate::{
+    config::{Config, mappings},
+    core::{
+        record::{mapping::Mapping, row::OutboxRow},
+        wal::pgoutput::Tuple,
+    },
+    kafka::topic_scan::Scan,
+    postgres::{
+        client::conninfo::ConnInfo,
+        outbox::{
+            around::{Chosen, Side},
+            audited::is_numbered,
+            reader::Reader,
+        },
+        slot::facts::Names,
+    },
+};
+
+const APPLICATION: &str = "walpost:repeat";
+
+/// For the settings of one topic, and of all.
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(4);
+const TOPICS_WITHIN: Duration = Duration::from_secs(60);
+
+/// For each statement before a resend.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Each takes about 50 bytes.
+const MOST_KEYS: usize = 10_000_000;
+
+/// The keys whose last record is an old one after the repeat.
+pub struct SetBack {
+    pub keys: usize,
+    /// One of their topics.
+    pub topic: String,
+    /// The number of the first repeated row, and that of the first row that follows a repeated one of its key.
+    pub first_repeated: Option<i64>,
+    pub first_following: Option<i64>,
+}
+
+/// The rows of one table that are published again.
+pub struct Repeat<'a> {
+    pub config: &'a Config,
+    pub info: &'a ConnInfo,
+    pub mapping: &'a Arc<Mapping>,
+}
+
+/// What the rows so far say of a key.
+#[derive(Clone, Copy)]
+enum LastRow {
+    Repeated,
+    /// Not repeated. With the index of its topic, and the number of the first such row.
+    Following(usize, Option<i64>),
+}
+
+impl Repeat<'_> {
+    /// `is_left_out`: the row is not published, whether it is chosen or not. `None`: no key is set back, or Kafka does not say
+    /// whether its topic is compacted, which is logged.
+    pub async fn set_back(
+        &self,
+        chosen: &Chosen,
+        is_left_out: impl FnMut(&OutboxRow<'_>) -> bool,
+    ) -> anyhow::Result<Option<SetBack>> {
+        if scope::unreadable(self.config).is_some() {
+            return Ok(None);
+        }
+        let reader = Reader::describe(self.info, self.mapping, APPLICATION).await?;
+        let topics = self.endangered_topics(&reader, chosen).await?;
+        self.compare(&reader, chosen, &topics, is_left_out).await
+    }
+
+    /// Returns the compacted topics of the chosen rows, if any other row follows them.
+    async fn endangered_topics(
+        &self,
+        reader: &Reader,
+        chosen: &Chosen,
+    ) -> anyhow::Result<Vec<String>> {
+        if !chosen.has_others(reader, Side::After).await? {
+            return Ok(Vec::new());
+        }
+        let (mut topics, mut namer) = (BTreeSet::new(), Namer::default());
+        reader.begin().await?;
+        let mut tuples = chosen.rows(reader).await?;
+        while let Some(tuple) = tuples.next().await? {
+            let named = namer.name(&OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?);
+            let has_place = named.key.is_some() && !named.topic.is_empty();
+            if has_place && !topics.contains(named.topic) {
+                ensure!(
+                    topics.len() < u16::MAX.into(),
+                    "the rows have too many topics to be checked"
+                );
+                topics.insert(named.topic.to_owned());
+            }
+        }
+        reader.end().await?;
+        compacted(self.config, topics).await
+    }
+
+    async fn compare(
+        &self,
+        reader: &Reader,
+        chosen: &Chosen,
+        topics: &[String],
+        mut is_left_out: impl FnMut(&OutboxRow<'_>) -> bool,
+    ) -> anyhow::Result<Option<SetBack>> {
+        if topics.is_empty() {
+            return Ok(None);
+        }
+        let (mut keys, mut namer, mut first_repeated) = (HashMap::new(), Namer::default(), None);
+        let number = |row: &OutboxRow<'_>| {
+            let text = row.order_by().filter(|_| is_numbered(reader))?;
+            std::str::from_utf8(text).ok()?.parse::<i64>().ok()
+        };
+        reader.begin().await?;
+        let mut tuples = chosen.rows_from_first(reader).await?;
+        while let Some(tuple) = tuples.next().await? {
+            let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+            first_repeated = first_repeated.or_else(|| number(&row));
+            let named = namer.name(&row);
+            let topic = topics.binary_search_by(|topic| topic.as_str().cmp(named.topic));
+            let Some((topic, key)) = topic.ok().zip(named.key).filter(|_| !is_left_out(&row))
+            else {
+                continue;
+            };
+            let key = digest((named.topic, key));
+            if Chosen::includes(&tuple) {
+                ensure!(
+                    keys.len() < MOST_KEYS,
+                    "the rows have too many keys to be checked"
+                );
+                keys.insert(key, LastRow::Repeated);
+            } else if let Some(last @ LastRow::Repeated) = keys.get_mut(&key) {
+                *last = LastRow::Following(topic, number(&row));
+            }
+        }
+        reader.end().await?;
+        keys.retain(|_, last| matches!(last, LastRow::Following(..)));
+        if !keys.is_empty()
+            && let Err(error) = self.drop_waiting(reader, &mut keys).await
+        {
+            debug!("the slot cannot tell which rows wait: {error:#}");
+        }
+        let following = keys.values().filter_map(|last| match *last {
+            LastRow::Following(topic, number) => Some((number, topic)),
+            LastRow::Repeated => None,
+        });
+        Ok(following.min().map(|(first_following, topic)| SetBack {
+            keys: keys.len(),
+            topic: topics[topic].clone(),
+            first_repeated,
+            first_following,
+        }))
+    }
+
+    /// Drops the keys with an event that a stopped publisher still has to send, as that one ends up last.
+    async fn drop_waiting(
+        &self,
+        reader: &Reader,
+        keys: &mut HashMap<u64, LastRow>,
+    ) -> anyhow::Result<()> {
+        let (names, mut namer) = (Names::of(self.config)?, Namer::default());
+        let servers = (self.info, reader.client());
+        let proof = SlotProof::take(self.config, servers, &names, APPLICATION).await?;
+        if proof.facts().holder.is_some() {
+            return Ok(());
+        }
+        let on_row = |source: Row<'_>| {
+            if let Ok(row) = OutboxRow::new(source.shape, source.tuple) {
+                let named = namer.name(&row);
+                keys.remove(&named.key.map_or(0, |key| digest((named.topic, key))));
+            }
+            !keys.is_empty()
+        };
+        proof.read_waiting(on_row).await
+    }
+}
+
+/// Returns those of the topics that are compacted, sorted.
+async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<Vec<String>> {
+    let mut scan = Scan::open(
+        config,
+        "walpost-repeat",
+        KAFKA_TIMEOUT,
+        CancellationToken::new(),
+    )?;
+    let ask = move || {
+        let (began, mut compacted, mut unknown) = (Instant::now(), Vec::new(), None);
+        let mut is_answering = true;
+        for topic in topics {
+            let asked = Instant::now();
+            let may_ask = is_answering && began.elapsed() < TOPICS_WITHIN;
+            match may_ask.then(|| scan.is_compacted(&topic)).flatten() {
+                Some(true) => compacted.push(topic),
+                Some(false) => {}
+                None => unknown = unknown.or(Some(topic)),
+            }
+            is_answering &= asked.elapsed() < KAFKA_TIMEOUT;
+        }
+        (compacted, unknown)
+    };
+    let (compacted, unknown) = spawn_blocking(ask).await?;
+    if let Some(topic) = unknown {
+        warn!(
+            "Kafka does not say whether topic {topic} is compacted, which needs the right DescribeConfigs. {IN_DOUBT}"
+        );
+    }
+    Ok(compacted)
+}
+
+const IN_DOUBT: &str = "A compacted topic keeps an old event that is published again, and removes the later ones of its key";
+
+/// Returns why an event must not be resent. `outbox`: its table with the schema, or empty. An operator needs no right on the
+/// table, so a check that fails is only logged.
+pub async fn resend_refusal(
+    config: &Config,
+    info: &ConnInfo,
+    event_id: &str,
+    outbox: &str,
+) -> Option<String> {
+    let check = async {
+        for (section, mapping) in config.outbox.iter().zip(&mappings(config)?) {
+            if !(outbox.is_empty() || mapping.table.is(outbox)) {
+                continue;
+            }
+            let reader = Reader::describe(info, mapping, APPLICATION).await?;
+            reader.limit_time(RESEND_TIMEOUT).await?;
+            let Some(chosen) = Chosen::event(&reader, event_id).await? else {
+                continue;
+            };
+            if are_different_events(&reader, &chosen).await? {
+                return Ok(Some(format!(
+                    "event {event_id} was not resent: several events of table {} have this id. Select the row by `walpost replay` \
+                     with --from-seq instead",
+                    mapping.table
+                )));
+            }
+            if scope::unreadable(config).is_some() {
+                continue;
+            }
+            let repeat = Repeat {
+                config,
+                info,
+                mapping,
+            };
+            let topics = repeat.endangered_topics(&reader, &chosen).await?;
+            let Some(topic) = topics.first() else {
+                continue;
+            };
+            let compare = async {
+                let letters =
+                    TableLetters::load(reader.client(), &config.postgres.slot, &section.into())
+                        .await?;
+                let is_other = |row: &OutboxRow<'_>| row.event_id() != Some(event_id.as_bytes());
+                let is_left_out = |row: &OutboxRow<'_>| is_other(row) && letters.has(row);
+                repeat.compare(&reader, &chosen, &topics, is_left_out).await
+            };
+            let (has, from) = match compare.await.context("cannot read the later rows") {
+                Ok(None) => continue,
+                Ok(Some(set_back)) => ("has a later event".into(), set_back.first_repeated),
+                Err(error) => (format!("may have a later event ({error:#})"), None),
+            };
+            let instead = match from {
+                Some(from) => format!("Run `{}`", Repair::of(config, mapping).replay_from(from)),
+                None => "Resend the newest event of the key".into(),
+            };
+            return Ok(Some(format!(
+                "event {event_id} was not resent: its key {has}, which compacted topic {topic} would then remove. {instead} instead, \
+                 or give `dead-letters resend` the flag --force"
+            )));
+        }
+        anyhow::Ok(None)
+    };
+    check.await.unwrap_or_else(|error| {
+        warn!(
+            "cannot tell whether event {event_id} is the newest of its key: {error:#}. {IN_DOUBT}"
+        );
+        None
+    })
+}
+
+/// Returns whether the rows of one event id differ in topic or key. Some libraries write a row for
+/// each handler of one event.
+pub async fn are_different_events(reader: &Reader, chosen: &Chosen) -> anyhow::Result<bool> {
+    let (mut namer, mut first, mut differ) = (Namer::default(), None, false);
+    reader.begin().await?;
+    let mut tuples = chosen.rows(reader).await?;
+    while let Some(tuple) = tuples.next().await? {
+        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+        let named = namer.name(&row);
+        let address = digest((named.topic, named.key));
+        differ |= *first.get_or_insert(address) != address;
+    }
+    reader.end().await?;
+    Ok(differ)
+}

@@ -1,0 +1,226 @@
+//! `walpost check`: all that can be known before it goes wrong, of PostgreSQL and of Kafka, each with
+//! its fix. Changes nothing.
+
+mod cleanup;
+mod dead_letters;
+mod delayed;
+mod exposure;
+pub mod misfits;
+mod origins;
+mod paths;
+mod propose;
+pub(super) mod report;
+mod rights;
+mod rows;
+mod schemas;
+mod server;
+pub mod shards;
+mod slot;
+mod table;
+mod wal;
+
+use std::{
+    future::Future,
+    io::{self, IsTerminal as _, Write as _},
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow};
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
+use crate::{
+    base::{
+        command_line::{complete, complete_in_json},
+        error::Exit,
+        finding::{Findings, Then},
+    },
+    cli,
+    commands::{output::TO_STDOUT, status},
+    config::{Config, mappings},
+    consume,
+    os::{
+        env::{Env, Setting},
+        terminal::shown,
+    },
+    postgres::{
+        client::{conninfo::ConnInfo, error::ON_MANAGED, quote, sql},
+        replication::connect,
+        slot::facts::{Names, SlotFacts},
+    },
+    sink::{SinkIo as _, profile::Profile, sample::Sample, with_sink},
+    tools::check::shards,
+};
+
+const APPLICATION: &str = "walpost:check";
+
+/// A server that has not answered by then is not waited for.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// `settings` are the values that are set, with where.
+pub async fn check(
+    config: &Config,
+    env: &Env,
+    settings: &[Setting],
+    options: &cli::Check,
+) -> anyhow::Result<Exit> {
+    let info = ConnInfo::resolve(&config.postgres, env)?;
+    let mut findings = Findings::default();
+    origins::report(config, env, settings, &info, &mut findings)?;
+    exposure::check(config, settings, &info, &mut findings);
+    let mut sample = Sample::default();
+    let client = if config.outbox.is_empty() {
+        findings.set_then(Then::Consume);
+        log_in(&info, &mut findings).await
+    } else {
+        publisher(config, &info, options, &mut sample, &mut findings).await?
+    };
+    schemas::check(config, &sample, &mut findings).await?;
+    let running = async |name: &str| status::consumers::ask_process(config, name).await;
+    consume::check::check(config, &info, client.as_ref(), running, &mut findings).await?;
+    print(&findings, Profile::of(config), options)?;
+    Ok(if findings.has_failure() {
+        Exit::Findings
+    } else {
+        Exit::Done
+    })
+}
+
+fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
+    let mut out = anstream::stdout();
+    let printed = if options.json {
+        let json = serde_json::to_string(findings.found())?;
+        writeln!(out, "{}", shown(&complete_in_json(&json)))
+    } else {
+        let text = report::report(findings.found(), findings.then(), sink, options.all);
+        write!(out, "{}", complete(&text))
+    };
+    printed.context(TO_STDOUT)
+}
+
+/// Names the server that is checked now. Findings are printed at the end, and a server that does not
+/// answer takes time.
+fn announce(server: &str, options: &cli::Check) {
+    let mut err = io::stderr();
+    if !options.json && err.is_terminal() {
+        // The report does not depend on this line.
+        let _ = writeln!(err, "checking {server} …");
+    }
+}
+
+/// What publishing takes.
+async fn publisher(
+    config: &Config,
+    info: &ConnInfo,
+    options: &cli::Check,
+    sample: &mut Sample,
+    findings: &mut Findings,
+) -> anyhow::Result<Option<Client>> {
+    let names = Names::of(config)?;
+    for mapping in mappings(config)? {
+        match mapping.route.flaw() {
+            None => sample.expect(&mapping),
+            Some(flaw) => {
+                let (table, fix) = (quote::table(&mapping.table), "correct its `topic`");
+                let message = format!("table {table}: no row can get a valid topic: {flaw}");
+                findings.fail("config.topic", &table, message, fix);
+            }
+        }
+    }
+    announce("PostgreSQL", options);
+    let client = connect(info, findings).await;
+    if let Some(client) = &client {
+        let facts = slot::check(client, info, &names, findings).await;
+        if let Some(facts) = facts {
+            waiting(config, &names, &facts, sample).await;
+            dead_letters::check(client, &names.slot, &facts, sample, findings).await;
+            shards::check(client, config, (&names, &facts), findings).await;
+            let what = (info, &names, &facts);
+            table::check(client, config, what, sample, findings).await?;
+        }
+    }
+    announce(Profile::of(config).title, options);
+    with_sink!(config, Io => Io::check(config, sample, findings).await);
+    Ok(client)
+}
+
+/// The topics that rows wait for, if a publisher is at work and answers.
+async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, sample: &mut Sample) {
+    if !facts.may_have_publisher() {
+        return;
+    }
+    let publisher = status::publisher(&config.http.listen, names, facts).await;
+    let topics = publisher.and_then(|publisher| publisher.waiting_topics);
+    for waiting in topics.iter().flatten() {
+        sample.waits(&waiting.topic, waiting.rows);
+    }
+}
+
+/// Both kinds of connection.
+async fn connect(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
+    let client = log_in(info, findings).await?;
+    let hosts: Vec<_> = info.hosts.iter().map(ToString::to_string).collect();
+    let server = hosts.join(", ");
+    match within(connect::connect(info, APPLICATION)).await {
+        Ok(_) => {
+            let message = format!("server {server}: role {} may replicate", info.user);
+            findings.pass("postgres.replication", &server, message);
+        }
+        Err(error) => {
+            let error = format!("{error:#}");
+            let (why, fix) = replicate(&error);
+            let message = format!("no replication connection: {why}");
+            findings.fail("postgres.replication", &server, message, &fix);
+        }
+    }
+    Some(client)
+}
+
+async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
+    const FIX: &str = "correct `postgres.url`, or make the server accept the connection; `walpost init --print-sql --as dba` prints the SQL that creates the role";
+    let hosts: Vec<_> = info.hosts.iter().map(ToString::to_string).collect();
+    let server = hosts.join(", ");
+    let client = match within(sql::connect(info, APPLICATION)).await {
+        Ok(client) => client,
+        Err(error) => {
+            let message = format!("no connection to PostgreSQL: {error:#}");
+            let source = info.password_source_name();
+            let fix = match source.filter(|source| message.contains(source)) {
+                Some(source) => &format!("repair {source}, as the message says"),
+                None => FIX,
+            };
+            findings.fail("postgres.connect", &server, message, fix);
+            return None;
+        }
+    };
+    let message = format!(
+        "server {server}: connected to database {} as role {}",
+        info.database, info.user
+    );
+    findings.pass("postgres.connect", &server, message);
+    Some(client)
+}
+
+/// Why there is no replication connection, and what repairs it.
+fn replicate(error: &str) -> (&str, String) {
+    match error.split_once("; as a superuser: ") {
+        Some((why, statement)) => {
+            let statement = statement.trim_end_matches(ON_MANAGED);
+            (why, format!("`{statement}`{ON_MANAGED}"))
+        }
+        None => (
+            error,
+            "allow the role for this database in pg_hba.conf, and connect to PostgreSQL itself, not to a pooler".into(),
+        ),
+    }
+}
+
+/// An answer, or that there is none in time.
+async fn within<T, E: Into<anyhow::Error>>(
+    work: impl Future<Output = Result<T, E>>,
+) -> anyhow::Result<T> {
+    match timeout(PATIENCE, work).await {
+        Ok(answer) => answer.map_err(Into::into),
+        Err(_) => Err(anyhow!("no answer within {} s", PATIENCE.as_secs())),
+    }
+}

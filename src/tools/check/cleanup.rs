@@ -1,0 +1,105 @@
+//! Whether published rows can be removed from a table.
+
+use tokio_postgres::Client;
+
+use crate::{
+    base::finding::Findings,
+    config::{Config, Outbox},
+    postgres::{
+        admin::privileges::{may_delete, unreadable_sequence},
+        client::quote::ident,
+        outbox::{
+            cleanup::{
+                hold::{self, Hold},
+                referring,
+                vacuum::{self, Advice},
+            },
+            table::Order,
+        },
+    },
+};
+
+pub struct Cleaned<'a> {
+    pub name: &'a str,
+    pub outbox: &'a Outbox,
+    pub order: Order,
+    pub role: &'a str,
+}
+
+impl Cleaned<'_> {
+    pub async fn check(&self, client: &Client, config: &Config, findings: &mut Findings) {
+        let (name, id) = (self.name, "cleanup.rights");
+        let role = ident(self.role);
+        if may_delete(client, name).await.unwrap_or(false) {
+            let message = format!("table {name}: role {role} may remove rows");
+            findings.pass(id, name, message);
+        } else {
+            let message =
+                format!("table {name}: role {role} may not remove rows, so clean-up fails");
+            let fix = format!("`GRANT SELECT, DELETE ON {name} TO {role}`");
+            findings.fail(id, name, message, &fix);
+        }
+        if let Ok(Some(why)) = referring(client, name).await {
+            findings.error("cleanup.foreign_key", name, &why);
+        }
+        if self.order != Order::Indexed {
+            let column = ident(&self.outbox.order_by);
+            let (message, fix) = match self.order {
+                Order::There => (
+                    format!("table {name}: no B-tree index begins with {column}, so each pass of clean-up reads the whole table"),
+                    format!("`CREATE INDEX CONCURRENTLY ON {name} ({column})`"),
+                ),
+                _ => (
+                    format!("table {name}: without order_by each pass of clean-up reads the whole table"),
+                    "set `order_by` in its `[[outbox]]` to an indexed column that increases with each row".into(),
+                ),
+            };
+            findings.warn("cleanup.index", name, message, &fix);
+        }
+        if let Ok(Some(Advice { why, fix })) = vacuum::late(client, name).await {
+            let message = format!("table {name}: {why}, and they take space until then");
+            findings.warn("cleanup.vacuum", name, message, &format!("`{fix}`"));
+        }
+        let keep = config.keep(self.outbox);
+        if keep > config.dead_letters.keep_resolved {
+            let message = format!(
+                "table {name}: its rows stay longer than ignored dead letters, so `walpost replay` would publish an ignored event"
+            );
+            let fix = "set `dead_letters.keep_resolved` to at least `cleanup.keep`";
+            findings.warn("cleanup.keep", name, message, fix);
+        }
+        self.check_hold(client, config, findings).await;
+        self.check_sequence(client, findings).await;
+    }
+
+    async fn check_hold(&self, client: &Client, config: &Config, findings: &mut Findings) {
+        let Outbox {
+            table, order_by, ..
+        } = self.outbox;
+        let limits = crate::pipeline::cleanup::limits(config, self.outbox);
+        // Other findings cover a missing schema and the state of our own slot. The first pass
+        // records the coverage where order_by rises.
+        match hold::find(client, table, order_by, &limits, &config.postgres.slot).await {
+            Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(..) | Hold::Unrecorded(_))) => {}
+            Ok(Some(hold)) => {
+                let message = format!("table {}: {}", self.name, hold.cause());
+                findings.warn("cleanup.held_back", self.name, message, &hold.fix());
+            }
+        }
+    }
+
+    /// Marks record the sequence's value, which gives the age of rows after a rewrite.
+    async fn check_sequence(&self, client: &Client, findings: &mut Findings) {
+        let (name, column) = (self.name, &self.outbox.order_by);
+        if self.order != Order::None
+            && let Ok(Some(sequence)) = unreadable_sequence(client, name, column).await
+        {
+            let role = ident(self.role);
+            let message = format!(
+                "table {name}: role {role} may not read sequence {sequence}, so each rewrite of the table, as by pg_repack, starts `keep` again"
+            );
+            let fix = format!("`GRANT SELECT ON SEQUENCE {sequence} TO {role}`");
+            findings.warn("cleanup.sequence", name, message, &fix);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Whether delayed events can move into their outbox, and delays of libraries that have no effect.
+
+use tokio_postgres::Client;
+
+use super::within;
+use crate::{
+    base::finding::Findings,
+    config::{Delayed, Outbox},
+    postgres::{
+        admin::catalogue,
+        client::quote::{ident, table},
+        outbox::{
+            delayed::{self, layout::Layout, mover::rehearse},
+            reader::Reader,
+        },
+    },
+};
+
+/// The columns in which MassTransit, in both spellings, and pgmq store a delay.
+const LIBRARY_DELAYS: [&str; 3] = ["EnqueueTime", "enqueue_time", "vt"];
+
+/// Checks the delayed table of an outbox, if it has one.
+pub async fn check(client: &Client, outbox: &Outbox, role: &str, findings: &mut Findings) {
+    let Some(delayed) = Delayed::of(outbox) else {
+        return;
+    };
+    let name = &table(&delayed.table);
+    let layout = within(Layout::query(client, &delayed)).await;
+    let layout = layout.and_then(|layout| Ok(layout?));
+    let layout = layout.map_err(|error| format!("{error:#}"));
+    let fits = |_: &Layout| format!("delayed table {name}: its columns fit the outbox");
+    let Some(layout) = findings.judge("delayed.columns", name, layout, fits) else {
+        return;
+    };
+    if !layout.has_index {
+        let message = format!(
+            "delayed table {name}: no index begins with due_at, so the whole table is read each second"
+        );
+        let fix = format!("`CREATE INDEX CONCURRENTLY ON {name} (due_at, no)`");
+        findings.warn("delayed.index", name, message, &fix);
+    }
+    let user = ident(role);
+    for sequence in &layout.denied_sequences {
+        let message = format!(
+            "delayed table {name}: role {user} may not use sequence {sequence}, so no row can move"
+        );
+        let fix = format!("`GRANT USAGE ON SEQUENCE {sequence} TO {user}`");
+        findings.fail("delayed.rights", name, message, &fix);
+    }
+    let rehearsed = within(async {
+        let rehearsed = rehearse(client, &delayed, &layout).await;
+        rehearsed.map_err(|error| delayed::explain_failure(error, &delayed, role))
+    });
+    let rehearsed = rehearsed.await.map_err(|error| format!("{error:#}"));
+    let may_move = |(): &()| format!("delayed table {name}: role {user} may move its rows");
+    let judged = findings.judge("delayed.rights", name, rehearsed, may_move);
+    if judged.is_some() {
+        check_rows(client, &delayed, &outbox.condition, findings).await;
+    }
+}
+
+async fn check_rows(client: &Client, delayed: &Delayed, condition: &str, findings: &mut Findings) {
+    let name = &table(&delayed.table);
+    if let Ok(backlog) = within(delayed::backlog(client, delayed)).await
+        && backlog.failed_rows > 0
+    {
+        let rows = backlog.failed_rows;
+        let message = format!("delayed table {name}: the outbox has refused {rows} of its rows");
+        let fix = format!(
+            "correct or delete them; `SELECT no, error FROM {name} WHERE failed_at IS NOT NULL` lists them"
+        );
+        findings.warn("delayed.rows", name, message, &fix);
+    }
+    // A condition on a column that only the outbox has cannot be tried before the move.
+    if !condition.is_empty()
+        && let Ok(true) = within(delayed::has_excluded_rows(client, delayed, condition)).await
+    {
+        let message = format!(
+            "delayed table {name}: some rows do not meet ({condition}), so they will move into the outbox without being published"
+        );
+        let fix = "correct these rows, or `where`, if they are meant to be events";
+        findings.warn("delayed.rows", name, message, fix);
+    }
+}
+
+/// Warns if rows of the outbox ask for a delay in the way of a library.
+pub async fn check_library_delay(reader: &Reader, findings: &mut Findings) {
+    let outbox = reader.table();
+    let columns = within(catalogue::columns(reader.client(), &outbox.name)).await;
+    for column in columns.unwrap_or_default() {
+        if LIBRARY_DELAYS.contains(&&*column.name)
+            && let Ok(true) = within(delayed::lies_ahead(reader, &column.name)).await
+        {
+            let (name, column) = (outbox.quoted(), ident(&column.name));
+            let message = format!(
+                "table {name}: {column} of some rows lies ahead of their own time, but they are published at once"
+            );
+            let fix = "insert events that must wait into a delayed table: `walpost docs delayed`";
+            findings.warn("table.delay", &name, message, fix);
+        }
+    }
+}

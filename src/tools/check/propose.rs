@@ -1,0 +1,280 @@
+//! A mapping for a table that the configuration doesn't fit: a library's recipe, or a guess from its
+//! columns. Also the table that was meant by a name that doesn't exist.
+
+mod example;
+mod guess;
+mod library;
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::within;
+use crate::{
+    base::table_name::TableName,
+    config::{self, Outbox},
+    core::record::{
+        column_types::Form,
+        mapping::{Mapping, Preset},
+        path::column_of,
+        topic_template::{Template, is_of_topic},
+    },
+    postgres::{
+        admin::catalogue::{self, Described, Objects},
+        client::{conninfo::ConnInfo, quote},
+        outbox::reader::Reader,
+    },
+};
+
+/// Ends a line that the user has to review.
+const GUESSED: &str = "  # guessed";
+
+/// Names of JSON fields that hold a record's key, the surest first, as `plain` writes them.
+const KEY_FIELDS: [&str; 6] = [
+    "partitionkey",
+    "messagekey",
+    "aggregateid",
+    "entityid",
+    "streamid",
+    "partition",
+];
+
+/// This many tables are named as what may have been meant.
+const MOST_MEANT: usize = 3;
+
+/// The tables whose names are most like the one that doesn't exist; the same name in another schema
+/// comes first.
+pub fn meant(wanted: &TableName, tables: &[TableName]) -> Vec<String> {
+    let wanted = wanted.name.to_lowercase();
+    let alike = |table: &TableName| strsim::jaro_winkler(&wanted, &table.name.to_lowercase());
+    let mut alike: Vec<_> = tables.iter().map(|table| (alike(table), table)).collect();
+    alike.retain(|(likeness, _)| *likeness > 0.85);
+    alike.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+    // A table of just that name is meant, and no other.
+    let exact = alike
+        .iter()
+        .filter(|(likeness, _)| *likeness >= 1.0)
+        .count();
+    alike.truncate(if exact > 0 { exact } else { MOST_MEANT });
+    alike.iter().map(|(_, table)| quote::table(table)).collect()
+}
+
+pub struct Proposal {
+    /// A sentence, then the `[[outbox]]` to paste.
+    pub fix: String,
+    pub mapping: Arc<Mapping>,
+    pub has_rows: bool,
+}
+
+/// Proposes the `[[outbox]]` of the table that `reader` describes; `None` if no good one is found.
+pub async fn propose(
+    info: &ConnInfo,
+    outbox: &Outbox,
+    reader: &Reader,
+    may_read: bool,
+) -> Option<Proposal> {
+    let columns = within(catalogue::columns(reader.client(), &outbox.table)).await;
+    let columns = columns.ok()?;
+    // Rows only improve the proposal, so a failure to read them is not reported.
+    let mut objects = Objects::new();
+    if may_read {
+        let read = catalogue::json_objects(reader, &columns);
+        objects = within(read).await.unwrap_or_default();
+    }
+    let table = Table::new(columns, objects);
+    let (source, block) = match library::recognise(&table) {
+        Some(recipe) => {
+            // A condition that selects none of the application's rows would silently publish nothing.
+            let mut separates = false;
+            if let Some(condition) = recipe.condition().filter(|_| may_read) {
+                let read = catalogue::separates_rows(reader, condition);
+                separates = within(read).await.unwrap_or_default();
+            }
+            let source = format!("the recipe for {}", recipe.library);
+            (source, recipe.block(outbox, &table, separates))
+        }
+        None => (
+            "made from the columns".into(),
+            guess::block(outbox, &table)?,
+        ),
+    };
+    let mapping = Arc::new(table.mapping(&block)?);
+    let mut example = None;
+    if may_read {
+        let read = example::example(info, &mapping);
+        example = within(read).await.unwrap_or_default();
+    }
+    Some(Proposal {
+        has_rows: example.is_some(),
+        fix: format!(
+            "replace its `[[outbox]]` with this ({source}: review the lines marked as guessed, and keep your other keys):\n[[outbox]]\n{}{}",
+            block.trim_end(),
+            example.unwrap_or_default()
+        ),
+        mapping,
+    })
+}
+
+/// What a proposal is made from.
+struct Table {
+    columns: Vec<Described>,
+    objects: Objects,
+}
+
+impl Table {
+    /// A text column that holds JSON objects counts as JSON.
+    fn new(mut columns: Vec<Described>, objects: Objects) -> Table {
+        for column in &mut columns {
+            if objects.contains_key(&column.name) {
+                column.form = Form::Json;
+            }
+        }
+        Table { columns, objects }
+    }
+
+    fn has_column(&self, name: &str) -> bool {
+        self.columns.iter().any(|column| column.name == name)
+    }
+
+    /// Returns the column that a name or a path reads.
+    fn column_of<'a>(&self, name: &'a str) -> &'a str {
+        column_of(name, |column| self.has_column(column))
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.has_column(self.column_of(name))
+    }
+
+    /// The values that the sampled rows have at a path.
+    fn values<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a Value> {
+        let mut steps = path.split("->");
+        let objects = steps.next().and_then(|column| self.objects.get(column));
+        let inside = move |object: &'a Value| steps.clone().try_fold(object, Value::get);
+        objects.into_iter().flatten().filter_map(inside)
+    }
+
+    fn holds(&self, path: &str) -> bool {
+        self.values(path).next().is_some()
+    }
+
+    /// Returns the path of a field that is named like a key, in the object at `path`.
+    fn key_inside(&self, path: &str) -> Option<String> {
+        KEY_FIELDS.iter().find_map(|wanted| {
+            let objects = self.values(path).filter_map(Value::as_object);
+            let mut fields = objects.flat_map(|object| object.keys());
+            let field = fields.find(|field| plain(field) == *wanted)?;
+            Some(format!("{path}->{field}"))
+        })
+    }
+
+    /// Parses the lines below `[[outbox]]`. Nothing is proposed that would be refused.
+    fn mapping(&self, block: &str) -> Option<Mapping> {
+        let alone = block.replace("\n[outbox.columns]\n", "\n[columns]\n");
+        let mapping = config::mapping(&toml::from_str(&alone).ok()?, 0).ok()?;
+        let fits = mapping.columns().all(|name| self.has(name)) && mapping.route.flaw().is_none();
+        fits.then_some(mapping)
+    }
+}
+
+/// Returns the lines of the user's own choices that fit the table: preset, topic, key, `where` and `delayed`.
+fn kept(outbox: &Outbox, table: &Table) -> String {
+    let mut values = Vec::new();
+    if outbox.preset == Preset::Debezium {
+        values.push(("preset", "debezium"));
+    }
+    let topic = match outbox.topic_column.as_str() {
+        "" => outbox.topic.clone(),
+        column => format!("{{{column}}}"),
+    };
+    if Template::parse(&topic).is_ok_and(|topic| topic.columns().all(|name| table.has(name))) {
+        values.push(("topic", &topic));
+        values.push(("topic_regex", &outbox.topic_regex));
+        values.push(("topic_replacement", &outbox.topic_replacement));
+    }
+    if outbox.columns.aggregate_id.as_ref() != Some(&outbox.key) && table.has(&outbox.key) {
+        values.push(("key", &outbox.key));
+    }
+    values.push(("where", &outbox.condition));
+    let delayed = outbox.delayed.as_ref().map(quote::table);
+    values.push(("delayed", delayed.as_deref().unwrap_or_default()));
+    values.retain(|(_, value)| !value.is_empty());
+    let line = |(key, value): (&str, &str)| format!("{key} = {}\n", text(value));
+    values.into_iter().map(line).collect()
+}
+
+/// Removes the differences between `MessageId`, `message_id` and `message-id`.
+fn plain(name: &str) -> String {
+    name.to_lowercase().replace(['_', '-'], "")
+}
+
+/// Writes a TOML string, which has the syntax of a JSON string.
+fn text(value: &str) -> String {
+    Value::from(value).to_string()
+}
+
+/// A topic for all rows of the table.
+fn topic_of(table: &TableName) -> String {
+    let name = format!("{}.{}", table.schema, table.name);
+    let legal = |c: char| u8::try_from(c).is_ok_and(is_of_topic);
+    name.replace(|c| !legal(c), "_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(name: &str) -> TableName {
+        let (schema, name) = name.split_once('.').unwrap();
+        TableName {
+            schema: schema.into(),
+            name: name.into(),
+        }
+    }
+
+    /// `name type`, then `serial`, `pooled`, `unique` and `default` where they are so.
+    /// `row`: the JSON that columns hold.
+    pub(super) fn table_of(columns: &str, row: &[(&str, &str)]) -> Table {
+        let one = |column: &str| {
+            let words: Vec<_> = column.split_whitespace().collect();
+            Described {
+                name: words[0].into(),
+                form: match words[1] {
+                    "text" | "uuid" => Form::Text,
+                    "int" => Form::Integer,
+                    "jsonb" => Form::Json,
+                    "bytea" => Form::Bytea,
+                    "timestamptz" => Form::Time,
+                    other => panic!("{other}"),
+                },
+                is_uuid: words[1] == "uuid",
+                rises: words.contains(&"serial"),
+                is_pooled: words.contains(&"pooled"),
+                is_unique: words.contains(&"unique"),
+                has_default: words.contains(&"default") || words.contains(&"serial"),
+            }
+        };
+        let object =
+            |(column, json): &(&str, &str)| ((*column).to_owned(), vec![json.parse().unwrap()]);
+        let columns = columns.split(", ").map(one).collect();
+        Table::new(columns, row.iter().map(object).collect())
+    }
+
+    #[test]
+    fn a_table_that_was_meant_is_found() {
+        let tables = [
+            "shop.domain_events",
+            "shop.orders",
+            "old.domain_event",
+            "public.users",
+        ]
+        .map(table);
+        let meant = |name: &str| meant(&table(name), &tables);
+        assert_eq!(meant("public.domain_events"), ["shop.domain_events"]);
+        assert_eq!(
+            meant("shop.domian_events"),
+            ["shop.domain_events", "old.domain_event"]
+        );
+        assert_eq!(meant("shop.outbox"), [""; 0]);
+        assert_eq!(meant("shop.\"ORDERS\""), ["shop.orders"]);
+    }
+}

@@ -1,0 +1,128 @@
+//! The server: its version, and its settings that concern us.
+
+use crate::{
+    base::finding::Findings,
+    postgres::{
+        admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM},
+        client::error::ON_MANAGED,
+        slot::{
+            facts::{Names, SlotFacts, can_decode},
+            health,
+        },
+    },
+};
+
+/// Below it the stream's protocol is another one.
+const OLDEST: i32 = 140_000;
+/// Newer ones work as far as nothing changed.
+const NEWEST: i32 = 200_000;
+
+pub fn check(
+    facts: &SlotFacts,
+    server_settings: Option<&ServerSettings>,
+    names: &Names,
+    findings: &mut Findings,
+) {
+    version(facts, findings);
+    not_waited_for(facts, names, findings);
+    if let Some(server_settings) = server_settings {
+        settings(facts, server_settings, findings);
+        free_place(facts, server_settings, names, findings);
+    }
+}
+
+fn version(facts: &SlotFacts, findings: &mut Findings) {
+    let version = &facts.server.version;
+    let message = format!("server: PostgreSQL {version}");
+    match facts.server.version_num {
+        ..OLDEST => {
+            let fix = "upgrade the server to 14 or later";
+            findings.fail("postgres.version", "server", message, fix);
+        }
+        OLDEST..NEWEST => findings.pass("postgres.version", "server", message),
+        _ => {
+            let fix = "upgrade walpost";
+            let message = format!("{message}, which is newer than this version of walpost");
+            findings.warn("postgres.version", "server", message, fix);
+        }
+    }
+}
+
+fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut Findings) {
+    let level = &server_settings.wal_level;
+    let message = format!("server: wal_level is {level}");
+    if can_decode(level, facts.server.version_num) {
+        findings.pass("postgres.wal_level", "wal_level", message);
+    } else {
+        let fix = format!(
+            "`ALTER SYSTEM SET wal_level = 'logical'` (under Patroni: `patronictl edit-config`), then restart the server{ON_MANAGED}"
+        );
+        findings.fail("postgres.wal_level", "wal_level", message, &fix);
+    }
+    match server_settings.wal_sender_timeout {
+        0 => {
+            let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
+            let fix = format!(
+                "`ALTER SYSTEM SET wal_sender_timeout = '60s'`, then `SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}"
+            );
+            findings.warn(
+                "postgres.wal_sender_timeout",
+                "wal_sender_timeout",
+                message,
+                &fix,
+            );
+        }
+        ms => {
+            let message = format!("server: wal_sender_timeout is {ms} ms");
+            findings.pass("postgres.wal_sender_timeout", "wal_sender_timeout", message);
+        }
+    }
+}
+
+/// The server would take our reader for a synchronous standby as soon as there is one.
+fn not_waited_for(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let listed = &facts.server.synchronous_standby_names;
+    let (id, subject) = ("postgres.synchronous", "synchronous_standby_names");
+    if let Err(stop) = health::not_waited_for(facts, names) {
+        findings.error(id, subject, &stop);
+    } else if health::may_be_waited_for(facts, names) {
+        let message = format!(
+            "server: synchronous_standby_names is {listed:?}, so commits would wait for the publisher"
+        );
+        let fix = health::name_real_standbys(&format!("walpost:{}", names.slot));
+        findings.fail(id, subject, message, &fix);
+    } else {
+        findings.pass(
+            id,
+            subject,
+            "server: no commit waits for the publisher (synchronous_standby_names)",
+        );
+    }
+}
+
+/// A slot that is missing has a place.
+fn free_place(
+    facts: &SlotFacts,
+    server_settings: &ServerSettings,
+    names: &Names,
+    findings: &mut Findings,
+) {
+    let (slots, most) = (server_settings.slots, server_settings.max_replication_slots);
+    let (id, subject) = ("postgres.slots", "max_replication_slots");
+    let message = format!("replication slots: {slots} of {most} used (max_replication_slots)");
+    let fix = "drop an unused slot (`SELECT slot_name, active FROM pg_replication_slots`), or raise max_replication_slots and restart the server";
+    match (slots < most, &facts.slot) {
+        (true, _) => findings.pass(id, subject, message),
+        (false, Some(_)) => {
+            let message = format!(
+                "{message}, so `walpost preview` cannot copy slot {}",
+                names.slot
+            );
+            findings.warn(id, subject, message, fix);
+        }
+        (false, None) => {
+            let message = format!("{message}, so slot {} cannot be created", names.slot);
+            findings.fail(id, subject, message, fix);
+        }
+    }
+}

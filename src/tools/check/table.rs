@@ -1,0 +1,541 @@
+//! The outbox tables: their columns and types, whether they are published, and what the rows at hand
+//! become.
+
+mod event_ids;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio_postgres::Client;
+
+use super::{
+    APPLICATION, cleanup, delayed,
+    propose::{meant, propose},
+    rows::{Outcome, Trial, is_of_route},
+    schemas,
+    slot::is_to_be_made,
+    within,
+};
+use crate::{
+    base::{
+        error::Stop,
+        finding::{Findings, split},
+    },
+    config::{Config, Mode, Outbox, mappings},
+    core::{
+        record::{
+            column_types::Form,
+            emitted::Messages,
+            mapping::Mapping,
+            path::{Path, is_malformed},
+            schemas::cache::{Kind, is_of_setup},
+        },
+        wal::{pgoutput::Tuple, position::PgTime},
+    },
+    postgres::{
+        admin::{catalogue, server_settings::default_time_zone},
+        client::{conninfo::ConnInfo, quote::table},
+        outbox::{
+            event_ids::{Uniqueness, uniqueness},
+            order_by,
+            reader::Reader,
+            table::{COLLATE, Order},
+        },
+        slot::{
+            condition::{self, Compared},
+            facts::{self, Names, SlotFacts, TableFacts},
+            health::missing_table,
+            publication::{columns_are_there, covers_table},
+            tables::is_table,
+        },
+    },
+    registry::Source,
+    sink::sample::Sample,
+    tools::check::misfits::misfits,
+};
+
+/// This many rows are mapped.
+const ROWS: u32 = 1000;
+
+/// Types that write equal values in different ways.
+const SEVERAL_TEXTS: [&str; 3] = ["numeric", "citext", "jsonb"];
+
+/// Reading them is given up after this.
+const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// `client`: for what the catalogue says.
+pub async fn check(
+    client: &Client,
+    config: &Config,
+    (info, names, facts): (&ConnInfo, &Names, &SlotFacts),
+    sample: &mut Sample,
+    findings: &mut Findings,
+) -> anyhow::Result<()> {
+    let mappings = mappings(config)?;
+    let tables = names.tables.iter().zip(&facts.tables);
+    let mut ids = Vec::new();
+    for ((outbox, mapping), (names_of, found)) in config.outbox.iter().zip(&mappings).zip(tables) {
+        let one = One {
+            name: table(&outbox.table),
+            config,
+            outbox,
+            mapping,
+            info,
+            client,
+            is_new: is_to_be_made(facts),
+        };
+        if one.is_there(names_of, found, findings).await
+            && one.condition(facts, names_of, found, findings).await
+        {
+            let uniqueness = one.columns(names_of, found, sample, findings).await;
+            ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
+            delayed::check(client, outbox, &info.user, findings).await;
+            if facts.publication.is_some() {
+                let covers = covers_table(facts, names, names_of, found);
+                findings.judge("table.published", &one.name, covers, |()| {
+                    let publication = &names.publication;
+                    format!(
+                        "table {}: publication {publication} publishes its inserts",
+                        one.name
+                    )
+                });
+            }
+        }
+    }
+    event_ids::check(&ids, findings);
+    Ok(())
+}
+
+/// One configured table.
+struct One<'a> {
+    name: String,
+    config: &'a Config,
+    outbox: &'a Outbox,
+    mapping: &'a Arc<Mapping>,
+    info: &'a ConnInfo,
+    client: &'a Client,
+    /// `walpost init` comes next.
+    is_new: bool,
+}
+
+impl One<'_> {
+    async fn is_there(
+        &self,
+        names: &facts::Outbox,
+        found: &TableFacts,
+        findings: &mut Findings,
+    ) -> bool {
+        let (id, name) = ("table.there", &self.name);
+        let Some(found) = &found.table else {
+            let error = missing_table(&names.table);
+            let tables = within(catalogue::tables(self.client)).await;
+            match meant(&names.table, &tables.unwrap_or_default()).as_slice() {
+                [] => findings.error(id, name, &error),
+                meant => {
+                    // A JSON string is one of TOML too.
+                    let table = serde_json::Value::from(meant[0].as_str());
+                    let fix = format!(
+                        "set `table = {table}` in its `[[outbox]]`, or create the table with `walpost init --create-table`"
+                    );
+                    let meant = meant.join(" or ");
+                    let message = format!("table {name} does not exist: did you mean {meant}?");
+                    findings.fail(id, name, message, &fix);
+                }
+            }
+            return false;
+        };
+        let judged = findings.judge(id, name, is_table(found, &names.table), |()| {
+            format!("table {name}: exists")
+        });
+        judged.is_some()
+    }
+
+    /// `false`: the server refuses key `where`, so no row can be read.
+    async fn condition(
+        &self,
+        facts: &SlotFacts,
+        names: &facts::Outbox,
+        found: &TableFacts,
+        findings: &mut Findings,
+    ) -> bool {
+        let Some(text) = names.condition() else {
+            return true;
+        };
+        let mut possible = condition::possible(facts, names, found).map_err(anyhow::Error::from);
+        if possible.is_ok() && found.condition != Compared::Same {
+            possible = within(condition::try_as_filter(
+                self.client,
+                &names.table,
+                text,
+                "",
+            ))
+            .await;
+        }
+        let (id, name) = ("table.where", &self.name);
+        match &possible {
+            Ok(()) => findings.pass(
+                id,
+                name,
+                format!("table {name}: rows where ({text}) are events"),
+            ),
+            Err(error) => findings.error(id, name, error),
+        }
+        possible.is_ok()
+    }
+
+    /// Returns how far the table's event ids are unique, if it has any.
+    async fn columns(
+        &self,
+        names: &facts::Outbox,
+        found: &TableFacts,
+        sample: &mut Sample,
+        findings: &mut Findings,
+    ) -> Option<Uniqueness> {
+        let name = &self.name;
+        let columns = found
+            .table
+            .as_ref()
+            .map_or(Ok(()), |table| columns_are_there(table, names));
+        let query = Reader::describe(self.info, self.mapping, APPLICATION);
+        let reader = match within(query).await {
+            Ok(reader) => reader,
+            Err(error) => {
+                let message = format!("table {name}: cannot read its columns: {error:#}");
+                findings.fail(
+                    "table.columns",
+                    name,
+                    message,
+                    "repair the cause that the server reports",
+                );
+                return None;
+            }
+        };
+        let may_read = self.may_read(&reader, findings).await;
+        if let Err(error) = columns {
+            self.misfit(&error, &reader, may_read, sample, findings)
+                .await;
+            return None;
+        }
+        let message = format!("table {name}: all mapped columns exist");
+        findings.pass("table.columns", name, message);
+        self.order(&reader, may_read, findings).await;
+        self.types(&reader, findings).await;
+        self.messages(findings);
+        event_ids::warn_if_absent(self.mapping, findings);
+        let uniqueness = self.event_ids(&reader, may_read, findings).await;
+        if self.config.cleanup.mode == Mode::Delete {
+            let cleaned = cleanup::Cleaned {
+                name,
+                outbox: self.outbox,
+                order: reader.order(),
+                role: &self.info.user,
+            };
+            cleaned.check(self.client, self.config, findings).await;
+        }
+        if may_read {
+            delayed::check_library_delay(&reader, findings).await;
+        }
+        let rows = match may_read {
+            true => self.rows(&reader, sample, findings).await,
+            false => 0,
+        };
+        self.topics(self.mapping, may_read, rows, sample).await;
+        uniqueness
+    }
+
+    async fn event_ids(
+        &self,
+        reader: &Reader,
+        may_read: bool,
+        findings: &mut Findings,
+    ) -> Option<Uniqueness> {
+        within(uniqueness(reader, may_read))
+            .await
+            .unwrap_or_else(|error| {
+                let name = &self.name;
+                let message = format!("table {name}: its event ids were not checked: {error:#}");
+                let fix = "repair the cause that the server reports";
+                findings.warn(event_ids::ID, name, message, fix);
+                None
+            })
+    }
+
+    async fn may_read(&self, reader: &Reader, findings: &mut Findings) -> bool {
+        let (id, name) = ("table.rights", &self.name);
+        match reader.may_read(&self.info.user).await {
+            Ok(()) => {
+                findings.pass(id, name, format!("table {name}: its rows can be read"));
+                true
+            }
+            Err(error) => {
+                // `run` doesn't read the table.
+                let (message, fix) = split(&format!("{error:#}"));
+                let message = format!("{message}. Rows and topics were not checked");
+                findings.warn(id, name, message, &fix);
+                false
+            }
+        }
+    }
+
+    /// More topics than those of the rows at hand, and an example if there are none.
+    async fn topics(&self, mapping: &Mapping, may_read: bool, rows: u64, sample: &mut Sample) {
+        let columns: Vec<_> = mapping.route.template.columns().collect();
+        // Statistics are of all rows, also of those that are no events.
+        let values = match may_read && mapping.condition.is_none() {
+            true => {
+                let query = catalogue::common_values(self.client, &mapping.table, &columns);
+                // Only a help: without statistics the rows at hand have to do.
+                within(query).await.unwrap_or_default()
+            }
+            false => Default::default(),
+        };
+        sample.guess(mapping, &values);
+        if rows == 0 && values.is_empty() {
+            sample.add_unknown(&self.name, mapping);
+        }
+    }
+
+    /// The mapping is not this table's. One that fits is proposed to a new user; later a column was
+    /// lost, and a guess could take its role away.
+    async fn misfit(
+        &self,
+        error: &Stop,
+        reader: &Reader,
+        may_read: bool,
+        sample: &mut Sample,
+        findings: &mut Findings,
+    ) {
+        let (id, name) = ("table.columns", &self.name);
+        if self.mapping.schemas.is_some() {
+            let columns = within(catalogue::columns(self.client, &self.mapping.table)).await;
+            let columns = columns.unwrap_or_default().into_iter();
+            let columns: Vec<String> = columns.map(|column| column.name).collect();
+            if let Some(fix) = schemas::misspelt(self.mapping, &columns) {
+                return findings.fail(id, name, split(&error.to_string()).0, &fix);
+            }
+        }
+        // A proposal would drop what was meant as a path.
+        let proposal = if self.is_new && !self.mapping.columns().any(is_malformed) {
+            propose(self.info, self.outbox, reader, may_read).await
+        } else {
+            None
+        };
+        match proposal {
+            Some(proposal) => {
+                let (message, _) = split(&error.to_string());
+                findings.fail(id, name, message, &proposal.fix);
+                let rows = proposal.has_rows.into();
+                self.topics(&proposal.mapping, may_read, rows, sample).await;
+            }
+            None => findings.error(id, name, error),
+        }
+    }
+
+    /// Events without a table have the columns of roles alone.
+    fn messages(&self, findings: &mut Findings) {
+        if !self.mapping.messages {
+            return;
+        }
+        let (id, name) = ("table.messages", &self.name);
+        match Messages::new(self.mapping).fault() {
+            None => {
+                let message = format!(
+                    "table {name}: events of walpost.emit and emit_bytes are mapped like its rows"
+                );
+                findings.pass(id, name, message);
+            }
+            Some(fault) => {
+                let message = format!(
+                    "table {name}: events of walpost.emit and emit_bytes cannot be published: {}",
+                    fault.text
+                );
+                let fix = "map a column that has a role, give an additional column `missing = \"ignore\"`, or remove `messages`";
+                findings.fail(id, name, message, fix);
+            }
+        }
+    }
+
+    async fn order(&self, reader: &Reader, may_read: bool, findings: &mut Findings) {
+        let (name, column) = (&self.name, &self.outbox.order_by);
+        let (id, fix) = (
+            "table.order_by",
+            "set `order_by` in its `[[outbox]]` to a column that increases with each row, such as an identity column",
+        );
+        match reader.order() {
+            Order::None if column.is_empty() => {
+                let message = format!(
+                    "table {name}: no order_by, which `walpost init --include-existing` and `walpost recover` need"
+                );
+                findings.warn(id, name, message, fix);
+            }
+            Order::None => {
+                let message = match Path::parse(column) {
+                    Some(_) => format!(
+                        "table {name}: order_by names {column}, but a value inside JSON cannot order the rows"
+                    ),
+                    None => format!("table {name}: no column {column}, which order_by names"),
+                };
+                findings.fail(id, name, message, fix);
+            }
+            Order::There | Order::Indexed => {
+                match within(order_by::check(reader, may_read)).await {
+                    Ok(None) => {
+                        let message = format!("table {name}: column {column} orders its rows");
+                        findings.pass(id, name, message);
+                    }
+                    Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
+                    Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
+                }
+            }
+        }
+    }
+
+    async fn types(&self, reader: &Reader, findings: &mut Findings) {
+        let name = &self.name;
+        let misfits = misfits(reader.shape());
+        let key = self.mapping.key.as_ref();
+        let key = key.and_then(|key| {
+            reader
+                .shape()
+                .columns
+                .iter()
+                .position(|column| column == key)
+        });
+        let key = key.filter(|index| {
+            let base = reader.table().base_types[*index].rsplit('.').next();
+            reader.table().types[*index].contains(COLLATE)
+                || base.is_some_and(|base| SEVERAL_TEXTS.contains(&base))
+        });
+        let key = key.map(|index| (&reader.shape().columns[index], &reader.table().types[index]));
+        let has_large_objects = self.large_objects(reader, findings);
+        if let Some((column, is)) = key {
+            let message = format!(
+                "table {name}: column {column} of type {is} is the key, and equal values of this type may differ in their text, as 42 and 42.0 do, or a and A: \
+                 then their events go to different partitions, in no order"
+            );
+            let fix =
+                "use a key column of type text, uuid or bigint, or write each value in one way";
+            findings.warn("table.types", name, message, fix);
+        } else if misfits.is_empty() && !has_large_objects {
+            let message = format!("table {name}: all mapped columns have a suitable type");
+            findings.pass("table.types", name, message);
+        }
+        for misfit in misfits {
+            let (column, is) = (
+                &reader.shape().columns[misfit.index],
+                &reader.table().types[misfit.index],
+            );
+            let mut message = format!("table {name}: column {column} of type {is} {}", misfit.text);
+            if misfit.form == Form::LocalTime
+                && let Ok(zone) = within(default_time_zone(self.info, APPLICATION)).await
+            {
+                message += &format!("; the database's time zone is {zone}");
+            }
+            match misfit.never {
+                true => findings.fail("table.types", name, message, misfit.fix),
+                false => findings.warn("table.types", name, message, misfit.fix),
+            }
+        }
+    }
+
+    /// Warns of each mapped column that refers to a large object. Returns whether there is one.
+    fn large_objects(&self, reader: &Reader, findings: &mut Findings) -> bool {
+        let name = &self.name;
+        let columns = reader
+            .shape()
+            .columns
+            .iter()
+            .zip(&reader.table().base_types);
+        let mut is_found = false;
+        for (column, _) in columns.filter(|(_, base)| *base == "oid") {
+            let message = format!(
+                "table {name}: column {column} of type oid holds the number of a large object, not its bytes. PostgreSQL does not \
+                 stream large objects, so records get only that number"
+            );
+            let fix = "let the application write the bytes into a bytea or text column (with Hibernate: no @Lob), and map that column";
+            findings.warn("table.types", name, message, fix);
+            is_found = true;
+        }
+        is_found
+    }
+
+    /// How many were tried.
+    async fn rows(&self, reader: &Reader, sample: &mut Sample, findings: &mut Findings) -> u64 {
+        let name = &self.name;
+        let tried = match self.read(reader, sample).await {
+            Ok(tried) => tried,
+            Err(error) => {
+                let message = format!("table {name}: rows could not be read in time: {error:#}");
+                let fix =
+                    "create an index on its order_by column, or use `walpost preview` instead";
+                findings.warn("table.rows", name, message, fix);
+                return 0;
+            }
+        };
+        let rows = tried.rows;
+        if tried.faults.is_empty() {
+            let message = match rows {
+                0 if self.mapping.condition.is_some() => {
+                    format!("table {name}: no row is an event, so none was checked")
+                }
+                0 => format!("table {name}: empty, so no row was checked"),
+                _ => format!("table {name}: all {rows} sampled rows can be published"),
+            };
+            findings.pass("table.rows", name, message);
+        }
+        if rows == 0 {
+            schemas::without_rows(name, self.mapping, findings);
+        }
+        tried.paths.judge(name, self.mapping, findings);
+        for warning in &tried.warnings {
+            schemas::warn_once(name, warning, findings);
+        }
+        if let Some((unit, column)) = &tried.unit {
+            let message = format!(
+                "table {name}: column {column} seems to hold {unit} since 1970, but is read as milliseconds, so records get a wrong time, and \
+                 their topics may delete them at once"
+            );
+            let fix = "write milliseconds into it, or make it timestamptz";
+            findings.warn("table.rows", name, message, fix);
+        }
+        for (code, fault) in &tried.faults {
+            let message = format!(
+                "table {name}: {} of {rows} sampled rows cannot be published: {} ({code}; the first one is event {})",
+                fault.rows, fault.text, fault.event
+            );
+            match is_of_route(code) {
+                _ if is_of_setup(code) => {
+                    let fix = "register or repair the schema (`walpost docs schemas`), or correct `subject`, or `key_subject` for a key's; until then these rows wait";
+                    findings.fail("table.rows", name, message, fix);
+                }
+                _ if *code == Kind::NoFile.code() => {
+                    let fix = "add this file to the folder of `schemas`: an event with a schema version needs TYPE.vVERSION.json, any other TYPE.json";
+                    findings.fail("table.rows", name, message, fix);
+                }
+                true => {
+                    let fix = "make sure that the columns of `topic` and of the partition are valid in every row (NOT NULL, CHECK), or map other \
+                               columns";
+                    findings.fail("table.rows", name, message, fix);
+                }
+                false => {
+                    let fix = "correct what the application writes; `walpost preview` shows these rows, and `walpost run` makes them dead letters";
+                    findings.warn("table.rows", name, message, fix);
+                }
+            }
+        }
+        rows
+    }
+
+    async fn read(&self, reader: &Reader, sample: &mut Sample) -> anyhow::Result<Outcome> {
+        let now = PgTime::from(jiff::Timestamp::now());
+        let mut trial = Trial::default();
+        let source = Source::new(self.config);
+        let mut rows = within(reader.some_rows(ROWS, READ_WITHIN)).await?;
+        // Not one limit for all rows, which the time of a slow registry would use up.
+        while let Some(tuple) = within(rows.next()).await? {
+            let tuple = Tuple::from_bytes(&tuple);
+            trial.load_schemas(&source, reader.shape(), tuple);
+            trial.row(reader.shape(), tuple, now, sample);
+        }
+        Ok(trial.finish())
+    }
+}

@@ -1,0 +1,4 @@
+//! The move from Debezium: `import` translates a connector, and `shadow` compares its records with ours.
+
+pub mod import;
+pub mod shadow;

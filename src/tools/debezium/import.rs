@@ -1,0 +1,140 @@
+//! `walpost import-debezium`: translates the configuration of a Debezium connector with the outbox event
+//! router into a walpost.toml. It works offline, and gives each key that it read exactly one finding.
+
+mod chain;
+mod converters;
+mod document;
+mod fields;
+mod input;
+mod kafka;
+mod keys;
+mod outbox;
+mod patterns;
+mod postgres;
+mod registry;
+mod remaining;
+mod syntax;
+mod tables;
+mod topic;
+
+use std::io::Write as _;
+
+use serde::Serialize;
+
+use self::{converters::Converters, document::Section, keys::Keys};
+use crate::{
+    base::{
+        error::{Exit, Stop},
+        finding::{Finding, Level, split},
+    },
+    cli,
+    commands::output::{self, Out, quantity},
+    config::{self, Config},
+    stop,
+    tools::check::report,
+};
+
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Import {
+    /// The text of walpost.toml.
+    config: String,
+    findings: Vec<Finding>,
+    /// The connector's slot, if the file names it.
+    #[serde(skip)]
+    slot: Option<String>,
+    /// `walpost shadow` refuses a format with a registry.
+    #[serde(skip)]
+    has_schemas: bool,
+}
+
+pub fn import_debezium(options: &cli::ImportDebezium) -> anyhow::Result<Exit> {
+    let keys = input::read(&options.file, options.worker.as_deref())?;
+    let import = translate(keys);
+    if options.json {
+        Out::new(true).object(&import)?;
+    } else {
+        output::print(import.config.trim_end())?;
+        // The exit code tells the result even if nobody reads this.
+        let _ = write!(anstream::stderr(), "{}", import.report());
+    }
+    Ok(match import.count(Level::Fail) {
+        0 => Exit::Done,
+        _ => Exit::Findings,
+    })
+}
+
+fn translate(mut keys: Keys) -> Import {
+    let (postgres, slot) = postgres::translate(&mut keys);
+    let converters = Converters::read(&mut keys);
+    let outboxes = tables::outboxes(&mut keys);
+    let mut sections = vec![postgres];
+    for outbox in &outboxes {
+        sections.extend(outbox.sections(&converters, &mut keys));
+    }
+    let is_covered = |outbox| registry::covers(outbox, &converters);
+    let has_schemas = outboxes.iter().any(is_covered);
+    sections.push(registry::translate(&converters, has_schemas, &mut keys));
+    let has_open_topics = outboxes.iter().any(|one| one.topic.depends_on_row());
+    sections.extend(kafka::translate(&mut keys, has_open_topics));
+    remaining::judge(&mut keys, &converters);
+
+    let mut config = String::from("# Written by `walpost import-debezium`.\n");
+    config.extend(sections.iter().map(Section::text));
+    if let Err(refusal) = verify(&config) {
+        let (message, fix) = split(&refusal.to_string());
+        keys.fail("import.config", "walpost.toml", &message, &fix);
+    }
+    Import {
+        config,
+        findings: keys.into_findings(),
+        slot,
+        has_schemas,
+    }
+}
+
+/// Reads the text as the other commands will.
+fn verify(text: &str) -> Result<(), Stop> {
+    let config: Config =
+        toml::from_str(text).map_err(|error| stop!(Exit::Usage, "{}", error.message()))?;
+    config
+        .check()
+        .map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
+    // Judges the login as for a producer, without logging the warnings that `check` gives later.
+    config::kafka::consumer_settings(&config.kafka).map(drop)
+}
+
+impl Import {
+    fn count(&self, level: Level) -> u64 {
+        let findings = self.findings.iter();
+        findings.filter(|one| one.level == level).count() as u64
+    }
+
+    /// Lists the findings with the worst last, where a terminal shows them.
+    fn report(&self) -> String {
+        let mut findings = self.findings.clone();
+        findings.sort_by_key(|one| std::cmp::Reverse(one.level));
+        let next = match self.count(Level::Fail) {
+            0 => format!(
+                "`walpost check` and `walpost {}`; then stop the connector, and run `walpost init --from-slot {}`",
+                if self.has_schemas {
+                    "preview --from-table"
+                } else {
+                    "shadow"
+                },
+                self.slot.as_deref().unwrap_or("SLOT")
+            ),
+            _ => "settle the failures; until then the records would differ from Debezium's".into(),
+        };
+        format!(
+            "{}\n{}, {}, {} passed. Next: {next}\n",
+            report::lines(&findings),
+            quantity(self.count(Level::Fail), "failure"),
+            quantity(self.count(Level::Warn), "warning"),
+            self.count(Level::Pass),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests;
