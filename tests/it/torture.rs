@@ -3,10 +3,14 @@
 //! What is done to whom, and in which order, is decided by the seed alone: each part has a thread
 //! and dice of its own. Only how it falls in time differs from run to run.
 
+mod audit;
 mod brokers;
+mod delayed;
+mod effects;
 mod evidence;
 mod faults;
 mod finale;
+mod formats;
 mod harm;
 mod history;
 mod keeper;
@@ -16,6 +20,7 @@ mod lasting;
 mod layout;
 mod letters;
 mod members;
+mod mix;
 mod observer;
 #[cfg_attr(not(feature = "faults"), expect(dead_code))]
 mod occasion;
@@ -23,10 +28,13 @@ mod operator;
 mod passed;
 mod patience;
 mod publication;
+mod receiver;
+mod renumbering;
 mod report;
 mod shards;
 mod slot_loss;
 mod table;
+mod verdict;
 mod world;
 
 use std::{
@@ -37,15 +45,16 @@ use std::{
 
 use self::{
     brokers::Brokers,
-    evidence::Evidence,
     history::History,
     keeper::Keeper,
     kept::Kept,
     kinds::Kinds,
     members::Members,
+    mix::Feature,
     observer::Observed,
     report::Report,
-    shards::Other,
+    shards::Share,
+    verdict::{Judge, SlotRun, SlotVerdict},
     world::{TIGHT, WIDE, World},
 };
 use crate::harness::{
@@ -157,6 +166,10 @@ fn is_distant() -> bool {
 fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let seconds = setting("TORTURE_SECONDS", 60);
     println!("seed {seed}, {seconds} s");
+    let mix = kinds.mix;
+    if mix.is_on() {
+        println!("  {mix}");
+    }
     let mut dice = Dice::from_seed(seed);
     // Where few rows may be on their way, nothing is received once they are, and hardly anything can
     // be confirmed too early.
@@ -175,33 +188,54 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         scene,
         wires,
         brokers,
+        registry,
         cluster,
         in_flight,
         ..
     } = &mut world;
     let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
-    let brokers = &**brokers;
-    let slot = &shards::slot(scene, kinds.shard);
-    let mut observed = Observed::of(scene, slot, world::observed_publication(scene, kinds));
+    let (brokers, registry) = (&**brokers, registry.as_ref());
     let load = World::load(scene, kinds, brokers.sizes(), &mut dice.fork());
-    let (own, of_others) = walposts.split_at(wires.len());
-    let keeper_of = |walposts| Keeper::new(scene, walposts, wires, brokers, kinds, &history);
-    let others = of_others.chunks(wires.len()).zip(kinds.other_shards());
-    let mut others: Vec<_> = others
-        .map(|(walposts, shard)| Other::new(keeper_of(walposts), shard, walposts))
-        .collect();
-    let mut keeper = keeper_of(own);
-    keeper.is_roomy = in_flight >= ROOMY;
-    let mut members =
-        (setting("TORTURE_CONSUME", 0) > 0).then(|| Members::new(scene, wires, &history));
+    let shares = Share::all(kinds);
+    let (mut keepers, mut observed) = (Vec::new(), Vec::new());
+    for (share, walposts) in shares.iter().zip(walposts.chunks(wires.len())) {
+        let mut keeper = Keeper::new(scene, walposts, wires, brokers, kinds, &history);
+        keeper.is_roomy = in_flight >= ROOMY;
+        if !keepers.is_empty() {
+            keeper.assign(share.slot(scene));
+        }
+        observed.push(Observed::of(
+            scene,
+            &keeper.slot,
+            world::observed_publication(&keeper.slot, kinds),
+        ));
+        keepers.push(keeper);
+    }
+    let first_end = shares.partition_point(|share| share.is_first());
+    let next_start = shares.partition_point(|share| !share.is_next());
+    let mut handed_over = None;
+    let mut members = (mix.is_on() || setting("TORTURE_CONSUME", 0) > 0)
+        .then(|| Members::new(scene, wires, brokers, registry, mix, &history));
     thread::scope(|threads| {
         let history = &history;
-        let (samples, decoder) = (&mut observed.samples, &mut observed.decoder);
+        let (present, next) = keepers.split_at_mut(next_start);
+        let (first, second_group) = present.split_at_mut(first_end);
         let mut part = |act: Box<dyn FnOnce(Dice) + Send>| {
             let dice = dice.fork();
             threads.spawn(move || guard(history, || act(dice)));
         };
-        part(Box::new(|dice| keeper.keep(cluster, dice)));
+        part(Box::new(|mut dice| {
+            if next.is_empty() {
+                return shards::keep(first, None, cluster, dice);
+            }
+            let half = Some(Duration::from_secs(seconds / 2));
+            shards::keep(first, half, cluster, dice.fork());
+            handed_over = renumbering::change(first, next, &mut dice);
+            if handed_over.is_some() {
+                shards::keep(next, half, cluster, dice);
+            }
+            history.end();
+        }));
         if kinds.servers {
             part(Box::new(|dice| brokers.harm(scene, history, dice)));
             part(Box::new(|dice| {
@@ -224,54 +258,99 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         if let Some(members) = &mut members {
             part(Box::new(move |dice| members.keep(dice)));
         }
-        part(Box::new(|_| {
-            observer::sample(scene, slot, history, samples)
-        }));
-        for act in others.iter_mut().flat_map(Other::parts) {
-            part(act);
+        for (Observed { samples, decoder }, share) in observed.iter_mut().zip(&shares) {
+            part(Box::new(|_| {
+                observer::sample(scene, &share.slot(scene), history, samples)
+            }));
+            if !share.is_next() {
+                part(Box::new(|_| decoder.follow(history)));
+            }
         }
-        part(Box::new(|_| decoder.follow(history)));
-        watch(scene, brokers, history, seconds);
+        for keeper in second_group {
+            part(Box::new(|dice| shards::keep_other(keeper, dice)));
+        }
+        if mix.has(Feature::Delayed) {
+            part(Box::new(|dice| delayed::schedule(scene, history, dice)));
+        }
+        if let Some(registry) = registry.filter(|_| kinds.servers) {
+            part(Box::new(|dice| faults::registry(registry, history, dice)));
+        }
+        watch(
+            scene,
+            brokers,
+            history,
+            seconds + kinds.next_count.map_or(0, |_| renumbering::LONGEST),
+        );
     });
     println!("  faults lifted");
     judge_load(&load.stop(), &history);
-    let drained = observed.drain(scene, &mut keeper, &history);
-    others.iter_mut().for_each(Other::drain);
-    let mut kept = 0;
-    if kinds.poison {
-        kept = letters::close(scene, &mut keeper, &history);
-        observed.drain(scene, &mut keeper, &history);
+    // Before the hand-over a new slot stands beyond rows that the old ones still have.
+    for observed in &mut observed[next_start..] {
+        observed
+            .samples
+            .retain(|sample| Some(sample.at) > handed_over);
     }
-    keeper.wait_roles();
-    keeper.stop_drained();
-    others.into_iter().for_each(Other::finish);
-    let (peak, starts, gaps, ended) = (keeper.peak, keeper.starts, keeper.gaps, keeper.ended);
+    let running = match handed_over {
+        Some(_) => first_end..shares.len(),
+        None => 0..next_start,
+    };
+    keepers.truncate(running.end);
+    let (drained, kept) = settle(&mut keepers[running.clone()], &mut observed[running]);
+    let peak = keepers.iter().fold(0, |peak, keeper| keeper.peak.max(peak));
+    let starts: usize = keepers.iter().map(|keeper| keeper.starts).sum();
+    let ends: Vec<_> = keepers
+        .into_iter()
+        .map(|keeper| (keeper.gaps, keeper.ended))
+        .collect();
     if peak > MEMORY {
         let text = format!("a process had {} MiB resident", peak >> 20);
         history.found("memory", None, text);
     }
     // The last act writes rows of all keys for one publisher.
-    if !is_proof && kinds.shard.is_none() {
+    if !is_proof && kinds.has_one_slot() {
         let (walpost, wires) = (&mut walposts[..1], &wires[..1]);
         finale::poison(
             scene,
             walpost,
             wires,
             brokers,
-            &mut observed,
+            &mut observed[0],
             &history,
             &mut dice,
         );
     }
-    let effects = members.as_mut().map_or(0, Members::finish);
-    observed.decoder.finish();
-    let evidence = Evidence::gather(scene, brokers).without(&shards::foreign_events(scene, slot));
-    let terms = brokers.terms(scene, &walposts[..wires.len()]);
-    let judged = evidence.judge(&observed, &history, &terms, &gaps);
-    for ended in &ended {
-        if let Some(text) = terms.left_behind(ended, &evidence.arrived) {
-            history.found("left behind", Some(ended.at / 1_000), text);
-        }
+    for observed in &mut observed[..next_start] {
+        observed.decoder.finish();
+    }
+    let slots = shares
+        .into_iter()
+        .zip(walposts.chunks(wires.len()))
+        .zip(observed)
+        .zip(ends);
+    let slots: Vec<_> = slots
+        .map(|(((share, walposts), observed), (gaps, ended))| SlotRun {
+            share,
+            walposts,
+            observed,
+            gaps,
+            ended,
+        })
+        .collect();
+    let judge = Judge::new(scene, brokers, &history, &slots, mix);
+    let SlotVerdict {
+        evidence,
+        observed,
+        terms,
+        judged,
+    } = judge.judge_rows();
+    let (mut effects, mut logs) = (0, brokers.logs());
+    logs.push(("postgresql".into(), postgres_log));
+    if let Some(members) = &mut members {
+        effects = members.finish(mix.is_on().then(|| judge.consumed_events()).as_deref());
+        logs.extend(members.logs());
+    }
+    if mix.has(Feature::Kafka) {
+        guard(&history, || judge.audit(mix));
     }
     let pools = report::told(walposts, "among several producers");
     if is_distant() && pools == 0 {
@@ -292,7 +371,7 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
             verdict.repeats,
             judged.late,
             evidence.recovered,
-            evidence.count_left_out(&observed),
+            evidence.count_left_out(observed),
             evidence.count_ignored(),
             history.counts().values().sum::<usize>(),
             report::told(walposts, "replication started"),
@@ -305,14 +384,44 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let kept = Kept {
         scene,
         walposts,
-        servers: [vec![("postgresql".into(), postgres_log)], brokers.logs()].concat(),
+        servers: logs,
         history: &history,
         evidence: &evidence,
-        observed: &observed,
+        observed,
         terms: &terms,
     };
     report.print(&history, seed, |folder| kept.write(folder));
     report
+}
+
+/// Has everything published, and stops the publishers. Returns the seconds of the first drain, and the number of dead letters.
+fn settle(keepers: &mut [Keeper], observed: &mut [Observed]) -> (f64, i64) {
+    let Keeper {
+        scene,
+        history,
+        kinds,
+        ..
+    } = keepers[0];
+    let mut drain = |keepers: &mut [Keeper]| -> f64 {
+        let slots = keepers.iter_mut().zip(&mut *observed);
+        slots
+            .map(|(keeper, observed)| observed.drain(scene, keeper, history))
+            .sum()
+    };
+    let (drained, mut letters) = (drain(keepers), 0);
+    if kinds.mix.has(Feature::Delayed) {
+        delayed::finish(&mut keepers[0]);
+        drain(keepers);
+    }
+    if kinds.poison {
+        letters = letters::close(scene, &mut keepers[0], history);
+        drain(keepers);
+    }
+    for keeper in keepers {
+        keeper.wait_roles();
+        keeper.stop_drained();
+    }
+    (drained, letters)
 }
 
 /// A kind of transaction that never works tests nothing.

@@ -123,11 +123,14 @@ impl Terms {
         }
     }
 
-    /// A process of this publisher sent the record, at a time in µs since 1970: the last one that had the slot by then.
+    /// A process of these publishers sent the record, at a time in µs since 1970: the last one that had the slot by then.
     #[cfg_attr(not(feature = "rabbitmq"), expect(dead_code))]
-    pub fn learn_sender(&mut self, record: &Record, by: &Walpost, at: i64, is_overtaken: bool) {
+    pub fn learn_sender(&mut self, record: &Record, by: &[&Walpost], at: i64, is_overtaken: bool) {
         let place = (record.topic.clone(), record.offset);
-        let is_its = |term: &&Term| self.logs[term.process].starts_with(&by.folder);
+        let is_its = |term: &&Term| {
+            by.iter()
+                .any(|by| self.logs[term.process].starts_with(&by.folder))
+        };
         let mut terms = self.terms.iter().filter(is_its);
         if let Some(process) = terms.rfind(|term| term.began <= at).map(|t| t.process) {
             self.senders.insert(place.clone(), process);

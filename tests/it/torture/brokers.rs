@@ -6,7 +6,11 @@ mod rabbitmq;
 
 use std::{path::PathBuf, sync::Arc};
 
-use super::{history::History, lasting::Lasting};
+use super::{
+    history::History,
+    lasting::Lasting,
+    mix::{Feature, Mix},
+};
 use crate::harness::{
     Dice, Scene, Walpost, postgres::Server, proxy::Proxy, records::Record, terms::Terms,
 };
@@ -24,6 +28,12 @@ pub trait Brokers: Sync {
     fn configure(&self, walpost: &mut Walpost, dice: &mut Dice) -> String;
 
     fn create_topic(&self, scene: &Scene, kind: &str);
+
+    /// Prepares a consumer of topic `WIDE`, and returns the lines of `[[consumer]]` that name its source.
+    fn subscribe(&self, scene: &Scene, walpost: &mut Walpost) -> String;
+
+    /// Whether consumers with this sum of positions have been given all records.
+    fn is_consumed(&self, scene: &Scene, position: i64) -> bool;
 
     /// Causes faults until the run is over.
     fn harm(&self, scene: &Scene, history: &History, dice: Dice);
@@ -47,7 +57,7 @@ pub trait Brokers: Sync {
     fn read(&self, scene: &Scene, topic: &str, each: &mut dyn FnMut(Record));
 
     /// Who published when, as far as the topics have been read.
-    fn terms(&self, scene: &Scene, walposts: &[Walpost]) -> Terms;
+    fn terms(&self, scene: &Scene, walposts: &[&Walpost]) -> Terms;
 
     /// Each broker's name and log.
     fn logs(&self) -> Vec<(String, PathBuf)>;
@@ -83,12 +93,17 @@ pub struct Started {
     pub described: String,
 }
 
-/// RabbitMQ, if `TORTURE_RABBITMQ` names the folder in which `scripts/services` runs it. Otherwise Kafka.
-pub fn start(server: Arc<Server>, publishers: usize, dice: &mut Dice) -> Started {
-    match std::env::var_os("TORTURE_RABBITMQ") {
-        None => kafka::start(server, publishers, dice),
+/// RabbitMQ, if `TORTURE_RABBITMQ` names the folder in which `scripts/services` runs it. Otherwise, or if the mix says so, Kafka.
+pub fn start(server: Arc<Server>, publishers: usize, mix: Mix, dice: &mut Dice) -> Started {
+    let folder = std::env::var_os("TORTURE_RABBITMQ");
+    assert!(
+        folder.is_some() || !mix.has(Feature::RabbitMq),
+        "this seed needs RabbitMQ"
+    );
+    match folder.filter(|_| !mix.has(Feature::Kafka)) {
+        None => kafka::start(server, publishers, mix, dice),
         #[cfg(feature = "rabbitmq")]
-        Some(folder) => rabbitmq::start(folder.into(), server, publishers),
+        Some(folder) => rabbitmq::start(folder.into(), server, publishers, mix),
         #[cfg(not(feature = "rabbitmq"))]
         Some(_) => panic!("this build lacks the feature rabbitmq"),
     }

@@ -13,10 +13,13 @@ use walpost::{
 
 use super::{
     brokers::Brokers,
+    formats,
     history::{History, Moment},
-    observer::Observed,
+    mix::Feature,
+    observer::{Observed, Sample},
     publication::Gap,
-    world::WRITTEN_BY,
+    shards::{COPY, Share},
+    world::{ALL_ROWS, CONDITION, WRITTEN_BY},
 };
 use crate::harness::{
     Scene,
@@ -24,6 +27,7 @@ use crate::harness::{
     terms::{Judged, Terms},
 };
 
+#[derive(Clone)]
 pub struct Evidence {
     pub(super) committed: Vec<Committed>,
     /// Event id → `seq` of the table, and the transaction that wrote it.
@@ -54,13 +58,24 @@ pub struct Evidence {
 const DIGESTED: usize = 500;
 
 impl Evidence {
-    pub fn gather(scene: &Scene, brokers: &dyn Brokers) -> Evidence {
+    /// Reads the rows, and one group's records and dead letters.
+    pub fn gather(
+        scene: &Scene,
+        brokers: &dyn Brokers,
+        format: Feature,
+        is_second_group: bool,
+    ) -> Evidence {
+        // A delayed event gets its place in the order when it is moved.
         let rows = scene.sql.rows(&format!(
-            "SELECT event_id::text, seq, {WRITTEN_BY}, aggregate_id, payload->>'seq', CASE WHEN octet_length(payload::text) > {DIGESTED}
-             THEN encode(sha256(convert_to(payload::text, 'UTF8')), 'hex') ELSE payload::text END
-             FROM (SELECT event_id, seq, {WRITTEN_BY}, aggregate_id, payload FROM public.outbox
-               UNION ALL SELECT event_id, seq, {WRITTEN_BY}, aggregate_id, payload FROM public.removed) AS r"
+            "SELECT event_id::text, seq, {WRITTEN_BY}, aggregate_id, coalesce(payload->>'seq', seq::text), {} FROM {ALL_ROWS} WHERE {CONDITION}",
+            shorten_sql("payload::text")
         ));
+        let of_group = format!(
+            "(slot = '{}') = {is_second_group}",
+            Share::SecondGroup.slot(scene)
+        );
+        let mut topics = scene.topics();
+        topics.retain(|topic| (*topic == scene.topic(COPY)) == is_second_group);
         let mut places = HashMap::new();
         let event = |row: Vec<Option<String>>| {
             let [id, place, by, key, seq, value] = <[_; 6]>::try_from(row).expect("six columns");
@@ -78,13 +93,13 @@ impl Evidence {
         let committed = rows.into_iter().map(event).collect();
         let (mut arrived, mut recovered, mut placeless) = (Vec::new(), 0, None);
         let (mut asked_for, mut released) = (Vec::new(), HashSet::new());
-        for topic in scene.topics() {
+        for topic in topics {
             brokers.read(scene, &topic, &mut |record| {
                 let is_placed = record.header("wal_position").is_some();
                 let reread = record.header("walpost_replay").map(str::to_owned);
                 recovered += usize::from(reread.as_deref() == Some("recover"));
                 let is_asked_for = record.is_asked_for();
-                let (arrived_, at) = digest(record);
+                let (arrived_, at) = digest(record, format);
                 // One of a letter has its position, unless its row was read from the table.
                 let is_released = reread.as_deref() == Some("dead-letter");
                 if is_released {
@@ -127,8 +142,8 @@ impl Evidence {
             recovered,
             placeless,
             released,
-            letters: letters(scene),
-            ignored: ignored(scene),
+            letters: letters(scene, &of_group),
+            ignored: ignored(scene, &of_group),
             removed: removed(scene),
             followed_by_hole: followed_by_hole(scene),
         }
@@ -162,19 +177,15 @@ impl Evidence {
     /// Every way in which the promise can be broken.
     pub fn judge(
         &self,
-        observed: &Observed,
+        positions: &HashMap<String, Position>,
+        samples: &[Sample],
         history: &History,
         terms: &Terms,
         gaps: &[Gap],
     ) -> Judged {
-        let positions = &observed.decoder.positions;
         // Nobody owes them. A later `recover` that looks back so far publishes them all the same, behind what came
         // meanwhile; and what was ignored after it had arrived is missing among repeats.
-        let is_accepted = |event: &&Committed| {
-            let mut accepted = gaps.iter().filter(|gap| gap.is_accepted);
-            self.ignored.contains(&event.id)
-                || accepted.any(|gap| self.is_in(gap, event, positions))
-        };
+        let is_accepted = |event: &&Committed| !self.is_owed(event, positions, gaps);
         let owed = self.committed.iter().filter(|event| !is_accepted(event));
         let owed: Vec<Committed> = owed.cloned().collect();
         let accepted = self.committed.iter().filter(is_accepted);
@@ -214,8 +225,19 @@ impl Evidence {
             );
             history.found("harness", None, text);
         }
-        self.judge_slot(positions, gaps, &observed.samples, history);
+        self.judge_slot(positions, gaps, samples, history);
         judged
+    }
+
+    /// No operator has ignored the event, or accepted a gap that it is in.
+    pub fn is_owed(
+        &self,
+        event: &Committed,
+        positions: &HashMap<String, Position>,
+        gaps: &[Gap],
+    ) -> bool {
+        let mut accepted = gaps.iter().filter(|gap| gap.is_accepted);
+        !self.ignored.contains(&event.id) && !accepted.any(|gap| self.is_in(gap, event, positions))
     }
 
     /// A repeat from the table, behind which clean-up had removed a row of its key: that one cannot come again.
@@ -365,10 +387,10 @@ fn ids(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The first letter of each event. One that an operator has resent says nothing of the slot.
-fn letters(scene: &Scene) -> HashMap<String, Moment> {
+fn letters(scene: &Scene, of_group: &str) -> HashMap<String, Moment> {
     moments(scene, &format!(
         "SELECT event_id, floor(extract(epoch FROM min(pg_xact_commit_timestamp({WRITTEN_BY}::xid))) * 1000)::bigint
-         FROM public.letters WHERE event_id IS NOT NULL GROUP BY event_id"
+         FROM public.letters WHERE event_id IS NOT NULL AND {of_group} GROUP BY event_id"
     ))
 }
 
@@ -395,21 +417,33 @@ fn moments(scene: &Scene, query: &str) -> HashMap<String, Moment> {
     rows.into_iter().filter_map(moment).collect()
 }
 
-fn ignored(scene: &Scene) -> HashSet<String> {
-    let query = "SELECT DISTINCT event_id FROM walpost.dead_letter
-        WHERE event_id IS NOT NULL AND status = 'ignored' AND error_class IS DISTINCT FROM 'resend'";
-    scene.sql.column(query).into_iter().collect()
+fn ignored(scene: &Scene, of_group: &str) -> HashSet<String> {
+    let query = format!("SELECT DISTINCT event_id FROM walpost.dead_letter
+        WHERE event_id IS NOT NULL AND status = 'ignored' AND error_class IS DISTINCT FROM 'resend' AND {of_group}");
+    scene.sql.column(&query).into_iter().collect()
 }
 
-fn digest(record: Record) -> (Arrived, Moment) {
+fn digest(record: Record, format: Feature) -> (Arrived, Moment) {
     let mut arrived = record.arrived();
-    if let Some(value) = arrived
+    let payload = arrived
         .value
-        .as_mut()
-        .filter(|value| value.len() > DIGESTED)
-    {
-        let hex = openssl::sha::sha256(value).map(|byte| format!("{byte:02x}"));
-        *value = hex.concat().into_bytes();
-    }
+        .and_then(|value| formats::read_record(format, value));
+    arrived.value = payload.map(shorten);
     (arrived, record.timestamp.unwrap_or_default())
+}
+
+/// Replaces a long value by its digest.
+pub fn shorten(value: Vec<u8>) -> Vec<u8> {
+    if value.len() <= DIGESTED {
+        return value;
+    }
+    let hex = openssl::sha::sha256(&value).map(|byte| format!("{byte:02x}"));
+    hex.concat().into_bytes()
+}
+
+/// Does the same to an expression of SQL.
+pub fn shorten_sql(text: &str) -> String {
+    format!(
+        "CASE WHEN octet_length({text}) > {DIGESTED} THEN encode(sha256(convert_to({text}, 'UTF8')), 'hex') ELSE {text} END"
+    )
 }

@@ -7,7 +7,8 @@ use rustix::process::Signal;
 
 use super::history::History;
 use crate::harness::{
-    Dice, Scene, kafka_server::KafkaServer, postgres::Cluster, proxy::Proxy, sql::Sql,
+    Dice, Scene, kafka_server::KafkaServer, postgres::Cluster, proxy::Proxy, registry::Registry,
+    sql::Sql,
 };
 
 /// Calm between two faults of one part, in ms.
@@ -142,6 +143,17 @@ pub fn postgres(cluster: &Mutex<Cluster>, scene: &Scene, history: &History, mut 
             }
         }
         history.note(ME, "well again");
+    }
+}
+
+pub fn registry(registry: &Registry, history: &History, mut dice: Dice) {
+    let mut acts = false;
+    while calm(history, &mut dice, &mut acts) {
+        let hold = dice.between(100, 4_000);
+        history.fault("registry", "down", &format!(" for {hold} ms"));
+        registry.set_down(true);
+        history.pass(hold);
+        registry.set_down(false);
     }
 }
 

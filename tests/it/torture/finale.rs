@@ -7,6 +7,7 @@ use super::{
     history::History,
     keeper::Keeper,
     kinds::Kinds,
+    mix::Feature,
     observer::Observed,
     world::{self, Wires},
 };
@@ -71,7 +72,8 @@ pub fn poison(
         let text = format!("the slot passed event {id} at {position}, which was refused");
         history.found("slot ahead", None, text);
     }
-    let evidence = Evidence::gather(scene, brokers);
+    // Only ids count here, so the format does not matter.
+    let evidence = Evidence::gather(scene, brokers, Feature::Raw, false);
     // Other topics and partitions may have got theirs before it was found out.
     if let Some(record) = evidence.of_key_from(&id) {
         let text = format!("event {id} at {position} was refused, but behind it arrived {record}");

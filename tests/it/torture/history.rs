@@ -38,6 +38,7 @@ pub struct History {
     findings: Mutex<Vec<Finding>>,
     over: AtomicBool,
     truce: AtomicBool,
+    renumbering: AtomicBool,
     /// Faults of servers and wires that last.
     acting: AtomicUsize,
     distrusted: AtomicBool,
@@ -52,6 +53,7 @@ impl History {
             findings: Mutex::default(),
             over: AtomicBool::new(false),
             truce: AtomicBool::new(false),
+            renumbering: AtomicBool::new(false),
             acting: AtomicUsize::new(0),
             distrusted: AtomicBool::new(false),
         }
@@ -92,6 +94,13 @@ impl History {
         self.end();
     }
 
+    pub fn is_clean(&self) -> bool {
+        self.findings
+            .lock()
+            .expect("no panic under this lock")
+            .is_empty()
+    }
+
     pub fn take_findings(&self) -> Vec<Finding> {
         std::mem::take(&mut self.findings.lock().expect("no panic under this lock"))
     }
@@ -111,7 +120,16 @@ impl History {
     }
 
     pub fn is_truce(&self) -> bool {
-        self.truce.load(Relaxed)
+        self.truce.load(Relaxed) || self.is_renumbering()
+    }
+
+    /// Begins or ends a truce in which the operators of dead letters rest, too.
+    pub fn set_renumbering(&self, on: bool) {
+        self.renumbering.store(on, Relaxed);
+    }
+
+    pub fn is_renumbering(&self) -> bool {
+        self.renumbering.load(Relaxed)
     }
 
     /// One more or one fewer fault lasts.

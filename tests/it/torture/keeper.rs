@@ -56,6 +56,8 @@ pub struct Keeper<'a> {
     pub(super) kinds: Kinds,
     /// Thousands of rows may be on their way.
     pub(super) is_roomy: bool,
+    /// Its faults end then, before the run does.
+    pub(super) until: Option<Instant>,
     /// Rows that the publication left out.
     pub gaps: Vec<Gap>,
     /// With exit code 0.
@@ -96,12 +98,26 @@ impl<'a> Keeper<'a> {
             brokers,
             kinds,
             is_roomy: false,
+            until: None,
             gaps: Vec::new(),
             ended: Vec::new(),
             table_was_missing: None,
             peak: 0,
             starts: 0,
         }
+    }
+
+    /// Gives it another slot than the chosen shard's.
+    pub fn assign(&mut self, slot: String) {
+        let suffix = slot[self.scene.tag.len()..].replace('_', " ");
+        for publisher in &mut self.publishers {
+            publisher.name = format!("other {}{suffix}", publisher.name);
+        }
+        self.slot = slot;
+    }
+
+    pub(super) fn is_time_up(&self) -> bool {
+        self.until.is_some_and(|until| until < Instant::now())
     }
 
     pub(super) fn note(&self, n: usize, what: &str) {
@@ -171,7 +187,7 @@ impl<'a> Keeper<'a> {
     /// Between two faults. `false`: the run is over.
     pub(super) fn pause(&mut self, dice: &mut Dice) -> bool {
         for _ in 0..dice.between(4, 50) {
-            if !self.history.pass(200) {
+            if !self.history.pass(200) || self.is_time_up() {
                 return false;
             }
             self.look();

@@ -2,7 +2,12 @@
 
 use walpost::config::Shard;
 
-use super::{layout::Layout, occasion::Occasion, setting};
+use super::{
+    layout::Layout,
+    mix::{self, Feature, Mix},
+    occasion::Occasion,
+    setting,
+};
 use crate::harness::load::Kind;
 
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +33,9 @@ pub struct Kinds {
     pub layout: Layout,
     /// The shard that meets all kinds of faults; `None`: the run has no shards.
     pub shard: Option<Shard>,
+    /// The number of shards in the second half of the run, if it changes.
+    pub next_count: Option<u8>,
+    pub mix: Mix,
 }
 
 impl Kinds {
@@ -45,6 +53,8 @@ impl Kinds {
             occasion: None,
             layout: Layout::OneTable,
             shard: None,
+            next_count: None,
+            mix: Mix::NONE,
         }
     }
 
@@ -63,15 +73,32 @@ impl Kinds {
         for name in &left_out {
             assert!(names.contains(name), "{name:?} is none of {names:?}");
         }
+        let mix = if setting("TORTURE_MIX", 0) > 0 {
+            Mix::of(seed)
+        } else {
+            Mix::NONE
+        };
         let [servers, take_overs, slot_loss, publication, schema, poison] =
-            names.map(|name| !left_out.contains(&name));
-        let layout = Layout::of(seed);
+            names.map(|name| !left_out.contains(&name) && !mix.leaves_out(name));
+        let layout = match Layout::of(seed) {
+            Layout::TwoTables if mix.leaves_out(mix::TWO_TABLES) => Layout::OneTable,
+            layout => layout,
+        };
         let commands = setting("TORTURE_COMMANDS", 0) > 0;
         // Such a publication would give the rows of the two tables their parent's name.
         let all_tables = commands && seed.is_multiple_of(4) && layout != Layout::TwoTables;
         // From 19 on walpost refuses it.
         let all_tables = all_tables && setting("WALPOST_TEST_PG_VERSION", 15) < 19;
-        let count = setting("TORTURE_SHARDS", 1);
+        let count = if mix.has(Feature::Shards) {
+            2
+        } else {
+            setting("TORTURE_SHARDS", 1)
+        };
+        let next_count = if count == 1 {
+            2
+        } else {
+            [1, 3][(seed / 2 % 2) as usize]
+        };
         let shard = Shard::new((seed % count + 1) as u8, count as u8);
         // A shard needs a row filter.
         let all_tables = all_tables && shard.is_none();
@@ -89,13 +116,13 @@ impl Kinds {
             occasion: None,
             layout,
             shard,
+            next_count: mix.has(Feature::Renumbering).then_some(next_count),
+            mix,
         }
     }
 
-    /// Returns the shards that run beside the chosen one.
-    pub fn other_shards(self) -> impl Iterator<Item = Option<Shard>> {
-        let all = self.shard.into_iter().flat_map(Shard::all).map(Some);
-        all.filter(move |shard| *shard != self.shard)
+    pub fn has_one_slot(self) -> bool {
+        self.shard.is_none() && !self.mix.leaves_out(mix::SINGLE_SLOT_FAULTS)
     }
 
     pub fn only_gaps(self) -> bool {
@@ -112,6 +139,7 @@ impl Kinds {
         let is_wanted = |kind: &&Kind| match kind {
             Kind::Alter => self.schema,
             Kind::Poison => self.random_poison(),
+            Kind::Keyless => !self.mix.leaves_out(mix::KEYLESS_ROWS),
             _ => true,
         };
         all.iter().filter(is_wanted).copied().collect()

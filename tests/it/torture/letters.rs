@@ -6,14 +6,14 @@ use std::{thread::sleep, time::Duration};
 use super::{brokers::Brokers, history::History, keeper::Keeper, patience::Patience};
 use crate::harness::{Dice, Scene, sql::Sql};
 
-const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
+pub const OPEN: &str = "status IN ('pending', 'replaying', 'held', 'dead')";
 
 /// No replay helps: the row cannot be mapped, or a resend names such a row or one that clean-up has removed, or one of
-/// another shard.
+/// another shard, or one that `where` leaves out.
 const HOPELESS: &str = "(d.raw IS NOT NULL OR d.error_class = 'resend' AND (d.error_code = 'headers_not_an_object'
     OR coalesce(d.error_text LIKE '%another shard%', false)
-    OR NOT EXISTS (SELECT FROM public.outbox o WHERE o.event_id::text = d.event_id)
-      AND NOT EXISTS (SELECT FROM walpost.dead_letter e WHERE e.event_id = d.event_id AND e.headers IS NOT NULL)))";
+    OR NOT EXISTS (SELECT FROM public.outbox o WHERE o.event_id::text = d.event_id AND o.event_type = 'T')
+      AND NOT EXISTS (SELECT FROM walpost.dead_letter e WHERE e.event_id = d.event_id AND e.slot = d.slot AND e.headers IS NOT NULL)))";
 
 /// Somebody is faster, or the server is away: nothing of it is a fault.
 fn attempt(sql: &Sql, statement: &str) -> usize {
@@ -32,6 +32,7 @@ pub fn operate(scene: &Scene, brokers: &dyn Brokers, history: &History, mut dice
     while history.pass(dice.between(100, 1_500)) {
         let n = dice.between(0, 6);
         match dice.between(0, 20) {
+            _ if history.is_renumbering() => {}
             0..9 => drop(attempt(&sql, &one("replay(id)", waits, n))),
             9..11 => drop(attempt(&sql, &one(ignore, waits, n))),
             11..13 => drop(attempt(&sql, &one(ignore, "status = 'held'", 7 * n))),
@@ -66,7 +67,10 @@ pub fn operate(scene: &Scene, brokers: &dyn Brokers, history: &History, mut dice
                     &format!(": {count}, for {time} ms"),
                 );
                 history.pass(time);
-                while !history.is_over() && !brokers.widen(scene, false) {
+                while !history.is_over()
+                    && !history.is_renumbering()
+                    && !brokers.widen(scene, false)
+                {
                     sleep(Duration::from_millis(200));
                 }
             }

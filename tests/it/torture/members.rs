@@ -1,8 +1,10 @@
 //! `scripts/torture --consume`: two consumers of one topic, with a database of their own on the same server. They come to server and
 //! brokers by the publishers' wires, and are killed, stopped and paused. At the end each event has its effect once, in the topic's order.
+//! With `--mix` the effects are compared with the committed rows instead.
 
 use std::{
     collections::{HashMap, HashSet},
+    path::PathBuf,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -10,63 +12,105 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
+    brokers::Brokers,
+    effects::{self, Effect, Expected, Guard},
+    evidence::shorten_sql,
+    formats,
     history::History,
     keeper::tail,
+    mix::{Feature, Mix},
+    receiver::Receiver,
+    report,
     world::{WIDE, Wires},
 };
-use crate::harness::{Dice, Run, Scene, Walpost, sql::Sql};
+use crate::harness::{Dice, Run, Scene, Walpost, registry::Registry, sql::Sql};
 
 const COUNT: usize = 2;
 
 /// With everything well some event is applied within this: a member that was killed is missed for the session's timeout.
 const MOVES_WITHIN: Duration = Duration::from_secs(75);
 
-const HANDLER: &str =
-    "CREATE TABLE public.effect (n bigint GENERATED ALWAYS AS IDENTITY, event text, key text);
-    CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE sql AS $$
-      INSERT INTO public.effect (event, key) VALUES ((e).id, (e).key) $$";
+fn handler(format: Feature) -> String {
+    format!(
+        "CREATE TABLE public.effect (n bigint GENERATED ALWAYS AS IDENTITY, event text, key text, value text, replay text);
+         CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE sql AS $$
+           INSERT INTO public.effect (event, key, value, replay) VALUES ((e).id, (e).key, {}, (e).headers->>'walpost_replay') $$",
+        shorten_sql(formats::read_sql(format))
+    )
+}
 
 pub struct Members<'a> {
     history: &'a History,
     scene: &'a Scene,
+    brokers: &'a dyn Brokers,
+    mix: Mix,
+    guard: Guard,
+    receiver: Option<Receiver>,
     sql: Sql,
     walposts: Vec<Walpost>,
     runs: Vec<Run>,
 }
 
 impl<'a> Members<'a> {
-    pub fn new(scene: &'a Scene, wires: &[Wires], history: &'a History) -> Members<'a> {
+    pub fn new(
+        scene: &'a Scene,
+        wires: &[Wires],
+        brokers: &'a dyn Brokers,
+        registry: Option<&Registry>,
+        mix: Mix,
+        history: &'a History,
+    ) -> Members<'a> {
         let (database, role) = (
             format!("{}_effects", scene.tag),
             scene.server.publisher_name(),
         );
         let create = format!("CREATE DATABASE {database} OWNER {role}");
         scene.server.admin().run(&create);
+        let receiver = mix.has(Feature::HttpHandler).then(|| Receiver::start(mix));
+        let target = match &receiver {
+            Some(receiver) => format!("handler = 'http'\nurl = {:?}", receiver.url),
+            None => "function = 'public.on_event'".to_owned(),
+        };
+        let (guard, versions) = if mix.has(Feature::HeldGaps) {
+            (
+                Guard::HoldsGaps,
+                "version = 'aggregate_version'\nversion_gaps = 'hold'\nfirst_version = 1",
+            )
+        } else if mix.has(Feature::VersionGuard) {
+            (Guard::AllowsGaps, "version = 'aggregate_version'")
+        } else {
+            (Guard::Off, "")
+        };
         let member = |n: usize| {
             let (mut walpost, wires) = (Walpost::new(), &wires[n % wires.len()]);
             let url = scene
                 .server
                 .url_at("127.0.0.1", wires.postgres.port, &database);
-            walpost
-                .set("postgres.url", url)
-                .set("kafka.brokers", wires.broker.address())
-                .set("kafka.properties.session.timeout.ms", "6000")
-                .set("kafka.properties.socket.timeout.ms", "10000")
-                .outbox(format!(
-                    "[[consumer]]\nname = \"{}\"\ntopic = \"{}\"\nfrom = \"earliest\"\nfunction = \"public.on_event\"\n",
-                    scene.tag,
-                    scene.topic(WIDE)
-                ));
+            brokers.connect(&mut walpost, &wires.broker);
+            if let Some(registry) = registry {
+                walpost.set("registry.url", registry.url.as_str());
+            }
+            let (name, source) = (&scene.tag, brokers.subscribe(scene, &mut walpost));
+            walpost.set("postgres.url", url).outbox(format!(
+                "[[consumer]]\nname = {name:?}\n{source}\n{target}\n{versions}\n"
+            ));
             walpost
         };
         let walposts: Vec<_> = (0..COUNT).map(member).collect();
         walposts[0].command(&["init"]).expect(0, &[]);
         let sql = Sql::new(scene.server.superuser(&database));
-        sql.run(&format!("SET ROLE {role}; {HANDLER}; RESET ROLE"));
+        sql.run(&format!(
+            "SET ROLE {role}; {}; RESET ROLE",
+            handler(mix.format())
+        ));
         let runs = walposts.iter().map(start).collect();
         Members {
             history,
             scene,
+            brokers,
+            mix,
+            guard,
+            receiver,
             sql,
             walposts,
             runs,
@@ -126,16 +170,21 @@ impl<'a> Members<'a> {
     }
 
     /// With nothing more to come: all is applied, once. How many events that are.
-    pub fn finish(&mut self) -> usize {
-        let topic = self.scene.topic(WIDE);
+    pub fn finish(&mut self, expected: Option<&[Expected]>) -> usize {
         let (mut last, mut moved_at) = (0, Instant::now());
         loop {
             self.look();
             let position = self.sql.number(
                 "SELECT coalesce(sum(next_offset), 0)::int8 FROM walpost.consumer_position",
             );
-            if Some(position) == self.scene.kafka.count(&topic) {
-                break;
+            let mut missing = None;
+            if self.brokers.is_consumed(self.scene, position) {
+                // Events may still be in flight, or be stored to follow later.
+                missing = expected
+                    .and_then(|all| effects::judge(all, &self.effects(), self.guard).ok()?);
+                if missing.is_none() {
+                    break;
+                }
             }
             if position != last {
                 (last, moved_at) = (position, Instant::now());
@@ -143,13 +192,14 @@ impl<'a> Members<'a> {
             if moved_at.elapsed() > MOVES_WITHIN {
                 let said: Vec<_> = self.runs.iter().map(tail).collect();
                 let text = format!(
-                    "at {position} for {MOVES_WITHIN:?}; they said:\n{}",
+                    "at {position} for {MOVES_WITHIN:?}, with event {missing:?} missing and dead letters {:?}; they said:\n{}",
+                    self.letters(),
                     said.join("\n")
                 );
                 self.history.found("consumers stand still", None, text);
                 return 0;
             }
-            sleep(Duration::from_millis(100));
+            sleep(Duration::from_millis(500));
         }
         for run in &mut self.runs {
             run.signal(Signal::TERM);
@@ -162,16 +212,62 @@ impl<'a> Members<'a> {
                 self.history.found("consumer's exit code", None, text);
             }
         }
-        self.judge(&topic)
-    }
-
-    fn judge(&self, topic: &str) -> usize {
-        let letters = "SELECT concat_ws(' ', event_id, status, error_code, error_text) FROM walpost.consumer_dead_letter ORDER BY id LIMIT 5";
-        let letters = self.sql.column(letters);
+        let letters = self.letters();
         if !letters.is_empty() {
             self.history
                 .found("a consumer's dead letters", None, letters.join("\n"));
         }
+        let Some(expected) = expected else {
+            return self.judge(&self.scene.topic(WIDE));
+        };
+        let effects = self.effects();
+        if let Err(text) = effects::judge(expected, &effects, self.guard) {
+            self.history.found("a consumer's effect", None, text);
+        }
+        effects.len()
+    }
+
+    /// Returns a name and the path of each of their files.
+    pub fn logs(&self) -> Vec<(String, PathBuf)> {
+        let files = self.walposts.iter().zip(1..).flat_map(|(walpost, n)| {
+            report::logs(walpost).filter_map(move |file| {
+                Some((
+                    format!("consumer-{n}-{}", file.file_name()?.display()),
+                    file,
+                ))
+            })
+        });
+        files.collect()
+    }
+
+    /// Returns some dead letters, without those that only waited: for a version, or after a queue's fifth delivery.
+    fn letters(&self) -> Vec<String> {
+        let may_wait = self.mix.has(Feature::HeldGaps) || self.mix.has(Feature::RabbitMq);
+        self.sql.column(&format!(            "SELECT concat_ws(' ', event_id, status, error_code, error_text) FROM walpost.consumer_dead_letter
+             WHERE NOT {may_wait} OR status <> 'resolved' OR error_code <> 'version_gap' ORDER BY id LIMIT 5")
+        )
+    }
+
+    fn effects(&self) -> Vec<Effect> {
+        if let Some(receiver) = &self.receiver {
+            return receiver.effects();
+        }
+        let effect = |row: Vec<Option<String>>| {
+            let [id, key, value, replay] = <[_; 4]>::try_from(row).expect("four columns");
+            Effect {
+                id: id.expect("an event"),
+                key: key.map(String::into_bytes),
+                value: value.map(String::into_bytes),
+                replay,
+            }
+        };
+        let rows = self
+            .sql
+            .rows("SELECT event, key, value, replay FROM effect ORDER BY n");
+        rows.into_iter().map(effect).collect()
+    }
+
+    fn judge(&self, topic: &str) -> usize {
         // Event to its place in the topic, by its first record.
         let mut places = HashMap::new();
         for (place, record) in self.scene.kafka.read(topic).iter().enumerate() {

@@ -146,7 +146,7 @@ impl Keeper<'_> {
     }
 
     /// Goes on after `longest` in any case: only the verdict says what is wrong.
-    pub(super) fn wait(&mut self, longest: Duration, is_done: impl Fn(&Self) -> bool) {
+    pub(super) fn wait(&mut self, longest: Duration, mut is_done: impl FnMut(&Self) -> bool) {
         let began = Instant::now();
         while !is_done(self) && began.elapsed() < longest && self.history.pass(100) {
             self.look();

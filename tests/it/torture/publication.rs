@@ -3,7 +3,7 @@
 
 use walpost::core::wal::position::{Lsn, Position};
 
-use super::keeper::Keeper;
+use super::{keeper::Keeper, mix::Feature, world::CONDITION};
 use crate::harness::Dice;
 
 /// The table left the publication, or came back. Of a transaction that was open then, the server may
@@ -104,7 +104,12 @@ impl Keeper<'_> {
              AND r.prrelid = '{table}'::regclass"
         );
         let before = self.ask(&entry);
-        let alter = |verb| format!("ALTER PUBLICATION {publication} {verb} TABLE {table};");
+        let alter = |verb: &&str| match *verb {
+            "ADD" if self.kinds.mix.has(Feature::Where) => {
+                format!("ALTER PUBLICATION {publication} ADD TABLE {table} WHERE ({CONDITION});")
+            }
+            _ => format!("ALTER PUBLICATION {publication} {verb} TABLE {table};"),
+        };
         let alters: String = verbs.iter().map(alter).collect();
         let is_done = match (before, verbs) {
             (_, ["DROP"]) => format!("SELECT 1 WHERE NOT EXISTS ({entry})"),

@@ -1,19 +1,74 @@
-//! Runs with shards. One shard, which the seed chooses, meets all kinds of faults. The others run
-//! beside it on the same servers and wires, and their processes are killed, stopped and frozen. Each
-//! shard gets the whole verdict for its rows.
+//! Runs with several slots. One shard, which the seed chooses, meets all kinds of faults. The others, and a second group,
+//! run beside it on the same servers and wires, and their processes are killed, stopped and frozen.
 
-use std::collections::HashSet;
+use std::{
+    collections::HashSet,
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
 
 use walpost::config::Shard;
 
-use super::{
-    MEMORY,
-    evidence::Evidence,
-    faults::calm,
-    keeper::Keeper,
-    observer::{self, Observed},
-};
-use crate::harness::{Dice, Scene, Walpost};
+use super::{faults::calm, guard, keeper::Keeper, kinds::Kinds, mix::Feature};
+use crate::harness::{Dice, Scene, Walpost, postgres::Cluster};
+
+/// The name of the second group, and the end of the names of its slot and its only topic.
+pub const COPY: &str = "copy";
+
+/// What one slot publishes.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Share {
+    /// A shard that the run begins with, or all rows.
+    First(Option<Shard>),
+    SecondGroup,
+    /// A shard after the change of their number.
+    Next(Option<Shard>),
+}
+
+impl Share {
+    /// Returns those of a run in the order of the variants, beginning with the chosen shard.
+    pub fn all(kinds: Kinds) -> Vec<Share> {
+        let shards = |count| (1..=count).map(move |number| Shard::new(number, count));
+        let others =
+            shards(kinds.shard.map_or(1, Shard::count)).filter(|shard| *shard != kinds.shard);
+        let mut all = vec![Share::First(kinds.shard)];
+        all.extend(others.map(Share::First));
+        all.extend(kinds.mix.has(Feature::Groups).then_some(Share::SecondGroup));
+        all.extend(shards(kinds.next_count.unwrap_or(0)).map(Share::Next));
+        all
+    }
+
+    pub fn is_first(self) -> bool {
+        matches!(self, Share::First(_))
+    }
+
+    pub fn is_next(self) -> bool {
+        matches!(self, Share::Next(_))
+    }
+
+    pub fn slot(self, scene: &Scene) -> String {
+        match self {
+            Share::First(shard) | Share::Next(shard) => slot(scene, shard),
+            Share::SecondGroup => format!("{}_{COPY}", scene.tag),
+        }
+    }
+
+    pub fn assign(self, scene: &Scene, walpost: &mut Walpost) {
+        match self {
+            Share::First(None) | Share::Next(None) => walpost,
+            Share::First(Some(shard)) | Share::Next(Some(shard)) => {
+                walpost.set("postgres.shard", shard.to_string())
+            }
+            Share::SecondGroup => walpost
+                .set("postgres.group", COPY)
+                .set("postgres.slot", self.slot(scene))
+                .set("postgres.publication", self.slot(scene))
+                .set("outbox.topic", scene.topic(COPY))
+                .set("cleanup.mode", "none"),
+        };
+    }
+}
 
 /// Returns the name of a shard's slot and publication.
 pub fn slot(scene: &Scene, shard: Option<Shard>) -> String {
@@ -30,7 +85,10 @@ pub fn slot(scene: &Scene, shard: Option<Shard>) -> String {
 
 /// True of the slots that the publishers read, as SQL.
 pub fn is_published(scene: &Scene) -> String {
-    format!("slot_name ~ '^{}(_shard_[0-9]+_of_[0-9]+)?$'", scene.tag)
+    format!(
+        "slot_name ~ '^{}(_shard_[0-9]+_of_[0-9]+|_{COPY})?$'",
+        scene.tag
+    )
 }
 
 /// Returns the events that belong to other shards than that of this slot.
@@ -47,95 +105,35 @@ pub fn foreign_events(scene: &Scene, slot: &str) -> HashSet<String> {
     ids.into_iter().collect()
 }
 
-/// Gives the publishers a shard.
-pub fn assign(walpost: &mut Walpost, shard: Option<Shard>) {
-    if let Some(shard) = shard {
-        walpost.set("postgres.shard", shard.to_string());
+/// Runs a set of shards for this time, or until the run is over. The first one meets all kinds of faults.
+pub fn keep(
+    keepers: &mut [Keeper],
+    time: Option<Duration>,
+    cluster: &Mutex<Cluster>,
+    mut dice: Dice,
+) {
+    for keeper in &mut *keepers {
+        keeper.until = time.map(|time| Instant::now() + time);
     }
+    let (chosen, others) = keepers.split_first_mut().expect("a shard");
+    thread::scope(|threads| {
+        for keeper in others {
+            let dice = dice.fork();
+            threads.spawn(|| guard(keeper.history, || keep_other(keeper, dice)));
+        }
+        guard(chosen.history, || chosen.keep(cluster, dice));
+    });
 }
 
-/// One of the shards that run beside the chosen one.
-pub struct Other<'a> {
-    keeper: Keeper<'a>,
-    observed: Observed,
-    walposts: &'a [Walpost],
-}
-
-type Part<'a> = Box<dyn FnOnce(Dice) + Send + 'a>;
-
-impl<'a> Other<'a> {
-    pub fn new(mut keeper: Keeper<'a>, shard: Option<Shard>, walposts: &'a [Walpost]) -> Self {
-        keeper.slot = slot(keeper.scene, shard);
-        for publisher in &mut keeper.publishers {
-            publisher.name = format!("other shard's {}", publisher.name);
+/// Runs the publishers of a slot that was not chosen.
+pub fn keep_other(keeper: &mut Keeper, mut dice: Dice) {
+    keeper.start_all();
+    let mut acts = false;
+    while calm(keeper.history, &mut dice, &mut acts) {
+        if keeper.is_time_up() {
+            return keeper.history.acts(false);
         }
-        Other {
-            observed: Observed::of(keeper.scene, &keeper.slot, keeper.slot.clone()),
-            keeper,
-            walposts,
-        }
-    }
-
-    /// Returns the threads that act and observe until the run is over.
-    pub fn parts(&mut self) -> [Part<'_>; 3] {
-        let keeper = &mut self.keeper;
-        let (scene, history, slot) = (keeper.scene, keeper.history, keeper.slot.clone());
-        let (samples, decoder) = (&mut self.observed.samples, &mut self.observed.decoder);
-        [
-            Box::new(move |mut dice| {
-                keeper.start_all();
-                let mut acts = false;
-                while calm(history, &mut dice, &mut acts) {
-                    let victim = keeper.victim(&mut dice);
-                    keeper.harm(victim, &mut dice);
-                }
-            }),
-            Box::new(move |_| observer::sample(scene, &slot, history, samples)),
-            Box::new(move |_| decoder.follow(history)),
-        ]
-    }
-
-    pub fn drain(&mut self) {
-        let (scene, history) = (self.keeper.scene, self.keeper.history);
-        self.observed.drain(scene, &mut self.keeper, history);
-    }
-
-    /// Stops the publishers, judges the shard's rows, and prints its figures.
-    pub fn finish(mut self) {
-        self.drain();
-        self.keeper.wait_roles();
-        self.keeper.stop_drained();
-        self.observed.decoder.finish();
-        let Keeper {
-            scene,
-            brokers,
-            history,
-            slot,
-            ended,
-            peak,
-            ..
-        } = self.keeper;
-        if peak > MEMORY {
-            let text = format!("a process of {slot} had {} MiB resident", peak >> 20);
-            history.found("memory", None, text);
-        }
-        let evidence = Evidence::gather(scene, brokers).without(&foreign_events(scene, &slot));
-        let terms = brokers.terms(scene, self.walposts);
-        let verdict = evidence.judge(&self.observed, history, &terms, &[]).verdict;
-        for ended in &ended {
-            if let Some(text) = terms.left_behind(ended, &evidence.arrived) {
-                history.found("left behind", Some(ended.at / 1_000), text);
-            }
-        }
-        if verdict.committed == 0 {
-            history.found("harness", None, format!("{slot} has no rows"));
-        }
-        println!(
-            "  {slot}: {} committed, {} received, {} repeated, {} take-overs",
-            verdict.committed,
-            verdict.arrived,
-            verdict.repeats,
-            terms.take_overs()
-        );
+        let victim = keeper.victim(&mut dice);
+        keeper.harm(victim, &mut dice);
     }
 }

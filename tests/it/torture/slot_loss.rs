@@ -92,7 +92,7 @@ impl Keeper<'_> {
         self.surely(&drop, &is_gone);
     }
 
-    fn end_all(&mut self, is_clean: bool) {
+    pub(super) fn end_all(&mut self, is_clean: bool) {
         for n in 0..self.publishers.len() {
             if is_clean {
                 self.stop(n);
@@ -124,7 +124,7 @@ impl Keeper<'_> {
                 );
             }
             // The limit would also apply to the other shards' slots.
-            Way::Invalidated if self.kinds.shard.is_none() && self.invalidate() => {}
+            Way::Invalidated if self.kinds.has_one_slot() && self.invalidate() => {}
             Way::FailedOver => {
                 let mut cluster = cluster.lock().expect("no panic under this lock");
                 cluster.fail_over(Some(slot));

@@ -17,7 +17,8 @@ use crate::{
         faults,
         history::History,
         lasting::Lasting,
-        world::{REMOTE, TIGHT, WIDE, limited_to, topic_settings},
+        mix::{Feature, Mix},
+        world::{REMOTE, TIGHT, WIDE, compacted_after, limited_to, topic_settings},
     },
 };
 
@@ -28,7 +29,7 @@ struct Pair {
     first: Mutex<KafkaServer>,
 }
 
-pub fn start(server: Arc<Server>, publishers: usize, dice: &mut Dice) -> Started {
+pub fn start(server: Arc<Server>, publishers: usize, mix: Mix, dice: &mut Dice) -> Started {
     let (first, wires) = KafkaServer::proxied(publishers);
     if is_distant() {
         wires.iter().for_each(|wire| wire.keep_distance(5));
@@ -38,7 +39,12 @@ pub fn start(server: Arc<Server>, publishers: usize, dice: &mut Dice) -> Started
     let partitions = dice.between(1, 7);
     for kind in [WIDE, TIGHT] {
         let leaders = vec![&[1][..]; usize::try_from(partitions).expect("a small number")];
-        scene.create_topic_at(kind, &leaders, &topic_settings(kind));
+        let settings = match kind {
+            // The verdict needs every record, so Kafka removes none before the audit.
+            WIDE if mix.has(Feature::Compaction) => compacted_after("86400000"),
+            _ => topic_settings(kind),
+        };
+        scene.create_topic_at(kind, &leaders, &settings);
     }
     scene.create_topic_at(REMOTE, &[&[2]], &topic_settings(REMOTE));
     Started {
@@ -91,6 +97,17 @@ impl Brokers for Pair {
         scene.create_topic_at(kind, &[&[1]], &topic_settings(REMOTE));
     }
 
+    fn subscribe(&self, scene: &Scene, walpost: &mut Walpost) -> String {
+        walpost
+            .set("kafka.properties.session.timeout.ms", "6000")
+            .set("kafka.properties.socket.timeout.ms", "10000");
+        format!("topic = {:?}\nfrom = 'earliest'", scene.topic(WIDE))
+    }
+
+    fn is_consumed(&self, scene: &Scene, position: i64) -> bool {
+        scene.kafka.count(&scene.topic(WIDE)) == Some(position)
+    }
+
     fn harm(&self, _: &Scene, history: &History, dice: Dice) {
         faults::broker(&mut lock(&self.first), history, dice);
     }
@@ -140,15 +157,14 @@ impl Brokers for Pair {
         }
     }
 
-    fn terms(&self, scene: &Scene, walposts: &[Walpost]) -> Terms {
+    fn terms(&self, scene: &Scene, walposts: &[&Walpost]) -> Terms {
         let (first, second) = (lock(&self.first), lock(&self.second));
         let batches = |topic: String| {
             let batches = first.batches(&topic).and(second.batches(&topic));
             (topic, batches)
         };
         let batches = scene.topics().into_iter().map(batches);
-        let walposts: Vec<&Walpost> = walposts.iter().collect();
-        Terms::read(&walposts, batches.collect())
+        Terms::read(walposts, batches.collect())
     }
 
     fn logs(&self) -> Vec<(String, PathBuf)> {

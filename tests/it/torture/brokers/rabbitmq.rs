@@ -27,6 +27,7 @@ use crate::{
     torture::{
         history::History,
         lasting::Lasting,
+        mix::{self, Mix},
         world::{REMOTE, TIGHT, WIDE},
     },
 };
@@ -35,7 +36,11 @@ use crate::{
 const LIMIT: u64 = 300_000;
 const RAISED_LIMIT: u64 = 1_000_000;
 
+/// The consumers' own queue for topic `WIDE`.
+const CONSUMED: &str = "consumed";
+
 struct Cluster {
+    mix: Mix,
     nodes: Nodes,
     /// One for each publisher.
     relays: Vec<Relay>,
@@ -51,7 +56,7 @@ struct Queue {
     seen: HashSet<Stamp>,
 }
 
-pub fn start(folder: PathBuf, server: Arc<Server>, publishers: usize) -> Started {
+pub fn start(folder: PathBuf, server: Arc<Server>, publishers: usize, mix: Mix) -> Started {
     let nodes = Nodes::in_folder(folder);
     let broker = Broker::at(
         nodes.setting("RABBITMQ_URL"),
@@ -65,6 +70,7 @@ pub fn start(folder: PathBuf, server: Arc<Server>, publishers: usize) -> Started
     let wires = wires.collect();
     let described = format!("RabbitMQ on {} nodes", nodes.count());
     let cluster = Cluster {
+        mix,
         nodes,
         relays,
         url: scene.vhost().url_at("ADDRESS"),
@@ -134,8 +140,26 @@ impl Brokers for Cluster {
         faults::declare_exchange(scene.vhost(), &scene.topic(kind));
     }
 
+    fn subscribe(&self, scene: &Scene, _: &mut Walpost) -> String {
+        let (vhost, topic) = (scene.vhost(), scene.topic(WIDE));
+        let arguments =
+            serde_json::json!({"x-single-active-consumer": true, "x-delivery-limit": -1});
+        vhost.queue_with(CONSUMED, arguments);
+        vhost.bind(&topic, CONSUMED, &topic);
+        format!("queue = {CONSUMED:?}")
+    }
+
+    fn is_consumed(&self, scene: &Scene, _: i64) -> bool {
+        scene.vhost().ready(CONSUMED) == 0
+    }
+
     fn harm(&self, scene: &Scene, history: &History, dice: Dice) {
-        faults::harm(&self.nodes, scene, history, dice);
+        let kinds: &[&str] = if self.mix.leaves_out(mix::CONSUMED_ROUTE_FAULTS) {
+            &[TIGHT]
+        } else {
+            &[WIDE, TIGHT]
+        };
+        faults::harm(&self.nodes, scene, kinds, history, dice);
     }
 
     fn hindrances(&self) -> [Lasting; 2] {
@@ -178,9 +202,8 @@ impl Brokers for Cluster {
         });
     }
 
-    fn terms(&self, _: &Scene, walposts: &[Walpost]) -> Terms {
-        let publishers: Vec<&Walpost> = walposts.iter().collect();
-        let mut terms = Terms::read(&publishers, HashMap::new());
+    fn terms(&self, _: &Scene, publishers: &[&Walpost]) -> Terms {
+        let mut terms = Terms::read(publishers, HashMap::new());
         let queues = self.queues.lock().expect("no panic under this lock");
         for Queue { records, .. } in queues.values() {
             let mut newest: HashMap<Option<&[u8]>, Stamp> = HashMap::new();
@@ -190,7 +213,9 @@ impl Brokers for Cluster {
                 if !is_overtaken {
                     *newest = *stamp;
                 }
-                terms.learn_sender(record, publishers[stamp.wire], stamp.at, is_overtaken);
+                let on_wire = publishers[stamp.wire..].iter().step_by(self.relays.len());
+                let on_wire: Vec<_> = on_wire.copied().collect();
+                terms.learn_sender(record, &on_wire, stamp.at, is_overtaken);
             }
         }
         terms

@@ -6,22 +6,19 @@ use serde_json::json;
 use super::nodes::Nodes;
 use crate::{
     harness::{Dice, Scene, rabbitmq::Vhost},
-    torture::{
-        faults::calm,
-        history::History,
-        world::{TIGHT, WIDE},
-    },
+    torture::{faults::calm, history::History},
 };
 
 const ME: &str = "broker";
 
-pub fn harm(nodes: &Nodes, scene: &Scene, history: &History, mut dice: Dice) {
+/// `kinds`: the aggregate types whose routes are harmed.
+pub fn harm(nodes: &Nodes, scene: &Scene, kinds: &[&str], history: &History, mut dice: Dice) {
     let (vhost, mut acts) = (scene.vhost(), false);
     // The first fault is a kill, so that the shortest run has one.
     let mut first = Some(0);
     while calm(history, &mut dice, &mut acts) {
         let node = dice.between(1, nodes.count() as u64 + 1) as usize;
-        let topic = scene.topic(dice.pick::<&str>(&[WIDE, TIGHT]));
+        let topic = scene.topic(dice.pick::<&str>(kinds));
         let hold = dice.between(100, 8_000);
         let of_node = format!(": node {node}, for {hold} ms");
         let of_topic = format!(": {topic}, for {hold} ms");

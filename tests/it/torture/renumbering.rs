@@ -1,0 +1,87 @@
+//! Changes the number of shards under load, by the steps of docs/shards.md.
+
+use super::{
+    history::{Moment, now},
+    keeper::{Keeper, SEES_WITHIN},
+    letters,
+};
+use crate::harness::Dice;
+
+/// The writers go on, so an old shard can get a dead letter just before it stops.
+const ATTEMPTS: usize = 20;
+
+/// The change adds at most so many seconds to a run.
+pub const LONGEST: u64 = 600;
+
+const HANDED_OVER: &str = "SELECT 1 FROM walpost.audit_log WHERE verb = 'hand-over'";
+
+/// Returns a moment at which the new shards had taken over. `None`: a finding has ended the run before.
+pub fn change(old: &mut [Keeper], new: &mut [Keeper], dice: &mut Dice) -> Option<Moment> {
+    let history = old[0].history;
+    if history.is_over() {
+        return None;
+    }
+    history.fault(
+        "operator",
+        &format!("went from {} shards to {}", old.len(), new.len()),
+        "",
+    );
+    for keeper in &mut *new {
+        keeper.command(&["init"], *dice.pick(&[0, 0, 1]), dice);
+    }
+    history.set_renumbering(true);
+    new.iter_mut().for_each(Keeper::start_all);
+    if !(0..ATTEMPTS).any(|_| !history.is_over() && hand_over(old, dice)) {
+        history.found("no hand-over", None, new[0].tell());
+        new.iter_mut().for_each(|keeper| keeper.end_all(false));
+        old.iter_mut().for_each(Keeper::start_all);
+        return None;
+    }
+    let handed_over = now();
+    for keeper in new {
+        keeper.command(&["drain"], 0, dice);
+    }
+    for keeper in old {
+        // Without its comment the publication stays, and the observer goes on reading it.
+        keeper.ask(&format!("COMMENT ON PUBLICATION {} IS NULL", keeper.slot));
+        keeper.free_slot();
+        keeper.command(&["uninstall", "--yes"], 0, dice);
+    }
+    history.set_renumbering(false);
+    Some(handed_over)
+}
+
+/// Does steps 3 and 4. Returns whether the new shards have taken over.
+fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
+    let (scene, history) = (old[0].scene, old[0].history);
+    old.iter_mut().for_each(Keeper::start_all);
+    old[0].wait(SEES_WITHIN, |_| history.is_calm());
+    for keeper in &mut *old {
+        let mut drain = keeper.publishers[0].walpost.spawn(&["drain"]);
+        // The new shards take over early if the old ones lose their connections.
+        keeper.wait(SEES_WITHIN, |keeper| {
+            !drain.alive() || keeper.ask(HANDED_OVER).is_some()
+        });
+        if drain.alive() && keeper.ask(HANDED_OVER).is_none() {
+            return false;
+        }
+    }
+    if old[0].kinds.poison {
+        letters::close(scene, &mut old[0], history);
+    }
+    for keeper in &mut *old {
+        keeper.end_all(*dice.pick(&[true, false]));
+    }
+    let slots: Vec<_> = old.iter().map(|keeper| keeper.slot.as_str()).collect();
+    let decided = format!(
+        "{HANDED_OVER} UNION SELECT 1 FROM walpost.dead_letter WHERE slot IN ('{}') AND {}",
+        slots.join("', '"),
+        letters::OPEN
+    );
+    old[0].wait(SEES_WITHIN, |keeper| keeper.ask(&decided).is_some());
+    if old[0].ask(&decided).is_none() {
+        // Nothing explains the wait, so no further attempt may hide it.
+        history.end();
+    }
+    old[0].ask(HANDED_OVER).is_some()
+}
