@@ -1,9 +1,9 @@
 //! Plain types that every folder may use. They import no other folder.
 
-pub mod backoff;
-pub mod command_line;
+pub(crate) mod backoff;
+pub(crate) mod command_line;
 pub mod error;
 pub mod faults;
-pub mod finding;
+pub(crate) mod finding;
 pub mod table_name;
-pub mod time;
+pub(crate) mod time;

@@ -1,13 +1,14 @@
 //! The command line: commands and flags, nothing of what they do.
 
 mod audit;
-pub mod dead_letters;
+pub(crate) mod dead_letters;
 pub mod docs;
 mod import_debezium;
-pub mod logging;
+pub(crate) mod logging;
 mod page;
 mod replay;
 mod shadow;
+pub(crate) mod version;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
@@ -21,7 +22,7 @@ use jiff::Timestamp;
 pub use audit::{Audit, Find};
 pub use import_debezium::ImportDebezium;
 pub use replay::Replay;
-pub use shadow::{Ignored, Shadow};
+pub use shadow::Shadow;
 
 use crate::{
     base::{
@@ -93,7 +94,7 @@ pub struct Cli {
 
 impl Cli {
     /// Of the process; ends it where that makes no sense. `details` follow the first line of `--version`.
-    pub fn of_process(details: fn() -> String) -> Cli {
+    pub fn of_process(details: impl FnOnce() -> String) -> Cli {
         let arguments: Vec<_> = std::env::args_os().collect();
         Cli::read(&arguments).unwrap_or_else(|error| {
             if error.kind() != clap::error::ErrorKind::DisplayVersion {

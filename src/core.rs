@@ -16,18 +16,18 @@
 //! | [`wal`] | positions and the pgoutput protocol |
 //! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
 
-pub mod clock;
-pub mod codec;
+pub(crate) mod clock;
+pub(crate) mod codec;
 pub mod dead_letter;
-pub mod dispatch;
-pub mod engine;
+pub(crate) mod dispatch;
+pub(crate) mod engine;
 pub mod lane;
 pub mod ledger;
-pub mod quiet;
-pub mod random;
+pub(crate) mod quiet;
+pub(crate) mod random;
 pub mod record;
 pub mod session;
-pub mod settings;
+pub(crate) mod settings;
 pub mod sink;
 pub mod wal;
 

@@ -1,16 +1,17 @@
 //! The parts of Kafka's clients that sink, consumer and tools share: logins, settings, questions to the cluster, and
 //! reading topics outside a group.
 
-pub mod bootstrap;
-pub mod cluster;
-pub mod credential_files;
+pub(crate) mod bootstrap;
+pub(crate) mod cluster;
+pub(crate) mod credential_files;
 pub mod errors;
-pub mod factory;
-pub mod group_rights;
-pub mod log_line;
+pub(crate) mod factory;
+pub(crate) mod group_rights;
+pub(crate) mod log_line;
+pub(crate) mod metadata;
 pub mod settings;
-pub mod tokens;
-pub mod tools;
-pub mod topic_id;
-pub mod topic_reader;
-pub mod topic_scan;
+pub(crate) mod tokens;
+pub(crate) mod tools;
+pub(crate) mod topic_id;
+pub(crate) mod topic_reader;
+pub(crate) mod topic_scan;

@@ -7,18 +7,20 @@
 
 pub mod base;
 pub mod cli;
-pub mod commands;
+mod commands;
 pub mod config;
 pub mod consume;
 pub mod core;
 pub mod dead_letters;
 pub mod kafka;
-pub mod net;
-pub mod observe;
+mod net;
+mod observe;
 pub mod os;
-pub mod pipeline;
+mod pipeline;
 pub mod postgres;
-pub mod registry;
-pub mod service;
+mod registry;
+mod service;
 pub mod sink;
 pub mod tools;
+
+pub use self::commands::main;

@@ -1,11 +1,12 @@
 //! The state of a pipeline as `/ready`, `/metrics` and `/api/status` report it: a snapshot, and
-//! the texts and numbers derived from it. It has no HTTP, and publishing never depends on it.
+//! the texts and numbers derived from it. It serves no HTTP, and publishing never depends on it.
 
 pub mod backlog;
 pub mod delayed;
 pub mod forecast;
 pub mod history;
 pub mod metrics;
+pub mod remote;
 pub mod snapshot;
 pub mod status;
 pub mod wal;

@@ -1,9 +1,9 @@
 //! The process and its machine: variables, files, memory, signals, the terminal, and waiting.
 
 pub mod env;
-pub mod memory;
-pub mod reactor;
-pub mod retry;
-pub mod shutdown;
-pub mod terminal;
-pub mod text_file;
+pub(crate) mod memory;
+pub(crate) mod reactor;
+pub(crate) mod retry;
+pub(crate) mod shutdown;
+pub(crate) mod terminal;
+pub(crate) mod text_file;

@@ -1,6 +1,6 @@
 //! PostgreSQL: connections, the replication stream, slot and publication. Knows nothing of Kafka.
 
-pub mod admin;
+pub(crate) mod admin;
 pub mod client;
 pub mod outbox;
 pub mod replication;

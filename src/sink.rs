@@ -3,12 +3,12 @@
 //!
 //! Must not import `postgres`, `observe` or `pipeline`. A record is known by its sequence number.
 
-pub mod contact;
-pub mod kafka;
-pub mod profile;
+pub(crate) mod contact;
+pub(crate) mod kafka;
+pub(crate) mod profile;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
-pub mod sample;
+pub(crate) mod sample;
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 

@@ -1,6 +1,7 @@
 //! The programs behind operators' commands. A tool knows no flags, and returns or says what it found.
 
 pub mod audit;
-pub mod check;
-pub mod debezium;
+pub(crate) mod check;
+pub(crate) mod debezium;
 pub mod slot;
+pub(crate) mod slot_copy;

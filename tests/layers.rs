@@ -9,51 +9,42 @@ use std::{
 
 use regex::Regex;
 
-/// What each folder may import besides itself and the ground, from the top down. The ground is
-/// every file of `src` that is not listed here.
-const FOLDERS: [(&str, &[&str]); 17] = [
-    ("main", &["*"]),
+/// What each folder may import besides itself and the [`GROUND`], from the top down.
+const FOLDERS: [(&str, &[&str]); 16] = [
+    ("main", &[]),
+    ("lib", &["commands"]),
     ("commands", &["*"]),
     (
-        "tools",
-        &[
-            "audit",
-            "config",
-            "core",
-            "dead_letters",
-            "postgres",
-            "sink",
-        ],
+        "cli",
+        &["config", "core", "dead_letters", "postgres", "tools"],
     ),
-    ("logging", &["cli"]),
-    ("checker", &["core"]),
-    ("cli", &["config", "core", "dead_letters", "postgres"]),
     (
         "service",
         &[
-            "audit",
             "config",
-            "consume",
             "core",
             "dead_letters",
             "observe",
-            "pipeline",
             "postgres",
             "registry",
             "sink",
+            "consume",
+            "pipeline",
+            "tools",
         ],
     ),
     (
-        "audit",
+        "tools",
         &[
-            "checker",
             "config",
-            "consume",
             "core",
             "dead_letters",
+            "observe",
             "postgres",
             "registry",
             "sink",
+            "consume",
+            "kafka",
         ],
     ),
     (
@@ -78,20 +69,26 @@ const FOLDERS: [(&str, &[&str]); 17] = [
             "postgres",
             "registry",
             "sink",
+            "kafka",
         ],
     ),
     ("observe", &["config", "core", "dead_letters", "postgres"]),
     ("registry", &["config", "core"]),
-    ("sink", &["config", "core"]),
+    ("sink", &["config", "core", "kafka"]),
     ("dead_letters", &["config", "core", "postgres"]),
+    ("kafka", &["config", "core"]),
     ("postgres", &["config", "core"]),
     ("config", &["core"]),
     ("core", &[]),
 ];
 
+/// The folders that all others may import. Each imports only those after it.
+const GROUND: [&str; 3] = ["net", "os", "base"];
+
 /// The layers inside a folder, from the top down. A layer imports only those after it; the
 /// folder's other files are its lowest layer.
-const LAYERS: [(&str, &[&str]); 2] = [
+const LAYERS: [(&str, &[&str]); 3] = [
+    ("tools", &["debezium", "check", "slot", "audit"]),
     (
         "postgres",
         &["admin", "outbox", "slot", "replication", "client"],
@@ -128,12 +125,11 @@ const NOT_IN_CORE: [&str; 9] = [
 ];
 
 /// Where the Kafka client may be named.
-const KAFKA_CLIENT: [&str; 4] = ["sink/kafka", "consume", "config", "version"];
+const KAFKA_CLIENT: [&str; 5] = ["kafka", "sink/kafka", "consume", "config", "cli/version"];
 
 /// Records of facts, which stay valid whatever is written into a field.
-const PLAIN_DATA: [&str; 5] = [
+const PLAIN_DATA: [&str; 4] = [
     "core/dead_letter/messages::DeadLetterCounts",
-    "checker::Verdict",
     "consume/core/decision::Known",
     "consume/core/session::Owned",
     "consume/progress::Partition",
@@ -147,15 +143,18 @@ fn folders_import_only_what_lies_below_them() {
     let mut found = BTreeSet::new();
     for (from, to) in imports(&modules()) {
         let allowed = |top: &str| FOLDERS.iter().find(|(name, _)| *name == top).map(|f| f.1);
+        let ground = |top: &str| GROUND.iter().position(|name| *name == top);
         let (from_top, to_top) = (step(&from, 0), step(&to, 0));
         let is_allowed = if from_top == to_top {
             let leaves_core = is_in(&from, "consume/core") && !is_in(&to, "consume/core");
             layer(&from) <= layer(&to) && !leaves_core
+        } else if ground(to_top).is_some() {
+            ground(from_top) < ground(to_top)
         } else if is_in(&from, "consume/core") {
-            to_top == "core" || allowed(to_top).is_none()
+            to_top == "core"
         } else {
             let below = allowed(from_top).unwrap_or_default();
-            allowed(to_top).is_none() || below.contains(&to_top) || below == ["*"]
+            below.contains(&to_top) || below == ["*"]
         };
         if !is_allowed {
             found.insert(format!("{from} imports {to}"));
@@ -351,7 +350,10 @@ fn defined_in(modules: &Modules, path: &str) -> Option<String> {
     let mut ends = ends.chain([path.len()]).rev();
     let (module, code) = ends.find_map(|end| modules.get_key_value(&path[..end]))?;
     let item = format!("/{}", step(&path[module.len()..], 1));
-    let exports = code.split("pub use ").skip(1);
+    let exports = code
+        .split("pub use ")
+        .skip(1)
+        .chain(code.split("pub(crate) use ").skip(1));
     let mut exports = exports.flat_map(|rest| named(module, &rest[..=rest.find(';').unwrap()]));
     match exports.find(|export| export.ends_with(&item) && export != path) {
         Some(export) => defined_in(modules, &export),

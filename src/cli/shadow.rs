@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 
 use super::{slot_name, timeout};
+use crate::tools::debezium::Ignored;
 
 #[derive(Clone, Debug, Args)]
 pub struct Shadow {
@@ -39,14 +40,6 @@ pub struct Shadow {
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,
-}
-
-/// A difference that is accepted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ignored {
-    Timestamp,
-    Header(String),
-    ValueBytes,
 }
 
 fn ignored(text: &str) -> Result<Ignored, String> {

@@ -23,10 +23,7 @@ use crate::{
     os::{env::Env, shutdown::Shutdown},
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     stop,
-    tools::audit::{
-        report::{Example, Report},
-        table::{Asked, Audit, Observer, Options, possible},
-    },
+    tools::audit::{Asked, Audit, Example, Observer, Options, Report, possible},
 };
 
 /// For one request to Kafka.

@@ -14,13 +14,13 @@ use crate::{
     config::{Config, Mode, Outbox, mappings},
     core::wal::position::Lsn,
     os::{env::Env, shutdown::Shutdown},
-    pipeline::cleanup::limits,
     postgres::{
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
             cleanup::{
                 Cleaner, Go, Kept, Pass, Passed, Which,
                 hold::Hold,
+                limits,
                 vacuum::{self, Advice},
             },
             reader::Reader,

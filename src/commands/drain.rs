@@ -6,14 +6,17 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Client;
 
-use super::{output::Out, status::publisher};
+use super::output::Out;
 use crate::{
     base::error::Exit,
     cli,
     config::Config,
     core::wal::position::Lsn,
     dead_letters::operator,
-    observe::status::{InFlight, PublisherPart},
+    observe::{
+        remote::publisher,
+        status::{InFlight, PublisherPart},
+    },
     os::env::Env,
     postgres::{
         admin::{activity::has_publisher, slot_position},

@@ -7,7 +7,7 @@ use crate::{
     config::Config,
     os::env::Env,
     postgres::client::conninfo::ConnInfo,
-    tools::audit::find::{Limits, NEWEST_RECORDS, find_with},
+    tools::audit::{Limits, NEWEST_RECORDS, find_with},
 };
 
 pub async fn find(config: &Config, env: &Env, options: &cli::Find) -> anyhow::Result<Exit> {

@@ -16,7 +16,7 @@ use crate::{
         slot::facts::Names,
     },
     tools::{
-        check::shards,
+        check::warn_of_shards,
         slot::{self, Setup, plan::init::Options},
     },
 };
@@ -51,7 +51,7 @@ pub async fn init(
     let setup = Setup::open(names, conninfo, flags.timeout, "walpost init", out.say()).await?;
     let report = slot::init(&setup, config, &options).await?;
     let facts = setup.facts().await?;
-    shards::warn(setup.client(), setup.names(), &facts).await;
+    warn_of_shards(setup.client(), setup.names(), &facts).await;
     out.object(&Initialised::of(setup.names(), &facts, report))?;
     if flags.include_existing && !flags.detach {
         follow(setup.client(), setup.names(), &setup.conninfo().user).await?;

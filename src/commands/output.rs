@@ -6,7 +6,6 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 
-pub use crate::os::terminal::quantity;
 use crate::{
     base::{command_line::complete, error::Exit, time::TimeRange},
     os::terminal::shown,

@@ -27,7 +27,7 @@ use crate::{
         },
     },
     stop,
-    tools::audit::slot_copy::{Row, SlotCopy, ticks},
+    tools::slot_copy::{Row, SlotCopy, ticks},
 };
 
 const APPLICATION: &str = "walpost:preview";

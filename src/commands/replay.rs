@@ -14,17 +14,14 @@ use self::topics::{Topic, Topics};
 use crate::{
     base::error::{Exit, Stop},
     cli,
-    commands::{
-        output::{Out, quantity},
-        progress::Progress,
-    },
+    commands::{output::Out, progress::Progress},
     config::{Config, Outbox, mappings},
     core::{
         dead_letter::messages::Owner, record::mapping::OnPoison, session::table::TableRow,
         wal::position::Lsn,
     },
     dead_letters::store::{self, Refused},
-    os::{env::Env, shutdown::Shutdown},
+    os::{env::Env, shutdown::Shutdown, terminal::quantity},
     pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
@@ -46,7 +43,7 @@ use crate::{
     sink::{SinkIo, with_sink},
     stop,
     tools::{
-        audit::repeat::Repeat,
+        audit::Repeat,
         slot::{GapReport, named},
     },
 };

@@ -5,19 +5,14 @@ mod live;
 
 use std::{
     io::{self, IsTerminal, Write},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
 use anyhow::Context;
 use bytesize::ByteSize;
 use comfy_table::{Table, presets};
-use hyper::{Request, header::HOST};
-use serde::{Serialize, de::DeserializeOwned};
-use tokio::{
-    net::lookup_host,
-    time::{sleep, timeout},
-};
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
 use crate::{
@@ -31,10 +26,10 @@ use crate::{
     config::{Config, Delayed},
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
-    net::http_client,
     observe::{
         delayed::DelayedStatus,
-        status::{PublisherPart, RoleName, StatusObject, object},
+        remote::{ASK_TIMEOUT, ask, publisher},
+        status::{RoleName, StatusObject, object},
         wal::duration,
     },
     os::{env::Env, terminal::shown},
@@ -54,14 +49,8 @@ use crate::{
 /// Between two looks of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
-/// A publisher that has not answered by then counts as none.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A server that has not answered all by then is as good as away.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Longest answer that is read from whatever listens at `http.listen`.
-const LONGEST_ANSWER: usize = 1 << 20;
 
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     if options.live {
@@ -184,7 +173,7 @@ async fn query(
             );
         }
     }
-    crate::tools::check::shards::warn_of_missing(client, names, &facts).await;
+    crate::tools::check::warn_of_missing_shards(client, names, &facts).await;
     let publisher = publisher(&config.http.listen, names, &facts).await;
     let mut object = object(names, Some(&facts), letters, publisher.as_ref());
     if object.delayed.is_empty() {
@@ -214,14 +203,6 @@ async fn query_delayed(client: &Client, config: &Config) -> Vec<DelayedStatus> {
     tables
 }
 
-/// What the publisher of this slot says at `http.listen`; `None` without an answer.
-pub async fn publisher(listen: &str, names: &Names, facts: &SlotFacts) -> Option<PublisherPart> {
-    let answer = timeout(ASK_TIMEOUT, ask(listen)).await.ok()?;
-    let answer = answer
-        .inspect_err(|error| tracing::debug!("no publisher answers at http.listen: {error:#}"));
-    PublisherPart::from_answer(answer.ok()?, names, facts)
-}
-
 /// Ends as `run` would: with 4 when the operator must act on slot or publication.
 fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     if facts.server.in_recovery {
@@ -234,32 +215,6 @@ fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         tracing::warn!("{warning}");
     }
     Ok(())
-}
-
-/// `GET /api/status` of the process that listens at `http.listen`.
-async fn ask<T: DeserializeOwned>(listen: &str) -> anyhow::Result<T> {
-    Ok(serde_json::from_str(&get(listen, "/api/status").await?)?)
-}
-
-/// The body of an answer with status 200.
-async fn get(listen: &str, path: &str) -> anyhow::Result<String> {
-    let address = lookup_host(listen).await?.next().context("no address")?;
-    let request = Request::get(format!("http://{}{path}", reachable(address)));
-    let request = request.header(HOST, listen).body(Default::default())?;
-    let client = http_client::Client::new(None);
-    let answer = client.send(request, LONGEST_ANSWER).await?;
-    anyhow::ensure!(answer.status == 200, "answered {}", answer.status);
-    Ok(String::from_utf8(answer.body?.into())?)
-}
-
-/// A wildcard is an address to listen on, not one to connect to.
-fn reachable(mut address: SocketAddr) -> SocketAddr {
-    match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
-        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
-        _ => {}
-    }
-    address
 }
 
 /// The object of `--json`.
@@ -302,7 +257,10 @@ fn headline(o: &StatusObject) -> String {
             let rate = o.events_per_second.unwrap_or_default();
             let age = o.oldest_unpublished_seconds.filter(|age| *age >= 0.001);
             let behind = age.map(|age| format!(", {} behind", duration(age)));
-            let parked = o.dead_letters.as_ref().and_then(unpublished);
+            let parked = o
+                .dead_letters
+                .as_ref()
+                .and_then(DeadLetterCounts::unpublished);
             let parked =
                 parked.map(|events| format!(", but {events}: `walpost dead-letters list`"));
             let is_stuck = o.delayed.iter().any(DelayedStatus::is_stuck);
@@ -324,15 +282,6 @@ fn headline(o: &StatusObject) -> String {
             format!("NOT READY  {reason}{next}")
         }
         None => format!("unknown    {reason}"),
-    }
-}
-
-/// Says how many events wait in open dead letters; `None` without any.
-pub fn unpublished(letters: &DeadLetterCounts) -> Option<String> {
-    match letters.pending + letters.replaying + letters.held + letters.dead {
-        0 => None,
-        1 => Some("1 event is not published".into()),
-        open => Some(format!("{open} events are not published")),
     }
 }
 
@@ -543,59 +492,12 @@ fn size(bytes: Option<u64>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::{
-        io::{AsyncReadExt as _, AsyncWriteExt as _},
-        net::TcpListener,
-    };
-
     use super::*;
     use crate::observe::status::WaitingTopic;
     use crate::{
         dead_letters::operator::Counted,
         postgres::slot::facts::tests::{facts, names},
     };
-
-    /// What `ask` makes of an answer.
-    async fn answered(answer: String) -> anyhow::Result<StatusObject> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?.to_string();
-        let asked = tokio::spawn(async move { ask(&address).await });
-        let (mut stream, _) = listener.accept().await?;
-        let read = stream.read(&mut [0; 512]).await?;
-        assert!(read > 0);
-        stream.write_all(answer.as_bytes()).await?;
-        drop(stream);
-        asked.await?
-    }
-
-    #[tokio::test]
-    async fn only_a_status_object_is_an_answer() {
-        let object = object(&names(), Some(&facts()), None, None);
-        let body = serde_json::to_string(&object).unwrap();
-        let good = answered(format!("HTTP/1.0 200 OK\r\n\r\n{body}"))
-            .await
-            .unwrap();
-        assert_eq!(good.confirmed_lag_bytes, Some(256));
-        for bad in [
-            "HTTP/1.0 404 Not Found\r\n\r\n",
-            "HTTP/1.0 200 OK\r\n\r\n{}",
-            "SSH-2.0-x\r\n",
-            "",
-        ] {
-            assert!(answered(bad.into()).await.is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn a_wildcard_is_reached_on_this_machine() {
-        for (listen, reached) in [
-            ("0.0.0.0:1", "127.0.0.1:1"),
-            ("[::]:1", "[::1]:1"),
-            ("10.0.0.1:1", "10.0.0.1:1"),
-        ] {
-            assert_eq!(reachable(listen.parse().unwrap()), reached.parse().unwrap());
-        }
-    }
 
     #[test]
     fn the_first_line_says_whether_events_are_published() {

@@ -2,19 +2,19 @@
 //! `layers` reads it from file, environment and flags.
 
 mod cleanup;
-pub mod condition;
-pub mod consumer;
+pub(crate) mod condition;
+pub(crate) mod consumer;
 mod dead_letters;
 pub mod kafka;
 mod layers;
 mod limits;
 mod mapping;
 mod origins;
-pub mod outbox;
+pub(crate) mod outbox;
 mod paths;
-pub mod rabbitmq;
+pub(crate) mod rabbitmq;
 mod registry;
-pub mod schemas;
+pub(crate) mod schemas;
 mod shard;
 mod spelling;
 mod token;

@@ -27,13 +27,13 @@
 //! | the next ones join it only up to the first that waits for its time or an operator | [`Session::followers`] |
 //! | a passing failure makes a letter only if others got an answer meanwhile, or after a long time | [`Health`](blame::Health) |
 
-pub mod batch;
-pub mod blame;
+pub(crate) mod batch;
+pub(crate) mod blame;
 pub mod decision;
 pub mod http;
-pub mod identity;
-pub mod record;
-pub mod session;
+pub(crate) mod identity;
+pub(crate) mod record;
+pub(crate) mod session;
 pub mod sql;
 mod turns;
 mod versions;

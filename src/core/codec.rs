@@ -31,7 +31,7 @@ use std::{cell::RefCell, sync::Arc};
 pub use self::{
     error::{Mismatch, SchemaError},
     event::{Doubt, Event, TypeNames},
-    limits::{MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_REFERENCES, MAX_SCHEMA_BYTES, MAX_VALUES},
+    limits::{MAX_PAYLOAD_BYTES, MAX_REFERENCES, MAX_SCHEMA_BYTES},
     source::{Format, Purpose, Reference},
 };
 use self::{

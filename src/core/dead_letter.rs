@@ -38,15 +38,15 @@
 //! | `Take`, `Taken` | pauses reading, opens 2, frees the key | 2 `replaying` |
 //! | `check(3)` returns `Free` | row 3 follows 2 in their lane | |
 
-pub mod circuit_breaker;
-pub mod copy;
-pub mod held_keys;
+pub(crate) mod circuit_breaker;
+pub(crate) mod copy;
+pub(crate) mod held_keys;
 pub mod messages;
 mod poison;
-pub mod privacy;
+pub(crate) mod privacy;
 mod redelivery;
 pub mod reread;
-pub mod row;
+pub(crate) mod row;
 pub mod rule;
 mod schedule;
 pub mod state;

@@ -1,30 +1,30 @@
 //! The outbox tables and what becomes of their rows. This folder knows neither server.
 
-pub mod cloudevents;
+pub(crate) mod cloudevents;
 pub mod column_types;
-pub mod connect;
-pub mod emitted;
-pub mod envelope;
-pub mod event_time;
+pub(crate) mod connect;
+pub(crate) mod emitted;
+pub(crate) mod envelope;
+pub(crate) mod event_time;
 pub mod giant;
 pub mod headers;
-pub mod hold_key;
+pub(crate) mod hold_key;
 mod inner;
-pub mod json;
-pub mod json_expansion;
-pub mod lane_id;
+pub(crate) mod json;
+pub(crate) mod json_expansion;
+pub(crate) mod lane_id;
 pub mod mapper;
 pub mod mapping;
-pub mod own_messages;
-pub mod path;
+pub(crate) mod own_messages;
+pub(crate) mod path;
 mod payload;
 pub mod relation;
-pub mod routing;
+pub(crate) mod routing;
 pub mod row;
-pub mod schemas;
+pub(crate) mod schemas;
 pub mod stored;
 pub mod today;
-pub mod topic_template;
+pub(crate) mod topic_template;
 mod tracing_context;
 
 #[cfg(test)]

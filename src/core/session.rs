@@ -19,14 +19,14 @@
 //! so the next tick withdraws the two records. The check finds another walsender on the slot, and
 //! the stream ends with a transient failure. This publisher becomes the standby.
 
-pub mod checks;
-pub mod feedback;
-pub mod lease;
-pub mod notes;
+pub(crate) mod checks;
+pub(crate) mod feedback;
+pub(crate) mod lease;
+pub(crate) mod notes;
 mod pause;
-pub mod state;
-pub mod stopping;
-pub mod stream;
+pub(crate) mod state;
+pub(crate) mod stopping;
+pub(crate) mod stream;
 pub mod table;
 
 use std::time::{Duration, Instant};

@@ -13,7 +13,7 @@ mod skipped;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
-pub use act::{Actor, Outcome, Refusal, Standing, Verb, act, act_for};
+pub use act::{Actor, Outcome, Refusal, Verb, act, act_for};
 pub use book::Book;
 pub use count::{
     Counted, LetterOrder, Sizes, count, holding, ignored_events, letter_order, open, open_of, sizes,

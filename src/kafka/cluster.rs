@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     core::sink::kafka::{TopicState, partition_health::Health},
-    sink::kafka::inquiry::{answer, reaches},
+    kafka::metadata::{answer, reaches},
 };
 
 /// Keeps what the client library complains of.

@@ -33,10 +33,10 @@ use crate::{
     kafka::{
         errors::check_properties,
         factory::{Client, Factory},
+        metadata::answer,
         settings,
         tools::Tools,
     },
-    sink::kafka::inquiry::answer,
 };
 
 /// Brokers that send none of the records that they have for so long are given up.

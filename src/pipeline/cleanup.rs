@@ -16,7 +16,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, sql},
         outbox::{
-            cleanup::{Cleaner, Go, Limits, Which, hold::Hold},
+            cleanup::{Cleaner, Go, Which, hold::Hold, limits},
             reader::Reader,
         },
         slot::idempotency,
@@ -157,16 +157,6 @@ impl Cleanup {
             Role::Publisher => Go::Now,
             _ => Go::Never,
         }
-    }
-}
-
-/// Returns the configured limits of a table.
-pub fn limits(config: &Config, outbox: &Outbox) -> Limits {
-    Limits {
-        keep: config.keep(outbox),
-        batch_rows: config.cleanup.batch_rows,
-        lock_timeout: config.cleanup.lock_timeout,
-        minds_updates: config.cleanup.minds_updates(outbox),
     }
 }
 

@@ -1,13 +1,13 @@
 //! Connections, logins, errors and quoting: the lowest layer of `postgres`.
 
-pub mod attempt;
-pub mod authentication;
-pub mod connect;
+pub(crate) mod attempt;
+pub(crate) mod authentication;
+pub(crate) mod connect;
 pub mod conninfo;
-pub mod copy_chunks;
-pub mod error;
-pub mod quote;
-pub mod server_error;
-pub mod socket;
+pub(crate) mod copy_chunks;
+pub(crate) mod error;
+pub(crate) mod quote;
+pub(crate) mod server_error;
+pub(crate) mod socket;
 pub mod sql;
-pub mod tls;
+pub(crate) mod tls;

@@ -1,7 +1,7 @@
 //! The replication connection and its stream. Of `postgres` it imports only `client`.
 
 pub mod connect;
-pub mod framed;
-pub mod session;
-pub mod stream;
-pub mod truncate;
+pub(crate) mod framed;
+pub(crate) mod session;
+pub(crate) mod stream;
+pub(crate) mod truncate;

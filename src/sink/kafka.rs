@@ -1,5 +1,4 @@
-//! Kafka's clients. [`KafkaIo`] is the I/O half of the sink; `consume` uses the parts that all
-//! clients share, such as [`factory`] and [`settings`].
+//! [`KafkaIo`], the I/O half of Kafka's sink: its producers, and its part of `walpost check`.
 
 mod check;
 mod clients;

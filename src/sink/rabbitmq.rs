@@ -1,9 +1,9 @@
 //! RabbitMQ's client. [`RabbitMqIo`] is the I/O half of the sink; `consume` shares [`connect`].
 
 mod channel;
-pub mod check;
+pub(crate) mod check;
 pub mod connect;
-pub mod contact;
+pub(crate) mod contact;
 mod copies;
 mod io;
 mod profile;

@@ -1,4 +1,4 @@
-//! Where events are: [`find`] follows one, and [`table`] compares a table with its topics. Both only read.
+//! Where events are: [`mod@find`] follows one, and [`table`] compares a table with its topics. Both only read.
 //!
 //! Both call an event missing only with a proof, and take their evidence in this order:
 //!
@@ -11,21 +11,36 @@
 //!
 //! [`repeat`] tells what publishing rows again would do to a compacted topic.
 
+// Public for the test that compares its verdicts with those of `tests/checker`.
 pub mod book;
-pub mod evidence;
-pub mod find;
+mod evidence;
+mod find;
 mod identity;
 mod intake;
 mod letters;
-pub mod repeat;
-pub mod report;
+mod repeat;
+mod report;
 mod rows;
-pub mod rules;
+mod rules;
 mod scope;
-pub mod slot_copy;
 mod slot_proof;
-pub mod table;
+mod table;
 mod topics;
 mod values;
 
-pub use self::identity::{RESEND_IS_LATE, Repair};
+pub use self::{
+    evidence::Relation,
+    rules::{
+        Fault,
+        content::{Content, Part},
+        order::Course,
+    },
+};
+pub(crate) use self::{
+    find::{Answer, Limits, NEWEST_RECORDS, WITHIN, find, find_with},
+    identity::{RESEND_IS_LATE, Repair},
+    repeat::{Repeat, SetBack, resend_refusal},
+    report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
+    rules::content::CONNECTOR_HEADERS,
+    table::{Asked, Audit, Observer, Options, possible},
+};

@@ -5,51 +5,42 @@ mod cleanup;
 mod dead_letters;
 mod delayed;
 mod exposure;
-pub mod misfits;
+mod misfits;
 mod origins;
 mod paths;
 mod propose;
-pub(super) mod report;
+mod report;
 mod rights;
 mod rows;
 mod schemas;
 mod server;
-pub mod shards;
+mod shards;
 mod slot;
 mod table;
 mod wal;
 
-use std::{
-    future::Future,
-    io::{self, IsTerminal as _, Write as _},
-    time::Duration,
-};
+use std::{future::Future, time::Duration};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
+pub use self::{
+    report::{lines, report},
+    shards::{warn_of_missing_shards, warn_of_shards},
+};
 use crate::{
-    base::{
-        command_line::{complete, complete_in_json},
-        error::Exit,
-        finding::{Findings, Then},
-    },
-    cli,
-    commands::{output::TO_STDOUT, status},
+    base::finding::{Findings, Then},
     config::{Config, mappings},
     consume,
-    os::{
-        env::{Env, Setting},
-        terminal::shown,
-    },
+    observe::remote,
+    os::env::{Env, Setting},
     postgres::{
         client::{conninfo::ConnInfo, error::ON_MANAGED, quote, sql},
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
     sink::{SinkIo as _, profile::Profile, sample::Sample, with_sink},
-    tools::check::shards,
 };
 
 const APPLICATION: &str = "walpost:check";
@@ -57,13 +48,13 @@ const APPLICATION: &str = "walpost:check";
 /// A server that has not answered by then is not waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// `settings` are the values that are set, with where.
+/// `settings` are the values that are set, with where. `announce` gets the name of each server before it is asked.
 pub async fn check(
     config: &Config,
     env: &Env,
     settings: &[Setting],
-    options: &cli::Check,
-) -> anyhow::Result<Exit> {
+    announce: impl Fn(&str),
+) -> anyhow::Result<Findings> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let mut findings = Findings::default();
     origins::report(config, env, settings, &info, &mut findings)?;
@@ -73,46 +64,19 @@ pub async fn check(
         findings.set_then(Then::Consume);
         log_in(&info, &mut findings).await
     } else {
-        publisher(config, &info, options, &mut sample, &mut findings).await?
+        publisher(config, &info, announce, &mut sample, &mut findings).await?
     };
     schemas::check(config, &sample, &mut findings).await?;
-    let running = async |name: &str| status::consumers::ask_process(config, name).await;
+    let running = async |name: &str| remote::ask_process(config, name).await;
     consume::check::check(config, &info, client.as_ref(), running, &mut findings).await?;
-    print(&findings, Profile::of(config), options)?;
-    Ok(if findings.has_failure() {
-        Exit::Findings
-    } else {
-        Exit::Done
-    })
-}
-
-fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
-    let mut out = anstream::stdout();
-    let printed = if options.json {
-        let json = serde_json::to_string(findings.found())?;
-        writeln!(out, "{}", shown(&complete_in_json(&json)))
-    } else {
-        let text = report::report(findings.found(), findings.then(), sink, options.all);
-        write!(out, "{}", complete(&text))
-    };
-    printed.context(TO_STDOUT)
-}
-
-/// Names the server that is checked now. Findings are printed at the end, and a server that does not
-/// answer takes time.
-fn announce(server: &str, options: &cli::Check) {
-    let mut err = io::stderr();
-    if !options.json && err.is_terminal() {
-        // The report does not depend on this line.
-        let _ = writeln!(err, "checking {server} …");
-    }
+    Ok(findings)
 }
 
 /// What publishing takes.
 async fn publisher(
     config: &Config,
     info: &ConnInfo,
-    options: &cli::Check,
+    announce: impl Fn(&str),
     sample: &mut Sample,
     findings: &mut Findings,
 ) -> anyhow::Result<Option<Client>> {
@@ -127,7 +91,7 @@ async fn publisher(
             }
         }
     }
-    announce("PostgreSQL", options);
+    announce("PostgreSQL");
     let client = connect(info, findings).await;
     if let Some(client) = &client {
         let facts = slot::check(client, info, &names, findings).await;
@@ -139,7 +103,7 @@ async fn publisher(
             table::check(client, config, what, sample, findings).await?;
         }
     }
-    announce(Profile::of(config).title, options);
+    announce(Profile::of(config).title);
     with_sink!(config, Io => Io::check(config, sample, findings).await);
     Ok(client)
 }
@@ -149,7 +113,7 @@ async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, sample: &mut
     if !facts.may_have_publisher() {
         return;
     }
-    let publisher = status::publisher(&config.http.listen, names, facts).await;
+    let publisher = remote::publisher(&config.http.listen, names, facts).await;
     let topics = publisher.and_then(|publisher| publisher.waiting_topics);
     for waiting in topics.iter().flatten() {
         sample.waits(&waiting.topic, waiting.rows);

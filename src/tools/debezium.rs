@@ -1,4 +1,9 @@
 //! The move from Debezium: `import` translates a connector, and `shadow` compares its records with ours.
 
-pub mod import;
-pub mod shadow;
+mod import;
+mod shadow;
+
+pub use self::{
+    import::import,
+    shadow::{Ignored, ShadowOptions, shadow},
+};

@@ -4,6 +4,8 @@
 //! name ends in `_on_every_version` looks at what differs between PostgreSQL's major versions, and
 //! runs on all of them.
 
+#[path = "../checker/mod.rs"]
+pub mod checker;
 mod harness;
 
 mod commands;

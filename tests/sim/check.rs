@@ -1,11 +1,9 @@
 //! The verdict of a history, by the checker that `audit` and torture use.
 
-use walpost::{
-    core::dead_letter::state::Status,
-    tools::audit::rules::{Arrived, Committed, Fault, judge},
-};
+use walpost::{core::dead_letter::state::Status, tools::audit::Fault};
 
 use crate::{
+    checker::{Arrived, Committed, judge},
     history::World,
     kafka::{KEYS, TOPICS},
 };

@@ -2,6 +2,9 @@
 //! `scripts/simulate --help` says how to run them, `README.md` what is behind them.
 
 mod check;
+#[path = "../checker/mod.rs"]
+pub mod checker;
+mod checker_tests;
 mod commands;
 mod consume;
 mod contract;

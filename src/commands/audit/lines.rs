@@ -7,11 +7,9 @@ use tracing::warn;
 use crate::{
     base::{command_line::walpost, time::in_utc},
     cli,
-    commands::output::{self, quantity},
-    tools::audit::{
-        RESEND_IS_LATE,
-        report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
-    },
+    commands::output,
+    os::terminal::quantity,
+    tools::audit::{Bound, Example, FAULTS, OfOutbox, RESEND_IS_LATE, Report, Window},
 };
 
 /// With `--json` only the warnings, which go to the log.

@@ -25,7 +25,7 @@ use crate::{
     },
     os::terminal::shown,
     stop,
-    tools::audit::repeat::resend_refusal,
+    tools::audit::resend_refusal,
 };
 
 /// How long `replay` and `resend` wait for the publisher.

@@ -37,8 +37,8 @@ use crate::{
     },
     stop,
     tools::{
-        audit::slot_copy::{SlotCopy, Unread, is_before_publication},
         slot::can_create_slot,
+        slot_copy::{SlotCopy, Unread, is_before_publication},
     },
 };
 

@@ -4,14 +4,11 @@ use anyhow::Context as _;
 
 use crate::{
     base::error::Exit,
-    commands::output::quantity,
+    os::terminal::quantity,
     pipeline::replay::{Filter, Filtered},
     postgres::outbox::around::Chosen,
     stop,
-    tools::audit::{
-        Repair,
-        repeat::{Repeat, SetBack},
-    },
+    tools::audit::{Repair, Repeat, SetBack},
 };
 
 /// Refuses a range that ends before the newest row of one of its keys.

@@ -6,12 +6,12 @@ use serde::Serialize;
 use tracing::warn;
 
 use crate::{
-    commands::output::quantity,
     config::Config,
     core::{
         record::{mapper::Mapper, relation::Shape, row::OutboxRow},
         wal::pgoutput::Tuple,
     },
+    os::terminal::quantity,
     sink::{SinkIo, with_sink},
 };
 

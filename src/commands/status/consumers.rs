@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{ASK_TIMEOUT, QUERY_TIMEOUT, WATCH_EVERY, ask};
+use super::{QUERY_TIMEOUT, WATCH_EVERY};
 use crate::{
     base::error::Exit,
     cli,
@@ -22,7 +22,7 @@ use crate::{
         subscription::Subscription,
     },
     core::dead_letter::messages::DeadLetterCounts,
-    observe::backlog::Backlog,
+    observe::{backlog::Backlog, remote::ask_process},
     os::{env::Env, terminal::shown},
     postgres::{
         admin::consumers::{count_dead_letters, positions, topics},
@@ -156,17 +156,6 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     })
-}
-
-/// `/api/status` of this consumer's process, if one answers at `http.listen`.
-pub async fn ask_process(config: &Config, name: &str) -> Option<serde_json::Value> {
-    let answer = timeout(ASK_TIMEOUT, ask::<serde_json::Value>(&config.http.listen)).await;
-    let answer = answer.ok()?.ok()?;
-    let several = answer["consumers"].as_array().into_iter().flatten();
-    several
-        .chain([&answer])
-        .find(|one| one["consumer"] == name)
-        .cloned()
 }
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {

@@ -3,8 +3,12 @@
 use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
 
-use super::{ASK_TIMEOUT, get};
-use crate::{base::error::Exit, commands::output, stop};
+use crate::{
+    base::error::Exit,
+    commands::output,
+    observe::remote::{ASK_TIMEOUT, get},
+    stop,
+};
 
 /// Asks `/live` at `http.listen` and no server, so an outage of PostgreSQL or Kafka does not get the container restarted.
 pub async fn live(listen: &str) -> anyhow::Result<Exit> {

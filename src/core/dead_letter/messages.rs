@@ -379,6 +379,15 @@ pub struct DeadLetterCounts {
 }
 
 impl DeadLetterCounts {
+    /// Says how many events wait in open dead letters; `None` without any.
+    pub fn unpublished(&self) -> Option<String> {
+        match self.pending + self.replaying + self.held + self.dead {
+            0 => None,
+            1 => Some("1 event is not published".into()),
+            open => Some(format!("{open} events are not published")),
+        }
+    }
+
     /// Returns the counts with `letters` more of this status.
     #[must_use]
     pub fn plus(mut self, status: Status, letters: u64) -> Self {

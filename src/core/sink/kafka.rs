@@ -29,7 +29,7 @@ mod in_flight;
 mod metadata;
 pub mod partition_health;
 pub mod partitioner;
-pub mod partitions;
+pub(crate) mod partitions;
 pub mod pool;
 mod probe;
 mod producers;

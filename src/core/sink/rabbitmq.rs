@@ -26,9 +26,9 @@ mod destination;
 mod evidence;
 mod health;
 pub mod message;
-pub mod outcome;
+pub(crate) mod outcome;
 mod queue;
-pub mod routing;
+pub(crate) mod routing;
 
 use std::{
     collections::HashMap,

@@ -424,5 +424,5 @@ mod tests {
         }
     }
 }
-pub mod bytes;
+pub(crate) mod bytes;
 pub mod message;

@@ -22,6 +22,7 @@ use self::{coverage::Coverage, hold::Hold};
 use super::{read_only, reader::Reader, table::Order};
 use crate::{
     base::error::Exit,
+    config::{Config, Outbox},
     core::wal::position::Lsn,
     postgres::{
         client::{
@@ -46,6 +47,16 @@ pub struct Limits {
     pub lock_timeout: Duration,
     /// No published row goes once the table was updated; see [`updates`].
     pub minds_updates: bool,
+}
+
+/// Returns the configured limits of a table.
+pub fn limits(config: &Config, outbox: &Outbox) -> Limits {
+    Limits {
+        keep: config.keep(outbox),
+        batch_rows: config.cleanup.batch_rows,
+        lock_timeout: config.cleanup.lock_timeout,
+        minds_updates: config.cleanup.minds_updates(outbox),
+    }
 }
 
 /// Which rows go.

@@ -7,7 +7,7 @@
 
 mod connection;
 #[cfg(test)]
-pub mod scripted;
+pub(crate) mod scripted;
 mod statements;
 
 use std::{

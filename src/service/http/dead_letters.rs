@@ -28,7 +28,7 @@ use crate::{
         },
         operator_session::OperatorSession,
     },
-    tools::audit::repeat::resend_refusal,
+    tools::audit::resend_refusal,
 };
 
 /// From the turn at the connection to the answer of the database.

@@ -20,7 +20,7 @@ use crate::{
     base::error::Exit,
     config::Config,
     postgres::client::conninfo::ConnInfo,
-    tools::audit::find::{Answer, WITHIN, find},
+    tools::audit::{Answer, WITHIN, find},
 };
 
 #[derive(Clone)]

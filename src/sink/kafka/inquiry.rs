@@ -1,40 +1,22 @@
-//! Questions to the brokers about themselves and their topics. They block, so they are asked off the loop.
-//!
-//! Only an answer from an address that the cluster advertises counts. Records go there, and a configured address may work
-//! while no advertised one does.
+//! A producer's questions to the brokers. They block, so they are asked off the loop.
 
-use std::{
-    ptr,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use rdkafka::{
-    ClientContext,
-    bindings::{rd_kafka_metadata, rd_kafka_metadata_destroy},
-    client::Client,
-    error::{KafkaError, KafkaResult},
-    metadata::{Metadata, MetadataPartition},
+    error::KafkaResult,
     producer::{BaseProducer, Producer as _},
-    types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
 use super::context::Context;
 use crate::{
-    core::sink::kafka::{
-        Answer, TopicState,
-        partition_health::{Health, Leader},
-    },
+    core::sink::kafka::Answer,
     kafka::{
         factory,
         log_line::with_origin,
+        metadata::{answer, from_advertised, reaches},
         topic_id::{NoAnswer, may_write},
     },
 };
-
-/// The client closes its connection to a configured address once it has learned the advertised ones.
-const ASK_AGAIN: Duration = Duration::from_millis(5);
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
 pub struct Inquiry {
@@ -72,111 +54,5 @@ impl Inquiry {
 
     pub fn reaches(&self, timeout: Duration) -> bool {
         reaches(self.producer.client(), timeout)
-    }
-}
-
-/// Asks until an advertised broker answers, for at most `timeout`. `ask` gives the number of the broker that answered, which is
-/// negative for a configured address.
-fn from_advertised<T>(
-    timeout: Duration,
-    ask: impl Fn(Duration) -> KafkaResult<(i32, T)>,
-) -> KafkaResult<T> {
-    let began = Instant::now();
-    while let Some(left) = timeout.checked_sub(began.elapsed()) {
-        match ask(left)? {
-            (0.., answer) => return Ok(answer),
-            _ => thread::sleep(ASK_AGAIN),
-        }
-    }
-    Err(KafkaError::MetadataFetch(Native::OperationTimedOut))
-}
-
-/// Whether a broker answers within `timeout`. No topic is asked about.
-pub fn reaches(client: &Client<impl ClientContext>, timeout: Duration) -> bool {
-    let ask = |left: Duration| {
-        let left = i32::try_from(left.as_millis()).unwrap_or(i32::MAX);
-        let mut metadata = ptr::null();
-        // SAFETY: the client is alive. No topic stands for those that the client knows.
-        let code = unsafe {
-            rd_kafka_metadata(
-                client.native_ptr(),
-                0,
-                ptr::null_mut(),
-                &raw mut metadata,
-                left,
-            )
-        };
-        if code != RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
-            return Err(KafkaError::MetadataFetch(code.into()));
-        }
-        // SAFETY: librdkafka allocated it for this call, and no other pointer to it exists.
-        unsafe {
-            let broker = (*metadata).orig_broker_id;
-            rd_kafka_metadata_destroy(metadata);
-            Ok((broker, ()))
-        }
-    };
-    from_advertised(timeout, ask).is_ok()
-}
-
-/// What the brokers say of a topic that they were asked for. An error is no answer. `failure`: why the broker with this
-/// number could not be reached.
-pub fn answer(
-    metadata: &Metadata,
-    topic: &str,
-    failure: impl Fn(i32) -> Option<String>,
-) -> KafkaResult<Answer> {
-    let found = metadata.topics().iter().find(|t| t.name() == topic);
-    let Some(found) = found else {
-        return Ok(Answer::new(TopicState::Missing, 0));
-    };
-    let partitions = found.partitions().len();
-    let state = match found.error().map(Native::from) {
-        None if partitions == 0 => TopicState::Missing,
-        None => TopicState::Open,
-        Some(Native::TopicAuthorizationFailed) => TopicState::Denied,
-        Some(Native::UnknownTopicOrPartition | Native::UnknownTopic | Native::InvalidTopic) => {
-            TopicState::Missing
-        }
-        // A new topic has no leaders for a moment; the producer waits for them by itself.
-        Some(Native::LeaderNotAvailable) if partitions > 0 => TopicState::Open,
-        Some(code) => return Err(KafkaError::MetadataFetch(code)),
-    };
-    let health = |partition: &MetadataPartition| {
-        let mut brokers = metadata.brokers().iter();
-        let leader = brokers.find(|broker| broker.id() == partition.leader());
-        Health {
-            leader: leader.map(|broker| Leader {
-                address: format!("{}:{}", broker.host(), broker.port()),
-                failure: failure(broker.id()),
-            }),
-            replicas: partition.replicas().len(),
-            in_sync: partition.isr().len(),
-        }
-    };
-    let mut sorted: Vec<_> = found.partitions().iter().collect();
-    sorted.sort_by_key(|partition| partition.id());
-    Ok(Answer {
-        state,
-        partitions,
-        health: sorted.into_iter().map(health).collect(),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{cell::Cell, time::Duration};
-
-    use super::from_advertised;
-
-    #[test]
-    fn an_answer_from_a_configured_address_is_none() {
-        let always = from_advertised(Duration::from_millis(20), |_| Ok((-1, ())));
-        assert!(always.is_err());
-        let broker = Cell::new(-1);
-        let second = from_advertised(Duration::from_secs(60), |_| {
-            Ok((broker.get(), broker.replace(0)))
-        });
-        assert_eq!(second, Ok(0));
     }
 }

@@ -18,7 +18,7 @@ use anyhow::Context as _;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use self::answer::{Answer, AtConsumer, ConsumerState, Proof, State, TableRow};
+pub use self::answer::{Answer, State};
 use self::trail::Trail;
 use crate::{base::error::Exit, config::Config, postgres::client::conninfo::ConnInfo, stop};
 

@@ -19,7 +19,6 @@ use super::{
     identity::{Namer, Repair},
     letters::TableLetters,
     scope,
-    slot_copy::Row,
     slot_proof::SlotProof,
 };
 use crate::{
@@ -38,6 +37,7 @@ use crate::{
         },
         slot::facts::Names,
     },
+    tools::slot_copy::Row,
 };
 
 const APPLICATION: &str = "walpost:repeat";

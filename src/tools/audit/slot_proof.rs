@@ -3,7 +3,6 @@
 use anyhow::anyhow;
 use tokio_postgres::Client;
 
-use super::slot_copy::{Row, SlotCopy, Unread};
 use crate::{
     base::{
         error::{Exit, Stop},
@@ -21,6 +20,7 @@ use crate::{
         },
     },
     stop,
+    tools::slot_copy::{Row, SlotCopy, Unread},
 };
 
 pub struct SlotProof<'a> {

@@ -20,7 +20,6 @@ use super::{
     report::{self, Bound, Example, FAULTS, OfOutbox, OfTopic},
     rows::{Maker, digests, has_versions},
     scope,
-    slot_copy::Row,
     slot_proof::SlotProof,
     topics::Topics,
     values::Values,
@@ -52,6 +51,7 @@ use crate::{
         slot::{facts::Names, health, query::query_facts},
     },
     stop,
+    tools::slot_copy::Row,
 };
 
 pub const APPLICATION: &str = "walpost:audit";

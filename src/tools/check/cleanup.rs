@@ -76,7 +76,7 @@ impl Cleaned<'_> {
         let Outbox {
             table, order_by, ..
         } = self.outbox;
-        let limits = crate::pipeline::cleanup::limits(config, self.outbox);
+        let limits = crate::postgres::outbox::cleanup::limits(config, self.outbox);
         // Other findings cover a missing schema and the state of our own slot. The first pass
         // records the coverage where order_by rises.
         match hold::find(client, table, order_by, &limits, &config.postgres.slot).await {

@@ -5,7 +5,6 @@ use tokio_postgres::Client;
 use super::within;
 use crate::{
     base::finding::Findings,
-    commands::status::unpublished,
     dead_letters::operator::{count, ignored_events},
     postgres::slot::{facts::SlotFacts, schema_version},
     sink::sample::Sample,
@@ -30,7 +29,7 @@ pub async fn check(
         return;
     };
     let id = "dead_letters.open";
-    match unpublished(&counted.letters) {
+    match counted.letters.unpublished() {
         None => findings.pass(id, slot, format!("slot {slot}: no open dead letter")),
         Some(events) => {
             let message = format!("slot {slot} has open dead letters: {events}");

@@ -1,79 +1,21 @@
-//! What commands report about shards: the ones that are missing, doubled or differ, and that a
-//! command applies to one of them.
+//! Shards that are missing, doubled or differ.
 
 use tokio_postgres::Client;
 
 use crate::{
-    base::{
-        error::{Exit, Stop},
-        finding::Findings,
-    },
-    cli::Command,
+    base::finding::Findings,
     config::{Config, Shard},
-    os::env::{Env, Setting},
     postgres::{
-        client::{conninfo::ConnInfo, quote::table, sql},
+        client::quote::table,
         slot::{
             facts::{Names, SlotFacts},
-            health::only_as_shards,
-            shards::{Peer, Peers, Slots, hashed_type, own_shard, slots_of_shards},
+            shards::{Peer, Peers, Slots, hashed_type, own_shard},
         },
     },
-    stop,
 };
 
-/// Returns the shard that the configuration names. `1/1` counts too: it says that no shard is meant.
-pub fn named(config: &Config, settings: &[Setting]) -> Option<String> {
-    let is_set =
-        |one: &Setting| one.key == "postgres.shard" && one.value.as_deref() != Some("\"\"");
-    let shard = config.postgres.shard.map(|shard| shard.to_string());
-    shard.or_else(|| settings.iter().any(is_set).then(|| "1/1".into()))
-}
-
-/// Says that a command leaves the other shards out, or refuses one that needs all rows.
-pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
-    let Some(shard) = config.postgres.shard else {
-        return Ok(());
-    };
-    match command {
-        Command::Shadow(_) => {
-            return Err(stop!(
-                Exit::Usage,
-                "a connector publishes the rows of all shards: run `walpost shadow` without `postgres.shard`"
-            ));
-        }
-        Command::Recover(_)
-        | Command::Preview(_)
-        | Command::Audit(_)
-        | Command::Drain(_)
-        | Command::DeadLetters(_)
-        | Command::Replay(_)
-        | Command::Skip(_)
-        | Command::Uninstall(_) => {
-            tracing::info!("this command applies to shard {shard} only; each shard needs its own");
-        }
-        _ => {}
-    }
-    Ok(())
-}
-
-/// Refuses a command without a shard if its slot exists only as shards. It needs no right in schema
-/// `walpost`.
-pub async fn refuse_forgotten(config: &Config, env: &Env) -> anyhow::Result<()> {
-    let Ok(names) = Names::of(config) else {
-        return Ok(());
-    };
-    let info = ConnInfo::resolve(&config.postgres, env)?;
-    let client = sql::connect(&info, "walpost:shards").await?;
-    let shards = slots_of_shards(&client, &names.slot).await?;
-    match only_as_shards(&names.slot, shards.iter().map(String::as_str)) {
-        Some((what, fix)) => Err(stop!(Exit::Slot, "{what}: {fix}").into()),
-        None => Ok(()),
-    }
-}
-
 /// Warns of the shards of our number that have no slot.
-pub async fn warn_of_missing(client: &Client, names: &Names, facts: &SlotFacts) {
+pub async fn warn_of_missing_shards(client: &Client, names: &Names, facts: &SlotFacts) {
     let table = facts.oids().next();
     let Some(table) = table.filter(|_| own_shard(names).is_some() && facts.record.is_some()) else {
         return;
@@ -85,7 +27,7 @@ pub async fn warn_of_missing(client: &Client, names: &Names, facts: &SlotFacts) 
 }
 
 /// Warns after `init` of what `check` would find.
-pub async fn warn(client: &Client, names: &Names, facts: &SlotFacts) {
+pub async fn warn_of_shards(client: &Client, names: &Names, facts: &SlotFacts) {
     let mut findings = Findings::default();
     check_slots(client, names, facts, &mut findings).await;
     for found in findings.found() {

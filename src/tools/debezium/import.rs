@@ -17,7 +17,7 @@ mod syntax;
 mod tables;
 mod topic;
 
-use std::io::Write as _;
+use std::path::Path;
 
 use serde::Serialize;
 
@@ -27,18 +27,17 @@ use crate::{
         error::{Exit, Stop},
         finding::{Finding, Level, split},
     },
-    cli,
-    commands::output::{self, Out, quantity},
     config::{self, Config},
+    os::terminal::quantity,
     stop,
-    tools::check::report,
+    tools::check::lines,
 };
 
 /// The output of `--json`.
 #[derive(Serialize)]
-struct Import {
+pub struct Import {
     /// The text of walpost.toml.
-    config: String,
+    pub config: String,
     findings: Vec<Finding>,
     /// The connector's slot, if the file names it.
     #[serde(skip)]
@@ -48,20 +47,8 @@ struct Import {
     has_schemas: bool,
 }
 
-pub fn import_debezium(options: &cli::ImportDebezium) -> anyhow::Result<Exit> {
-    let keys = input::read(&options.file, options.worker.as_deref())?;
-    let import = translate(keys);
-    if options.json {
-        Out::new(true).object(&import)?;
-    } else {
-        output::print(import.config.trim_end())?;
-        // The exit code tells the result even if nobody reads this.
-        let _ = write!(anstream::stderr(), "{}", import.report());
-    }
-    Ok(match import.count(Level::Fail) {
-        0 => Exit::Done,
-        _ => Exit::Findings,
-    })
+pub fn import(connector: &Path, worker: Option<&Path>) -> anyhow::Result<Import> {
+    Ok(translate(input::read(connector, worker)?))
 }
 
 fn translate(mut keys: Keys) -> Import {
@@ -105,13 +92,13 @@ fn verify(text: &str) -> Result<(), Stop> {
 }
 
 impl Import {
-    fn count(&self, level: Level) -> u64 {
+    pub fn count(&self, level: Level) -> u64 {
         let findings = self.findings.iter();
         findings.filter(|one| one.level == level).count() as u64
     }
 
     /// Lists the findings with the worst last, where a terminal shows them.
-    fn report(&self) -> String {
+    pub fn report(&self) -> String {
         let mut findings = self.findings.clone();
         findings.sort_by_key(|one| std::cmp::Reverse(one.level));
         let next = match self.count(Level::Fail) {
@@ -128,7 +115,7 @@ impl Import {
         };
         format!(
             "{}\n{}, {}, {} passed. Next: {next}\n",
-            report::lines(&findings),
+            lines(&findings),
             quantity(self.count(Level::Fail), "failure"),
             quantity(self.count(Level::Warn), "warning"),
             self.count(Level::Pass),

@@ -11,6 +11,7 @@ mod waiting;
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -20,12 +21,11 @@ use tracing::{info, warn};
 
 use self::{
     compare::{Class, Difference, Rules, id_text},
-    report::Report,
+    report::{Report, Summary},
     waiting::{Event, Waiting},
 };
 use crate::{
     base::error::{Exit, Stop},
-    cli,
     config::{Config, kafka::largest_record},
     core::{
         record::{
@@ -49,7 +49,7 @@ use crate::{
     },
     registry::Source,
     stop,
-    tools::audit::slot_copy::{self, Row, SlotCopy, is_before_publication},
+    tools::slot_copy::{self, Row, SlotCopy, is_before_publication},
 };
 
 const APPLICATION: &str = "walpost:shadow";
@@ -63,7 +63,33 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// How often the other topics of the cluster are searched at most.
 const SEARCHES: u32 = 10;
 
-pub async fn shadow(config: &Config, env: &Env, options: &cli::Shadow) -> anyhow::Result<Exit> {
+pub struct ShadowOptions {
+    /// The connector's slot, if it is not the configured one.
+    pub slot: Option<String>,
+    /// How long new events are taken.
+    pub within: Duration,
+    pub limit: Option<u64>,
+    /// How long an event waits for its record.
+    pub settle: Duration,
+    pub ignore: Vec<Ignored>,
+    pub examples: u16,
+    /// The file for all differences.
+    pub out: Option<PathBuf>,
+}
+
+/// A difference that is accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ignored {
+    Timestamp,
+    Header(String),
+    ValueBytes,
+}
+
+pub async fn shadow(
+    config: &Config,
+    env: &Env,
+    options: &ShadowOptions,
+) -> anyhow::Result<Summary> {
     if let Some(one) = config.outbox.iter().find(|one| one.format.is_registered()) {
         return Err(stop!(
             Exit::Usage,
@@ -111,7 +137,7 @@ pub async fn shadow(config: &Config, env: &Env, options: &cli::Shadow) -> anyhow
     let outcome = shutdown.until_requested(work).await;
     topics.close().await;
     match outcome {
-        Some(Ok(())) => report.end(),
+        Some(Ok(())) => report.end(false),
         Some(Err(error)) if is_before_publication(&error) => Err(stop!(
             Exit::Slot,
             "slot {} has changes that are older than publication {}, which cannot be decoded with it: wait until the connector has \
@@ -121,11 +147,7 @@ pub async fn shadow(config: &Config, env: &Env, options: &cli::Shadow) -> anyhow
         )
         .into()),
         Some(Err(error)) => Err(error),
-        None => {
-            report.end()?;
-            let text = "interrupted: the report has only the events that were judged until then";
-            Err(stop!(Exit::Grace, "{text}").into())
-        }
+None => report.end(true),
     }
 }
 
@@ -158,7 +180,7 @@ fn possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 }
 
 struct Shadow<'a> {
-    options: &'a cli::Shadow,
+    options: &'a ShadowOptions,
     rules: Rules,
     /// `None` once no more events are taken.
     copy: Option<SlotCopy<'a>>,

@@ -35,7 +35,7 @@ use crate::{
         },
     },
     stop,
-    tools::audit::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
+    tools::slot_copy::{self, PGOUTPUT, SlotCopy, is_before_publication},
 };
 
 const APPLICATION: &str = "walpost:init";

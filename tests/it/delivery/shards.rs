@@ -5,12 +5,12 @@ mod renumbering;
 
 use std::collections::{BTreeSet, HashMap};
 
-use walpost::{
-    core::wal::position::Position,
-    tools::audit::rules::{Verdict, judge},
-};
+use walpost::core::wal::position::Position;
 
-use crate::harness::{Run, Scene, Walpost, records::Record, until};
+use crate::{
+    checker::{Verdict, judge},
+    harness::{Run, Scene, Walpost, records::Record, until},
+};
 
 const KEYS: u64 = 12;
 

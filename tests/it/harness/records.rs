@@ -12,7 +12,9 @@ use rdkafka::{
     error::KafkaError,
     message::Headers,
 };
-use walpost::{core::wal::position::Position, tools::audit::rules::Arrived};
+use walpost::core::wal::position::Position;
+
+use crate::checker::Arrived;
 
 /// A record as the broker has it; null and empty stay apart.
 #[derive(Clone, Debug, PartialEq)]

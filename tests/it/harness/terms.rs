@@ -7,12 +7,10 @@ use std::{
     path::PathBuf,
 };
 
-use walpost::{
-    core::wal::position::Lsn,
-    tools::audit::rules::{Arrived, Committed, Fault, Verdict, judge},
-};
+use walpost::{core::wal::position::Lsn, tools::audit::Fault};
 
 use super::{Walpost, batches::Batches, records::Record};
+use crate::checker::{Arrived, Committed, Verdict, judge};
 
 /// From here on, until the next one's begins, one process is the publisher.
 struct Term {

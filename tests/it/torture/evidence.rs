@@ -6,10 +6,7 @@ use std::{
     fmt::Write as _,
 };
 
-use walpost::{
-    core::wal::position::Position,
-    tools::audit::rules::{Arrived, Committed, Fault, Verdict, judge},
-};
+use walpost::{core::wal::position::Position, tools::audit::Fault};
 
 use super::{
     brokers::Brokers,
@@ -18,10 +15,13 @@ use super::{
     publication::Gap,
     world::WRITTEN_BY,
 };
-use crate::harness::{
-    Scene,
-    records::Record,
-    terms::{Judged, Terms},
+use crate::{
+    checker::{Arrived, Committed, Verdict, judge},
+    harness::{
+        Scene,
+        records::Record,
+        terms::{Judged, Terms},
+    },
 };
 
 pub struct Evidence {

@@ -2,12 +2,10 @@
 
 use std::collections::HashMap;
 
-use walpost::{
-    core::wal::position::{Lsn, Position},
-    tools::audit::rules::Committed,
-};
+use walpost::core::wal::position::{Lsn, Position};
 
 use super::{evidence::Evidence, history::History, observer::Sample, publication::Gap};
+use crate::checker::Committed;
 
 impl Evidence {
     /// Whatever the slot had passed was in Kafka by then.

@@ -14,10 +14,12 @@ use crate::{
         client::conninfo::ConnInfo,
         slot::{facts::Names, horizon},
     },
-    tools::audit::{
-        identity::{Namer, shown},
+    tools::{
+        audit::{
+            identity::{Namer, shown},
+            slot_proof::SlotProof,
+        },
         slot_copy::Row,
-        slot_proof::SlotProof,
     },
 };
 

@@ -8,7 +8,6 @@ use std::{sync::Arc, time::Duration};
 use jiff::Timestamp;
 
 use crate::{
-    commands::output::quantity,
     core::{
         record::{
             mapper::Mapper,
@@ -21,6 +20,7 @@ use crate::{
             position::{Lsn, PgTime, Position},
         },
     },
+    os::terminal::quantity,
     postgres::{client::conninfo::ConnInfo, outbox::reader::Reader},
     tools::check::APPLICATION,
 };

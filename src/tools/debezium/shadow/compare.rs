@@ -4,9 +4,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    cli::Ignored,
     kafka::topic_reader::{Header, Record},
-    tools::audit::rules::content::{CONNECTOR_HEADERS, Content, Part},
+    tools::{
+        audit::{CONNECTOR_HEADERS, Content, Part},
+        debezium::Ignored,
+    },
 };
 
 /// So many bytes are shown of each side, and so many of them before the first that differs.

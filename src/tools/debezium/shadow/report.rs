@@ -13,14 +13,13 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use tracing::{info, warn};
 
-use super::compare::{Class, Difference};
+use super::{
+    Ignored, ShadowOptions,
+    compare::{Class, Difference},
+};
 use crate::{
-    base::error::Exit,
-    cli::{self, Ignored},
-    commands::output::{Out, print, quantity},
-    core::wal::position::Position,
-    kafka::topic_reader::Found,
-    stop,
+    base::error::Exit, core::wal::position::Position, kafka::topic_reader::Found,
+    os::terminal::quantity, stop,
 };
 
 /// Between two lines about the progress, where there is no terminal.
@@ -40,7 +39,7 @@ const CLASSES: [(Class, &str); 8] = [
 
 /// What `--json` prints.
 #[derive(Serialize)]
-struct Summary {
+pub struct Summary {
     slot: String,
     /// How long events were taken.
     for_seconds: f64,
@@ -54,6 +53,11 @@ struct Summary {
     /// Records without an event.
     extra: u64,
     examples: Vec<Example>,
+    #[serde(skip)]
+    accepts_json_equal: bool,
+    /// A signal ended the comparison.
+    #[serde(skip)]
+    pub is_interrupted: bool,
 }
 
 #[derive(Clone, Serialize)]
@@ -78,8 +82,6 @@ pub struct Report {
     /// The first ones of each class.
     examples: BTreeMap<Class, Vec<Example>>,
     max_examples: usize,
-    accepts_json_equal: bool,
-    json: bool,
     file: Option<(PathBuf, BufWriter<File>)>,
     started: Instant,
     took: Option<Duration>,
@@ -88,7 +90,7 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(slot: &str, options: &cli::Shadow) -> anyhow::Result<Report> {
+    pub fn new(slot: &str, options: &ShadowOptions) -> anyhow::Result<Report> {
         let create = |path: &PathBuf| match File::create(path) {
             Ok(file) => Ok((path.clone(), BufWriter::new(file))),
             Err(error) => Err(stop!(
@@ -107,11 +109,11 @@ impl Report {
                 json_equal: 0,
                 extra: 0,
                 examples: Vec::new(),
+                accepts_json_equal: options.ignore.contains(&Ignored::ValueBytes),
+                is_interrupted: false,
             },
             examples: BTreeMap::new(),
             max_examples: options.examples.into(),
-            accepts_json_equal: options.ignore.contains(&Ignored::ValueBytes),
-            json: options.json,
             file: options.out.as_ref().map(create).transpose()?,
             started: Instant::now(),
             took: None,
@@ -135,7 +137,7 @@ impl Report {
                 Some(count) => *count += 1,
                 None => self.summary.json_equal += 1,
             }
-            if class == Class::JsonEqual && self.accepts_json_equal {
+            if class == Class::JsonEqual && self.summary.accepts_json_equal {
                 continue;
             }
             is_same = false;
@@ -173,7 +175,7 @@ impl Report {
     }
 
     pub fn progress(&mut self, waiting: usize) {
-        let (events, different) = (self.summary.events, self.different());
+        let (events, different) = (self.summary.events, self.summary.different());
         let text = format!("{events} compared, {different} different, {waiting} waiting");
         match &self.line {
             Some(line) => line.set_message(text),
@@ -185,12 +187,8 @@ impl Report {
         }
     }
 
-    fn different(&self) -> u64 {
-        self.summary.events - self.summary.same
-    }
-
-    /// Prints the result.
-    pub fn end(mut self) -> anyhow::Result<Exit> {
+    pub fn end(mut self, is_interrupted: bool) -> anyhow::Result<Summary> {
+        self.summary.is_interrupted = is_interrupted;
         if let Some(line) = &self.line {
             line.finish_and_clear();
         }
@@ -209,25 +207,23 @@ impl Report {
                 "no event was compared: run `walpost shadow` while the application writes events"
             );
         }
-        match self.json {
-            true => Out::new(true).object(&self.summary)?,
-            false => print(&self.text())?,
-        }
-        Ok(match self.different() {
-            0 => Exit::Done,
-            _ => Exit::Findings,
-        })
+        Ok(self.summary)
+    }
+}
+
+impl Summary {
+    pub fn different(&self) -> u64 {
+        self.events - self.same
     }
 
-    fn text(&self) -> String {
-        let summary = &self.summary;
-        let mut lines: Vec<_> = summary.examples.iter().map(Example::text).collect();
+    pub fn text(&self) -> String {
+        let mut lines: Vec<_> = self.examples.iter().map(Example::text).collect();
         lines.push(format!(
             "{} of slot {} compared in {:.0} s: {} the same, {} different",
-            quantity(summary.events, "event"),
-            summary.slot,
-            summary.for_seconds,
-            summary.same,
+            quantity(self.events, "event"),
+            self.slot,
+            self.for_seconds,
+            self.same,
             self.different()
         ));
         let json_equal = match self.accepts_json_equal {
@@ -235,9 +231,9 @@ impl Report {
             false => "with the same JSON in other bytes (`--ignore value-bytes` accepts that)",
         };
         let extra = "records have no event here: repeats, other producers' records, or events that this configuration would not publish";
-        let counts = CLASSES.map(|(class, what)| (summary.differences[&class], what));
+        let counts = CLASSES.map(|(class, what)| (self.differences[&class], what));
         let counts = counts.into_iter();
-        let counts = counts.chain([(summary.json_equal, json_equal), (summary.extra, extra)]);
+        let counts = counts.chain([(self.json_equal, json_equal), (self.extra, extra)]);
         for (count, what) in counts.filter(|(count, _)| *count > 0) {
             lines.push(format!("{count:>8} {what}"));
         }

@@ -9,7 +9,7 @@ use std::{
 use crate::{
     core::wal::position::Position,
     kafka::topic_reader::Record,
-    tools::audit::rules::{Fault, order::Course},
+    tools::audit::{Course, Fault},
 };
 
 /// No more events are read while those that wait take this much memory.

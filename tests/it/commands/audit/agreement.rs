@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use walpost::{
     core::wal::position::{Lsn, Position},
     tools::audit::{
+        Fault, Relation,
         book::{
             Arrival, Book, Event, NONE, Partition, Place, Route, Seen, Share, Standing, Topic,
             digest,
         },
-        evidence::Relation,
-        rules::{Arrived, Committed, Fault, judge},
     },
 };
 
-use crate::harness::Dice;
+use crate::{
+    checker::{Arrived, Committed, judge},
+    harness::Dice,
+};
 
 const PARTITIONS: u32 = 4;
 const TOPICS: [&str; 2] = ["own", "stray"];

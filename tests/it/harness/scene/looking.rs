@@ -5,13 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use walpost::{
-    core::wal::position::{Lsn, Position},
-    tools::audit::rules::{Committed, Verdict, judge},
-};
+use walpost::core::wal::position::{Lsn, Position};
 
 use super::Scene;
-use crate::harness::{pass, records::Record, until};
+use crate::{
+    checker::{Committed, Verdict, judge},
+    harness::{pass, records::Record, until},
+};
 
 /// What `pg_replication_slots` says.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,5 +1,5 @@
 //! What `--version` prints after its first line: the features, and the C libraries as they name themselves.
-//! `scripts/release` reads these lines for the SBOM. A module of the program and not of the library, which has no jemalloc.
+//! `scripts/release` reads these lines for the SBOM.
 
 use std::ffi::{CStr, c_char};
 
@@ -15,7 +15,7 @@ const FEATURES: [(&str, bool); 9] = [
     ("zstd", cfg!(feature = "zstd")),
 ];
 
-pub fn details() -> String {
+pub fn details(allocator: Option<(&'static str, String)>) -> String {
     let kafka = kafka_features();
     // librdkafka builds without OIDC, and without an error, where it finds no curl.
     let is_there = |name: &str| name != "oidc" || kafka.split(' ').any(|has| has == name);
@@ -28,7 +28,7 @@ pub fn details() -> String {
         false => features.join(" "),
     };
     let mut lines = format!("features: {features}\nlibrdkafka features: {kafka}\n");
-    for (name, version) in libraries() {
+    for (name, version) in libraries(allocator) {
         lines += &format!("{name} {version}\n");
     }
     lines
@@ -42,11 +42,11 @@ fn kafka_features() -> String {
     features.trim_end_matches('\0').replace(',', " ")
 }
 
-fn libraries() -> Vec<(&'static str, String)> {
+fn libraries(allocator: Option<(&'static str, String)>) -> Vec<(&'static str, String)> {
     // Of "OpenSSL 3.6.3 9 Jun 2026". LibreSSL has its own name there.
     let mut openssl = openssl::version::version().split(' ');
     let mut word = || openssl.next().unwrap_or_default();
-    vec![
+    let mut libraries = vec![
         ("librdkafka", rdkafka::util::get_rdkafka_version().1),
         (word(), word().to_owned()),
         #[cfg(feature = "oidc")]
@@ -56,11 +56,11 @@ fn libraries() -> Vec<(&'static str, String)> {
         ("zstd", text(ZSTD_versionString)),
         #[cfg(feature = "lz4")]
         ("lz4", text(LZ4_versionString)),
-        #[cfg(all(feature = "jemalloc", target_os = "linux"))]
-        ("jemalloc", jemalloc()),
-        #[cfg(all(target_env = "musl", target_feature = "crt-static"))]
-        ("musl", text(musl_version)),
-    ]
+    ];
+    libraries.extend(allocator);
+    #[cfg(all(target_env = "musl", target_feature = "crt-static"))]
+    libraries.push(("musl", text(musl_version)));
+    libraries
 }
 
 unsafe extern "C" {
@@ -85,29 +85,6 @@ fn curl() -> String {
     let all = text(curl_version);
     let version = all.split(['/', ' ', '-']).nth(1);
     version.unwrap_or_default().to_owned()
-}
-
-/// Of "5.3.1-0-g81034ce1".
-#[cfg(all(feature = "jemalloc", target_os = "linux"))]
-fn jemalloc() -> String {
-    use std::ptr::null_mut;
-    unsafe extern "C" {
-        fn mallctl(
-            name: *const c_char,
-            old: *mut *const c_char,
-            old_size: *mut usize,
-            new: *mut u8,
-            new_size: usize,
-        ) -> i32;
-    }
-    let mut version = c"unknown".as_ptr();
-    let mut size = size_of_val(&version);
-    // SAFETY: jemalloc's entry "version" is a pointer to a static C string, and so is what an error leaves in place.
-    let all = unsafe {
-        mallctl(c"version".as_ptr(), &mut version, &mut size, null_mut(), 0);
-        CStr::from_ptr(version).to_string_lossy()
-    };
-    all.split('-').next().unwrap_or_default().to_owned()
 }
 
 /// musl has no function for it.

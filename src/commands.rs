@@ -1,25 +1,30 @@
-//! One file per command.
+//! One module for each command: its flags, one call, and the printing.
 
 mod audit;
-pub mod cleanup;
-pub mod consume;
+mod check;
+mod cleanup;
+mod consume;
 mod dead_letters;
-pub mod drain;
+mod drain;
 mod find;
 mod generate;
-pub mod init;
-pub(crate) mod output;
-pub mod preview;
+mod import_debezium;
+mod init;
+mod output;
+mod preview;
+mod process;
 mod progress;
-pub mod recover;
-pub mod replay;
-pub mod resume;
+mod recover;
+mod replay;
+mod resume;
 mod run;
-pub mod skip;
-pub mod status;
-pub mod uninstall;
+mod shadow;
+mod shards;
+mod skip;
+mod status;
+mod uninstall;
 
-pub use output::is_closed_pipe;
+pub use self::process::main;
 
 use crate::{
     base::{command_line, error::Exit},
@@ -27,14 +32,10 @@ use crate::{
     config,
     os::env::Env,
     stop,
-    tools::{
-        check::{self, shards},
-        debezium::{import as import_debezium, shadow},
-    },
 };
 
 /// Runs the command that was asked for. Its results are on stdout; the caller prints the error.
-pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
+async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     match &cli.command {
         Command::Docs { page } => {
             let text = page.map_or_else(docs::list, docs::Page::wrapped);
@@ -69,7 +70,7 @@ pub async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
              [rabbitmq]; `walpost preview` shows what walpost would send"
         )
         .into()),
-        Command::Shadow(options) => shadow::shadow(&config, &env, &options).await,
+        Command::Shadow(options) => shadow::shadow(&config, &env, options).await,
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
         Command::Run(options) => run::run(config, &env, &options).await,
         Command::Consume(options) => consume::consume(&config, &env, &options).await,

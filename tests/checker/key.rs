@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::{Fault, Sight, Stream, Verdict, excerpt, order::Course};
+use walpost::tools::audit::Course;
+
+use super::{Fault, Sight, Stream, Verdict, excerpt};
 
 /// This many runs tell how a violation came about.
 const RUNS: usize = 12;

@@ -1,7 +1,11 @@
 //! Runs with one fault each, and those without.
 
-use super::*;
-use crate::core::wal::position::Lsn;
+use walpost::{
+    core::wal::position::{Lsn, Position},
+    tools::audit::Fault,
+};
+
+use crate::checker::*;
 
 fn event(key: &str, seq: u64) -> Committed {
     Committed {

@@ -1,0 +1,59 @@
+//! `walpost check`: prints the findings.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use anyhow::Context as _;
+
+use super::output::TO_STDOUT;
+use crate::{
+    base::{
+        command_line::{complete, complete_in_json},
+        error::Exit,
+        finding::Findings,
+    },
+    cli,
+    config::Config,
+    os::{
+        env::{Env, Setting},
+        terminal::shown,
+    },
+    sink::profile::Profile,
+    tools::check::{self, report},
+};
+
+pub async fn check(
+    config: &Config,
+    env: &Env,
+    settings: &[Setting],
+    options: &cli::Check,
+) -> anyhow::Result<Exit> {
+    let findings = check::check(config, env, settings, |server| announce(server, options)).await?;
+    print(&findings, Profile::of(config), options)?;
+    Ok(if findings.has_failure() {
+        Exit::Findings
+    } else {
+        Exit::Done
+    })
+}
+
+fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
+    let mut out = anstream::stdout();
+    let printed = if options.json {
+        let json = serde_json::to_string(findings.found())?;
+        writeln!(out, "{}", shown(&complete_in_json(&json)))
+    } else {
+        let text = report(findings.found(), findings.then(), sink, options.all);
+        write!(out, "{}", complete(&text))
+    };
+    printed.context(TO_STDOUT)
+}
+
+/// Names the server that is checked now. Findings are printed at the end, and a server that does not
+/// answer takes time.
+fn announce(server: &str, options: &cli::Check) {
+    let mut err = io::stderr();
+    if !options.json && err.is_terminal() {
+        // The report does not depend on this line.
+        let _ = writeln!(err, "checking {server} …");
+    }
+}

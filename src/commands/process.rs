@@ -1,0 +1,98 @@
+//! Reads the command line, starts the log, runs one command and returns its exit code.
+
+use std::process::ExitCode;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{execute, output::is_closed_pipe};
+use crate::{
+    base::error::Exit,
+    cli::{
+        Cli, Command, Preview,
+        logging::{self, Reader},
+        version,
+    },
+    os::{env::Env, reactor},
+};
+
+/// Must be called before any thread starts. `allocator` has the allocator's name and version.
+///
+/// It is not async, because a future is compiled in the crate that polls it, which would compile much of this one twice.
+pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
+    #[cfg(feature = "static")]
+    find_authorities();
+    let cli = Cli::of_process(|| version::details(allocator));
+    let reader = match cli.command {
+        Command::Run(_) | Command::Consume(_) => Reader::Log,
+        _ => Reader::Person,
+    };
+    let stops_itself = matches!(
+        cli.command,
+        Command::Run(_)
+            | Command::Consume(_)
+            | Command::Replay(_)
+            | Command::Cleanup(_)
+            | Command::Shadow(_)
+            | Command::Audit(_)
+            | Command::Preview(Preview { follow: true, .. })
+    );
+    logging::start(cli.log_format, cli.log_level, reader);
+    let outcome = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .map_err(anyhow::Error::from)
+        .and_then(|runtime| {
+            if !stops_itself {
+                end_as_first_process(&runtime);
+            }
+            let is_publisher = matches!(cli.command, Command::Run(_));
+            let command = execute(cli, Env::of_process());
+            let outcome = match is_publisher {
+                true => reactor::block_on(&runtime, command)?,
+                false => runtime.block_on(command),
+            };
+            // A name look-up that hangs must not keep the process from ending.
+            runtime.shutdown_background();
+            outcome
+        });
+    let exit = outcome.unwrap_or_else(|error| {
+        if is_closed_pipe(&error) {
+            return Exit::Done;
+        }
+        tracing::error!("{error:#}");
+        Exit::of(&error)
+    });
+    ExitCode::from(exit as u8)
+}
+
+/// An OpenSSL of our own does not know where this distribution keeps its certificate authorities. The variables tell all
+/// that use it: the clients of PostgreSQL, Kafka and HTTP.
+#[cfg(feature = "static")]
+fn find_authorities() {
+    let variables = [openssl_probe::ENV_CERT_FILE, openssl_probe::ENV_CERT_DIR];
+    if variables
+        .into_iter()
+        .all(|name| std::env::var_os(name).is_none())
+    {
+        // SAFETY: `main` calls this first, so no other thread reads the environment.
+        unsafe { openssl_probe::try_init_openssl_env_vars() };
+    }
+}
+
+/// The first process of a container dies of no signal that it doesn't listen to.
+fn end_as_first_process(runtime: &tokio::runtime::Runtime) {
+    if std::process::id() != 1 {
+        return;
+    }
+    for (kind, code) in [
+        (SignalKind::terminate(), 143),
+        (SignalKind::interrupt(), 130),
+    ] {
+        runtime.spawn(async move {
+            if let Ok(mut signals) = signal(kind) {
+                signals.recv().await;
+                std::process::exit(code);
+            }
+        });
+    }
+}

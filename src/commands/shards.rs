@@ -1,0 +1,63 @@
+//! Says that a command applies to one shard, or that it needs one.
+
+use crate::{
+    base::error::{Exit, Stop},
+    cli::Command,
+    config::Config,
+    os::env::{Env, Setting},
+    postgres::{
+        client::{conninfo::ConnInfo, sql},
+        slot::{facts::Names, health::only_as_shards, shards::slots_of_shards},
+    },
+    stop,
+};
+
+/// Returns the shard that the configuration names. `1/1` counts too: it says that no shard is meant.
+pub fn named(config: &Config, settings: &[Setting]) -> Option<String> {
+    let is_set =
+        |one: &Setting| one.key == "postgres.shard" && one.value.as_deref() != Some("\"\"");
+    let shard = config.postgres.shard.map(|shard| shard.to_string());
+    shard.or_else(|| settings.iter().any(is_set).then(|| "1/1".into()))
+}
+
+/// Says that a command leaves the other shards out, or refuses one that needs all rows.
+pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
+    let Some(shard) = config.postgres.shard else {
+        return Ok(());
+    };
+    match command {
+        Command::Shadow(_) => {
+            return Err(stop!(
+                Exit::Usage,
+                "a connector publishes the rows of all shards: run `walpost shadow` without `postgres.shard`"
+            ));
+        }
+        Command::Recover(_)
+        | Command::Preview(_)
+        | Command::Audit(_)
+        | Command::Drain(_)
+        | Command::DeadLetters(_)
+        | Command::Replay(_)
+        | Command::Skip(_)
+        | Command::Uninstall(_) => {
+            tracing::info!("this command applies to shard {shard} only; each shard needs its own");
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Refuses a command without a shard if its slot exists only as shards. It needs no right in schema
+/// `walpost`.
+pub async fn refuse_forgotten(config: &Config, env: &Env) -> anyhow::Result<()> {
+    let Ok(names) = Names::of(config) else {
+        return Ok(());
+    };
+    let info = ConnInfo::resolve(&config.postgres, env)?;
+    let client = sql::connect(&info, "walpost:shards").await?;
+    let shards = slots_of_shards(&client, &names.slot).await?;
+    match only_as_shards(&names.slot, shards.iter().map(String::as_str)) {
+        Some((what, fix)) => Err(stop!(Exit::Slot, "{what}: {fix}").into()),
+        None => Ok(()),
+    }
+}
