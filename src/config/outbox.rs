@@ -25,77 +25,152 @@ use crate::{
 
 /// A table to publish. Empty text stands for "none" throughout.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(try_from = "Written")]
+#[serde(remote = "Self", deny_unknown_fields, expecting = "a table")]
 pub struct Outbox {
     pub table: TableName,
+    #[serde(default)]
     pub preset: Preset,
     /// Key `where`: a SQL condition that the rows which are events meet.
+    #[serde(default, rename = "where")]
     pub condition: String,
     /// Key `postgres.shard`.
+    #[serde(skip)]
     pub shard: Option<Shard>,
     /// Template: `{column}` is that column's text, doubled braces are literal.
+    #[serde(default)]
     pub topic: String,
     /// The column whose text is the topic's name, instead of the template.
+    #[serde(default)]
     pub topic_column: String,
     /// Matched against the whole of what template or column give; no match leaves it as it is.
+    #[serde(default)]
     pub topic_regex: String,
     /// What a match becomes: `$1`, `${1}` and `${name}` are the expression's groups, `$$` is a dollar.
+    #[serde(default)]
     pub topic_replacement: String,
     /// The column that becomes the record's key.
+    #[serde(skip)]
     pub key: String,
+    #[serde(default, rename = "key")]
+    written_key: Option<String>,
+    #[serde(default)]
     pub format: Format,
     /// Template of the subject in the registry; `{topic}` is the record's topic.
+    #[serde(default)]
     pub subject: String,
     /// `latest`, `newest-fitting`, a number, or `{column}`.
+    #[serde(default, deserialize_with = "schemas::version")]
     pub subject_version: String,
     /// Fields of a payload that its schema lacks.
+    #[serde(default)]
     pub unknown_fields: UnknownFields,
+    #[serde(default)]
     pub time_precision: TimePrecision,
+    #[serde(default)]
     pub encryption_rules: EncryptionRules,
     /// Template of the message's name, instead of the subject's or the schema's first one.
+    #[serde(default)]
     pub protobuf_message: String,
+    #[serde(default)]
     pub key_format: KeyFormat,
+    #[serde(default)]
     pub key_subject: String,
+    #[serde(default, deserialize_with = "schemas::version")]
     pub key_subject_version: String,
     /// A folder with a JSON Schema file for each event type and schema version.
+    #[serde(default)]
     pub schemas: String,
+    #[serde(default)]
     pub key_encoding: Encoding,
+    #[serde(default)]
     pub value_encoding: Encoding,
     /// Template of the name that the value's schema has.
+    #[serde(default)]
     pub value_schema_name: String,
+    #[serde(default)]
     pub column_text: ColumnText,
     /// The payload is base64, and stands for those bytes.
+    #[serde(default)]
     pub decode_base64: bool,
+    #[serde(default)]
     pub on_poison: OnPoison,
     /// The column that orders reads of the table itself; needed by those commands alone.
+    #[serde(skip)]
     pub order_by: String,
+    #[serde(default, rename = "order_by")]
+    written_order_by: Option<String>,
     /// Instead of `cleanup.keep`.
+    #[serde(default, deserialize_with = "units::duration_or_empty")]
     pub keep: Option<Duration>,
     /// The table in which events wait until they are due.
+    #[serde(default, deserialize_with = "table_or_empty")]
     pub delayed: Option<TableName>,
     /// Transactional logical messages of prefix `walpost` are mapped like the table's rows.
+    #[serde(default)]
     pub messages: bool,
     /// So are JSON objects in messages of these prefixes. A final `*` stands for any rest.
+    #[serde(default)]
     pub message_prefixes: Vec<String>,
     /// The record's timestamp, instead of role `occurred_at`: a time, or milliseconds since 1970.
+    #[serde(default)]
     pub timestamp_column: String,
     /// A serialized trace context (`java.util.Properties`): one header for each of its entries.
+    #[serde(default)]
     pub tracing_column: String,
     /// A payload that is empty or blank is sent as a null value.
+    #[serde(default)]
     pub tombstone_on_empty: bool,
     /// A text payload that holds a JSON object or array is JSON.
+    #[serde(default)]
     pub expand_json: bool,
     /// Fields of a JSON payload that are null.
-    pub json_nulls: Fields,
+    pub json_nulls: Option<Fields>,
     /// Fields of a JSON payload that are empty arrays.
-    pub json_empty_arrays: Fields,
+    pub json_empty_arrays: Option<Fields>,
     /// Attribute `source` of CloudEvents: a template of a URI reference; empty: made of the table's name.
+    #[serde(default)]
     pub cloudevents_source: String,
+    #[serde(default)]
     pub additional: Vec<Additional>,
+    #[serde(skip)]
     pub columns: Columns,
+    #[serde(default, rename = "columns")]
+    written_columns: WrittenColumns,
 }
 
 impl Outbox {
+    /// Fills in what the file leaves to the preset.
+    fn completed(mut self) -> Result<Outbox, String> {
+        self.columns = std::mem::take(&mut self.written_columns).over(Columns::of(self.preset));
+        if !self.topic.is_empty() && !self.topic_column.is_empty() {
+            return Err("`topic` and `topic_column` exclude each other: set one of them".into());
+        }
+        if self.topic.is_empty() && self.topic_column.is_empty() {
+            let off = "columns.aggregate_type is switched off, so set `topic` or `topic_column`";
+            let routed_by = self.columns.aggregate_type.clone().ok_or(off)?;
+            // An expression is for what routes, not for a name that was made of it.
+            if self.topic_regex.is_empty() {
+                self.topic = format!("outbox.event.{{{routed_by}}}");
+            } else {
+                self.topic_column = routed_by;
+            }
+        }
+        self.condition = super::condition::one_line(&self.condition)?;
+        let key = self.written_key.take();
+        self.key = key
+            .or(self.columns.aggregate_id.clone())
+            .unwrap_or_default();
+        self.order_by = self.written_order_by.take().unwrap_or(match self.preset {
+            Preset::Walpost => "seq".into(),
+            Preset::Debezium => String::new(),
+        });
+        if self.expands_for_connect() {
+            self.json_nulls.get_or_insert(Fields::Drop);
+            self.json_empty_arrays.get_or_insert(Fields::Drop);
+        }
+        Ok(self)
+    }
+
     /// Returns the SQL condition for the rows that this publisher has: those of its shard that meet
     /// key `where`. `None`: all rows.
     pub fn row_filter(&self) -> Option<String> {
@@ -123,17 +198,16 @@ impl Outbox {
 }
 
 /// What becomes of certain fields of a JSON payload.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fields {
-    #[default]
     Keep,
     /// Left out, and the payload is rewritten without them.
     Drop,
 }
 
 /// The column of each role; `None`: the role is switched off.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Columns {
     pub event_id: Option<String>,
     pub aggregate_type: Option<String>,
@@ -176,84 +250,6 @@ impl Columns {
     }
 }
 
-/// What the file says, before the preset fills it in.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-struct Written {
-    table: TableName,
-    #[serde(default)]
-    preset: Preset,
-    #[serde(default, rename = "where")]
-    condition: String,
-    topic: Option<String>,
-    #[serde(default)]
-    topic_column: String,
-    #[serde(default)]
-    topic_regex: String,
-    #[serde(default)]
-    topic_replacement: String,
-    key: Option<String>,
-    #[serde(default)]
-    format: Format,
-    #[serde(default)]
-    subject: String,
-    #[serde(default, deserialize_with = "schemas::version")]
-    subject_version: String,
-    #[serde(default)]
-    unknown_fields: UnknownFields,
-    #[serde(default)]
-    time_precision: TimePrecision,
-    #[serde(default)]
-    encryption_rules: EncryptionRules,
-    #[serde(default)]
-    protobuf_message: String,
-    #[serde(default)]
-    key_format: KeyFormat,
-    #[serde(default)]
-    key_subject: String,
-    #[serde(default, deserialize_with = "schemas::version")]
-    key_subject_version: String,
-    #[serde(default)]
-    schemas: String,
-    #[serde(default)]
-    key_encoding: Encoding,
-    #[serde(default)]
-    value_encoding: Encoding,
-    #[serde(default)]
-    value_schema_name: String,
-    #[serde(default)]
-    column_text: ColumnText,
-    #[serde(default)]
-    decode_base64: bool,
-    #[serde(default)]
-    on_poison: OnPoison,
-    order_by: Option<String>,
-    #[serde(default, deserialize_with = "units::duration_or_empty")]
-    keep: Option<Duration>,
-    #[serde(default, deserialize_with = "table_or_empty")]
-    delayed: Option<TableName>,
-    #[serde(default)]
-    messages: bool,
-    #[serde(default)]
-    message_prefixes: Vec<String>,
-    #[serde(default)]
-    timestamp_column: String,
-    #[serde(default)]
-    tracing_column: String,
-    #[serde(default)]
-    tombstone_on_empty: bool,
-    #[serde(default)]
-    expand_json: bool,
-    json_nulls: Option<Fields>,
-    json_empty_arrays: Option<Fields>,
-    #[serde(default)]
-    cloudevents_source: String,
-    #[serde(default)]
-    additional: Vec<Additional>,
-    #[serde(default)]
-    columns: WrittenColumns,
-}
-
 fn table_or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<TableName>, D::Error> {
     match String::deserialize(from)?.as_str() {
         "" => Ok(None),
@@ -261,7 +257,7 @@ fn table_or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<TableName
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 struct WrittenColumns {
     event_id: Option<Column>,
@@ -275,6 +271,7 @@ struct WrittenColumns {
     occurred_at: Option<Column>,
 }
 
+#[derive(Clone, Debug)]
 enum Column {
     Named(String),
     Off,
@@ -327,85 +324,11 @@ impl WrittenColumns {
     }
 }
 
-impl TryFrom<Written> for Outbox {
-    type Error = String;
-
-    fn try_from(written: Written) -> Result<Outbox, String> {
-        let columns = written.columns.over(Columns::of(written.preset));
-        let routed_by = || {
-            columns.aggregate_type.clone().ok_or_else(|| {
-                "columns.aggregate_type is switched off, so set `topic` or `topic_column`"
-                    .to_owned()
-            })
-        };
-        let (topic, topic_column) = match (written.topic.unwrap_or_default(), written.topic_column)
-        {
-            (topic, column) if !topic.is_empty() && !column.is_empty() => {
-                return Err(
-                    "`topic` and `topic_column` exclude each other: set one of them".into(),
-                );
-            }
-            (topic, column) if topic.is_empty() && column.is_empty() => {
-                // An expression is for what routes, not for a name that was made of it.
-                match written.topic_regex.is_empty() {
-                    true => (format!("outbox.event.{{{}}}", routed_by()?), column),
-                    false => (topic, routed_by()?),
-                }
-            }
-            given => given,
-        };
-        let order_by = || match written.preset {
-            Preset::Walpost => "seq".into(),
-            Preset::Debezium => String::new(),
-        };
-        let mut outbox = Outbox {
-            table: written.table,
-            preset: written.preset,
-            condition: super::condition::one_line(&written.condition)?,
-            shard: None,
-            topic,
-            topic_column,
-            topic_regex: written.topic_regex,
-            topic_replacement: written.topic_replacement,
-            key: written
-                .key
-                .unwrap_or_else(|| columns.aggregate_id.clone().unwrap_or_default()),
-            format: written.format,
-            subject: written.subject,
-            subject_version: written.subject_version,
-            unknown_fields: written.unknown_fields,
-            time_precision: written.time_precision,
-            encryption_rules: written.encryption_rules,
-            protobuf_message: written.protobuf_message,
-            key_format: written.key_format,
-            key_subject: written.key_subject,
-            key_subject_version: written.key_subject_version,
-            schemas: written.schemas,
-            key_encoding: written.key_encoding,
-            value_encoding: written.value_encoding,
-            value_schema_name: written.value_schema_name,
-            column_text: written.column_text,
-            decode_base64: written.decode_base64,
-            on_poison: written.on_poison,
-            order_by: written.order_by.unwrap_or_else(order_by),
-            keep: written.keep,
-            delayed: written.delayed,
-            messages: written.messages,
-            message_prefixes: written.message_prefixes,
-            timestamp_column: written.timestamp_column,
-            tracing_column: written.tracing_column,
-            tombstone_on_empty: written.tombstone_on_empty,
-            expand_json: written.expand_json,
-            json_nulls: written.json_nulls.unwrap_or_default(),
-            json_empty_arrays: written.json_empty_arrays.unwrap_or_default(),
-            cloudevents_source: written.cloudevents_source,
-            additional: written.additional,
-            columns,
-        };
-        if outbox.expands_for_connect() {
-            outbox.json_nulls = written.json_nulls.unwrap_or(Fields::Drop);
-            outbox.json_empty_arrays = written.json_empty_arrays.unwrap_or(Fields::Drop);
-        }
-        Ok(outbox)
+impl<'de> Deserialize<'de> for Outbox {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        // This is the derived function, which `remote` makes an inherent one.
+        Outbox::deserialize(from)?
+            .completed()
+            .map_err(D::Error::custom)
     }
 }
