@@ -4,4 +4,5 @@ pub mod connect;
 pub(crate) mod framed;
 pub(crate) mod session;
 pub(crate) mod stream;
+pub(crate) mod transactions;
 pub(crate) mod truncate;

@@ -16,10 +16,7 @@ use crate::{
         quiet::Quiet,
         record::relation::{Relations, Shape, Table},
         wal::{
-            pgoutput::{
-                Change, Relation, Tuple,
-                message::{ServerMessage, StatusUpdate},
-            },
+            pgoutput::{Change, Relation, Tuple, message::StatusUpdate},
             position::{Lsn, PgTime, Position},
         },
     },
@@ -33,6 +30,7 @@ use crate::{
         replication::{
             connect,
             stream::{Event, Replication, Stream},
+            transactions::TransactionReader,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -62,17 +60,9 @@ pub struct SlotCopy<'a> {
     stream: Stream<Socket>,
     relations: Relations,
     quiet: Quiet,
-    /// How far the server is.
-    seen: Lsn,
-    transaction: Option<Open>,
+    reader: TransactionReader,
     /// A server that gets no further for so long is given up.
     patience: Duration,
-}
-
-/// The transaction whose rows are coming.
-struct Open {
-    position: Position,
-    committed_at: PgTime,
 }
 
 /// A temporary copy that keeps its WAL, and needs no attention until it is read.
@@ -159,8 +149,7 @@ impl<'a> SlotCopy<'a> {
             stream: connection.into_stream(config.longest_message()),
             relations,
             quiet: Quiet::new(facts.record.as_ref().and_then(|r| r.quiet_key.clone())),
-            seen: Lsn::ZERO,
-            transaction: None,
+            reader: TransactionReader::START,
             patience: config.postgres.receive_timeout,
         })
     }
@@ -172,8 +161,7 @@ impl<'a> SlotCopy<'a> {
 
     /// All that was committed before this position was read.
     pub fn is_past(&self, target: Lsn) -> bool {
-        let open = self.transaction.as_ref();
-        open.map_or(self.seen, |open| open.position.commit) >= target
+        self.reader.open().unwrap_or(self.reader.seen()) >= target
     }
 
     /// Reads until [`SlotCopy::is_past`], or until `on_row` returns `false`, as this does then.
@@ -204,8 +192,8 @@ impl<'a> SlotCopy<'a> {
     /// ends a connection that sends none.
     pub fn ask(&mut self) {
         self.stream.queue_status(&StatusUpdate {
-            received: self.seen,
-            confirmed: Some(ConfirmedLsn::of_copy(self.seen)),
+            received: self.reader.seen(),
+            confirmed: Some(ConfirmedLsn::of_copy(self.reader.seen())),
             reply_requested: true,
         });
     }
@@ -218,7 +206,7 @@ impl<'a> SlotCopy<'a> {
         Err(anyhow!(
             "PostgreSQL made no progress for {} s: it is at {}, and the WAL ended at {target}",
             self.patience.as_secs(),
-            self.seen,
+            self.reader.seen(),
         ))
     }
 
@@ -252,23 +240,17 @@ impl<'a> SlotCopy<'a> {
                 return Ok(false);
             }
         };
-        match ServerMessage::parse(&frame)? {
-            ServerMessage::Keepalive { wal_end, .. } => {
-                let is_further = wal_end > self.seen;
-                self.seen = self.seen.max(wal_end);
-                Ok(is_further)
-            }
-            ServerMessage::XLogData { data, .. } => {
-                self.on_change(Change::parse(data)?, on_row).await?;
-                Ok(true)
-            }
+        let before = self.reader.seen();
+        match self.reader.read(&frame)? {
+            None => Ok(self.reader.seen() > before),
+            Some(change) => self.on_change(change, on_row).await.map(|()| true),
         }
     }
 
     fn missed(&self) -> anyhow::Error {
         let missed = Missed {
             publication: self.publication.clone(),
-            after: self.seen,
+            after: self.reader.seen(),
         };
         Stop::new(Exit::Slot, missed).into()
     }
@@ -279,28 +261,10 @@ impl<'a> SlotCopy<'a> {
         on_row: impl FnOnce(Row<'_>),
     ) -> anyhow::Result<()> {
         match change {
-            Change::Begin {
-                commit_lsn,
-                committed_at,
-                ..
-            } => {
-                let position = Position {
-                    commit: commit_lsn,
-                    ordinal: 0,
-                };
-                self.transaction = Some(Open {
-                    position,
-                    committed_at,
-                });
-            }
-            Change::Commit { end_lsn, .. } => {
-                self.transaction = None;
-                self.quiet.commit();
-                self.seen = self.seen.max(end_lsn);
-            }
+            Change::Commit { .. } => _ = self.quiet.commit(),
             Change::Relation(relation) => self.learn(&relation).await?,
             Change::Insert { relation, tuple } => {
-                let (position, committed_at) = self.count()?;
+                let (position, committed_at) = self.reader.count()?;
                 if let Some(Table::Ours(shape)) = self.relations.table(relation)
                     && !self.quiet.leaves_out()
                 {
@@ -319,7 +283,7 @@ impl<'a> SlotCopy<'a> {
                 length,
                 ..
             } => {
-                let (position, committed_at) = self.count()?;
+                let (position, committed_at) = self.reader.count()?;
                 self.quiet.hear(prefix, content);
                 if let Some(messages) = self.relations.messages_of(prefix)
                     && !self.quiet.leaves_out()
@@ -333,14 +297,13 @@ impl<'a> SlotCopy<'a> {
                     });
                 }
             }
-            Change::Message { .. } | Change::Ignored(_) => {}
+            Change::Begin { .. } | Change::Message { .. } | Change::Ignored(_) => {}
         }
         Ok(())
     }
 
     async fn learn(&mut self, relation: &Relation) -> anyhow::Result<()> {
-        let open = self.transaction.as_ref();
-        let commit = open.map_or(Lsn::ZERO, |open| open.position.commit);
+        let commit = self.reader.open().unwrap_or(Lsn::ZERO);
         // A type that is younger than our look at the catalogue.
         if !self.relations.learn(relation, commit) {
             self.relations.know(known_types(self.client).await?);
@@ -350,14 +313,6 @@ impl<'a> SlotCopy<'a> {
             self.stream.reads(table, is_read);
         }
         Ok(())
-    }
-
-    /// Counts an Insert or a transactional Message, ours or not.
-    fn count(&mut self) -> anyhow::Result<(Position, PgTime)> {
-        let open = self.transaction.as_mut();
-        let open = open.context("internal error: a change outside of a transaction")?;
-        open.position.ordinal += 1;
-        Ok((open.position, open.committed_at))
     }
 }
 

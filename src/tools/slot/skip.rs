@@ -23,10 +23,7 @@ use crate::{
     core::{
         record::{column_types::Types, relation::Relations},
         wal::{
-            pgoutput::{
-                Change,
-                message::{ServerMessage, StatusUpdate},
-            },
+            pgoutput::{Change, message::StatusUpdate},
             position::Lsn,
         },
     },
@@ -39,6 +36,7 @@ use crate::{
         replication::{
             connect,
             stream::{Event, Stream},
+            transactions::TransactionReader,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -218,9 +216,10 @@ impl Skip {
         stream: &mut Stream<tls::Stream>,
         relations: Relations,
     ) -> anyhow::Result<Proof> {
-        let mut open: Option<Lsn> = None;
+        let mut reader = TransactionReader::START;
         let mut decoded = 0;
         loop {
+            let open = reader.open();
             let frame = match stream.next(true).await {
                 Ok(Event::Data(frame)) => frame,
                 Ok(Event::Notice(_)) => continue,
@@ -254,9 +253,9 @@ impl Skip {
                 },
                 Err(Failure::Stop(stop)) => return Err(stop.into()),
             };
-            match ServerMessage::parse(&frame)? {
-                ServerMessage::Keepalive { wal_end, .. } => {
-                    if open.is_none() && wal_end > self.at {
+            match reader.read(&frame)? {
+                None => {
+                    if open.is_none() && reader.seen() > self.at {
                         let why = "the slot has no such transaction of the publication";
                         return Err(self.refuse(why).into());
                     }
@@ -267,20 +266,19 @@ impl Skip {
                         reply_requested: false,
                     });
                 }
-                ServerMessage::XLogData { data, .. } => match Change::parse(data)? {
+                Some(change) => match change {
                     Change::Begin { commit_lsn, .. } => {
                         if commit_lsn > self.at {
                             let why = format!("the next one in the slot commits at {commit_lsn}");
                             return Err(self.refuse(&why).into());
                         }
-                        open = Some(commit_lsn);
                     }
                     Change::Commit { .. } if open == Some(self.at) => {
                         let why = "it can be decoded: `walpost run` publishes it. If that lacks the memory, run this command under a lower memory limit";
                         return Err(self.refuse(why).into());
                     }
                     // PostgreSQL 14 sends transactions without content too.
-                    Change::Commit { .. } => open = None,
+                    Change::Commit { .. } => {}
                     Change::Relation(relation) => {
                         stream.reads(relation.id, relations.is_ours(&relation));
                     }
