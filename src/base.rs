@@ -5,5 +5,6 @@ pub(crate) mod command_line;
 pub mod error;
 pub mod faults;
 pub(crate) mod finding;
+pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;

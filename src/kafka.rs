@@ -1,17 +1,31 @@
 //! The parts of Kafka's clients that sink, consumer and tools share: logins, settings, questions to the cluster, and
 //! reading topics outside a group.
 
-pub(crate) mod bootstrap;
-pub(crate) mod cluster;
-pub(crate) mod credential_files;
-pub mod errors;
-pub(crate) mod factory;
-pub(crate) mod group_rights;
+mod bootstrap;
+mod cluster;
+mod credential_files;
+mod errors;
+mod factory;
+mod group_rights;
 pub(crate) mod log_line;
-pub(crate) mod metadata;
+mod metadata;
+pub(crate) mod reader;
 pub mod settings;
-pub(crate) mod tokens;
-pub(crate) mod tools;
-pub(crate) mod topic_id;
-pub(crate) mod topic_reader;
-pub(crate) mod topic_scan;
+mod tokens;
+mod tools;
+mod topic_id;
+mod topic_scan;
+
+pub use self::errors::check_properties;
+pub(crate) use self::{
+    bootstrap::Bootstrap,
+    cluster::{Broker, Caller, Cluster, Found, Settings},
+    credential_files::Files,
+    errors::{code_name, no_producer},
+    factory::{Client, Factory},
+    group_rights::may_join,
+    metadata::{answer, from_advertised, reaches},
+    tools::Tools,
+    topic_id::{NoAnswer, may_write, topic_id},
+    topic_scan::{Next, Ranges, Scan},
+};

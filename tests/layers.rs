@@ -125,7 +125,14 @@ const NOT_IN_CORE: [&str; 9] = [
 ];
 
 /// Where the Kafka client may be named.
-const KAFKA_CLIENT: [&str; 5] = ["kafka", "sink/kafka", "consume", "config", "cli/version"];
+const KAFKA_CLIENT: [&str; 6] = [
+    "tools/debezium/shadow/topics",
+    "kafka",
+    "sink/kafka",
+    "consume",
+    "config",
+    "cli/version",
+];
 
 /// Records of facts, which stay valid whatever is written into a field.
 const PLAIN_DATA: [&str; 4] = [

@@ -38,17 +38,8 @@ pub struct Audit {
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,
 
-    /// Rows before this time
-    #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
-    pub to: Option<Timestamp>,
-
-    /// Rows from this number on, by column order_by
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub from_seq: Option<i64>,
-
-    /// Rows up to and including this number
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub to_seq: Option<i64>,
+    #[command(flatten)]
+    pub bounds: Bounds,
 
     /// Also compare key, value and headers with what today's configuration makes of the row
     #[arg(long)]
@@ -69,6 +60,22 @@ pub struct Audit {
     /// Print one JSON object
     #[arg(long)]
     pub json: bool,
+}
+
+// The flags of a range that `audit` and `replay` share. Their `--from` differ in the default.
+#[derive(Clone, Debug, Args)]
+pub struct Bounds {
+    /// Rows before this time
+    #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
+    pub to: Option<Timestamp>,
+
+    /// Rows from this number on, by column order_by
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub from_seq: Option<i64>,
+
+    /// Rows up to and including this number
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub to_seq: Option<i64>,
 }
 
 fn memory(text: &str) -> Result<u64, String> {

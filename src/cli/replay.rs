@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 
+use super::audit::Bounds;
 use crate::base::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
@@ -18,17 +19,8 @@ pub struct Replay {
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,
 
-    /// Rows before this time
-    #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
-    pub to: Option<Timestamp>,
-
-    /// Rows from this number on, by column order_by
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub from_seq: Option<i64>,
-
-    /// Rows up to and including this number
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub to_seq: Option<i64>,
+    #[command(flatten)]
+    pub bounds: Bounds,
 
     /// Maximum rows per second [default: no limit]
     #[arg(long, value_name = "N/s", value_parser = rate)]
@@ -87,8 +79,8 @@ mod tests {
         assert_eq!(
             (
                 replay.table.as_ref().unwrap().to_string().as_str(),
-                replay.from_seq,
-                replay.to_seq
+                replay.bounds.from_seq,
+                replay.bounds.to_seq
             ),
             ("public.outbox", Some(5), Some(9))
         );

@@ -19,7 +19,7 @@ use crate::{
     },
     cli,
     config::{Config, mappings},
-    kafka::topic_scan::Scan,
+    kafka::Scan,
     os::{env::Env, shutdown::Shutdown},
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     stop,
@@ -83,16 +83,16 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
 }
 
 fn options(flags: &cli::Audit) -> Result<Options, Stop> {
-    TimeRange::new(flags.from, flags.to).map_err(|why| stop!(Exit::Usage, "{why}"))?;
-    let window = match (flags.from_seq, flags.to_seq) {
+    TimeRange::new(flags.from, flags.bounds.to).map_err(|why| stop!(Exit::Usage, "{why}"))?;
+    let window = match (flags.bounds.from_seq, flags.bounds.to_seq) {
         (Some(from), Some(to)) if from > to => {
             return Err(stop!(
                 Exit::Usage,
                 "--from-seq {from} is above --to-seq {to}: swap the two numbers"
             ));
         }
-        (None, None) if flags.from.is_none() && flags.to.is_none() => Asked::Usual,
-        (None, None) => Asked::Times(flags.from, flags.to),
+        (None, None) if flags.from.is_none() && flags.bounds.to.is_none() => Asked::Usual,
+        (None, None) => Asked::Times(flags.from, flags.bounds.to),
         (from, to) => Asked::Numbers(from, to),
     };
     Ok(Options {

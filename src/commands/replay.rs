@@ -57,7 +57,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
-    out.print_time_range(options.from, options.to)?;
+    out.print_time_range(options.from, options.bounds.to)?;
     let index = chosen_table(config, &names, options)?;
     // Also for a dry run: it is to fail where the real one would.
     with_sink!(config, Io => Io::validate(config))?;
@@ -87,7 +87,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let replayed = Chosen::of(&selection);
     let total = selection.count().await?;
     selection.reader().end().await?;
-    let gaps = sequence_gaps::between(&selection, options.from_seq, options.to_seq).await?;
+    let gaps =
+        sequence_gaps::between(&selection, options.bounds.from_seq, options.bounds.to_seq).await?;
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
     }
@@ -167,7 +168,7 @@ async fn restrict(
     options: &cli::Replay,
 ) -> anyhow::Result<Nulls> {
     let name = table(&outbox.table);
-    if options.from.is_none() && options.to.is_none() {
+    if options.from.is_none() && options.bounds.to.is_none() {
         if let Some(other) = sequence_gaps::other_type(selection.reader()).await? {
             return Err(stop!(
                 Exit::Usage,
@@ -176,7 +177,7 @@ async fn restrict(
             )
             .into());
         }
-        selection.only_numbers(options.from_seq, options.to_seq);
+        selection.only_numbers(options.bounds.from_seq, options.bounds.to_seq);
         return Nulls::count(selection, &[&outbox.order_by]).await;
     }
     let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
@@ -184,7 +185,7 @@ async fn restrict(
     let limited = match column {
         None => Err("no column has role occurred_at".to_owned()),
         Some(column) => selection
-            .only_times(column, options.from, options.to)
+            .only_times(column, options.from, options.bounds.to)
             .map(|()| column),
     };
     let column = limited.map_err(|why| {

@@ -17,16 +17,11 @@ use crate::{
     },
     consume::{
         consumer::{Consumer, Handler, reader},
-        group::LastFailure,
         queue, queue_gap,
         start::{self, Topic, compare},
         subscription::Subscription,
     },
-    kafka::{
-        cluster::{Cluster, Settings},
-        factory::{self, Factory},
-        settings::main_producer,
-    },
+    kafka::{self, Cluster, Factory, Settings, reader::LastFailure, settings::main_producer},
     postgres::client::conninfo::ConnInfo,
 };
 
@@ -162,8 +157,7 @@ async fn ask<T: Send + 'static>(
 ) -> anyhow::Result<T> {
     let mut factory = reader(config, consumer)?;
     factory.settings.set("enable.partition.eof", "true");
-    let client: factory::Client<BaseConsumer<LastFailure>> =
-        factory.create(LastFailure::default())?;
+    let client: kafka::Client<BaseConsumer<LastFailure>> = factory.create(LastFailure::default())?;
     let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
     // Closing it waits for the group's coordinator, without a limit.
     let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;

@@ -26,7 +26,7 @@ use crate::{
         consumer::{BEFORE_TOPIC, CONCURRENCY, From},
         kafka::{consumer_settings, read_property_files},
     },
-    kafka::{errors::check_properties, factory::Factory, settings::member},
+    kafka::{Factory, check_properties, settings::member},
     postgres::client::quote::table,
     stop,
 };

@@ -14,7 +14,7 @@ use crate::{
         Config,
         kafka::{consumer_settings, read_property_files},
     },
-    kafka::{factory::Factory, settings::probe_producer},
+    kafka::{Factory, settings::probe_producer},
     observe::snapshot::UNANSWERED,
     sink::{
         contact::{Contact, OnContact},

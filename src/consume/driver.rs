@@ -33,7 +33,7 @@ use super::{
 use crate::{
     base::error::{Exit, Stop},
     core::dead_letter::circuit_breaker::Guard,
-    kafka::{bootstrap::Bootstrap, factory::Factory},
+    kafka::{Bootstrap, Factory},
     os::shutdown::Shutdown,
     postgres::client::conninfo::ConnInfo,
     stop,

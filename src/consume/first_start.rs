@@ -14,7 +14,7 @@ use super::{
     consumer::Consumer,
     start::{Ends, Topic, client_without_group},
 };
-use crate::{config::consumer::From, kafka::factory::Factory, postgres::client::error::explain};
+use crate::{config::consumer::From, kafka::Factory, postgres::client::error::explain};
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 

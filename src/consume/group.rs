@@ -4,7 +4,7 @@ pub mod offsets;
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread::sleep,
@@ -24,8 +24,9 @@ use tracing::debug;
 use super::progress::{Progress, Source};
 use crate::{
     kafka::{
-        factory::{Client, Factory},
-        log_line::{LogLine, failure, is_refused_login, without_guess},
+        Client, Factory,
+        log_line::{failure, is_refused_login, without_guess},
+        reader::LastFailure,
     },
     net::token::issuer::ISSUER,
 };
@@ -68,51 +69,6 @@ impl Context {
         failure
     }
 }
-
-/// Why a connection to a broker last failed. The client library says that only in its log.
-#[derive(Default)]
-pub struct LastFailure(Mutex<Option<String>>);
-
-impl LastFailure {
-    fn get(&self) -> Option<String> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.clone()
-    }
-
-    fn set(&self, failure: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = failure;
-    }
-
-    /// Adds the cause to an error of a client that is not polled otherwise. Blocks briefly.
-    pub fn explain(client: &BaseConsumer<Self>, error: KafkaError) -> anyhow::Error {
-        let end = Instant::now() + Duration::from_millis(200);
-        while Instant::now() < end {
-            client.poll(Duration::from_millis(20));
-        }
-        match client.context().get() {
-            Some(cause) => anyhow::anyhow!("{error}: {cause}"),
-            None => error.into(),
-        }
-    }
-}
-
-impl ClientContext for LastFailure {
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        debug!(facility, "{message}");
-        if let LogLine::Failure(text) = LogLine::of(facility, message) {
-            // With its times each repetition would be news to the log.
-            self.set(text.split(" (after ").next().map(str::to_owned));
-        }
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        debug!(%error, "{reason}");
-    }
-
-    fn stats_raw(&self, _: &[u8]) {}
-}
-
-impl ConsumerContext for LastFailure {}
 
 pub type Member = Client<StreamConsumer<Context>>;
 

@@ -4,7 +4,6 @@
 use std::{
     borrow::Cow,
     ops::Range,
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -33,6 +32,7 @@ use crate::{
         dead_letter::messages::{Class, Fault},
         record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
     },
+    kafka::reader::headers_of,
     stop,
 };
 
@@ -120,16 +120,8 @@ impl Records {
 /// The record, owned, with the attributes of its event.
 fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
     let (partition, offset) = (message.partition(), message.offset());
-    let mut headers = Vec::new();
-    if let Some(all) = message.headers() {
-        for at in 0..all.count() {
-            // The client library's wrapper panics at a name that is not UTF-8. Such a header is left out.
-            let one = catch_unwind(AssertUnwindSafe(|| all.try_get(at)));
-            if let Ok(Some(header)) = one {
-                headers.push((header.key.to_owned(), header.value.map(<[u8]>::to_vec)));
-            }
-        }
-    }
+    let headers = headers_of(message).map(|(name, value)| (name.into(), value.map(Vec::from)));
+    let mut headers: Vec<_> = headers.collect();
     if consumer.adds_topic_header {
         headers.push((
             TOPIC_HEADER.to_owned(),

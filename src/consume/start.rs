@@ -14,7 +14,7 @@ use tracing::warn;
 use super::{
     consumer::{Consumer, Handler},
     first_start::{self, Attempts, Beginning},
-    group::{LastFailure, offsets},
+    group::offsets,
     guard,
     progress::Progress,
     queue,
@@ -22,10 +22,7 @@ use super::{
 use crate::{
     base::error::{Exit, Failure, Stop},
     config::consumer::From,
-    kafka::{
-        factory::{self, Factory},
-        topic_id::topic_id,
-    },
+    kafka::{self, Factory, reader::LastFailure, topic_id},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         slot::schema_version,
@@ -77,7 +74,7 @@ struct NoPartitions {
 /// Makes a client for questions about topics. Blocks.
 pub(super) fn client_without_group(
     factory: &Factory,
-) -> anyhow::Result<factory::Client<BaseConsumer<LastFailure>>> {
+) -> anyhow::Result<kafka::Client<BaseConsumer<LastFailure>>> {
     factory.wait_for_token()?;
     // Closing a client with a group waits for its coordinator, without a limit.
     let mut factory = factory.clone();
@@ -137,8 +134,7 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
 /// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
 fn has_offsets(factory: &Factory, topic: &Topic) -> anyhow::Result<bool> {
     let client = factory.create(LastFailure::default());
-    let client: factory::Client<BaseConsumer<LastFailure>> =
-        client.context("make a Kafka client")?;
+    let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     let found = offsets::from_outside(&client, &topic.name, &partitions);
     Ok(!found

@@ -30,7 +30,7 @@ use crate::{
     config::Config,
     core::dead_letter::circuit_breaker::Guard,
     dead_letters::operator_session::OperatorSession,
-    kafka::{credential_files::Files, factory::Factory, log_line::with_login_hint},
+    kafka::{Factory, Files, log_line::with_login_hint},
     os::{
         retry::{Attempted, Retried, keep_trying},
         shutdown::Shutdown,

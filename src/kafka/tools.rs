@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
+    base::command_line::shell_quoted,
     config::{Config, Kafka, Outbox},
     core::sink::ClosureKind,
 };
@@ -103,8 +104,8 @@ impl Tools {
 
     /// Lets a consumer join its group, whose name may have any character.
     pub fn allow_group(&self, group: &str) -> String {
-        let group = group.replace('\'', r"'\''");
-        self.acl(&format!("--operation Read --group '{group}'"))
+        let group = shell_quoted(group);
+        self.acl(&format!("--operation Read --group {group}"))
     }
 
     pub fn allow_idempotence(&self) -> String {

@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     thread,
     time::{Duration, Instant},
@@ -16,25 +15,20 @@ use rdkafka::{
     Message as _, Offset, TopicPartitionList,
     admin::{AdminClient, AdminOptions, ResourceSpecifier},
     client::DefaultClientContext,
-    consumer::{BaseConsumer, Consumer as _},
+    consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
-    message::{BorrowedMessage, Headers as _},
+    message::Headers as _,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::{
-    config::{
-        Config,
-        kafka::{PARTITIONER, producer_settings, read_property_files},
-    },
-    consume::group::LastFailure,
+    config::Config,
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        errors::check_properties,
         factory::{Client, Factory},
         metadata::answer,
-        settings,
+        reader::{LastFailure, Reader, Record, configure, offsets, offsets_in},
         tools::Tools,
     },
 };
@@ -47,8 +41,6 @@ const OPEN_TRANSACTION: Duration = Duration::from_secs(5);
 
 /// A partition that is new, or whose leader changes, refuses requests for a moment.
 const ATTEMPTS: u32 = 5;
-
-type Consumer = Client<BaseConsumer<LastFailure>>;
 
 /// Offsets by partition.
 pub type Ranges = BTreeMap<i32, Range<i64>>;
@@ -67,44 +59,6 @@ pub struct Read {
     pub is_complete: bool,
     /// An offset had no record, as after a compaction.
     pub has_gaps: bool,
-}
-
-pub struct Record<'a>(BorrowedMessage<'a>);
-
-impl Record<'_> {
-    pub fn partition(&self) -> i32 {
-        self.0.partition()
-    }
-
-    pub fn offset(&self) -> i64 {
-        self.0.offset()
-    }
-
-    /// In milliseconds since 1970.
-    pub fn timestamp(&self) -> i64 {
-        self.0.timestamp().to_millis().unwrap_or_default()
-    }
-
-    pub fn key(&self) -> Option<&[u8]> {
-        self.0.key()
-    }
-
-    pub fn value(&self) -> Option<&[u8]> {
-        self.0.payload()
-    }
-
-    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        // The client library's wrapper panics at a name that is not UTF-8. Such a header is left out.
-        let headers = self.0.headers().into_iter().flat_map(|all| {
-            let get = move |at| catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()?;
-            (0..all.count()).filter_map(get)
-        });
-        headers.map(|header| (header.key.as_bytes(), header.value))
-    }
-
-    pub fn header(&self, name: &str) -> Option<&[u8]> {
-        self.headers().find(|one| one.0 == name.as_bytes())?.1
-    }
 }
 
 /// A client that is closed on a thread of its own, because closing can wait for a broker without a limit.
@@ -129,8 +83,8 @@ pub struct Scan {
     /// Of clients without a group, which close at once even if no broker answers.
     factory: Factory,
     reader_factory: Factory,
-    asker: Detached<Consumer>,
-    reader: Detached<Consumer>,
+    asker: Detached<Reader>,
+    reader: Detached<Reader>,
     admin: Detached<Client<AdminClient<DefaultClientContext>>>,
     partitioner: Partitioner,
     tools: Tools,
@@ -148,21 +102,16 @@ impl Scan {
         timeout: Duration,
         stop: CancellationToken,
     ) -> anyhow::Result<Scan> {
-        let mut properties = producer_settings(&config.kafka)?;
-        properties.extend(read_property_files(&config.kafka)?);
-        let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
-        let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, value)| value));
-        let mut settings = settings::reader(&config.kafka.brokers, &properties, client_id);
-        settings
-            .set("allow.auto.create.topics", "false")
+        let tuning = [
             // The client counts what it reads ahead as compressed, so it may be many times as much here.
-            .set("queued.max.messages.kbytes", "4096")
-            .set("fetch.message.max.bytes", "262144")
-            .set("queued.min.messages", "20000")
-            .set("fetch.queue.backoff.ms", "1")
-            .set("fetch.wait.max.ms", "10");
-        check_properties(&settings)?;
-        let reader_factory = Factory::new(settings.clone(), &config.kafka);
+            ("queued.max.messages.kbytes", "4096"),
+            ("fetch.message.max.bytes", "262144"),
+            ("queued.min.messages", "20000"),
+            ("fetch.queue.backoff.ms", "1"),
+            ("fetch.wait.max.ms", "10"),
+        ];
+        let (reader_factory, partitioner) = configure(config, client_id, &tuning)?;
+        let mut settings = reader_factory.settings.clone();
         // The ends of the partitions must include records that lie behind an open transaction.
         settings
             .remove("group.id")
@@ -311,21 +260,15 @@ impl Scan {
         if partitions.is_empty() {
             return Ok(BTreeMap::new());
         }
-        self.ask(|client, timeout| {
-            let mut list = TopicPartitionList::new();
-            for partition in partitions {
-                list.add_partition_offset(topic, *partition, at)?;
-            }
-            let found = client.offsets_for_times(list, timeout)?;
-            found.elements().iter().try_for_each(|one| one.error())?;
-            Ok(offsets_in(&found))
-        })
+        let places = || partitions.iter().map(|partition| (topic, *partition));
+        let found = self.ask(|client, timeout| offsets(client, places(), at, timeout))?;
+        Ok(found.into_iter().map(|(place, at)| (place.1, at)).collect())
     }
 
     /// All attempts together take no longer than the timeout.
     fn ask<T>(
         &mut self,
-        request: impl Fn(&Consumer, Duration) -> KafkaResult<T>,
+        request: impl Fn(&Reader, Duration) -> KafkaResult<T>,
     ) -> anyhow::Result<T> {
         self.answers = false;
         let client = self
@@ -355,7 +298,7 @@ impl Scan {
 
 /// One call of [`Scan::read`].
 struct Reading<'a> {
-    client: &'a Consumer,
+    client: &'a Reader,
     topic: &'a str,
     /// What is not read yet.
     left: Ranges,
@@ -427,7 +370,7 @@ impl Reading<'_> {
 
     /// Only the client's own position passes the markers of Kafka's transactions.
     fn pass_markers(&mut self) -> KafkaResult<()> {
-        for (partition, position) in offsets_in(&self.client.position()?) {
+        for ((_, partition), position) in offsets_in(&self.client.position()?) {
             if self
                 .left
                 .get(&partition)
@@ -450,15 +393,4 @@ impl Reading<'_> {
 fn denied(tools: &Tools, topic: &str) -> anyhow::Error {
     let allow = tools.allow_reading(topic);
     anyhow!("this login may not read topic {topic}: allow it with `{allow}`")
-}
-
-fn offsets_in(list: &TopicPartitionList) -> BTreeMap<i32, i64> {
-    let known = list
-        .elements()
-        .into_iter()
-        .filter_map(|one| match one.offset() {
-            Offset::Offset(offset) => Some((one.partition(), offset)),
-            _ => None,
-        });
-    known.collect()
 }

@@ -10,6 +10,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -33,6 +34,7 @@ use openssl::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
+    time::timeout,
 };
 use tokio_openssl::SslStream;
 
@@ -55,7 +57,19 @@ pub struct Response {
 impl Client {
     /// `ca_file` has the certificates to trust instead of the system's. It is read for each connection.
     pub fn new(ca_file: Option<PathBuf>) -> Self {
-        let connector = Connector { ca_file };
+        Client::of(Connector {
+            ca_file,
+            timeout: Duration::MAX,
+        })
+    }
+
+    /// For an address at which nothing may answer.
+    pub fn with_connect_timeout(timeout: Duration) -> Self {
+        let ca_file = None;
+        Client::of(Connector { ca_file, timeout })
+    }
+
+    fn of(connector: Connector) -> Self {
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new());
         Client {
@@ -129,6 +143,7 @@ impl Connection for Box<dyn Stream> {
 #[derive(Clone)]
 struct Connector {
     ca_file: Option<PathBuf>,
+    timeout: Duration,
 }
 
 impl Connector {
@@ -137,7 +152,8 @@ impl Connector {
         let is_tls = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
         let name = host.trim_matches(['[', ']']);
-        let stream = TcpStream::connect((name, port)).await;
+        let stream = timeout(self.timeout, TcpStream::connect((name, port))).await;
+        let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let stream = stream.with_context(|| format!("connect to {host}:{port}"))?;
         stream.set_nodelay(true)?;
         if !is_tls {

@@ -11,7 +11,7 @@ use crate::{
         group::offsets::{self, Offsets},
         start::Topic,
     },
-    kafka::{group_rights::may_join, tools::Tools},
+    kafka::{Tools, may_join},
 };
 
 /// `client`: of the consumer's database, if that is ready.

@@ -4,16 +4,12 @@
 use std::{
     cmp::Reverse,
     collections::BTreeSet,
-    panic::{AssertUnwindSafe, catch_unwind},
     time::{Duration, Instant},
 };
 
 use rdkafka::{
-    Message as _, Offset, TopicPartitionList,
-    consumer::{BaseConsumer, Consumer as _},
-    error::{KafkaError, KafkaResult},
-    message::{BorrowedMessage, Headers as _},
-    types::RDKafkaErrorCode as Code,
+    Message as _, Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult,
+    message::Headers as _,
 };
 use tokio::runtime::Handle;
 
@@ -24,11 +20,13 @@ use crate::{
         attribute::Attribute,
         consumer::{Consumer, Handler},
         decoder::Decoder,
-        group::LastFailure,
         start::{Ends, Topic},
     },
     core::codec::schema_id,
-    kafka::tools::Tools,
+    kafka::{
+        Tools,
+        reader::{LastFailure, Record, read_sample},
+    },
 };
 
 /// The sample: so many records of each of so many partitions, as far as they come in time.
@@ -63,8 +61,8 @@ pub async fn check(
     })
     .await?;
     let topic = &consumer.topic;
-    match sample {
-        Ok((sample, encoded)) => {
+    match sample? {
+        Some((sample, encoded)) => {
             judge(consumer, &sample, findings);
             let needs_json = matches!(consumer.handler, Handler::Sql { .. });
             if encoded > 0 && needs_json && consumer.decoder.is_none() {
@@ -76,74 +74,53 @@ pub async fn check(
                 findings.warn("consumer.decode", name, message, fix);
             }
         }
-        Err(error) if is_denied(&error) => {
+        None => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on topic {topic}");
             let allow = Tools::new(&config.kafka, 0).allow_reading(topic);
             findings.fail("consumer.read", name, message, &format!("`{allow}`"));
         }
-        Err(error) => return Err(error.into()),
     }
     Ok(())
 }
 
-fn is_denied(error: &KafkaError) -> bool {
-    error.rdkafka_error_code() == Some(Code::TopicAuthorizationFailed)
-}
-
-/// Reads the last records of these partitions, and counts those in the wire format. Blocks.
+/// Reads the last records of these partitions, and counts those in the wire format. Blocks. `None`: reading is denied.
 fn read(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
     partitions: &[Ends],
     event_id: &Attribute,
     decoder: Option<&Decoder>,
-) -> KafkaResult<(Vec<Headers>, usize)> {
+) -> KafkaResult<Option<(Vec<Headers>, usize)>> {
     let mut list = TopicPartitionList::new();
     for ends in partitions {
         let first = ends.beginning.max(ends.end - RECORDS);
         list.add_partition_offset(topic, ends.partition, Offset::Offset(first))?;
     }
-    client.assign(&list)?;
-    let (mut sample, mut ended) = (Vec::new(), BTreeSet::new());
-    let mut encoded = 0;
+    let (mut sample, mut encoded) = (Vec::new(), 0);
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
-    while ended.len() < partitions.len() && sample.len() < most && Instant::now() < deadline {
-        match client.poll(Duration::from_millis(100)) {
-            Some(Ok(message)) => {
-                let mut names = headers(&message);
-                let decoded =
-                    decoder.map(|it| Handle::current().block_on(it.value(message.payload())));
-                let json = match decoded.transpose() {
-                    Ok(json) => json.flatten().and_then(Result::ok),
-                    // The registry's own finding says that it is down.
-                    Err(_) => continue,
-                };
-                let value = json.as_deref().or(message.payload());
-                let found = value.and_then(|value| event_id.in_payload(value));
-                names.extend(found.map(|_| event_id.name().to_owned()));
-                sample.push(names);
-                encoded += usize::from(message.payload().and_then(schema_id).is_some());
-            }
-            Some(Err(KafkaError::PartitionEOF(partition))) => drop(ended.insert(partition)),
-            Some(Err(error)) if is_denied(&error) => return Err(error),
-            // The client tries again by itself.
-            Some(Err(_)) | None => {}
-        }
-    }
-    Ok((sample, encoded))
+    let may_read = read_sample(client, &list, most, deadline, |record| {
+        let mut names = headers(&record);
+        let decoded = decoder.map(|it| Handle::current().block_on(it.value(record.value())));
+        let json = match decoded.transpose() {
+            Ok(json) => json.flatten().and_then(Result::ok),
+            // The registry's own finding says that it is down.
+            Err(_) => return,
+        };
+        let value = json.as_deref().or(record.value());
+        let found = value.and_then(|value| event_id.in_payload(value));
+        names.extend(found.map(|_| event_id.name().to_owned()));
+        sample.push(names);
+        encoded += usize::from(record.value().and_then(schema_id).is_some());
+    })?;
+    Ok(may_read.then_some((sample, encoded)))
 }
 
-fn headers(message: &BorrowedMessage<'_>) -> Headers {
-    let Some(all) = message.headers() else {
-        return Headers::new();
-    };
-    let texts = (0..all.count()).filter_map(|at| {
-        // The client library's wrapper panics at a name that is not UTF-8.
-        let header = catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()??;
-        let text = std::str::from_utf8(header.value?).ok()?;
+fn headers(record: &Record<'_>) -> Headers {
+    let texts = record.headers().filter_map(|(name, value)| {
+        let text = std::str::from_utf8(value?).ok()?;
         let is_text = !text.is_empty() && !text.contains('\0');
-        is_text.then(|| header.key.to_owned())
+        is_text.then(|| String::from_utf8_lossy(name).into())
     });
     texts.collect()
 }

@@ -25,7 +25,7 @@ use crate::{
         progress::{Progress, Source},
         start::{self, Topic},
     },
-    kafka::factory::Factory,
+    kafka::Factory,
     postgres::client::conninfo::ConnInfo,
     stop,
 };

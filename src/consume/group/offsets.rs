@@ -13,8 +13,8 @@ use rdkafka::{
 };
 use tokio_postgres::{Client, types::Type};
 
-use super::{LastFailure, Member};
-use crate::postgres::client::error::explain;
+use super::Member;
+use crate::{kafka::reader::LastFailure, postgres::client::error::explain};
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -3,9 +3,10 @@
 use std::hash::{BuildHasher, RandomState};
 
 use super::{
-    Encoder, Format, MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_REFERENCES, MAX_SCHEMA_BYTES, MAX_VALUES,
-    Options, Reference, Schema,
+    Encoder, Format, MAX_PAYLOAD_BYTES, MAX_REFERENCES, MAX_SCHEMA_BYTES, Options, Reference,
+    Schema,
     json::Tape,
+    limits::{MAX_DEPTH, MAX_VALUES},
     number::{Number, write_decimal},
     schema_id, time,
 };

@@ -19,11 +19,9 @@ use crate::{
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        cluster::{Broker, Cluster, Found, Settings},
-        factory::Factory,
+        Broker, Cluster, Factory, Found, Settings, Tools,
         log_line::{is_missing_token, is_refused_login, with_login_hint},
         settings::{main_producer, reader},
-        tools::Tools,
     },
     sink::{
         kafka::newest::newest,

@@ -12,12 +12,7 @@ use super::{context::Deliveries, producer::Producer};
 use crate::{
     config::{Config, kafka::read_property_files},
     core::sink::kafka::{Source, pool::Pool},
-    kafka::{
-        credential_files::Files,
-        errors::no_producer,
-        factory::{Client, Factory},
-        settings,
-    },
+    kafka::{Client, Factory, Files, no_producer, settings},
     os::shutdown::Vital,
 };
 

@@ -10,8 +10,7 @@ use tokio::{sync::Notify, task::spawn_blocking};
 use crate::{
     config::Kafka,
     kafka::{
-        cluster::Caller,
-        factory::Factory,
+        Caller, Factory,
         log_line::{with_login_hint, without_guess},
     },
     sink::contact::{self, ANSWER_WITHIN, OnContact},

@@ -281,7 +281,7 @@ mod tests {
             sink::kafka::Enqueue as _,
         },
         kafka::{
-            factory::Factory,
+            Factory,
             settings::{main_producer, probe_producer},
         },
         sink::kafka::producer::Producer,

@@ -25,10 +25,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     core::dead_letter::copy::Copy,
-    kafka::{
-        errors::code_name,
-        factory::{Client, Factory},
-    },
+    kafka::{Client, Factory, code_name},
 };
 
 /// Copies that may be on their way.

@@ -10,24 +10,19 @@ use rdkafka::{
 use super::context::Context;
 use crate::{
     core::sink::kafka::Answer,
-    kafka::{
-        factory,
-        log_line::with_origin,
-        metadata::{answer, from_advertised, reaches},
-        topic_id::{NoAnswer, may_write},
-    },
+    kafka::{self, NoAnswer, answer, from_advertised, log_line::with_origin, may_write, reaches},
 };
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
 pub struct Inquiry {
-    producer: Arc<factory::Client<BaseProducer<Context>>>,
+    producer: Arc<kafka::Client<BaseProducer<Context>>>,
     /// As configured.
     brokers: Arc<str>,
 }
 
 impl Inquiry {
     pub(super) fn new(
-        producer: Arc<factory::Client<BaseProducer<Context>>>,
+        producer: Arc<kafka::Client<BaseProducer<Context>>>,
         brokers: Arc<str>,
     ) -> Self {
         Inquiry { producer, brokers }

@@ -38,9 +38,9 @@ use crate::{
         },
     },
     kafka::{
+        Tools,
         log_line::{with_login_hint, with_origin},
         settings::DEFAULT_BATCH_SIZE,
-        tools::Tools,
     },
     sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
     stop,

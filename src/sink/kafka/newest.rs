@@ -3,24 +3,22 @@
 use std::{
     cmp::Reverse,
     collections::BTreeMap,
-    panic::{AssertUnwindSafe, catch_unwind},
     thread,
     time::{Duration, Instant},
 };
 
 use rdkafka::{
-    ClientContext, Message as _, Offset, TopicPartitionList,
-    config::RDKafkaLogLevel,
-    consumer::{BaseConsumer, Consumer as _, ConsumerContext},
-    error::{KafkaError, KafkaResult},
-    message::{BorrowedMessage, Headers as _},
-    types::RDKafkaErrorCode as Code,
+    Message as _, Offset, TopicPartitionList, consumer::Consumer as _, error::KafkaResult,
+    message::Headers as _,
 };
 use tokio::{sync::oneshot, time::timeout};
 use tracing::debug;
 
 use crate::{
-    kafka::factory::{Client, Factory},
+    kafka::{
+        Factory,
+        reader::{LastFailure, Reader, Record, read_sample},
+    },
     sink::sample::MAX_BYTES,
 };
 
@@ -44,21 +42,6 @@ pub struct Sampled {
 /// By topic, the newest record first.
 pub type Newest = BTreeMap<String, Vec<Sampled>>;
 
-/// The login may lack the right to read, which is no error here.
-struct Quiet;
-
-impl ClientContext for Quiet {
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        debug!(facility, "{message}");
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        debug!(%error, "{reason}");
-    }
-}
-
-impl ConsumerContext for Quiet {}
-
 /// `topics`: names and partition counts. Topics that are empty or cannot be read are left out.
 pub async fn newest(mut factory: Factory, topics: Vec<(String, usize)>) -> Newest {
     let settings = &mut factory.settings;
@@ -81,35 +64,21 @@ pub async fn newest(mut factory: Factory, topics: Vec<(String, usize)>) -> Newes
 fn sample(
     factory: &Factory,
     topics: &[(String, usize)],
-    client: &mut Option<Client<BaseConsumer<Quiet>>>,
+    client: &mut Option<Reader>,
 ) -> KafkaResult<Newest> {
     let deadline = Instant::now() + READ_WITHIN;
     let starts = starts(factory, topics)?;
     if starts.count() == 0 {
         return Ok(Newest::new());
     }
-    let client = client.insert(factory.create(Quiet)?);
-    client.assign(&starts)?;
-    let (mut newest, mut ended) = (Newest::new(), 0);
+    let client = client.insert(factory.create(LastFailure::default())?);
+    let mut newest = Newest::new();
     // A busy partition has more records than were asked for.
-    let mut room = 2 * RECORDS as usize * starts.count();
-    while ended < starts.count() && room > 0 && Instant::now() < deadline {
-        match client.poll(Duration::from_millis(50)) {
-            Some(Ok(message)) => {
-                room -= 1;
-                let records = newest.entry(message.topic().to_owned()).or_default();
-                records.extend(sampled(&message));
-            }
-            Some(Err(KafkaError::PartitionEOF(_))) => ended += 1,
-            Some(Err(error))
-                if error.rdkafka_error_code() == Some(Code::TopicAuthorizationFailed) =>
-            {
-                ended += 1
-            }
-            // The client retries by itself.
-            Some(Err(_)) | None => {}
-        }
-    }
+    let most = 2 * RECORDS as usize * starts.count();
+    read_sample(client, &starts, most, deadline, |record| {
+        let records = newest.entry(record.topic().to_owned()).or_default();
+        records.extend(sampled(&record));
+    })?;
     for records in newest.values_mut() {
         records.sort_by_key(|record| Reverse((record.timestamp, record.offset)));
     }
@@ -121,7 +90,7 @@ fn starts(factory: &Factory, topics: &[(String, usize)]) -> KafkaResult<TopicPar
     // Without a group the client does not look for a coordinator, and closes at once.
     let mut factory = factory.clone();
     factory.settings.remove("group.id");
-    let client: Client<BaseConsumer<Quiet>> = factory.create(Quiet)?;
+    let client: Reader = factory.create(LastFailure::default())?;
     let mut asked = TopicPartitionList::new();
     for (topic, partitions) in topics {
         let share = (MAX_PARTITIONS / topics.len()).max(1);
@@ -139,22 +108,18 @@ fn starts(factory: &Factory, topics: &[(String, usize)]) -> KafkaResult<TopicPar
     Ok(starts)
 }
 
-fn sampled(message: &BorrowedMessage<'_>) -> Option<Sampled> {
-    if message.key_len() > MAX_BYTES {
+fn sampled(message: &Record<'_>) -> Option<Sampled> {
+    if message.key().is_some_and(|key| key.len() > MAX_BYTES) {
         return None;
     }
-    let headers = message.headers().into_iter().flat_map(|all| {
-        (0..all.count()).filter_map(move |at| {
-            // The client library's wrapper panics at a name that is not UTF-8.
-            let header = catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()??;
-            let value = header.value.filter(|value| value.len() <= MAX_BYTES)?;
-            Some((header.key.to_owned(), value.to_vec()))
-        })
+    let headers = message.headers().filter_map(|(name, value)| {
+        let value = value.filter(|value| value.len() <= MAX_BYTES)?;
+        Some((String::from_utf8_lossy(name).into(), value.to_vec()))
     });
     Some(Sampled {
         partition: message.partition(),
         offset: message.offset(),
-        timestamp: message.timestamp().to_millis().unwrap_or_default(),
+        timestamp: message.timestamp(),
         key: message.key().map(<[u8]>::to_vec),
         headers: headers.collect(),
     })

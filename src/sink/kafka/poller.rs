@@ -15,7 +15,7 @@ use rdkafka::{
 };
 
 use super::context::Context;
-use crate::kafka::{bootstrap::Bootstrap, factory::Client};
+use crate::kafka::{Bootstrap, Client};
 
 /// One call of `poll` hands over reports as they come, for so long. The thread ends between two calls.
 const POLL: Duration = Duration::from_millis(100);

@@ -35,11 +35,7 @@ use crate::{
         record::mapper::Record,
         sink::kafka::{Enqueue, Fatal, Source, error_code::Code},
     },
-    kafka::{
-        bootstrap::Bootstrap,
-        errors::code_name,
-        factory::{Client, Factory},
-    },
+    kafka::{Bootstrap, Client, Factory, code_name},
 };
 
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.

@@ -17,7 +17,7 @@ use crate::{
         LaneId,
         kafka::topic_settings::{Limit, TopicSettings, Window},
     },
-    kafka::factory::Client,
+    kafka::Client,
     os::shutdown::Vital,
 };
 

@@ -1,6 +1,7 @@
 //! The commands of `rabbitmqadmin` (version 2) and `rabbitmqctl` that repair a destination.
 
 use crate::{
+    base::command_line::shell_word,
     config::RabbitMq,
     core::sink::{ClosureKind, rabbitmq::Routing},
 };
@@ -15,7 +16,7 @@ pub struct Tools {
 impl Tools {
     pub fn new(config: &RabbitMq, routing: Routing) -> Self {
         Tools {
-            vhost: quote(config.vhost()),
+            vhost: shell_word(config.vhost()),
             user: user(config),
             routing,
         }
@@ -37,8 +38,8 @@ impl Tools {
             ClosureKind::Unbound => Some(format!(
                 "{} binding --source {} --routing-key {} --destination-type queue --destination QUEUE",
                 self.declare(),
-                quote(&exchange),
-                quote(&routing_key),
+                shell_word(&exchange),
+                shell_word(&routing_key),
             )),
             ClosureKind::Unsupported => None,
         }
@@ -49,18 +50,18 @@ impl Tools {
     }
 
     fn declare_exchange(&self, name: &str) -> String {
-        let (declare, name) = (self.declare(), quote(name));
+        let (declare, name) = (self.declare(), shell_word(name));
         format!("{declare} exchange --name {name} --type topic --durable true")
     }
 
     pub fn declare_queue(&self, name: &str) -> String {
-        let (declare, name) = (self.declare(), quote(name));
+        let (declare, name) = (self.declare(), shell_word(name));
         format!("{declare} queue --name {name} --type quorum --durable true")
     }
 
     /// Returns the command that lets the user write any routing key to the exchange of a topic.
     pub fn permit_routing_keys(&self, topic: &str) -> String {
-        let exchange = quote(&self.routing.exchange.show(topic));
+        let exchange = shell_word(&self.routing.exchange.show(topic));
         format!(
             "rabbitmqctl set_topic_permissions -p {} {} {exchange} '.*' '^$'  # or a pattern that \
              matches all its routing keys",
@@ -75,7 +76,7 @@ impl Tools {
         };
         // The log would double a backslash.
         let escaped = regex::escape(name).replace(r"\.", "[.]");
-        let pattern = quote(&format!("^{}$", escaped.replace(r"\-", "-")));
+        let pattern = shell_word(&format!("^{}$", escaped.replace(r"\-", "-")));
         format!(
             "rabbitmqctl set_permissions -p {} {} '^$' {pattern} '^$'  # replaces the user's \
              permissions: keep the patterns that it needs",
@@ -86,7 +87,7 @@ impl Tools {
 
 /// Returns the command for a user without any permission on the vhost.
 pub fn admit(config: &RabbitMq) -> String {
-    let (vhost, user) = (quote(config.vhost()), user(config));
+    let (vhost, user) = (shell_word(config.vhost()), user(config));
     format!("rabbitmqctl set_permissions -p {vhost} {user} '^$' '^EXCHANGE$' '^QUEUE$'")
 }
 
@@ -96,14 +97,5 @@ fn user(config: &RabbitMq) -> String {
     } else {
         "guest"
     };
-    quote(config.url.user.as_deref().unwrap_or(unnamed))
-}
-
-/// Quotes a word for the shell, unless it needs no quotes.
-fn quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    shell_word(config.url.user.as_deref().unwrap_or(unnamed))
 }

@@ -15,7 +15,7 @@ use crate::{
         record::mapping::{WAL_POSITION, WALPOST_REPLAY},
         wal::position::{Lsn, Position},
     },
-    kafka::topic_scan::Record,
+    kafka::reader::Record,
     postgres::outbox::{audited, reader::Reader},
 };
 

@@ -27,7 +27,7 @@ use crate::{
         record::{mapping::Mapping, row::OutboxRow},
         wal::pgoutput::Tuple,
     },
-    kafka::topic_scan::Scan,
+    kafka::Scan,
     postgres::{
         client::conninfo::ConnInfo,
         outbox::{

@@ -39,7 +39,7 @@ use crate::{
         },
     },
     dead_letters::store::Source,
-    kafka::topic_scan::Scan,
+    kafka::Scan,
     postgres::{
         client::{conninfo::ConnInfo, sql},
         outbox::{

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     core::wal::position::Lsn,
-    kafka::topic_scan::{Next, Ranges, Record, Scan},
+    kafka::{Next, Ranges, Scan, reader::Record},
 };
 
 /// One topic over all passes.

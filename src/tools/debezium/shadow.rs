@@ -7,6 +7,7 @@
 
 mod compare;
 mod report;
+mod topics;
 mod waiting;
 
 use std::{
@@ -35,7 +36,6 @@ use crate::{
         },
         sink::kafka::{error_code::over_client_limit, topic_settings::Limit},
     },
-    kafka::topic_reader::{Checkpoint, Found, Record, Topics},
     os::{env::Env, shutdown::Shutdown},
     postgres::{
         client::{conninfo::ConnInfo, sql},
@@ -49,7 +49,10 @@ use crate::{
     },
     registry::Source,
     stop,
-    tools::slot_copy::{self, Row, SlotCopy, is_before_publication},
+    tools::{
+        debezium::shadow::topics::{Checkpoint, Found, Record, Topics},
+        slot_copy::{self, Row, SlotCopy, is_before_publication},
+    },
 };
 
 const APPLICATION: &str = "walpost:shadow";

@@ -10,7 +10,7 @@ use walpost::{
         self,
         kafka::{consumer_settings, producer_settings, read_property_files},
     },
-    kafka::{errors::check_properties, settings::main_producer},
+    kafka::{check_properties, settings::main_producer},
     os::env::Env,
     postgres::client::conninfo::ConnInfo,
 };

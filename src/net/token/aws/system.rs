@@ -1,28 +1,20 @@
 //! Files, commands, HTTP and hashes for reqsign, which has none of its own. The caller limits the time.
 
-use std::{path::Path, pin::Pin, time::Duration};
+use std::{path::Path, time::Duration};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{Request, Response, client::conn::http1::handshake, header::HOST};
-use hyper_util::rt::TokioIo;
-use openssl::{
-    hash::MessageDigest,
-    sha,
-    ssl::{SslConnector, SslMethod},
-};
+use http_body_util::{BodyExt as _, Full};
+use hyper::{Request, Response};
+use openssl::{hash::MessageDigest, sha};
 use reqsign_core::{
     CommandExecute, CommandOutput, Error, FileRead, HttpSend, Result, crypto::CryptoProvider,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
-use tokio_openssl::SslStream;
 
-use crate::net::token::{Command, MAX_BYTES, read_file};
+use crate::net::{
+    http_client::Client,
+    token::{Command, MAX_BYTES, read_file},
+};
 
 /// Outside of EC2 nothing answers at the address of the instance metadata.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -60,44 +52,11 @@ impl HttpSend for System {
 }
 
 async fn send(request: Request<Bytes>) -> anyhow::Result<Response<Bytes>> {
-    let url = request.uri().clone();
-    let authority = url.authority().context("no host in the URL")?;
-    let is_tls = url.scheme_str() == Some("https");
-    let host = authority.host().trim_matches(['[', ']']);
-    let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-    let mut request = request.map(Full::new);
-    *request.uri_mut() = match url.query() {
-        Some(query) => format!("{}?{query}", url.path()).parse()?,
-        None => url.path().parse()?,
-    };
-    let name = authority.as_str().parse()?;
-    request.headers_mut().entry(HOST).or_insert(name);
-
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await;
-    let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let stream = stream.with_context(|| format!("connect to {host}:{port}"))?;
-    if !is_tls {
-        return exchange(stream, request).await;
-    }
-    let connector = SslConnector::builder(SslMethod::tls_client())?.build();
-    let ssl = connector.configure()?.into_ssl(host)?;
-    let mut stream = SslStream::new(ssl, stream)?;
-    let connected = Pin::new(&mut stream).connect().await;
-    connected.with_context(|| format!("TLS with {host}:{port}"))?;
-    exchange(stream, request).await
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-) -> anyhow::Result<Response<Bytes>> {
-    let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // It ends when the sender and the response are dropped.
-    tokio::spawn(connection);
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, MAX_BYTES).collect().await;
-    let body = body.map_err(|error| anyhow!("read the response: {error}"))?;
-    Ok(Response::from_parts(head, body.to_bytes()))
+    let client = Client::with_connect_timeout(CONNECT_TIMEOUT);
+    let answer = client.send(request.map(Full::new), MAX_BYTES).await?;
+    let mut response = Response::new(answer.body.context("read the response")?);
+    (*response.status_mut(), *response.headers_mut()) = (answer.status, answer.headers);
+    Ok(response)
 }
 
 impl CryptoProvider for System {

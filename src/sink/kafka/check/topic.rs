@@ -5,10 +5,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::{
     base::finding::Findings,
     core::sink::kafka::{TopicState, topic_settings::Window},
-    kafka::{
-        cluster::{Found, Settings},
-        tools::Tools,
-    },
+    kafka::{Found, Settings, Tools},
     sink::sample::Use,
 };
 

@@ -8,7 +8,7 @@ use super::vicinity::Vicinity;
 use crate::{
     consume::{attribute::Attribute, core::identity::scope_headers},
     core::{record::mapping::WAL_POSITION, sink::kafka::partitioner::Partitioner},
-    kafka::topic_scan::{Next, Ranges, Record, Scan},
+    kafka::{Next, Ranges, Scan, reader::Record},
     tools::audit::{
         book::{Partition, Topic},
         identity::{CLOCKS_DIFFER, shown, unquoted},

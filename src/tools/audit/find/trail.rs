@@ -22,7 +22,7 @@ use crate::{
     consume::attribute::Attribute,
     core::dead_letter::state::Status,
     dead_letters::of_event::{OfEvent, of_event, other_shard},
-    kafka::topic_scan::Scan,
+    kafka::Scan,
     postgres::{client::conninfo::ConnInfo, outbox::reader::Reader, slot::horizon},
     tools::audit::{
         evidence::{Fate, IN_DOUBT},

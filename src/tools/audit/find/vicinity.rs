@@ -16,7 +16,7 @@ use crate::{
             position::{Lsn, PgTime},
         },
     },
-    kafka::topic_scan::Record,
+    kafka::reader::Record,
     postgres::{
         client::conninfo::ConnInfo,
         outbox::{

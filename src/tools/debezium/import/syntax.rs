@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::base::properties::unescape;
+
 pub type Pairs = Vec<(String, String)>;
 
 pub enum Parsed {
@@ -102,7 +104,7 @@ fn copy_string(text: &str, json: &mut String) -> usize {
     text.len()
 }
 
-/// <https://docs.oracle.com/en/java/javase/17/docs/api/java.base/java/util/Properties.html#load(java.io.Reader)>
+/// Unlike Java, it ignores blanks at the end of a line, and takes any Unicode blank for one: people paste these files.
 fn properties(text: &str) -> Pairs {
     let mut pairs = Pairs::new();
     let mut lines = text.lines().map(str::trim).zip(1..);
@@ -118,7 +120,10 @@ fn properties(text: &str) -> Pairs {
         let end = line.find(|c: char| matches!(c, '=' | ':') || c.is_whitespace());
         let (key, rest) = line.split_at(end.unwrap_or(line.len()));
         let rest = rest.trim_start();
-        let value = unescape(rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start());
+        let escaped = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start();
+        let mut value = Vec::new();
+        unescape(escaped, &mut value);
+        let value = String::from_utf8_lossy(&value).into_owned();
         // Java takes the stray line of a pasted secret for a key, and keys are printed.
         let has_value = !value.trim_matches('=').is_empty();
         let is_word = |c: char| c.is_ascii_alphanumeric() || "._-%".contains(c);
@@ -130,28 +135,4 @@ fn properties(text: &str) -> Pairs {
         });
     }
     pairs
-}
-
-fn unescape(text: &str) -> String {
-    let mut plain = String::new();
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
-        if c != '\\' {
-            plain.push(c);
-            continue;
-        }
-        plain.extend(chars.next().map(|escaped| match escaped {
-            't' => '\t',
-            'n' => '\n',
-            'r' => '\r',
-            'f' => '\x0c',
-            'u' => {
-                let digits: String = chars.by_ref().take(4).collect();
-                let code = u32::from_str_radix(&digits, 16).ok();
-                code.and_then(char::from_u32).unwrap_or('\u{fffd}')
-            }
-            other => other,
-        }));
-    }
-    plain
 }

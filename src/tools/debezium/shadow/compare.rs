@@ -3,11 +3,11 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{
-    kafka::topic_reader::{Header, Record},
-    tools::{
-        audit::{CONNECTOR_HEADERS, Content, Part},
-        debezium::Ignored,
+use crate::tools::{
+    audit::{CONNECTOR_HEADERS, Content, Part},
+    debezium::{
+        Ignored,
+        shadow::topics::{Header, Record},
     },
 };
 

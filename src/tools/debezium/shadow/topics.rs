@@ -2,14 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    panic::{AssertUnwindSafe, catch_unwind},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow, ensure};
 use rdkafka::{
     Message, Offset, TopicPartitionList,
-    consumer::{BaseConsumer, Consumer as _},
+    consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode},
     message::{BorrowedMessage, Headers as _},
     metadata::MetadataTopic,
@@ -17,17 +16,11 @@ use rdkafka::{
 use tracing::debug;
 
 use crate::{
-    config::{
-        Config,
-        kafka::{PARTITIONER, producer_settings, read_property_files},
-    },
-    consume::group::LastFailure,
+    config::Config,
     core::sink::kafka::partitioner::Partitioner,
     kafka::{
-        errors::check_properties,
-        factory::{Client, Factory},
-        settings,
-        tools::Tools,
+        Factory, Tools,
+        reader::{LastFailure, Offsets, Reader, configure, headers_of, offsets, offsets_in},
     },
 };
 
@@ -99,9 +92,6 @@ struct Cursor {
     covered: i64,
 }
 
-/// By topic and partition.
-type Offsets = BTreeMap<(String, i32), i64>;
-
 /// Where the partitions ended at one moment.
 pub struct Checkpoint {
     ends: Offsets,
@@ -111,7 +101,7 @@ pub struct Checkpoint {
 
 pub struct Topics {
     factory: Factory,
-    client: Client<BaseConsumer<LastFailure>>,
+    client: Reader,
     partitioner: Partitioner,
     /// The command that lets the login read a topic.
     allow: String,
@@ -121,24 +111,19 @@ pub struct Topics {
 impl Topics {
     /// Does not wait for a broker.
     pub fn open(config: &Config) -> anyhow::Result<Topics> {
-        let mut properties = producer_settings(&config.kafka)?;
-        properties.extend(read_property_files(&config.kafka)?);
-        let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
-        let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, value)| value));
-        let mut settings = settings::reader(&config.kafka.brokers, &properties, "walpost-shadow");
-        settings
-            .set("allow.auto.create.topics", "false")
-            .set("enable.partition.eof", "false")
+        let tuning = [
+            ("enable.partition.eof", "false"),
             // The client counts what it reads ahead as compressed, so it may be many times as much here.
-            .set("queued.max.messages.kbytes", "2048")
-            .set("fetch.message.max.bytes", "131072")
-            .set("queued.min.messages", "10000")
-            .set("fetch.queue.backoff.ms", "10")
+            ("queued.max.messages.kbytes", "2048"),
+            ("fetch.message.max.bytes", "131072"),
+            ("queued.min.messages", "10000"),
+            ("fetch.queue.backoff.ms", "10"),
             // Other requests to a broker wait behind a fetch.
-            .set("fetch.wait.max.ms", "100");
-        check_properties(&settings)?;
+            ("fetch.wait.max.ms", "100"),
+        ];
+        let (factory, partitioner) = configure(config, "walpost-shadow", &tuning)?;
         let allow = Tools::new(&config.kafka, 0).allow_reading("TOPIC");
-        Topics::new(Factory::new(settings, &config.kafka), partitioner, allow)
+        Topics::new(factory, partitioner, allow)
     }
 
     fn new(factory: Factory, partitioner: Partitioner, allow: String) -> anyhow::Result<Topics> {
@@ -217,20 +202,9 @@ impl Topics {
         self.assign()
     }
 
-    /// The first offsets at or after a timestamp. A partition without such a record has no entry.
     fn offsets(&self, partitions: &[(String, i32)], at: Offset) -> anyhow::Result<Offsets> {
-        if partitions.is_empty() {
-            return Ok(Offsets::new());
-        }
-        let found = twice(|| {
-            let mut list = TopicPartitionList::new();
-            for (topic, partition) in partitions {
-                list.add_partition_offset(topic, *partition, at)?;
-            }
-            let found = self.client.offsets_for_times(list, TIMEOUT)?;
-            found.elements().iter().try_for_each(|one| one.error())?;
-            Ok(offsets_in(&found))
-        });
+        let places = || partitions.iter().map(|place| (place.0.as_str(), place.1));
+        let found = twice(|| offsets(&self.client, places(), at, TIMEOUT));
         found.context("ask Kafka for the offsets of the topics")
     }
 
@@ -406,23 +380,8 @@ fn partitions_of(topic: &MetadataTopic) -> impl Iterator<Item = (String, i32)> {
     partitions.map(|partition| (topic.name().to_owned(), partition.id()))
 }
 
-fn offsets_in(list: &TopicPartitionList) -> Offsets {
-    let known = list.elements().into_iter().filter_map(|one| {
-        let Offset::Offset(offset) = one.offset() else {
-            return None;
-        };
-        Some(((one.topic().to_owned(), one.partition()), offset))
-    });
-    known.collect()
-}
-
 fn found(message: &BorrowedMessage<'_>) -> Found {
-    // The client library's wrapper panics at a name that is not UTF-8. Such a header is left out.
-    let headers = message.headers().into_iter().flat_map(|all| {
-        let get = move |at| catch_unwind(AssertUnwindSafe(|| all.try_get(at))).ok()?;
-        (0..all.count()).filter_map(get)
-    });
-    let headers = headers.map(|one| (one.key.into(), one.value.map(<[u8]>::to_vec)));
+    let headers = headers_of(message).map(|(name, value)| (name.into(), value.map(Vec::from)));
     Found {
         offset: message.offset(),
         record: Record {

@@ -8,8 +8,10 @@ use std::{
 
 use crate::{
     core::wal::position::Position,
-    kafka::topic_reader::Record,
-    tools::audit::{Course, Fault},
+    tools::{
+        audit::{Course, Fault},
+        debezium::shadow::topics::Record,
+    },
 };
 
 /// No more events are read while those that wait take this much memory.
