@@ -44,6 +44,8 @@ cross_cargo() (
   install -C -D "$root/scripts/lib/release/musl-cc" "$build/bin/$arch-linux-musl-cc"
   install -C -D "$root/scripts/lib/release/musl-cc" "$build/bin/$arch-linux-musl-c++"
   unset CFLAGS CXXFLAGS CPPFLAGS LDFLAGS RUSTFLAGS RUSTC_WORKSPACE_WRAPPER "${!CARGO_PROFILE_@}"
+  # Empty, or .cargo/config.toml would set it in some build directories, and OpenSSL writes it into the binary.
+  export CFLAGS=
   RELEASE_ZIG=$(cache)/zig-$ZIG/ziglang/zig
   PATH=$build/bin:$(cache)/cargo-auditable-$CARGO_AUDITABLE/bin:$PATH
   export RELEASE_ZIG RELEASE_BUILD=$build RELEASE_CARGO_HOME=${CARGO_HOME:-$HOME/.cargo}
