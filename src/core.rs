@@ -29,6 +29,8 @@ pub mod record;
 pub mod session;
 pub(crate) mod settings;
 pub mod sink;
+#[cfg(test)]
+mod tests;
 pub mod wal;
 
 pub use self::{

@@ -4,6 +4,7 @@ pub mod certificates;
 pub mod connection;
 pub mod credentials;
 pub mod kubernetes;
+pub mod logins;
 pub mod misconfigured;
 pub mod rights;
 pub mod several_hosts;

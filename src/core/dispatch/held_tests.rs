@@ -43,6 +43,7 @@ use crate::{
             Settled, Source, TopicState, error_code::Code, partitioner::Partitioner,
             topic_settings::TopicSettings,
         },
+        tests::{self as fixture, Brokers, Rows},
         wal::{
             pgoutput::Tuple,
             position::{Lsn, PgTime, Position},
@@ -139,77 +140,19 @@ fn row_of(place: LogPosition) -> usize {
     (place.position.commit.bytes() / STRIDE) as usize - 1
 }
 
-#[derive(Clone)]
-struct Fake {
-    world: Rc<RefCell<World>>,
-    queue: Rc<RefCell<VecDeque<Seq>>>,
-    dead: Rc<RefCell<bool>>,
-    /// Goes on after a purge, as the producer of records that go alone does.
-    is_second: bool,
-}
+type Fake = fixture::Fake<World>;
 
-impl Fake {
-    fn new(world: &Rc<RefCell<World>>) -> Self {
-        Fake {
-            world: world.clone(),
-            queue: Rc::default(),
-            dead: Rc::default(),
-            is_second: false,
-        }
-    }
-}
+impl Brokers for World {
+    const ROOM: usize = usize::MAX;
 
-impl Enqueue for Fake {
-    fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
-        if *self.dead.borrow() {
-            return Err(Code::FATAL);
-        }
+    fn take(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
         let number = std::str::from_utf8(record.payload.unwrap()).unwrap();
-        let number = number.parse().unwrap();
-        self.world.borrow_mut().sent.insert(seq, number);
-        self.queue.borrow_mut().push_back(seq);
+        self.sent.insert(seq, number.parse().unwrap());
         Ok(())
     }
 
-    fn largest(&self) -> usize {
-        1_000_000
-    }
-
-    fn fatal(&self) -> Option<Fatal> {
-        self.dead.borrow().then(|| Fatal {
-            by_record: true,
-            reason: "a record failed".into(),
-        })
-    }
-
-    fn purge_queue(&self) {
-        match self.is_second {
-            true => self
-                .world
-                .borrow_mut()
-                .purged
-                .extend(self.queue.borrow().iter()),
-            false => *self.dead.borrow_mut() = true,
-        }
-    }
-}
-
-/// The parts of the engine that [`Context`] borrows.
-struct Rows {
-    now: Now,
-    ledger: Ledger,
-    lanes: Lanes,
-    mapper: Mapper,
-}
-
-impl Rows {
-    fn context(&mut self) -> Context<'_> {
-        Context {
-            now: self.now,
-            ledger: &mut self.ledger,
-            lanes: &mut self.lanes,
-            mapper: &mut self.mapper,
-        }
+    fn purged(&mut self) -> &mut HashSet<Seq> {
+        &mut self.purged
     }
 }
 
@@ -236,10 +179,7 @@ impl Run {
         let (shapes, relations) = shapes_of("hold-key", TABLES);
         let (main, mut probe) = (Fake::new(&world), Fake::new(&world));
         probe.is_second = true;
-        let now = Now {
-            instant: Instant::now(),
-            time: jiff::Timestamp::UNIX_EPOCH,
-        };
+        let now = fixture::now();
         let config = config::DeadLetters {
             retry_after: Vec::new(),
             max_held_rows: world.borrow().bound.unwrap_or(100_000),
@@ -247,29 +187,10 @@ impl Run {
         };
         let mut dead_letters = DeadLetters::new(now, config.settings(&Delivery::default()), 0);
         dead_letters.limit_write_batches(3);
-        let settings = Settings {
-            slot: "s".into(),
-            status_interval: Duration::MAX,
-            receive_timeout: Duration::MAX,
-            server_shutdown_grace: Duration::MAX,
-            shutdown_grace: Duration::MAX,
-            in_flight_rows: 12,
-            in_flight_bytes: 1 << 20,
-            setup_retry_for: Duration::MAX,
-        };
-        let kafka = kafka::Settings {
-            brokers: "b".into(),
-            batch_size: 1_000_000,
-            max_producers: 1,
-            partitioner: Partitioner::named("murmur2_random"),
-        };
+        let settings = fixture::timeless(12, 1 << 20);
+        let kafka = fixture::kafka("b", 1_000_000, 1);
         let mut run = Run {
-            rows: Rows {
-                now,
-                ledger: Ledger::new(settings.in_flight_rows, settings.in_flight_bytes),
-                lanes: Lanes::default(),
-                mapper: Mapper::default(),
-            },
+            rows: Rows::new(now, settings.in_flight_rows),
             dispatcher: Dispatcher::new(&settings),
             dead_letters,
             sink: KafkaSink::new(now, kafka, main.clone(), probe.clone(), 0),

@@ -40,6 +40,7 @@ use crate::{
                 topic_settings::{TopicSettings, Window},
             },
         },
+        tests::{self as fixture, Brokers, Rows},
         wal::{
             pgoutput::{Column, Relation},
             position::{Lsn, PgTime},
@@ -113,37 +114,12 @@ impl World {
     }
 }
 
-/// A producer as librdkafka's: in order, and with `gapless` ended by the first refusal.
-#[derive(Clone)]
-struct Fake {
-    world: Rc<RefCell<World>>,
-    queue: Rc<RefCell<VecDeque<Seq>>>,
-    dead: Rc<RefCell<bool>>,
-    /// Goes on after a purge, as the producer of records that go alone does.
-    is_second: bool,
-    room: usize,
-}
+type Fake = fixture::Fake<World>;
 
-impl Fake {
-    fn new(world: &Rc<RefCell<World>>) -> Self {
-        Fake {
-            world: world.clone(),
-            queue: Rc::default(),
-            dead: Rc::default(),
-            is_second: false,
-            room: 6,
-        }
-    }
-}
+impl Brokers for World {
+    const ROOM: usize = 6;
 
-impl Enqueue for Fake {
-    fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
-        if *self.dead.borrow() {
-            return Err(Code::FATAL);
-        }
-        if self.queue.borrow().len() >= self.room {
-            return Err(Code::QueueFull);
-        }
+    fn take(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
         let payload = record.payload.unwrap();
         // The wire format's header for the schema with id 1.
         let number = payload.strip_prefix(b"\0\0\0\0\x01").unwrap_or(payload);
@@ -156,58 +132,18 @@ impl Enqueue for Fake {
                 .unwrap(),
             number: number.parse().unwrap(),
         };
-        let mut world = self.world.borrow_mut();
-        if let Some(code) = world.rejection(event).filter(|_| world.client_rejects) {
+        if let Some(code) = self.rejection(event).filter(|_| self.client_rejects) {
             return Err(code);
         }
-        world.sent.insert(seq, event);
+        self.sent.insert(seq, event);
         let partition = record.partition.expect("the core chooses");
-        world.partitions.insert(seq, partition as usize);
-        world.time = record.timestamp;
-        self.queue.borrow_mut().push_back(seq);
+        self.partitions.insert(seq, partition as usize);
+        self.time = record.timestamp;
         Ok(())
     }
 
-    fn fatal(&self) -> Option<Fatal> {
-        self.dead.borrow().then(|| Fatal {
-            by_record: true,
-            reason: "a record failed".into(),
-        })
-    }
-
-    fn largest(&self) -> usize {
-        1_000_000
-    }
-
-    // The model reports what is left after the end one by one, purged or not.
-    fn purge_queue(&self) {
-        match self.is_second {
-            true => self
-                .world
-                .borrow_mut()
-                .purged
-                .extend(self.queue.borrow().iter()),
-            false => *self.dead.borrow_mut() = true,
-        }
-    }
-}
-
-/// The parts of the engine that [`Context`] borrows.
-struct Rows {
-    now: Now,
-    ledger: Ledger,
-    lanes: Lanes,
-    mapper: Mapper,
-}
-
-impl Rows {
-    fn context(&mut self) -> Context<'_> {
-        Context {
-            now: self.now,
-            ledger: &mut self.ledger,
-            lanes: &mut self.lanes,
-            mapper: &mut self.mapper,
-        }
+    fn purged(&mut self) -> &mut HashSet<Seq> {
+        &mut self.purged
     }
 }
 
@@ -252,36 +188,14 @@ impl Run {
         let world = Rc::<RefCell<World>>::default();
         let (main, mut probe) = (Fake::new(&world), Fake::new(&world));
         probe.is_second = true;
-        let now = Now {
-            instant: Instant::now(),
-            time: Timestamp::UNIX_EPOCH,
-        };
+        let now = fixture::now();
         // With these the dispatcher never gives up on a closed lane by itself.
-        let settings = Settings {
-            slot: "s".into(),
-            status_interval: Duration::MAX,
-            receive_timeout: Duration::MAX,
-            server_shutdown_grace: Duration::MAX,
-            shutdown_grace: Duration::MAX,
-            in_flight_rows: usize::MAX,
-            in_flight_bytes: u64::MAX,
-            setup_retry_for: Duration::MAX,
-        };
-        let kafka = kafka::Settings {
-            brokers: "b".into(),
-            batch_size: 1_000_000,
-            max_producers: 1,
-            partitioner: partitioner(),
-        };
+        let settings = fixture::timeless(usize::MAX, u64::MAX);
+        let kafka = fixture::kafka("b", 1_000_000, 1);
         let (shape, relations) = shape_of(on_poison);
         let mut run = Run {
             world,
-            rows: Rows {
-                now,
-                ledger: Ledger::new(8, 1 << 20),
-                lanes: Lanes::default(),
-                mapper: Mapper::default(),
-            },
+            rows: Rows::new(now, 8),
             dispatcher: Dispatcher::new(&settings),
             dead_letters: DeadLetters::new(now, config.settings(&Delivery::default()), 0),
             sink: KafkaSink::new(now, kafka, main.clone(), probe.clone(), 0),

@@ -24,6 +24,7 @@ use crate::{
             TopicQuestion, TopicState, error_code::Code, partitioner::Partitioner,
             topic_settings::TopicSettings,
         },
+        tests as fixture,
     },
 };
 
@@ -141,10 +142,7 @@ struct Run {
 
 impl Run {
     fn new() -> Run {
-        let now = Now {
-            instant: Instant::now(),
-            time: Timestamp::UNIX_EPOCH,
-        };
+        let now = fixture::now();
         let settings = Settings {
             slot: "walpost".into(),
             status_interval: SECOND,
@@ -158,12 +156,7 @@ impl Run {
         let producer = Fake::default();
         let dead_letters = config::DeadLetters::default().settings(&Delivery::default());
         let dead_letters = DeadLetters::new(now, dead_letters, 1);
-        let kafka = kafka::Settings {
-            brokers: "kafka".into(),
-            batch_size: 1 << 20,
-            max_producers: 1,
-            partitioner: Partitioner::named("murmur2_random"),
-        };
+        let kafka = fixture::kafka("kafka", 1 << 20, 1);
         let sink = KafkaSink::new(now, kafka, producer.clone(), Fake::default(), 1);
         let mapping = "table = \"s.t\"\ntopic = \"{aggregate_type}\"";
         let mappings = vec![crate::core::record::tests::mapping(mapping)];

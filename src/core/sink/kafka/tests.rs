@@ -1,7 +1,7 @@
 //! The sink alone, with producers that take everything. The dispatcher's tests add rows and brokers.
 
 use super::{topic::FORGET_AFTER, *};
-use crate::core::{ledger::Seq, record::headers::Headers, sink::LaneState};
+use crate::core::{ledger::Seq, record::headers::Headers, sink::LaneState, tests as fixture};
 
 struct Willing;
 
@@ -47,16 +47,8 @@ struct Run {
 
 impl Run {
     fn new() -> Self {
-        let now = Now {
-            instant: Instant::now(),
-            time: jiff::Timestamp::UNIX_EPOCH,
-        };
-        let settings = Settings {
-            brokers: "b:1".into(),
-            batch_size: 1 << 20,
-            max_producers: 8,
-            partitioner: Partitioner::named("murmur2_random"),
-        };
+        let now = fixture::now();
+        let settings = fixture::kafka("b:1", 1 << 20, 8);
         let mut sink = KafkaSink::new(now, settings, Willing, Willing, 1);
         sink.add_lane(A, "a");
         sink.add_lane(B, "b");

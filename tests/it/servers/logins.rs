@@ -1,17 +1,12 @@
 //! Connections to a real server that this test starts for itself: TLS in each `sslmode`, each way
-//! to log in, and what a refusal is taken for. Needs PostgreSQL's programs (in PATH, in
-//! /usr/lib/postgresql, or in the folder that WALPOST_TEST_PG_BIN names) and `openssl`.
+//! to log in, and what a refusal is taken for.
 
-use std::{
-    fs,
-    net::TcpListener,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+use std::{fs, net::TcpListener, os::unix::fs::PermissionsExt, path::Path, process::Command};
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    task::block_in_place,
 };
-
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_postgres::NoTls;
 use walpost::{
     base::error::{Exit, Failure},
     config::Postgres,
@@ -22,10 +17,16 @@ use walpost::{
     },
 };
 
+use crate::harness::{
+    free_port,
+    postgres::{Cluster, put},
+};
+
 const PASSWORD: &str = "s3cr:t/@%";
 const ENCODED: &str = "s3cr%3At%2F%40%25";
 
 const HBA: &str = "\
+host      all  postgres        127.0.0.1/32  trust
 local     all  peerless        trust
 local     all  all             scram-sha-256
 hostssl   all  by_certificate  127.0.0.1/32  cert
@@ -37,65 +38,34 @@ host      all  all             127.0.0.1/32  scram-sha-256
 ";
 
 struct Server {
+    cluster: Cluster,
+    /// Has the certificates and the server's socket.
     folder: tempfile::TempDir,
-    bin: PathBuf,
     port: u16,
 }
 
 impl Server {
-    async fn start() -> Server {
-        let folder = tempfile::Builder::new()
-            .prefix("walpost-conn")
-            .tempdir()
-            .unwrap();
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
-        let port = free_port();
+    fn start() -> Server {
+        let folder = tempfile::tempdir().unwrap();
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o777)).unwrap();
+        Server::certificates(folder.path());
+        let place = folder.path().display();
+        let settings =
+            format!("unix_socket_directories = '{place}'\nssl = on\nssl_ca_file = 'ca.crt'");
+        let cluster = Cluster::prepared(&settings, |data| {
+            put(data, "pg_hba.conf", HBA.as_bytes());
+            for name in ["server.crt", "server.key", "ca.crt"] {
+                put(data, name, &fs::read(folder.path().join(name)).unwrap());
+            }
+        });
+        let port = cluster.server.address().1;
         let server = Server {
+            cluster,
             folder,
-            bin: bin(),
             port,
         };
-        server.certificates();
-        let data = server.path("data");
-        fs::create_dir(&data).unwrap();
-        shell(&format!(
-            "id -u postgres >/dev/null 2>&1 && [ $(id -u) = 0 ] && chown -R postgres {} || true",
-            server.folder.path().display()
-        ));
-        let program = |name: &str| server.bin.join(name).display().to_string();
-        as_server(&[
-            &program("initdb"),
-            "-D",
-            &data,
-            "-U",
-            "super",
-            "--auth=trust",
-            "-E",
-            "UTF8",
-            "--no-sync",
-        ]);
-        let settings = format!(
-            "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = '{folder}'\nwal_level = logical\nfsync = off\n\
-            ssl = on\nssl_cert_file = '{folder}/server.crt'\nssl_key_file = '{folder}/server.key'\nssl_ca_file = '{folder}/ca.crt'\n",
-            folder = server.folder.path().display()
-        );
-        fs::write(format!("{data}/postgresql.auto.conf"), settings).unwrap();
-        fs::write(
-            format!("{data}/pg_hba.conf"),
-            format!("local all super trust\n{HBA}"),
-        )
-        .unwrap();
-        as_server(&[
-            &program("pg_ctl"),
-            "-D",
-            &data,
-            "-w",
-            "-l",
-            &server.path("log"),
-            "start",
-        ]);
         server.sql(&format!(
-            "CREATE ROLE walpost LOGIN REPLICATION PASSWORD '{PASSWORD}';
+            "ALTER ROLE walpost PASSWORD '{PASSWORD}';
             ALTER ROLE walpost SET datestyle = 'German'; ALTER ROLE walpost SET bytea_output = 'escape';
             ALTER ROLE walpost SET timezone = 'Asia/Kathmandu'; ALTER ROLE walpost SET client_encoding = 'LATIN1';
             ALTER ROLE walpost SET search_path = 'elsewhere'; ALTER ROLE walpost SET synchronous_commit = off;
@@ -106,13 +76,13 @@ impl Server {
             CREATE ROLE limited LOGIN PASSWORD '{PASSWORD}' CONNECTION LIMIT 0;
             SET password_encryption = md5; CREATE ROLE by_md5 LOGIN REPLICATION PASSWORD '{PASSWORD}';
             CREATE DATABASE app; CREATE DATABASE closed; REVOKE CONNECT ON DATABASE closed FROM PUBLIC;"
-        )).await;
+));
         server
     }
 
     /// Two authorities, a server certificate for localhost and 127.0.0.1, a client certificate
     /// with an encrypted key, and a list that revokes the server's.
-    fn certificates(&self) {
+    fn certificates(folder: &Path) {
         let script = r#"cd "$1"; exec 2>openssl.log; set -e
             for ca in ca other; do openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj "/CN=$ca" -keyout $ca.key -out $ca.crt; done
             openssl req -newkey rsa:2048 -nodes -subj /CN=server -keyout server.key -out server.csr
@@ -127,13 +97,14 @@ impl Server {
             openssl ca -config ca.conf -keyfile ca.key -cert ca.crt -gencrl -out revoked.crl
             cp client.key exposed.key; chmod 644 exposed.key"#;
         let done = Command::new("bash")
-            .args(["-c", script, "certificates", &self.path("")])
+            .args(["-c", script, "certificates"])
+            .arg(folder)
             .status()
             .unwrap();
         assert!(
             done.success(),
             "{}",
-            fs::read_to_string(self.path("openssl.log")).unwrap_or_default()
+            fs::read_to_string(folder.join("openssl.log")).unwrap_or_default()
         );
     }
 
@@ -142,18 +113,13 @@ impl Server {
     }
 
     /// Statements of the superuser, in one session.
-    async fn sql(&self, text: &str) {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(self.folder.path())
-            .port(self.port)
-            .user("super")
-            .dbname("postgres");
-        let (client, connection) = config.connect(NoTls).await.unwrap();
-        tokio::spawn(connection);
-        for statement in text.split(';') {
-            client.batch_execute(statement).await.unwrap();
-        }
+    fn sql(&self, text: &str) {
+        block_in_place(|| {
+            let admin = self.cluster.server.admin();
+            for statement in text.split(';') {
+                admin.run(statement);
+            }
+        });
     }
 
     /// A URL with the right password, to 127.0.0.1 under the certificate's name unless `query` says otherwise.
@@ -202,64 +168,9 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let stop = self.bin.join("pg_ctl").display().to_string();
-        as_server(&[&stop, "-D", &self.path("data"), "-m", "immediate", "stop"]);
-    }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
-}
-
-fn bin() -> PathBuf {
-    if let Some(folder) = std::env::var_os("WALPOST_TEST_PG_BIN") {
-        return folder.into();
-    }
-    let found = fs::read_dir("/usr/lib/postgresql")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path().join("bin"))
-        .max();
-    found
-        .filter(|bin| bin.join("initdb").exists())
-        .unwrap_or_else(|| Path::new("").into())
-}
-
-fn shell(script: &str) {
-    assert!(
-        Command::new("bash")
-            .args(["-c", script])
-            .status()
-            .unwrap()
-            .success(),
-        "{script}"
-    );
-}
-
-/// PostgreSQL refuses to run as root.
-fn as_server(line: &[&str]) {
-    let mut command = Command::new("bash");
-    command.args(["-c", r#"if [ $(id -u) = 0 ]; then exec setpriv --reuid postgres --regid postgres --clear-groups -- "$@"; fi; exec "$@""#, "run"]);
-    let status = command
-        .args(line)
-        .stdout(Stdio::null())
-        .stdin(Stdio::null())
-        .current_dir("/")
-        .status()
-        .unwrap();
-    assert!(status.success(), "{line:?}");
-}
-
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn connections() {
-    let server = Server::start().await;
+    let server = block_in_place(Server::start);
     tls_modes(&server).await;
     certificates_of_the_client(&server).await;
     ways_to_log_in(&server).await;
@@ -524,9 +435,7 @@ async fn hosts(server: &Server) {
             Err(error)
         );
     }
-    server
-        .sql("ALTER ROLE walpost SET default_transaction_read_only = on")
-        .await;
+    server.sql("ALTER ROLE walpost SET default_transaction_read_only = on");
     assert!(
         server
             .both(&two("target_session_attrs=read-write"))
@@ -537,9 +446,7 @@ async fn hosts(server: &Server) {
         server.both(&two("target_session_attrs=read-only")).await,
         Ok(true)
     );
-    server
-        .sql("ALTER ROLE walpost RESET default_transaction_read_only")
-        .await;
+    server.sql("ALTER ROLE walpost RESET default_transaction_read_only");
 }
 
 /// Forwards one connection with the start-up parameters that Neon's proxy forwards.
@@ -641,9 +548,7 @@ async fn sessions_are_pinned(server: &Server) {
     };
     assert_eq!(show("idle_in_transaction_session_timeout").await, "5s");
     assert_eq!(show("synchronous_commit").await, "on");
-    server
-        .sql("ALTER ROLE walpost SET synchronous_commit = remote_apply")
-        .await;
+    server.sql("ALTER ROLE walpost SET synchronous_commit = remote_apply");
     // In a task of its own, as the publisher does it.
     let connecting = tokio::spawn(async move { sql::connect(&info, "x").await });
     let client = connecting.await.unwrap().unwrap();
@@ -653,9 +558,7 @@ async fn sessions_are_pinned(server: &Server) {
         .unwrap()
         .get(0);
     assert_eq!(kept, "remote_apply");
-    server
-        .sql("ALTER ROLE walpost RESET synchronous_commit")
-        .await;
+    server.sql("ALTER ROLE walpost RESET synchronous_commit");
 }
 
 /// Exit code, or none for a passing failure, and text.
@@ -755,16 +658,14 @@ async fn refusals(server: &Server) {
     assert!(info.is_first());
     sql::connect(&info, "x").await.unwrap();
     assert!(!info.is_first());
-    server.sql("ALTER ROLE walpost PASSWORD 'changed'").await;
+    server.sql("ALTER ROLE walpost PASSWORD 'changed'");
     let (exit, text) = refusal(&info).await;
     assert_eq!(exit, None);
     assert!(
         text.contains("(28P01)") && !text.contains(PASSWORD),
         "{text}"
     );
-    server
-        .sql(&format!("ALTER ROLE walpost PASSWORD '{PASSWORD}'"))
-        .await;
+    server.sql(&format!("ALTER ROLE walpost PASSWORD '{PASSWORD}'"));
     sql::connect(&info, "x").await.unwrap();
 }
 
