@@ -10,7 +10,10 @@ mod poll;
 mod take;
 mod write;
 
-use tokio_postgres::{Client, Transaction};
+use tokio_postgres::{
+    Client, Transaction,
+    types::{ToSql, Type},
+};
 
 use crate::core::record::stored::LogPosition;
 use crate::core::{
@@ -29,6 +32,9 @@ pub use self::{
     take::take,
     write::write,
 };
+
+/// With their types, a statement needs one round trip instead of two. Each key that is released waits for all of them.
+type Values<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
 /// Why nothing was written.
 #[derive(Debug)]
@@ -83,9 +89,12 @@ async fn begin<'a>(
         "SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2 AND {TIMELINE} = $3 FOR KEY SHARE"
     );
     let timeline = owner.timeline.cast_signed();
-    let ours = transaction
-        .query_opt(&text, &[&owner.slot, &owner.epoch, &timeline])
-        .await?;
+    let values: Values = &[
+        (&owner.slot, Type::TEXT),
+        (&owner.epoch, Type::INT8),
+        (&timeline, Type::INT4),
+    ];
+    let ours = transaction.query_typed_opt(&text, values).await?;
     ours.map(|_| transaction).ok_or(Refused::Fenced)
 }
 

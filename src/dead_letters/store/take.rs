@@ -1,8 +1,11 @@
 //! Which letters of a key are released next.
 
-use tokio_postgres::{Client, Transaction, error::SqlState, types::ToSql};
+use futures_util::future::try_join;
+use tokio_postgres::{Client, Transaction, error::SqlState, types::Type};
 
-use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, fetch::letters, place};
+use super::{
+    BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin, fetch::letters, place,
+};
 use crate::{
     core::dead_letter::{
         messages::{Owner, Take, Taken},
@@ -27,9 +30,7 @@ pub async fn take(
 ) -> Result<Taken, Refused> {
     let transaction = begin(client, owner, Commit::Local).await?;
     // Reading may stand still meanwhile.
-    transaction
-        .batch_execute("SET LOCAL lock_timeout = '100ms'")
-        .await?;
+    let hurry = transaction.batch_execute("SET LOCAL lock_timeout = '100ms'");
     let text = statement!(
         "SELECT id, life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL, {SIZE}
          FROM walpost.dead_letter d
@@ -37,16 +38,16 @@ pub async fn take(
          ORDER BY {BY_POSITION} LIMIT $7 FOR UPDATE"
     );
     let limit = take.max_rows as i64 + 1;
-    let values: &[&(dyn ToSql + Sync)] = &[
-        &owner.slot,
-        &take.tables.only,
-        &take.topic,
-        &take.key,
-        &take.except,
-        &take.tables.without,
-        &limit,
+    let values: Values = &[
+        (&owner.slot, Type::TEXT),
+        (&take.tables.only, Type::TEXT),
+        (&take.topic, Type::TEXT),
+        (&take.key, Type::BYTEA),
+        (&take.except, Type::INT8_ARRAY),
+        (&take.tables.without, Type::TEXT_ARRAY),
+        (&limit, Type::INT8),
     ];
-    let rows = match transaction.query(text, values).await {
+    let rows = match try_join(hurry, transaction.query_typed(text, values)).await {
         // An operator has one of them locked: a later poll names the key again.
         Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
             return Ok(Taken {
@@ -55,7 +56,7 @@ pub async fn take(
                 ..Default::default()
             });
         }
-        rows => rows?,
+        answers => answers?.1,
     };
     let mut candidates = Vec::new();
     for row in rows {
@@ -87,10 +88,12 @@ pub async fn take(
                  WHERE id = ANY ($1) RETURNING {COLUMNS}",
                 to = target(Change::Release)
             );
-            let rows = transaction.query(text, &[&ids]).await?;
+            let values: Values = &[(&ids, Type::INT8_ARRAY)];
+            let counted = count_left(&transaction, owner, take, &ids);
+            let (rows, left) = try_join(transaction.query_typed(text, values), counted).await?;
             taken.letters = letters(&transaction, &rows, moved).await?;
             taken.letters.sort_by_key(|letter| letter.place);
-            taken.left = count_left(&transaction, owner, take, &ids).await?;
+            taken.left = left;
         }
     }
     transaction.commit().await?;
@@ -109,16 +112,16 @@ async fn count_left(
            AND position_lsn IS NOT NULL AND id <> ALL ($5) AND id <> ALL ($7) LIMIT $8) l"
     );
     let limit = 2 * take.max_rows as i64;
-    let values: &[&(dyn ToSql + Sync)] = &[
-        &owner.slot,
-        &take.tables.only,
-        &take.topic,
-        &take.key,
-        &take.except,
-        &take.tables.without,
-        &taken,
-        &limit,
+    let values: Values = &[
+        (&owner.slot, Type::TEXT),
+        (&take.tables.only, Type::TEXT),
+        (&take.topic, Type::TEXT),
+        (&take.key, Type::BYTEA),
+        (&take.except, Type::INT8_ARRAY),
+        (&take.tables.without, Type::TEXT_ARRAY),
+        (&taken, Type::INT8_ARRAY),
+        (&limit, Type::INT8),
     ];
-    let row = transaction.query_one(text, values).await?;
+    let row = transaction.query_typed_one(text, values).await?;
     Ok(usize::try_from(row.try_get::<_, i64>(0)?).unwrap_or_default())
 }

@@ -4,9 +4,13 @@ use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
 use futures_util::future::try_join_all;
 use serde_json::json;
-use tokio_postgres::{Client, Row, Statement, Transaction, error::SqlState, types::ToSql};
+use tokio_postgres::{
+    Client, Row, Statement, Transaction,
+    error::SqlState,
+    types::{ToSql, Type},
+};
 
-use super::{BY_POSITION, Commit, Moved, Refused, begin, giant, lsn, reason};
+use super::{BY_POSITION, Commit, Moved, Refused, Values, begin, giant, lsn, reason};
 use crate::{
     core::{
         dead_letter::{
@@ -82,7 +86,7 @@ async fn write_all(
     let new_letter = transaction.prepare(insert_new()).await?;
     // A held key is free only once its letters are resolved faster than its rows come: neighbours share a statement.
     let runs = || writes.chunk_by(|a, b| resolved(a).is_some() && resolved(b).is_some());
-    // All on their way at once. New letters keep their order, so a held one finds the one it waits behind.
+    // All on their way at once. They keep their order, so a held letter finds the one it waits behind.
     let each = runs().map(|run| {
         let (transaction, new_letter) = (&transaction, &new_letter);
         async move {
@@ -92,18 +96,37 @@ async fn write_all(
                 }
                 Write::Resolve { .. } => {
                     let ids: Vec<i64> = run.iter().filter_map(resolved).collect();
-                    transaction.execute(resolve(), &[&ids]).await.map(|_| None)
+                    transaction
+                        .execute_typed(resolve(), &[(&ids, Type::INT8_ARRAY)])
+                        .await
+                        .map(|_| None)
                 }
                 Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
                 Write::Return { id, behind } => {
                     let (generation, commit, ordinal) = parts(behind);
-                    let values: &[&(dyn ToSql + Sync)] = &[id, &generation, &commit, &ordinal];
-                    transaction.execute(hold(), values).await.map(|_| None)
+                    let values: Values = &[
+                        (id, Type::INT8),
+                        (&generation, Type::INT4),
+                        (&commit, Type::TEXT),
+                        (&ordinal, Type::INT4),
+                    ];
+                    transaction
+                        .execute_typed(hold(), values)
+                        .await
+                        .map(|_| None)
                 }
                 Write::Move { id, place } => {
                     let (generation, commit, ordinal) = parts(place);
-                    let values: &[&(dyn ToSql + Sync)] = &[id, &generation, &commit, &ordinal];
-                    transaction.execute(move_to(), values).await.map(|_| None)
+                    let values: Values = &[
+                        (id, Type::INT8),
+                        (&generation, Type::INT4),
+                        (&commit, Type::TEXT),
+                        (&ordinal, Type::INT4),
+                    ];
+                    transaction
+                        .execute_typed(move_to(), values)
+                        .await
+                        .map(|_| None)
                 }
             }
         }
@@ -113,7 +136,7 @@ async fn write_all(
     let noted = noted.collect();
     transaction.commit().await?;
     let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text";
-    let row = client.query_one(text, &[]).await?;
+    let row = client.query_typed_one(text, &[]).await?;
     Ok((lsn(row.try_get(0)?).unwrap_or(Lsn::ZERO), noted))
 }
 
@@ -283,17 +306,17 @@ async fn write_failure(
     let status = failure.change().target().name();
     let fault = &failure.fault;
     let retry_after = failure.retry_after.map(|after| after.as_secs_f64());
-    let values: &[&(dyn ToSql + Sync)] = &[
-        &failure.id,
-        &status,
-        &fault.class.name(),
-        &fault.code,
-        &plain(&fault.text, ascii),
-        &retry_after,
-        &failure.attempts,
-        &i32::from(failure.spends),
+    let values: Values = &[
+        (&failure.id, Type::INT8),
+        (&status, Type::TEXT),
+        (&fault.class.name(), Type::TEXT),
+        (&fault.code, Type::TEXT),
+        (&plain(&fault.text, ascii), Type::TEXT),
+        (&retry_after, Type::FLOAT8),
+        (&failure.attempts, Type::INT4),
+        (&i32::from(failure.spends), Type::INT4),
     ];
-    let changed = noted(transaction.query_opt(text, values).await?)?;
+    let changed = noted(transaction.query_typed_opt(text, values).await?)?;
     if changed.is_some() && failure.holds {
         // Of very many only the first, and none that an operator has locked: what they wait behind is only told.
         let text = statement!(
