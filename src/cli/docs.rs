@@ -62,6 +62,8 @@ pages! {
     Performance "performance",
     Shards "shards",
     Architecture "architecture",
+    Limits "limits",
+    Concepts "concepts",
 }
 
 /// The width of a page that goes to a pipe, and the most that a wide terminal gets.
