@@ -7,63 +7,80 @@ use std::fmt::Write as _;
 use clap::ValueEnum;
 
 macro_rules! pages {
-    ($($page:ident $name:literal,)*) => {
+    ($($group:literal { $($page:ident $name:literal,)* })*) => {
+        /// The title and the pages of each group, in the order of the README.
+        const GROUPS: &[(&str, &[Page])] = &[$(($group, &[$(Page::$page,)*]),)*];
+
         /// A page of the manual.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
         pub enum Page {
-            $(#[value(help = title(include_str!(concat!("../../docs/", $name, ".md"))))] $page,)*
+            $($(#[value(help = title(include_str!(concat!("../../docs/", $name, ".md"))))] $page,)*)*
         }
 
         impl Page {
             pub fn name(self) -> &'static str {
-                match self { $(Page::$page => $name,)* }
+                match self { $($(Page::$page => $name,)*)* }
             }
 
             pub fn text(self) -> &'static str {
-                match self { $(Page::$page => include_str!(concat!("../../docs/", $name, ".md")),)* }
+                match self { $($(Page::$page => include_str!(concat!("../../docs/", $name, ".md")),)*)* }
             }
         }
     };
 }
 
 pages! {
-    Install "install",
-    Produce "produce",
-    Guarantees "guarantees",
-    AnyTable "any-table",
-    Libraries "libraries",
-    Records "records",
-    Rabbitmq "rabbitmq",
-    Schemas "schemas",
-    SchemaTypes "schema-types",
-    Requests "requests",
-    Delayed "delayed",
-    Testing "testing",
-    Configuration "configuration",
-    Connections "connections",
-    Platforms "platforms",
-    Move "move",
-    Debezium "debezium",
-    Operations "operations",
-    Page "page",
-    Kubernetes "kubernetes",
-    Find "find",
-    Incidents "incidents",
-    Recovery "recovery",
-    Failover "failover",
-    DeadLetters "dead-letters",
-    Consume "consume",
-    ConsumeFailures "consume-failures",
-    ConsumeSeveral "consume-several",
-    ConsumeRabbitmq "consume-rabbitmq",
-    Projections "projections",
-    Cleanup "cleanup",
-    Metrics "metrics",
-    Performance "performance",
-    Shards "shards",
-    Architecture "architecture",
-    Limits "limits",
-    Concepts "concepts",
+    "Learn" {
+        Tutorial "tutorial",
+    }
+    "Publish" {
+        Produce "produce",
+        Install "install",
+        Platforms "platforms",
+        AnyTable "any-table",
+        Libraries "libraries",
+        Requests "requests",
+        Delayed "delayed",
+        Testing "testing",
+        Schemas "schemas",
+        Rabbitmq "rabbitmq",
+        Move "move",
+    }
+    "Consume" {
+        Consume "consume",
+        ConsumeSeveral "consume-several",
+        ConsumeRabbitmq "consume-rabbitmq",
+        Projections "projections",
+    }
+    "Operate" {
+        Operations "operations",
+        Kubernetes "kubernetes",
+        Page "page",
+        Find "find",
+        DeadLetters "dead-letters",
+        Incidents "incidents",
+        Recovery "recovery",
+        Failover "failover",
+        Cleanup "cleanup",
+        Shards "shards",
+    }
+    "Look up" {
+        Configuration "configuration",
+        Connections "connections",
+        Records "records",
+        SchemaTypes "schema-types",
+        Http "http",
+        Metrics "metrics",
+        Limits "limits",
+        Debezium "debezium",
+        ConsumeFailures "consume-failures",
+    }
+    "Understand" {
+        Concepts "concepts",
+        Guarantees "guarantees",
+        Performance "performance",
+        Architecture "architecture",
+    }
 }
 
 /// The width of a page that goes to a pipe, and the most that a wide terminal gets.
@@ -93,15 +110,19 @@ fn title(text: &'static str) -> &'static str {
     line.trim_start_matches("# ")
 }
 
-/// One line for each page.
+/// Returns one line for each page, below the title of its group.
 pub fn list() -> String {
     let mut list = String::new();
-    for page in Page::value_variants() {
-        let title = title(page.text());
-        let question = title.split_once(": ").map_or(title, |(_, rest)| rest);
-        let _ = writeln!(list, "{:17} {question}", page.name());
+    for (group, pages) in GROUPS {
+        let _ = writeln!(list, "{group}");
+        for page in *pages {
+            let title = title(page.text());
+            let question = title.split_once(": ").map_or(title, |(_, rest)| rest);
+            let _ = writeln!(list, "  {:17} {question}", page.name());
+        }
+        list.push('\n');
     }
-    list.push_str("\nwalpost docs PAGE prints one.");
+    list.push_str("walpost docs PAGE prints one.");
     list
 }
 
@@ -165,12 +186,22 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_short_and_the_readme_leads_to_each() {
-        assert!(README.lines().count() <= 200);
+    fn the_readme_and_the_list_have_the_same_groups() {
+        for (group, pages) in GROUPS {
+            let link = |page: &Page| format!("[{0}](docs/{0}.md)", page.name());
+            let links: Vec<_> = pages.iter().map(link).collect();
+            let row = format!("| {group} | {} |", links.join(", "));
+            assert!(README.contains(&row), "{row}");
+            let head = format!("{group}\n  {} ", pages[0].name());
+            assert!(list().contains(&head), "{head}");
+        }
+    }
+
+    #[test]
+    fn pages_are_short_and_each_is_printed() {
+        assert!(README.lines().count() <= 120);
         for page in Page::value_variants() {
             assert!(page.text().lines().count() < 300, "{page:?}");
-            let link = format!("(docs/{}.md)", page.name());
-            assert!(README.contains(&link), "{link}");
         }
         let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
         let count = pages

@@ -4,3 +4,4 @@ pub mod alerts;
 pub mod examples;
 mod tenants;
 mod testing;
+mod tutorial;
