@@ -14,17 +14,14 @@ use self::topics::{Topic, Topics};
 use crate::{
     base::error::{Exit, Stop},
     cli,
-    commands::{
-        output::{Out, quantity},
-        progress::Progress,
-    },
+    commands::{output::Out, progress::Progress},
     config::{Config, Outbox, mappings},
     core::{
         dead_letter::messages::Owner, record::mapping::OnPoison, session::table::TableRow,
         wal::position::Lsn,
     },
     dead_letters::store::{self, Refused},
-    os::{env::Env, shutdown::Shutdown},
+    os::{env::Env, shutdown::Shutdown, terminal::quantity},
     pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
@@ -46,7 +43,7 @@ use crate::{
     sink::{SinkIo, with_sink},
     stop,
     tools::{
-        audit::repeat::Repeat,
+        audit::Repeat,
         slot::{GapReport, named},
     },
 };
@@ -60,7 +57,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(options.json);
-    out.print_time_range(options.from, options.to)?;
+    out.print_time_range(options.from, options.bounds.to)?;
     let index = chosen_table(config, &names, options)?;
     // Also for a dry run: it is to fail where the real one would.
     with_sink!(config, Io => Io::validate(config))?;
@@ -90,7 +87,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let replayed = Chosen::of(&selection);
     let total = selection.count().await?;
     selection.reader().end().await?;
-    let gaps = sequence_gaps::between(&selection, options.from_seq, options.to_seq).await?;
+    let gaps =
+        sequence_gaps::between(&selection, options.bounds.from_seq, options.bounds.to_seq).await?;
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
     }
@@ -170,7 +168,7 @@ async fn restrict(
     options: &cli::Replay,
 ) -> anyhow::Result<Nulls> {
     let name = table(&outbox.table);
-    if options.from.is_none() && options.to.is_none() {
+    if options.from.is_none() && options.bounds.to.is_none() {
         if let Some(other) = sequence_gaps::other_type(selection.reader()).await? {
             return Err(stop!(
                 Exit::Usage,
@@ -179,7 +177,7 @@ async fn restrict(
             )
             .into());
         }
-        selection.only_numbers(options.from_seq, options.to_seq);
+        selection.only_numbers(options.bounds.from_seq, options.bounds.to_seq);
         return Nulls::count(selection, &[&outbox.order_by]).await;
     }
     let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
@@ -187,7 +185,7 @@ async fn restrict(
     let limited = match column {
         None => Err("no column has role occurred_at".to_owned()),
         Some(column) => selection
-            .only_times(column, options.from, options.to)
+            .only_times(column, options.from, options.bounds.to)
             .map(|()| column),
     };
     let column = limited.map_err(|why| {
