@@ -2,6 +2,8 @@
 //! reading topics outside a group.
 
 mod bootstrap;
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+mod busy_wait;
 mod cluster;
 mod credential_files;
 mod errors;
