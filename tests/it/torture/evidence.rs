@@ -6,10 +6,7 @@ use std::{
     fmt::Write as _,
 };
 
-use walpost::{
-    core::wal::position::Position,
-    tools::audit::rules::{Arrived, Committed, Fault, Verdict, judge},
-};
+use walpost::{core::wal::position::Position, tools::audit::Fault};
 
 use super::{
     brokers::Brokers,
@@ -21,10 +18,13 @@ use super::{
     shards::{COPY, Share},
     world::{ALL_ROWS, CONDITION, WRITTEN_BY},
 };
-use crate::harness::{
-    Scene,
-    records::Record,
-    terms::{Judged, Terms},
+use crate::{
+    checker::{Arrived, Committed, Verdict, judge},
+    harness::{
+        Scene,
+        records::Record,
+        terms::{Judged, Terms},
+    },
 };
 
 #[derive(Clone)]

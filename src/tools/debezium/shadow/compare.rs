@@ -3,10 +3,12 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{
-    cli::Ignored,
-    kafka::topic_reader::{Header, Record},
-    tools::audit::rules::content::{CONNECTOR_HEADERS, Content, Part},
+use crate::tools::{
+    audit::{CONNECTOR_HEADERS, Content, Part},
+    debezium::{
+        Ignored,
+        shadow::topics::{Header, Record},
+    },
 };
 
 /// So many bytes are shown of each side, and so many of them before the first that differs.
