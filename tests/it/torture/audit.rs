@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
-use walpost::checker::{Fault, judge};
+use walpost::tools::audit::Fault;
 
 use super::{
     evidence::Evidence,
@@ -11,7 +11,10 @@ use super::{
     mix::{Feature, Mix},
     world::{self, WIDE},
 };
-use crate::harness::{Scene, Walpost, pass, until};
+use crate::{
+    checker::judge,
+    harness::{Scene, Walpost, pass, until},
+};
 
 /// For each count of the report, by its JSON pointer, the least and the most that is true.
 type Bounds = Vec<(&'static str, usize, usize)>;

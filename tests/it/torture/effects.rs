@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use walpost::checker::Committed;
+use crate::checker::Committed;
 
 #[derive(Clone, Debug)]
 pub struct Effect {
