@@ -61,6 +61,7 @@ impl Share {
                 walpost.set("postgres.shard", shard.to_string())
             }
             Share::SecondGroup => walpost
+                .unset("postgres.shard")
                 .set("postgres.group", COPY)
                 .set("postgres.slot", self.slot(scene))
                 .set("postgres.publication", self.slot(scene))

@@ -142,6 +142,10 @@ impl World {
         };
         let registry = formats::configure(kinds.mix.format(), &mut walpost);
         configure(kinds.mix, &scene, &*brokers, &mut walpost);
+        if kinds.next_count.is_some() {
+            // Beside shards, a slot without one must be asked for.
+            walpost.set("postgres.shard", "1/1");
+        }
         let client = brokers.configure(&mut walpost, dice);
         walpost
             .set("postgres.receive_timeout", silence)
