@@ -15,7 +15,7 @@ use rdkafka::{
     Message as _, Offset,
     consumer::{Consumer as _, stream_consumer::StreamPartitionQueue},
     error::{KafkaError, KafkaResult},
-    message::{BorrowedMessage, Headers as _},
+    message::BorrowedMessage,
     types::RDKafkaErrorCode as Code,
 };
 use tokio::task::spawn_blocking;

@@ -12,12 +12,11 @@ use std::{
 use anyhow::{Context as _, anyhow, bail, ensure};
 use futures_util::FutureExt as _;
 use rdkafka::{
-    Message as _, Offset, TopicPartitionList,
+    Offset, TopicPartitionList,
     admin::{AdminClient, AdminOptions, ResourceSpecifier},
     client::DefaultClientContext,
     consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
-    message::Headers as _,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::debug;

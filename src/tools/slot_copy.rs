@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_postgres::{Client, error::SqlState};
 use tracing::warn;

@@ -60,7 +60,7 @@ pub struct Verdict {
 }
 
 /// More of a kind tell no more, and a run that lost a million events must not need a million texts.
-const EXAMPLES: usize = 10;
+pub const EXAMPLES: usize = 10;
 
 /// The topic and the key whose stream is looked at.
 type Stream<'a> = (&'a str, &'a [u8]);

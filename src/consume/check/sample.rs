@@ -7,10 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::{
-    Message as _, Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult,
-    message::Headers as _,
-};
+use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
 use super::{Findings, ask};

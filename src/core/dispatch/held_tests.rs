@@ -5,10 +5,10 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet},
     rc::Rc,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use proptest::prelude::*;
@@ -20,9 +20,8 @@ use super::{
 use crate::{
     config::{self, Delivery},
     core::{
-        clock::Now,
         dead_letter::{
-            Context, DeadLetters, StreamRow,
+            DeadLetters, StreamRow,
             messages::{
                 self, Body, DeadLetterCounts, Fate, HeldKey, Loaded, OwnDeadLetters, Owner, Polled,
                 Reply, Request, Take, Taken, Wanted, Write, Written,
@@ -30,18 +29,15 @@ use crate::{
             rule::{self, Candidate, Choice},
             state::{Change, Status},
         },
-        lane::Lanes,
-        ledger::{Ledger, Seq},
+        ledger::Seq,
         record::{
-            mapper::{Mapper, Record},
+            mapper::Record,
             relation::{Relations, Shape},
             stored::{LogPosition, StoredRecord},
         },
-        settings::Settings,
         sink::kafka::{
-            self, Answer, ClientReport, Command, Enqueue, Event, Fatal, KafkaSink, Outcome,
-            Settled, Source, TopicState, error_code::Code, partitioner::Partitioner,
-            topic_settings::TopicSettings,
+            Answer, ClientReport, Command, Event, KafkaSink, Outcome, Settled, Source, TopicState,
+            error_code::Code, topic_settings::TopicSettings,
         },
         tests::{self as fixture, Brokers, Rows},
         wal::{

@@ -4,10 +4,10 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeSet, HashMap, HashSet, VecDeque},
+    collections::{BTreeSet, HashMap, HashSet},
     rc::Rc,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use jiff::Timestamp;
@@ -17,24 +17,22 @@ use super::{Dispatcher, give_up};
 use crate::{
     config::{self, Delivery},
     core::{
-        clock::Now,
         dead_letter::{
-            Context, DeadLetters,
+            DeadLetters,
             messages::{self, OwnDeadLetters, Owner, Reply, Request, Write},
         },
-        lane::{LaneId, LaneState, Lanes},
-        ledger::{Ledger, Seq},
+        lane::{LaneId, LaneState},
+        ledger::Seq,
         record::{
-            mapper::{Mapper, Record},
+            mapper::Record,
             relation::{Relations, Role, Shape, Table},
             stored::StoredRecord,
         },
-        settings::Settings,
         sink::{
             Sink as _,
             kafka::{
-                self, Answer, ClientReport, Command, Enqueue, Fatal, KafkaSink, Outcome, Settled,
-                Source, TRIAL_AFTER, TopicQuestion, TopicState,
+                self, Answer, ClientReport, Command, KafkaSink, Outcome, Settled, Source,
+                TRIAL_AFTER, TopicQuestion, TopicState,
                 error_code::Code,
                 partitioner::Partitioner,
                 topic_settings::{TopicSettings, Window},

@@ -7,7 +7,6 @@ mod table;
 use std::{cell::RefCell, collections::VecDeque, rc::Rc, time::Duration};
 
 use bytes::BufMut;
-use jiff::Timestamp;
 
 use super::*;
 use crate::{
@@ -21,8 +20,7 @@ use crate::{
         session::{checks::Checked, lease::Ownership, notes::RESERVE},
         sink::kafka::{
             self, Answer, ClientReport, Enqueue, KafkaSink, Outcome, Settled, Source,
-            TopicQuestion, TopicState, error_code::Code, partitioner::Partitioner,
-            topic_settings::TopicSettings,
+            TopicQuestion, TopicState, error_code::Code, topic_settings::TopicSettings,
         },
         tests as fixture,
     },

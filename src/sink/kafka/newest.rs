@@ -7,10 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::{
-    Message as _, Offset, TopicPartitionList, consumer::Consumer as _, error::KafkaResult,
-    message::Headers as _,
-};
+use rdkafka::{Offset, TopicPartitionList, consumer::Consumer as _, error::KafkaResult};
 use tokio::{sync::oneshot, time::timeout};
 use tracing::debug;
 

@@ -10,7 +10,7 @@ use rdkafka::{
     Message, Offset, TopicPartitionList,
     consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode},
-    message::{BorrowedMessage, Headers as _},
+    message::BorrowedMessage,
     metadata::MetadataTopic,
 };
 use tracing::debug;
