@@ -1,16 +1,13 @@
 """The command line of scripts/parity, whose head is the help."""
 
 import argparse
-import os
-import signal
-import sys
-from pathlib import Path
 
 from compare import compare
 from connect import new_worker
+from harness.checks import Failure, exit_with
+from harness.processes import WORK
 from move import move
 from results import listed
-from servers import Failure
 from shapes import read_shapes
 
 
@@ -20,14 +17,13 @@ def main() -> bool:
     parser.add_argument("--record", action="store_true")
     parser.add_argument("--seconds", type=int)
     options = parser.parse_intermixed_args()
-    work = Path(os.environ["PARITY_WORK"])
     if options.names == ["move"]:
         if options.record:
             parser.error("move has no --record")
         if options.seconds is not None and options.seconds < 1:
             parser.error("--seconds must be at least 1")
-        with new_worker(work) as worker:
-            move(worker, work, options.seconds or 60)
+        with new_worker(WORK) as worker:
+            move(worker, WORK, options.seconds or 60)
         return True
     if options.seconds is not None:
         parser.error("--seconds is an option of move")
@@ -37,15 +33,8 @@ def main() -> bool:
     if unknown := {shape for shape, _ in listed()} - shapes.keys():
         raise Failure(f"docs/debezium.md names shapes that do not exist: {', '.join(sorted(unknown))}")
     chosen = [shape for name, shape in shapes.items() if name in options.names or not options.names]
-    with new_worker(work) as worker:
-        return compare(chosen, worker, work, options.record)
+    with new_worker(WORK) as worker:
+        return compare(chosen, worker, WORK, options.record)
 
 
-# As an interrupt, so that processes, databases and topics are removed.
-signal.signal(signal.SIGTERM, signal.default_int_handler)
-try:
-    sys.exit(0 if main() else 1)
-except Failure as failure:
-    sys.exit(f"parity: {failure}")
-except KeyboardInterrupt:
-    sys.exit(130)
+exit_with(main)

@@ -8,11 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from connect import Worker
+from connect import Worker, database_settings
+from harness.checks import Failure, wait_until
+from harness.database import new_database
+from harness.processes import Walpost
+from harness.topics import Record, Topics, new_topics
 from results import Clock, by_row, differences, listed, read_golden, write_golden
-from servers import Failure, Record, Topics, new_database, new_topics, wait_until
-from shapes import GOLDEN, Shape
-from walpost import Walpost
+from shapes import GOLDEN, PARTITIONS, Shape
+from walpost import import_connector
 
 # Shapes in progress at a time. More connectors would only compete for the processors.
 AT_A_TIME = 3
@@ -33,12 +36,14 @@ class Trial:
     def run(self) -> list[dict[str, Any]]:
         """Returns a line for each row: Debezium's record, and the fields in which walpost's differs."""
         shape, tag = self.shape, self.tag
-        with new_database(tag) as database, new_topics([self.fill(topic) for topic in shape.topics], shape.retention) as topics:
+        # Brokers refuse a timestamp that is more than an hour ahead, unless the topic allows it.
+        settings = {"retention.ms": shape.retention, "message.timestamp.after.max.ms": str(2**63 - 1)}
+        with new_database(tag) as database, new_topics([self.fill(topic) for topic in shape.topics], PARTITIONS, settings) as topics:
             config = {name: self.fill(value) for name, value in shape.config.items()}
-            config |= database.connector_settings() | {"slot.name": tag, "publication.name": "connector"}
+            config |= database_settings(database.url) | {"slot.name": tag, "publication.name": "connector"}
             database.sql(f"{';'.join(shape.tables.values())}; CREATE PUBLICATION connector FOR TABLE {','.join(shape.tables)}")
             walpost = Walpost(self.work / shape.name)
-            is_imported = walpost.import_connector(config, self.worker)
+            is_imported = import_connector(walpost, config, self.worker)
             walpost.env |= {"WALPOST_POSTGRES__SLOT": f"{tag}_walpost", "WALPOST_POSTGRES__PUBLICATION": "walpost"}
             if not shape.snapshot:
                 database.sql(f"SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput')")

@@ -2,8 +2,6 @@
 
 import json
 import os
-import socket
-import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -11,30 +9,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from servers import LIMIT, Failure, wait_until
+from psycopg.conninfo import conninfo_to_dict
+
+from harness.checks import LIMIT, Failure, wait_until
+from harness.processes import free_port, running
 from shapes import ROOT
 
 
-def free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
-
-
-@contextmanager
-def running(command: list[str], log: Path, env: dict[str, str] | None = None) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs a program for the length of the block, and then stops it."""
-    with log.open("ab") as out:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, env=env)
-    try:
-        yield process
-    finally:
-        process.terminate()
-        try:
-            process.wait(60)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+def database_settings(url: str) -> dict[str, str]:
+    parts = conninfo_to_dict(url)
+    names = {"hostname": "host", "port": "port", "user": "user", "password": "password", "dbname": "dbname"}
+    return {f"database.{name}": str(parts[part]) for name, part in names.items() if part in parts}
 
 
 class Worker:

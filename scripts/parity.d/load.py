@@ -10,7 +10,9 @@ from contextlib import contextmanager
 
 import psycopg
 
-from servers import Database, Failure, Record
+from harness.checks import Failure
+from harness.database import Database
+from harness.topics import Record
 
 TABLE = """CREATE TABLE public.outbox (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
     type varchar(255) NOT NULL, payload jsonb, created_at timestamptz NOT NULL)"""
@@ -73,12 +75,12 @@ class Arrivals:
 
     def add(self, records: list[Record]) -> None:
         for record in records:
-            if first := self.first.get(record.id):
+            if first := self.first.get(record.header("id")):
                 self.repeats += 1
                 if content(first) != content(record):
                     raise Failure(f"a repeat differs from the first record: {record}, {first}")
                 continue
-            self.first[record.id] = record
+            self.first[record.header("id")] = record
             event = json.loads(record.value or b"")
             partition, number = self.last.get(event["key"], (record.partition, 0))
             if partition != record.partition or number >= event["number"]:

@@ -4,10 +4,14 @@ import json
 import secrets
 from pathlib import Path
 
-from connect import Worker
+from connect import Worker, database_settings
+from harness.checks import LIMIT, Failure, wait_until
+from harness.database import Database, new_database
+from harness.processes import Walpost
+from harness.topics import Topics, new_topics
 from load import TABLE, Arrivals, Load, writing
-from servers import LIMIT, Database, Failure, Topics, new_database, new_topics, wait_until
-from walpost import Walpost
+from shapes import PARTITIONS
+from walpost import import_connector
 
 NAME = "move"
 # Events that each publisher must have published under load before the next step.
@@ -16,7 +20,7 @@ EVENTS = 2000
 
 def connector_config(database: Database, tag: str) -> dict[str, str]:
     """Returns a usual configuration. Its key is JSON, so a publisher that ignores the converter chooses other partitions."""
-    return database.connector_settings() | {
+    return database_settings(database.url) | {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "plugin.name": "pgoutput",
         "topic.prefix": tag,
@@ -62,8 +66,8 @@ class Walk:
     def prepare(self, seconds: int) -> None:
         self.reconfigure({"message.prefix.exclude.list": "walpost.*"})
         self.catch_up("Debezium")
-        if not self.walpost.import_connector(self.config, self.worker):
-            raise Failure(f"walpost import-debezium refuses the connector; see {self.walpost.log}")
+        if not import_connector(self.walpost, self.config, self.worker):
+            raise Failure(f"walpost import-debezium refuses the connector; see {self.walpost.folder}")
         self.walpost.command("check")
         report = json.loads(self.walpost.command("shadow", "--for", f"{seconds}s", "--json", seconds=seconds + LIMIT).stdout)
         if not 0 < report["events"] == report["same"]:
@@ -92,7 +96,7 @@ class Walk:
 def move(worker: Worker, work: Path, seconds: int) -> None:
     """Raises Failure unless every committed event arrives, and no other."""
     tag = f"parity{secrets.token_hex(4)}"
-    with new_database(tag) as database, new_topics([f"{tag}.order"]) as topics:
+    with new_database(tag) as database, new_topics([f"{tag}.order"], PARTITIONS) as topics:
         database.sql(TABLE)
         config = connector_config(database, tag)
         with worker.connector(NAME, config):

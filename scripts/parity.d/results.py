@@ -6,7 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from servers import Failure, Record
+from harness.checks import Failure
+from harness.topics import Record
 from shapes import GOLDEN, ROOT, Shape
 
 FIELDS = ["topic", "partition", "key", "value", "headers", "timestamp"]
@@ -48,7 +49,7 @@ def by_row(shape: Shape, records: list[Record], tag: str, clock: Clock) -> list[
     results: list[Result] = [None] * len(shape.rows)
     last: dict[tuple[str, int], int] = {}
     for record in records:
-        number = numbers.get(record.id)
+        number = numbers.get(record.header("id"))
         if number is None or results[number] is not None or number < last.get((record.topic, record.partition), 0):
             raise Failure(f"{shape.name}: a record is repeated, out of order, or of no row: {record!r:.500}")
         last[record.topic, record.partition] = number

@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from stage import expect
+from harness.checks import expect
 
 HERE = Path(__file__).parent
 PAGE = (HERE.parents[1] / "docs/produce.md").read_text(encoding="utf-8")

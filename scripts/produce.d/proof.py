@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 
 import psycopg
 from examples import block
-from stage import LIMIT, Failure, Stage, expect, until
+from harness.checks import LIMIT, Failure, expect, wait_until
+from stage import Stage
 
 WRITERS = 3
 PAYMENTS_OF_A_WRITER = 20
@@ -89,11 +90,11 @@ def blocked(stage: Stage, writers: list[Writer], calls: list[Call]) -> Iterator[
     def waiting() -> list[int]:
         return [pid for pid, in stage.sql("SELECT pid FROM pg_stat_activity WHERE usename = %s AND cardinality(pg_blocking_pids(pid)) > 0", stage.name)]
 
-    with psycopg.connect(stage.url) as holder:
+    with psycopg.connect(stage.database.url) as holder:
         holder.execute("SELECT FROM public.orders WHERE id = %s FOR NO KEY UPDATE", [calls[0].order])
         for writer, call in zip(writers, calls, strict=True):
             writer.send(call)
-        until("every writer waits for a lock", lambda: len(waiting()) == len(writers))
+        wait_until("every writer waits for a lock", lambda: len(waiting()) == len(writers))
         yield waiting()
 
 
@@ -131,7 +132,7 @@ def compare(stage: Stage, paid: list[Call]) -> None:
     missing = {call.payment: call for call in paid}
     due, versions = dict(DUE), dict.fromkeys(DUE, 0)
     for record in stage.published():
-        payload, headers = json.loads(record.value() or ""), dict(record.headers() or [])
+        payload, headers = json.loads(record.value or ""), dict(record.headers)
         call = missing.pop(payload["payment"], None)
         if call is None:
             raise Failure(f"the topic has {payload} twice, or although the call was not answered 'paid'")
@@ -142,7 +143,7 @@ def compare(stage: Stage, paid: list[Call]) -> None:
             wanted["traceparent"] = call.traceparent
         found = {name: value for name, value in headers.items() if name not in ("event_id", "wal_position")}
         expect(found == {name: value.encode() for name, value in wanted.items()}, f"{call} has the headers {found} instead of {wanted}")
-        expect(record.key() == call.order.encode(), f"{call} has the key {record.key()!r}")
+        expect(record.key == call.order.encode(), f"{call} has the key {record.key!r}")
         expect(payload == {"payment": call.payment, "due": due[call.order]}, f"{call} has the payload {payload}, but {due[call.order]} is due")
     expect(not missing, f"the topic lacks {list(missing)}")
     orders = set(stage.sql("SELECT id, due, version FROM orders"))

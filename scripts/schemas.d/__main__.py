@@ -2,20 +2,20 @@
 
 import argparse
 import random
-import signal
-import sys
 import time
+from contextlib import ExitStack
 
 import change
 import exchange
 import outage
 from formats import FORMATS
-from servers import Failure, new_stage
+from harness.checks import Failure, exit_with
+from stage import Stage
 
 PROOFS = ["publish", "consume", "change", "outage"]
 
 
-def main() -> int:
+def main() -> bool:
     parser = argparse.ArgumentParser(prog="scripts/schemas", add_help=False)
     parser.add_argument("proofs", nargs="*")
     parser.add_argument("--events", type=int, default=2000)
@@ -24,8 +24,6 @@ def main() -> int:
     given = parser.parse_args()
     if given.events < 1 or not set(given.proofs) <= set(PROOFS):
         parser.error(f"--events is at least 1, and the proofs are {', '.join(PROOFS)}")
-    # So that slots and topics are dropped on shared servers, too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     print(f"seed {given.seed}", flush=True)
     failures = 0
     for proof in given.proofs or PROOFS:
@@ -33,7 +31,8 @@ def main() -> int:
         for name in [given.format] if given.format else ["avro"] if proof == "outage" else list(FORMATS):
             began = time.monotonic()
             try:
-                with new_stage(f"{proof}-{name}") as stage:
+                with ExitStack() as cleanup:
+                    stage = Stage(f"{proof}-{name}", cleanup)
                     match proof:
                         case "publish":
                             result = exchange.publish(stage, FORMATS[name](stage), given.events, given.seed)
@@ -47,7 +46,7 @@ def main() -> int:
             except Failure as failure:
                 failures += 1
                 print(f"FAILED  {proof} {name}: {failure}", flush=True)
-    return 1 if failures else 0
+    return not failures
 
 
-sys.exit(main())
+exit_with(main)

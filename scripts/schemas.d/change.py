@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from exchange import contexts, outbox
 from formats import Format
-from servers import Stage, Topic, expect
+from harness.checks import expect
+from stage import Stage, Topic, schema_id
 
 KEYS = 10
 
@@ -35,12 +36,12 @@ def prove(stage: Stage, kind: Format) -> str:
     schemas = {stage.register(subject, first): first}
     # No automatic retry, so that it is the replay that sends the dead letters.
     stage.configure("run", outbox(kind, "[dead_letters]\nretry_after = []"))
-    stage.command("run", "init", "--create-table")
+    stage.walpost["run"].command("init", "--create-table")
     stage.start("run")
 
     def published() -> int:
         """Counts the records of the newest schema that fits."""
-        return sum(int.from_bytes(record.value()[1:5]) == max(schemas) for record in topic.read())
+        return sum(schema_id(record.value) == max(schemas) for record in topic.read())
 
     def keys_failed() -> int:
         return int(stage.sql("SELECT count(DISTINCT key) FROM walpost.dead_letter WHERE error_code = 'schema_mismatch'")[0][0])
@@ -64,7 +65,7 @@ def prove(stage: Stage, kind: Format) -> str:
             stage.wait("events have piled up behind them", lambda: application.commits > held_from + 20 or writing.done())
 
             schemas[stage.register(subject, repaired)] = repaired
-            stage.command("run", "dead-letters", "replay", "--all")
+            stage.walpost["run"].command("dead-letters", "replay", "--all")
             stage.wait("version 4 is published", lambda: published() >= 500)
         finally:
             application.stopped.set()
@@ -73,12 +74,12 @@ def prove(stage: Stage, kind: Format) -> str:
     count = application.commits * KEYS
     stage.wait("all events are published", lambda: len(topic.read()) >= count)
     stage.wait("all dead letters are resolved", lambda: not stage.sql("SELECT FROM walpost.dead_letter WHERE status <> 'resolved'"))
-    readers = {schema_id: kind.deserializer(schema) for schema_id, schema in schemas.items()}
-    numbers: dict[bytes, list[int]] = {str(key).encode(): [] for key in range(KEYS)}
+    readers = {written_with: kind.deserializer(schema) for written_with, schema in schemas.items()}
+    numbers: dict[bytes | None, list[int]] = {str(key).encode(): [] for key in range(KEYS)}
     for record in topic.read():
-        schema_id = int.from_bytes(record.value()[1:5])
-        expect(schema_id in readers, "an event was published with the version that it does not fit")
-        numbers[record.key()].append(kind.number(readers[schema_id](record.value(), contexts(topic.name)[1])))
+        written_with = schema_id(record.value)
+        expect(written_with in readers, "an event was published with the version that it does not fit")
+        numbers[record.key].append(kind.number(readers[written_with](record.value, contexts(topic.name)[1])))
     for key, found in numbers.items():
         expect(found == list(range(application.commits)), f"key {key!r} has its events not once and in order: {found}")
     waited = stage.sql("SELECT count(*) FROM walpost.dead_letter")[0][0]

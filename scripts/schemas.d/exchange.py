@@ -1,12 +1,12 @@
 """Random events pass between walpost and Confluent's serializers, in both directions."""
 
-import os
-
 from confluent_kafka import Producer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 from formats import Format
-from servers import LIMIT, Stage, Topic, expect
+from harness.checks import LIMIT, expect
+from harness.topics import CLIENT
+from stage import Stage, Topic, schema_id
 from values import Dice, difference, dumps, loads
 
 
@@ -27,7 +27,7 @@ from = "earliest"
 function = "public.on_event"
 decode = "{decode}"
 """, registry)
-    stage.command("consume", "init")
+    stage.walpost["consume"].command("init")
     stage.sql("""CREATE TABLE public.handed (id text PRIMARY KEY, key text, payload jsonb);
         CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE sql
         AS 'INSERT INTO public.handed VALUES ((e).id, (e).key, (e).payload)'""")
@@ -38,23 +38,23 @@ def publish(stage: Stage, kind: Format, count: int, seed: int) -> str:
     key_schema, schema = kind.key_schema(), kind.event_schema()
     ids = stage.register(f"{topic.name}-key", key_schema), stage.register(f"{topic.name}-value", schema)
     stage.configure("run", outbox(kind, f'key_format = "{kind.name}"\n{kind.settings}'))
-    stage.command("run", "init", "--create-table")
+    stage.walpost["run"].command("init", "--create-table")
     events = [(kind.key(n), kind.event(dice)) for n in range(count)]
     stage.insert(topic, [(key.given, dumps(event.given)) for key, event in events])
     stage.start("run")
     stage.wait("all events are published", lambda: len(topic.read()) >= count or stage.dead_letters())
     expect(not stage.dead_letters(), f"events were refused: {stage.dead_letters()[:3]}")
 
-    event_ids = [event_id.encode() for event_id, in stage.sql("SELECT event_id::text FROM outbox ORDER BY seq")]
-    records = {dict(record.headers())["event_id"]: record for record in topic.records}
+    event_ids = [event_id for event_id, in stage.sql("SELECT event_id::text FROM outbox ORDER BY seq")]
+    records = {record.header("event_id"): record for record in topic.records}
     expect(records.keys() == set(event_ids), "the topic has other events than the table")
     read_key, read_value = kind.deserializer(key_schema), kind.deserializer(schema)
     of_key, of_value = contexts(topic.name)
     for event_id, (key, event) in zip(event_ids, events, strict=True):
         record = records[event_id]
-        expect((int.from_bytes(record.key()[1:5]), int.from_bytes(record.value()[1:5])) == ids, "a record has the id of another schema")
+        expect((schema_id(record.key), schema_id(record.value)) == ids, "a record has the id of another schema")
         problem = difference([kind.message(key_schema, key.native), kind.message(schema, event.native)],
-                             [read_key(record.key(), of_key), read_value(record.value(), of_value)])
+                             [read_key(record.key, of_key), read_value(record.value, of_value)])
         expect(not problem, f"event {key.given}: {problem}")
 
     # The indirect reference is enforced too.
@@ -76,7 +76,7 @@ def consume(stage: Stage, kind: Format, count: int, seed: int) -> str:
     write_key, write_value = kind.serializer(key_schema), kind.serializer(schema)
     of_key, of_value = contexts(topic.name)
     events = [(kind.key(n), kind.event(dice)) for n in range(count)]
-    producer = Producer({"bootstrap.servers": os.environ["KAFKA_BROKERS"]})
+    producer = Producer(CLIENT)
     for n, (key, event) in enumerate(events):
         producer.produce(topic.name, key=write_key(kind.message(key_schema, key.native), of_key),
                          value=write_value(kind.message(schema, event.native), of_value), headers={"event_id": str(n)})

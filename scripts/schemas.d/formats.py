@@ -16,7 +16,7 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, Proto
 from confluent_kafka.serialization import SerializationContext
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from servers import Stage
+from stage import Stage
 from values import Dice, Value, array, plain, record
 
 FILES = Path(__file__).parent / "schemas"

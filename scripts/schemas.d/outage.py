@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 
 from exchange import contexts, outbox, prepare_consumer
 from formats import Format
-from servers import Stage, Topic, expect
+from harness.checks import expect
+from stage import Stage, Topic
 
 EVENTS = 20
 
@@ -49,7 +50,7 @@ def prove(stage: Stage, kind: Format) -> str:
     for topic in (cached, uncached):
         stage.register(f"{topic.name}-value", schema)
     stage.configure("run", outbox(kind, '[[outbox]]\ntable = "public.plain"\ntopic = "{aggregate_type}"'), gate.url)
-    stage.command("run", "init", "--create-table")
+    stage.walpost["run"].command("init", "--create-table")
     prepare_consumer(stage, cached, "value", gate.url)
     stage.start("run")
 
@@ -60,7 +61,7 @@ def prove(stage: Stage, kind: Format) -> str:
         stage.wait(f"{topic.name} has {count} records", lambda: len(topic.read()) >= count)
 
     def status() -> Any:
-        return json.loads(stage.command("run", "status", "--json", may_fail=True))
+        return json.loads(stage.walpost["run"].command("status", "--json", codes=(0, 1)).stdout)
 
     def is_shown(topic: Topic) -> bool:
         now = status()
@@ -99,7 +100,7 @@ def prove(stage: Stage, kind: Format) -> str:
 
     read = kind.deserializer(schema)
     for topic, count in ((cached, 3 * EVENTS), (uncached, EVENTS), (unregistered, EVENTS)):
-        numbers = [kind.number(read(record.value(), contexts(topic.name)[1])) for record in topic.read()]
+        numbers = [kind.number(read(record.value, contexts(topic.name)[1])) for record in topic.read()]
         expect(numbers == list(range(count)), f"{topic.name} has its events not once and in order: {numbers}")
     expect(not stage.sql("SELECT FROM walpost.dead_letter UNION ALL SELECT FROM walpost.consumer_dead_letter"), "the outage made dead letters")
     return "only the topics without a schema waited, status showed them, and all arrived in order without a dead letter"

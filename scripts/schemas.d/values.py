@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 
-from servers import Stage
+from stage import Stage
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,1 @@
+"""Databases, topics and processes for scripts that test walpost on real servers. harness.sh sets the environment."""
