@@ -70,7 +70,7 @@ class Trial:
             records.extend(topics.read())
             if failure := self.worker.failure(name):
                 print(f"{name}: Debezium stops: {failure}", flush=True)
-            return bool(failure) or len(records) >= len(self.shape.rows)
+            return bool(failure) or len({record.header("id") for record in records}) >= len(self.shape.rows)
 
         with self.worker.connector(name, config):
             wait_until(f"Debezium has published {name}", is_done)

@@ -82,5 +82,6 @@ def prove(stage: Stage, kind: Format) -> str:
         numbers[record.key].append(kind.number(readers[written_with](record.value, contexts(topic.name)[1])))
     for key, found in numbers.items():
         expect(found == list(range(application.commits)), f"key {key!r} has its events not once and in order: {found}")
+    stage.explain_repeats(topic)
     waited = stage.sql("SELECT count(*) FROM walpost.dead_letter")[0][0]
     return f"{count} events arrived once and in order under three versions, {waited} of them as dead letters"

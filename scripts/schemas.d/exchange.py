@@ -46,7 +46,7 @@ def publish(stage: Stage, kind: Format, count: int, seed: int) -> str:
     expect(not stage.dead_letters(), f"events were refused: {stage.dead_letters()[:3]}")
 
     event_ids = [event_id for event_id, in stage.sql("SELECT event_id::text FROM outbox ORDER BY seq")]
-    records = {record.header("event_id"): record for record in topic.records}
+    records = topic.first
     expect(records.keys() == set(event_ids), "the topic has other events than the table")
     read_key, read_value = kind.deserializer(key_schema), kind.deserializer(schema)
     of_key, of_value = contexts(topic.name)
@@ -66,6 +66,7 @@ def publish(stage: Stage, kind: Format, count: int, seed: int) -> str:
     error = stage.dead_letters()[0]
     expect(".address.zip: " in error and "version 1" in error, f"the error names no path or no version: {error}")
     expect(len(topic.read()) == count, "the bad event was published")
+    stage.explain_repeats(topic)
     return f"{count} keys and values came back equal, and a bad event is a dead letter"
 
 

@@ -102,5 +102,6 @@ def prove(stage: Stage, kind: Format) -> str:
     for topic, count in ((cached, 3 * EVENTS), (uncached, EVENTS), (unregistered, EVENTS)):
         numbers = [kind.number(read(record.value, contexts(topic.name)[1])) for record in topic.read()]
         expect(numbers == list(range(count)), f"{topic.name} has its events not once and in order: {numbers}")
+    stage.explain_repeats(cached, uncached, unregistered, raw)
     expect(not stage.sql("SELECT FROM walpost.dead_letter UNION ALL SELECT FROM walpost.consumer_dead_letter"), "the outage made dead letters")
     return "only the topics without a schema waited, status showed them, and all arrived in order without a dead letter"

@@ -21,12 +21,18 @@ def schema_id(data: bytes | None) -> int:
 class Topic:
     def __init__(self, name: str, cleanup: ExitStack) -> None:
         self.name, self.reader = name, cleanup.enter_context(new_topics([name]))
-        self.records: list[Record] = []
+        self.first: dict[str, Record] = {}
+        self.repeats = 0
 
     def read(self) -> list[Record]:
-        """Returns all records that have arrived, each partition in its order."""
-        self.records += self.reader.read()
-        return self.records
+        """Returns the first record of each event so far, each partition in its order. Repeats would end a wait too early."""
+        for record in self.reader.read():
+            first = self.first.setdefault(record.header("event_id"), record)
+            self.repeats += first is not record
+            # The subject may have a newer version by the time of a repeat.
+            is_same = record.value == first.value or schema_id(record.value) > schema_id(first.value)
+            expect(is_same and (record.partition, record.key) == (first.partition, first.key), f"a repeat differs: {record!r:.500}, {first!r:.500}")
+        return list(self.first.values())
 
 
 class Stage:
@@ -57,6 +63,13 @@ class Stage:
 
     def topic(self, suffix: str) -> Topic:
         return Topic(f"{self.name}.{suffix}", self.cleanup)
+
+    def explain_repeats(self, *topics: Topic) -> None:
+        """Allows only the repeats that the publisher reports, as after a lost connection. An undisturbed run may have none."""
+        repeats, reported = sum(topic.repeats for topic in topics), self.walpost["run"].metric("walpost_duplicates_possible_total")
+        expect(repeats <= reported, f"{repeats} records are repeats, but walpost reports only {reported:.0f}")
+        if repeats:
+            print(f"        {repeats} records are repeats, and walpost reports {reported:.0f}", flush=True)
 
     def register(self, subject: str, schema: Schema) -> int:
         return int(self.registry.register_schema(subject, schema))
