@@ -11,7 +11,7 @@ from pathlib import Path
 
 from .checks import LIMIT, expect
 
-WORK = Path(os.environ["HARNESS_WORK"])
+BINARY, WORK = os.environ["HARNESS_WALPOST"], Path(os.environ["HARNESS_WORK"])
 
 
 def free_port() -> int:
@@ -42,7 +42,7 @@ class Walpost:
     def __init__(self, folder: Path, name: str = "walpost") -> None:
         folder.mkdir(exist_ok=True)
         self.folder, self.file, self.log = folder, folder / f"{name}.toml", folder / f"{name}.log"
-        self.binary, self.port = os.environ["HARNESS_WALPOST"], free_port()
+        self.binary, self.port = BINARY, free_port()
         # Servers come from the configuration alone.
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("WALPOST_", "KAFKA_", "DATABASE_URL"))}
         self.env["WALPOST_HTTP__LISTEN"] = f"127.0.0.1:{self.port}"

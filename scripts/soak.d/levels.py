@@ -1,0 +1,65 @@
+"""Samples of what walpost uses, and the verdict on their growth."""
+
+import os
+from collections import defaultdict
+from contextlib import suppress
+from statistics import median
+
+import psycopg
+
+from harness.deployment import Deployment
+
+Sample = dict[str, float]
+MIB = 2**20
+# A level may grow by this share plus this amount. What grows steadily from zero gains 40% from the third quarter to the last.
+TOLERANCES = {
+    "memory_bytes": (0.05, MIB),
+    "descriptors": (0, 2),
+    "threads": (0, 1),
+    "connections": (0, 1),
+    "retained_wal_bytes": (0, 16 * MIB),
+    "schema_bytes": (0.15, MIB / 4),
+    "outbox_rows": (0.25, 0),
+}
+CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'walpost')"
+SCHEMA = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relnamespace = 'walpost'::regnamespace AND relkind = 'r'"
+WAL = "SELECT pg_current_wal_lsn() - restart_lsn FROM pg_replication_slots WHERE database = current_database()"
+
+
+def take_sample(deployment: Deployment) -> Sample:
+    """Publisher and standby count together, because a restart can swap their roles."""
+    sample: Sample = defaultdict(float)
+    for service in deployment.services:
+        service.expect_alive()
+        sample[f"{service.verb}.memory_bytes"] += service.metric("process_resident_memory_bytes")
+        sample[f"{service.verb}.descriptors"] += len(os.listdir(f"/proc/{service.process.pid}/fd"))
+        sample[f"{service.verb}.threads"] += len(os.listdir(f"/proc/{service.process.pid}/task"))
+    source, target = deployment.source, deployment.target
+    for name, database, query in [
+        ("run.connections", source, CONNECTIONS),
+        ("run.schema_bytes", source, SCHEMA),
+        ("run.retained_wal_bytes", source, WAL),
+        ("run.outbox_rows", source, "SELECT count(*) FROM outbox"),
+        ("consume.connections", target, CONNECTIONS),
+        ("consume.schema_bytes", target, SCHEMA),
+    ]:
+        # The server may be restarting.
+        with suppress(psycopg.OperationalError):
+            sample[name] = float(database.sql(query)[0][0])
+    return sample
+
+
+def are_level(samples: list[Sample], seconds: int, is_judged: bool) -> bool:
+    """Prints each level. Medians ignore the peaks of a restart or a busy moment."""
+    passed = True
+    for name in sorted(samples[0].keys() - {"second"}):
+        third, last = (median([sample[name] for sample in samples if name in sample and sample["second"] * 4 // seconds == quarter] or [0])
+                       for quarter in (2, 3))
+        share, amount = TOLERANCES[name.split(".")[1]]
+        most = third * (1 + share) + amount
+        # No level is zero, unless it was not measured.
+        is_level = third > 0 and 0 < last <= most
+        passed &= is_level
+        verdict = ("ok" if is_level else "FAILED") if is_judged else ""
+        print(f"{verdict:8}{name}: {third:,.0f} in the third quarter, {last:,.0f} in the last (at most {most:,.0f})", flush=True)
+    return passed or not is_judged

@@ -1,0 +1,117 @@
+"""The steps of scripts/upgrade, whose head is the help."""
+
+import copy
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType  # type: ignore[attr-defined]
+
+from harness.checks import LIMIT, exit_with, expect
+from harness.deployment import Deployment, Service
+from harness.load import WRITE
+from harness.processes import BINARY, free_port
+from harness.topics import CLIENT
+
+OLD, NEW = sys.argv[1], BINARY
+# Two of the load's keys: Kafka refuses an event of the first, and the consumer's function those of the second.
+HELD = TOO_LARGE, REFUSED = "0", "1"
+# No automatic retry, so that the dead letters wait for their replay.
+SETTINGS = "[dead_letters]\nretry_after = []"
+WRONG_SCHEMA = 2  # An exit code.
+
+
+def beside(service: Service, binary: str) -> Service:
+    """Returns the service's configuration with this binary, for commands."""
+    other = copy.copy(service)
+    other.binary = binary
+    return other
+
+
+def expect_work(deployment: Deployment, step: str) -> None:
+    """Waits until events flow, and each consumer has applied some."""
+    def applied() -> list[float]:
+        return [consumer.metric("walpost_consumer_events_total", '"applied"') for consumer in deployment.consumers]
+
+    before = applied()
+    deployment.wait("each consumer applies events", lambda: all(now > then for now, then in zip(applied(), before)))
+    deployment.expect_flow(but=HELD)
+    ages = ["old" if service.binary == OLD else "new" for service in (*deployment.roles(), *deployment.consumers)]
+    print("ok      {}: {} publisher, {} standby, {} and {} consumer".format(step, *ages), flush=True)
+
+
+def limit_records(deployment: Deployment, size: int) -> None:
+    admin, entry = AdminClient(CLIENT), ConfigEntry("max.message.bytes", str(size), incremental_operation=AlterConfigOpType.SET)
+    topic = ConfigResource(ResourceType.TOPIC, deployment.name, incremental_configs=[entry])
+    admin.incremental_alter_configs([topic])[topic].result(LIMIT)
+    deployment.wait("the topic has its limit", lambda: admin.describe_configs([topic])[topic].result(LIMIT)[entry.name].value == entry.value)
+
+
+@contextmanager
+def keys_held(deployment: Deployment) -> Iterator[None]:
+    """A dead letter of the publisher and one of the consumer hold their keys during the block, and are replayed after it."""
+    source, target = deployment.source, deployment.target
+    limit_records(deployment, 200_000)
+    target.sql("INSERT INTO refused VALUES (%s)", REFUSED)
+    # Random, so that it is too large after compression too.
+    source.sql(WRITE, TOO_LARGE, secrets.token_hex(300_000))
+    for key in HELD * 3:
+        source.sql(WRITE, key, "")
+    deployment.wait("two events wait behind each dead letter", lambda: [letter[2] for letter in deployment.dead_letters()].count("held") == 4)
+    before = deployment.dead_letters()
+    yield
+    expect(deployment.dead_letters() == before, f"the dead letters changed from {before} to {deployment.dead_letters()}")
+    limit_records(deployment, 1_000_000)
+    target.sql("DELETE FROM refused")
+    deployment.publishers[0].command("dead-letters", "replay", "--all")
+    deployment.consumers[0].command("dead-letters", "--consumer", deployment.name, "replay", "--all")
+    deployment.wait("the dead letters are resolved", lambda: not deployment.dead_letters())
+    deployment.expect_flow()
+    print("ok      the other binary's dead letters were replayed, and their keys followed", flush=True)
+
+
+def roll(deployment: Deployment, binary: str, step: str) -> None:
+    """Restarts each process with this binary, the standby before the publisher."""
+    for pair in zip(reversed(deployment.roles()), deployment.consumers, strict=True):
+        for service in pair:
+            service.stop()
+            service.binary = binary
+            service.start()
+        expect_work(deployment, step)
+
+
+def migrate(deployment: Deployment) -> None:
+    sides = [(beside(deployment.publishers[0], NEW), deployment.source), (beside(deployment.consumers[0], NEW), deployment.target)]
+    refusing = [new for new, _ in sides if new.command("status", codes=(0, WRONG_SCHEMA)).returncode]
+    for new in refusing:
+        new.env = new.env | {"WALPOST_HTTP__LISTEN": f"127.0.0.1:{free_port()}"}
+        expect("walpost init" in new.command(new.verb, codes=(WRONG_SCHEMA,)).stderr, f"the new {new.verb} does not ask for walpost init")
+    roll(deployment, OLD, "back before the migration")
+    for new, database in sides:
+        [(before,)] = database.sql("SELECT version FROM walpost.meta")
+        new.command("init")
+        [(after,)] = database.sql("SELECT version FROM walpost.meta")
+        expect((new in refusing) == (after > before), f"the exit code of status before init does not fit schema versions {before} and {after}")
+        expect_work(deployment, f"init for {new.verb}, from schema version {before} to {after}")
+
+
+def main() -> bool:
+    with ExitStack() as cleanup:
+        deployment = Deployment(cleanup, OLD, 2, SETTINGS, SETTINGS)
+        with deployment.load.writing():
+            expect_work(deployment, "start")
+            with keys_held(deployment):
+                migrate(deployment)
+                roll(deployment, NEW, "upgrade")
+            with keys_held(deployment):
+                roll(deployment, OLD, "back after the migration")
+                # The way back needs no init, but a deployment may run it at each start.
+                deployment.publishers[0].command("init")
+                deployment.consumers[0].command("init")
+            roll(deployment, NEW, "upgrade again")
+        deployment.finish()
+    return True
+
+
+exit_with(main)
