@@ -141,7 +141,8 @@ pub struct Outbox {
 impl Outbox {
     /// Fills in what the file leaves to the preset.
     fn completed(mut self) -> Result<Outbox, String> {
-        self.columns = std::mem::take(&mut self.written_columns).over(Columns::of(self.preset));
+        self.columns = self.written_columns.over(Columns::of(self.preset));
+        self.written_columns = WrittenColumns::default();
         if !self.topic.is_empty() && !self.topic_column.is_empty() {
             return Err("`topic` and `topic_column` exclude each other: set one of them".into());
         }
@@ -164,10 +165,13 @@ impl Outbox {
             Preset::Walpost => "seq".into(),
             Preset::Debezium => String::new(),
         });
-        if self.expands_for_connect() {
-            self.json_nulls.get_or_insert(Fields::Drop);
-            self.json_empty_arrays.get_or_insert(Fields::Drop);
-        }
+        let fields = if self.expands_for_connect() {
+            Fields::Drop
+        } else {
+            Fields::Keep
+        };
+        self.json_nulls.get_or_insert(fields);
+        self.json_empty_arrays.get_or_insert(fields);
         Ok(self)
     }
 

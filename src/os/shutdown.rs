@@ -130,7 +130,7 @@ mod tests {
             std::thread::sleep(Duration::from_secs(60));
             return;
         }
-        let name = "shutdown::tests::a_vital_task_that_panics_ends_the_process";
+        let name = "os::shutdown::tests::a_vital_task_that_panics_ends_the_process";
         let mut child = Command::new(env::current_exe().unwrap());
         let ended = child
             .args(["--exact", name])
