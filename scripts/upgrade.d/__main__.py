@@ -81,13 +81,11 @@ def roll(deployment: Deployment, binary: str, step: str) -> None:
         expect_work(deployment, step)
 
 
-def migrate(deployment: Deployment) -> bool:
-    """Returns whether `status` refused exactly the schemas that needed a migration, as the manual says."""
-    passed = True
+def migrate(deployment: Deployment) -> None:
     sides = [(beside(deployment.publishers[0], NEW), deployment.source), (beside(deployment.consumers[0], NEW), deployment.target)]
-    refusing = [new for new, _ in sides if new.command("status", codes=(0, WRONG_SCHEMA)).returncode]
+    is_refused = sides[0][0].command("status", codes=(0, WRONG_SCHEMA)).returncode != 0
     # Both databases have the same version.
-    for new, _ in sides if refusing else []:
+    for new, _ in sides if is_refused else []:
         new.env = new.env | {"WALPOST_HTTP__LISTEN": f"127.0.0.1:{free_port()}"}
         expect("walpost init" in new.command(new.verb, codes=(WRONG_SCHEMA,)).stderr, f"the new {new.verb} does not ask for walpost init")
     roll(deployment, OLD, "back before the migration")
@@ -95,11 +93,8 @@ def migrate(deployment: Deployment) -> bool:
         [(before,)] = database.sql("SELECT version FROM walpost.meta")
         new.command("init")
         [(after,)] = database.sql("SELECT version FROM walpost.meta")
-        if (new in refusing) != (after > before):
-            passed = False
-            print(f"FAILED  the exit code of status for {new.verb} before init does not fit schema versions {before} and {after}", flush=True)
+        expect(is_refused == (after > before), f"the exit code of status before init does not fit schema versions {before} and {after}")
         expect_work(deployment, f"init for {new.verb}, from schema version {before} to {after}")
-    return passed
 
 
 def main() -> bool:
@@ -108,7 +103,7 @@ def main() -> bool:
         with deployment.load.writing():
             expect_work(deployment, "start")
             with keys_held(deployment):
-                passed = migrate(deployment)
+                migrate(deployment)
                 roll(deployment, NEW, "upgrade")
             with keys_held(deployment):
                 roll(deployment, OLD, "back after the migration")
@@ -117,7 +112,7 @@ def main() -> bool:
                 deployment.consumers[0].command("init")
             roll(deployment, NEW, "upgrade again")
         deployment.finish()
-    return passed
+    return True
 
 
 exit_with(main)
