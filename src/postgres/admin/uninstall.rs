@@ -3,7 +3,10 @@
 use tokio_postgres::{Client, types::Type};
 
 use super::install::MADE_BY_US;
-use crate::postgres::client::{error::explain, quote::ident};
+use crate::postgres::{
+    client::{error::explain, quote::ident},
+    slot::schema_version::MIGRATIONS,
+};
 
 /// The owner and the origin of a publication.
 pub struct Ownership {
@@ -75,6 +78,22 @@ pub async fn other_users_of_schema(client: &Client, slot: &str) -> anyhow::Resul
         UNION SELECT 'consumer ' || consumer FROM walpost.consumer_position) o";
     let row = client.query_typed_one(text, &[(&slot, Type::TEXT)]).await;
     Ok(row.map_err(explain)?.try_get(0)?)
+}
+
+/// Lists the tables in schema `walpost` that no migration creates, if there are any. A role named `walpost` creates a
+/// table there unless it names another schema.
+pub async fn tables_of_others(client: &Client) -> anyhow::Result<Option<String>> {
+    let text = "SELECT c.relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'walpost' AND c.relkind IN ('r', 'p') ORDER BY 1";
+    let mut tables = Vec::new();
+    for row in client.query_typed(text, &[]).await.map_err(explain)? {
+        let name: &str = row.try_get(0)?;
+        let creation = format!("CREATE TABLE walpost.{name} (");
+        if !MIGRATIONS.iter().any(|one| one.contains(&creation)) {
+            tables.push(format!("walpost.{}", ident(name)));
+        }
+    }
+    Ok((!tables.is_empty()).then(|| tables.join(", ")))
 }
 
 pub async fn drop_publication(client: &Client, publication: &str) -> anyhow::Result<()> {

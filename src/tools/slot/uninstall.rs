@@ -30,7 +30,7 @@ use crate::{
             leftovers::{self, Leftover},
             uninstall::{
                 drop_publication, drop_schema, other_users_of_publication, other_users_of_schema,
-                publication_ownership,
+                publication_ownership, tables_of_others,
             },
         },
         client::{
@@ -122,8 +122,16 @@ impl Session {
         })?)
     }
 
-    /// No other slot's bookkeeping is in the schema.
+    /// No other slot's bookkeeping, and no table of the application, is in the schema.
     async fn alone(&self) -> anyhow::Result<()> {
+        if let Some(tables) = tables_of_others(&self.client).await? {
+            return Err(stop!(
+                Exit::Error,
+                "schema walpost has tables that walpost did not create ({tables}): move each with `ALTER TABLE … SET SCHEMA public`, drop it, or \
+                 leave out --drop-schema"
+            )
+            .into());
+        }
         match other_users_of_schema(&self.client, &self.names.slot).await? {
             None => Ok(()),
             Some(others) => Err(stop!(

@@ -125,6 +125,11 @@ fn uninstall_drops_by_exact_name_what_is_ours_and_nothing_else() {
     other
         .command(&["uninstall", "--yes", "--drop-schema"])
         .expect(4, &["4 events after it are not published", "--force"]);
+    scene.sql.run("CREATE TABLE walpost.orders ()");
+    other
+        .command(&["uninstall", "--yes", "--drop-schema", "--force"])
+        .expect(1, &["did not create (walpost.orders)"]);
+    scene.sql.run("DROP TABLE walpost.orders");
     other
         .command(&["uninstall", "--yes", "--drop-schema", "--force"])
         .expect(
