@@ -111,7 +111,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
     sound(
         "kafka.max_producers",
         (1..=32).contains(&kafka.max_producers),
-        "1 to 32 producers",
+        "write a number from 1 to 32",
     )?;
     kafka::refuse(kafka)?;
     kafka.token.check()?;

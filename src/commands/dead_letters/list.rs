@@ -163,6 +163,9 @@ pub(super) fn next(letter: &DeadLetter) -> String {
     }
     match (letter.status.as_str(), letter.held_behind, &letter.acted_by) {
         ("held", Some(behind), _) => format!("behind {behind}"),
+        ("pending", _, _) if letter.error_code.as_deref() == Some("version_gap") => {
+            "waits for a version".into()
+        }
         ("pending" | "dead", _, _) => "replay or ignore".into(),
         (_, _, Some(who)) => format!("by {who}"),
         _ => "-".into(),

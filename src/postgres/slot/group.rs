@@ -24,7 +24,7 @@ pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     Err(stop!(
         Exit::Slot,
         "slot {} was initialised with `postgres.group` {recorded:?}, and this configuration has {:?}: give each group a `postgres.slot` \
-         of its own, or set `postgres.group = {recorded:?}`",
+         of its own, or set `postgres.group = {recorded:?}`. `walpost docs operations` says how a slot changes its group",
         names.slot,
         names.group,
     ))

@@ -172,7 +172,9 @@ fn steps(fix: &str) -> Vec<String> {
     }
     let alone = fix.split_once('`').and_then(|(before, rest)| {
         let (command, after) = rest.split_once('`')?;
-        let begins = before.is_empty() || before.to_lowercase().ends_with("run ");
+        // A comma ends another step or an alternative, which must not be dropped.
+        let runs = before.to_lowercase().ends_with("run ") && !before.contains(',');
+        let begins = before.is_empty() || runs;
         // Otherwise the sentence goes on about the command.
         let ends = after.is_empty() || after.starts_with([';', '.']);
         (begins && ends && command.contains(' ')).then_some((command, after))
@@ -291,6 +293,7 @@ mod tests {
     #[test]
     fn a_command_stands_alone_unless_its_sentence_goes_on() {
         for (fix, lines) in [
+            ("add it, or run `DROP x`", &["add it, or run `DROP x`"][..]),
             ("run `walpost init`", &["walpost init"][..]),
             ("let its owner run `GRANT a`", &["GRANT a;"]),
             ("`ALTER a`; then restart", &["ALTER a;", "then restart"]),

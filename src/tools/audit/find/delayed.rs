@@ -36,7 +36,9 @@ impl Found {
     pub fn answer(self, config: &Config) -> Answer {
         let Found { delayed, event } = self;
         let table = &delayed.table;
-        let at = event.due_at.map_or("an infinite time".into(), in_utc);
+        let at = event
+            .due_at
+            .map_or("an infinite or very distant time".into(), in_utc);
         let summary = match &event.error {
             _ if !event.is_due => format!("delayed: it waits in {table} until {at}"),
             None => format!("delayed: it was due at {at}, and is still in {table}"),

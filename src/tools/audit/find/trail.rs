@@ -357,6 +357,14 @@ impl<'a> Trail<'a> {
         if self.config.outbox.iter().any(|one| one.delayed.is_some()) {
             self.note("a delayed event that was cancelled leaves no trace".into());
         }
+        if self
+            .config
+            .outbox
+            .iter()
+            .any(|one| !one.condition.is_empty())
+        {
+            self.note("a row that `where` leaves out is no event, and is not found".into());
+        }
         let has_uuids = !self.readers.is_empty() && self.readers.iter().all(lookup::has_uuids);
         let text = if has_uuids
             && !self
