@@ -158,8 +158,11 @@ pub(super) async fn extend_down(
         Some(Start::At(value)) => below(value),
         _ => Start::First.condition(reader.order_by()),
     });
+    // Most searches end at once. In a long one, the round trips of small slices would take most of the time.
+    let mut small = std::iter::repeat_n(Window::Highest, 5);
     while let Some(among) = left.take() {
-        let scanned = scan(reader, &among, wanted, Window::Highest).await?;
+        let window = small.next().unwrap_or(Window::Previous);
+        let scanned = scan(reader, &among, wanted, window).await?;
         if scanned.first.is_some() {
             start = scanned.first;
             left = scanned.edge.as_deref().map(below);

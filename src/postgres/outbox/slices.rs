@@ -35,6 +35,8 @@ pub(super) struct Slices<'a> {
 pub(super) enum Window {
     /// The lowest [`ROWS`].
     Next,
+    /// The highest [`ROWS`].
+    Previous,
     /// [`FEW_ROWS`] each.
     Lowest,
     Highest,
@@ -103,6 +105,7 @@ pub(super) async fn scan(
     reader.begin().await?;
     let scanned = match (reader.order(), window) {
         (Order::Indexed, Window::Next) => scan_index(reader, among, wanted, ROWS, UP).await,
+        (Order::Indexed, Window::Previous) => scan_index(reader, among, wanted, ROWS, DOWN).await,
         (Order::Indexed, Window::Lowest) => scan_index(reader, among, wanted, FEW_ROWS, UP).await,
         (Order::Indexed, Window::Highest) => {
             scan_index(reader, among, wanted, FEW_ROWS, DOWN).await
