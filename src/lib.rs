@@ -4,6 +4,8 @@
 //! without notice. `docs/architecture.md` follows a row through them, and has a glossary.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
+// Code that serves only these features is compiled without them too.
+#![cfg_attr(not(all(feature = "rabbitmq", feature = "schemas")), allow(dead_code))]
 
 pub mod base;
 pub mod cli;
