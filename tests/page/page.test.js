@@ -79,7 +79,7 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   await tab.shows("h1", /^Publishing$/);
   await tab.shows("#path", "Kafka");
   await tab.shows("#letters", "No open dead letters");
-  const event = await scene.insert("order", "order-7", { isLarge: true, payload: { card: "4242" }, headers: { tenant: "acme" } });
+  const event = await scene.insert("order", "order-7", { isLarge: true, payload: { card: "visa-card" }, headers: { tenant: "acme" } });
   await scene.insert("order", "order-7");
   await tab.shows("h1", "2 events are not published");
   await tab.page.getByRole("link", { name: "Review dead letters" }).click();
@@ -90,7 +90,8 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   await tab.button(`Open dead letter ${id}`).click();
   await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
   assert.equal(await tab.page.getByRole("button", { name: /Replay|Ignore…|Resend/ }).count(), 0);
-  assert.doesNotMatch(await tab.page.content(), /order-7|acme|4242/);
+  // No marker may be hexadecimal, because the page shows ids and LSNs.
+  assert.deepEqual((await tab.page.content()).match(/.{0,200}(order-7|acme|visa-card)/g), null);
   await tab.button("Show payload (needs the token)").click();
   await tab.page.keyboard.type("wrong\n");
   await tab.shows("#token-error", "not the token");
@@ -99,7 +100,7 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   await tab.press("Enter");
   await tab.shows("#detail", "acme");
   await tab.button("Show payload").click();
-  await tab.shows("#payload", '"card": "4242"');
+  await tab.shows("#payload", '"card": "visa-card"');
   assert.ok(!tab.page.url().includes(token));
 
   // Before the repair it fails again.
