@@ -1,7 +1,9 @@
 //! Letters with their bytes, to be sent.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
-use tokio_postgres::{Client, GenericClient, Row};
+use tokio_postgres::{Client, GenericClient, Row, types::Type};
 
 use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
 use crate::{
@@ -55,8 +57,9 @@ pub(super) async fn letters(
     moved: &Moved,
 ) -> Result<Vec<DeadLetter>, tokio_postgres::Error> {
     let mut letters = Vec::with_capacity(rows.len());
+    let mut types = ColumnTypes::default();
     for row in rows {
-        letters.push(letter(client, row, moved).await?);
+        letters.push(letter(client, row, &mut types, moved).await?);
     }
     Ok(letters)
 }
@@ -64,6 +67,7 @@ pub(super) async fn letters(
 async fn letter(
     client: &impl GenericClient,
     row: &Row,
+    types: &mut ColumnTypes,
     moved: &Moved,
 ) -> Result<DeadLetter, tokio_postgres::Error> {
     let class: Option<&str> = row.try_get(10)?;
@@ -81,7 +85,7 @@ async fn letter(
         resend: class == Some("resend"),
         body: Body::Broken("the dead letter has neither a record nor a row".into()),
     };
-    letter.body = body(client, &letter, row, moved).await?;
+    letter.body = body(client, &letter, row, types, moved).await?;
     Ok(letter)
 }
 
@@ -89,6 +93,7 @@ pub(super) async fn body(
     client: &impl GenericClient,
     letter: &DeadLetter,
     row: &Row,
+    types: &mut ColumnTypes,
     moved: &Moved,
 ) -> Result<Body, tokio_postgres::Error> {
     let mut payload: Option<Vec<u8>> = row.try_get(13)?;
@@ -110,7 +115,7 @@ pub(super) async fn body(
         return Ok(match raw.into_tuple() {
             Err(text) => Body::Broken(text),
             Ok((names, tuple)) => Body::Row {
-                columns: typed(client, &letter.outbox, names).await?,
+                columns: types.of(client, &letter.outbox, names).await?,
                 tuple,
                 origin: match row.try_get::<_, Option<Value>>(11)? {
                     _ if letter.resend => Origin::Table(Reread::Resend),
@@ -140,25 +145,30 @@ pub(super) async fn body(
     })
 }
 
-/// Column names with the OIDs of their types today; a column that is gone has none, 0xFFFFFFFF.
-async fn typed(
-    client: &impl GenericClient,
-    outbox: &str,
-    names: Vec<String>,
-) -> Result<Vec<(String, u32)>, tokio_postgres::Error> {
-    let text = "SELECT a.attname::text, a.atttypid FROM pg_catalog.pg_attribute a
-          JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-        WHERE n.nspname || '.' || c.relname = $1 AND a.attnum > 0 AND NOT a.attisdropped";
-    let rows = client.query(text, &[&outbox]).await?;
-    let of = |name: &String| {
-        let found = rows.iter().find(|row| row.get::<_, &str>(0) == name);
-        found.map_or(u32::MAX, |row| row.get(1))
-    };
-    Ok(names
-        .into_iter()
-        .map(|name| {
-            let oid = of(&name);
-            (name, oid)
-        })
-        .collect())
+/// The types of each table's columns, read once for a batch. With schemas every held event is stored as a row.
+#[derive(Default)]
+pub(super) struct ColumnTypes(HashMap<String, HashMap<String, u32>>);
+
+impl ColumnTypes {
+    /// Column names with the OIDs of their types today; a column that is gone has none, 0xFFFFFFFF.
+    async fn of(
+        &mut self,
+        client: &impl GenericClient,
+        outbox: &str,
+        names: Vec<String>,
+    ) -> Result<Vec<(String, u32)>, tokio_postgres::Error> {
+        if !self.0.contains_key(outbox) {
+            let text = "SELECT a.attname::text, a.atttypid FROM pg_catalog.pg_attribute a
+                  JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                WHERE n.nspname || '.' || c.relname = $1 AND a.attnum > 0 AND NOT a.attisdropped";
+            let rows = client.query_typed(text, &[(&outbox, Type::TEXT)]).await?;
+            let columns = rows.iter().map(|row| (row.get(0), row.get(1)));
+            self.0.insert(outbox.to_owned(), columns.collect());
+        }
+        let typed = |name: String| {
+            let oid = self.0[outbox].get(&name).copied();
+            (name, oid.unwrap_or(u32::MAX))
+        };
+        Ok(names.into_iter().map(typed).collect())
+    }
 }

@@ -2,7 +2,11 @@
 
 use tokio_postgres::{Client, Error, error::SqlState};
 
-use super::{COLUMNS, Moved, Refused, fetch::body, reason};
+use super::{
+    COLUMNS, Moved, Refused,
+    fetch::{ColumnTypes, body},
+    reason,
+};
 use crate::{
     base::table_name::TableName,
     config::{Outbox, Shard},
@@ -184,13 +188,13 @@ async fn in_letters(
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&asked.event_id, &asked.outbox, &asked.id, &slot];
-    let mut found = Vec::new();
+    let (mut found, mut types) = (Vec::new(), ColumnTypes::default());
     for row in client.query(&text, values).await? {
         let mut letter = asked.clone();
         (letter.outbox, letter.topic) = (row.try_get(1)?, row.try_get(2)?);
         letter.key = row.try_get(3)?;
         found.push(Found {
-            body: body(client, &letter, &row, moved).await?,
+            body: body(client, &letter, &row, &mut types, moved).await?,
             outbox: letter.outbox,
             topic: letter.topic,
             key: letter.key,

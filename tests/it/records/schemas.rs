@@ -7,7 +7,13 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Scene, Walpost, registry::Registry, sql::quote, until};
+use crate::harness::{
+    Scene, Walpost,
+    proxy::{Proxy, Side},
+    registry::Registry,
+    sql::quote,
+    until,
+};
 
 /// An Avro record whose fields are longs.
 fn avro(fields: &[&str]) -> Value {
@@ -140,6 +146,32 @@ fn a_new_version_is_used_at_once_and_a_misfit_is_replayed_in_order() {
         encoded(third, &[5, 5, 0]),
     ];
     assert_eq!(shop.values("order", 6)[3..], expected);
+}
+
+#[test]
+fn held_events_are_released_without_a_statement_for_each() {
+    const HELD: usize = 2_000;
+    let mut shop = Shop::new();
+    shop.register("order", avro(&["a"]));
+    shop.insert("k", "{}", &[]);
+    let scene = &shop.scene;
+    scene.sql.run(&format!(
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'k', 'T', jsonb_build_object('a', n) FROM generate_series(1, {HELD}) n"
+    ));
+    let proxy = Proxy::new(scene.server.socket_address());
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    shop.walpost.set("postgres.url", url);
+    let _run = scene.started(&shop.walpost);
+    scene.wait_confirmed(60);
+    // The proxy records statements only while it has a trap.
+    proxy.trap("no such statement", Side::Before);
+    scene
+        .sql
+        .run("SELECT walpost.ignore(min(id), 'test') FROM walpost.dead_letter");
+    assert_eq!(shop.values("order", HELD).len(), HELD);
+    let statements = proxy.statements().len();
+    assert!((1..HELD / 2).contains(&statements), "{statements}");
 }
 
 #[test]
