@@ -144,9 +144,7 @@ pub async fn make_schema(
         return Ok(None);
     }
     let migration = schema_version::migration(schema_version::MIGRATIONS, from, exists);
-    if let Err(error) = client.batch_execute(&migration).await {
-        // The connection is left in the failed transaction.
-        let _ = client.batch_execute("ROLLBACK").await;
+    if let Err(error) = migrate(client, &migration).await {
         let role = ident(place.role);
         let (doing, fix) = match (from, exists) {
             (0, false) => (
@@ -180,6 +178,20 @@ pub async fn make_schema(
             schema_version::name(from)
         ),
     }))
+}
+
+/// Running publishers and consumers lock the tables in another order, so a deadlock is transient.
+async fn migrate(client: &Client, migration: &str) -> Result<(), tokio_postgres::Error> {
+    let mut attempts_left = 10;
+    while let Err(error) = client.batch_execute(migration).await {
+        // The connection is left in the failed transaction.
+        let _ = client.batch_execute("ROLLBACK").await;
+        attempts_left -= 1;
+        if attempts_left == 0 || error.code() != Some(&SqlState::T_R_DEADLOCK_DETECTED) {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the version of schema `walpost`; `None` if it was never created.

@@ -123,6 +123,25 @@ fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
 }
 
 #[test]
+fn a_migration_that_loses_a_deadlock_is_repeated() {
+    let (scene, walpost) = stored(AB32535);
+    let other = Sql::new(scene.server.superuser(&scene.tag));
+    // The migration looks for the deadlock first, and so is its victim.
+    other.run("BEGIN; SET deadlock_timeout = '1min'; LOCK walpost.meta IN SHARE MODE");
+    std::thread::scope(|threads| {
+        threads.spawn(move || {
+            other.run(
+                "DO $$ BEGIN FOR look IN 1..6000 LOOP
+                   EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)));
+                   PERFORM pg_sleep(0.01); END LOOP; END $$;
+                 SELECT FROM walpost.slot; COMMIT",
+            );
+        });
+        walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    });
+}
+
+#[test]
 fn release_b61fc35_opens_whole_on_every_version() {
     opens_whole(
         stored(B61FC35),
