@@ -108,6 +108,7 @@ pub type Tally = BTreeMap<Kind, Attempts>;
 /// Running writers; stopped when dropped.
 pub struct Load {
     halt: Arc<AtomicBool>,
+    is_poison_paused: Arc<AtomicBool>,
     tally: Arc<Mutex<Tally>>,
     writers: Vec<JoinHandle<()>>,
 }
@@ -121,6 +122,7 @@ impl Load {
             plan.keys - 1
         ));
         let halt = Arc::new(AtomicBool::new(false));
+        let is_poison_paused = Arc::<AtomicBool>::default();
         let tally = Arc::<Mutex<Tally>>::default();
         let mut dice = plan.seed.map_or_else(Dice::new, Dice::from_seed);
         let writer = |number| {
@@ -130,6 +132,7 @@ impl Load {
                 dice: Dice::from_seed(dice.next()),
                 name: format!("{}-{number}", scene.tag),
                 halt: halt.clone(),
+                is_poison_paused: is_poison_paused.clone(),
                 tally: tally.clone(),
             };
             runtime().spawn(writer.write())
@@ -137,9 +140,15 @@ impl Load {
         let writers = (0..plan.writers).map(writer).collect();
         Load {
             halt,
+            is_poison_paused,
             tally,
             writers,
         }
+    }
+
+    /// While it is paused, `Kind::Plain` replaces `Kind::Poison`.
+    pub fn pause_poison(&self, is_paused: bool) {
+        self.is_poison_paused.store(is_paused, Relaxed);
     }
 
     /// Waits until every writer has done its transactions.
@@ -170,6 +179,7 @@ struct Writer {
     name: String,
     tally: Arc<Mutex<Tally>>,
     halt: Arc<AtomicBool>,
+    is_poison_paused: Arc<AtomicBool>,
 }
 
 impl Writer {
@@ -219,7 +229,10 @@ impl Writer {
     }
 
     async fn transaction(&mut self, client: &Client, number: u64) -> Result<(), Error> {
-        let kind = *self.dice.pick(self.plan.kinds);
+        let kind = match *self.dice.pick(self.plan.kinds) {
+            Kind::Poison if self.is_poison_paused.load(Relaxed) => Kind::Plain,
+            kind => kind,
+        };
         let name = format!("{}-{number}", self.name);
         let script = Script::new(&mut self.dice, &self.plan);
         let result = script.run(kind, client, &name).await;

@@ -114,19 +114,20 @@ impl Decoder {
     }
 
     pub fn follow(&mut self, history: &History) {
-        while history.pass(3_000) {
-            while !history.is_over() && self.look().unwrap_or(false) {}
+        // Under load no look is empty, and each decodes from the slot's restart LSN.
+        while history.pass(1_000) {
+            while !history.is_over() && self.look().unwrap_or(0) >= LOOK {}
         }
     }
 
     /// The rest, to the end of what is committed now.
     pub fn finish(&mut self) {
-        while self.look().expect("the server decodes") {}
+        while self.look().expect("the server decodes") > 0 {}
     }
 
-    /// Takes in the next transactions; false when there are none. The slot moves only when they
+    /// Takes in the next transactions, and counts their messages. The slot moves only when they
     /// have arrived here, so a crash loses nothing.
-    fn look(&mut self) -> Result<bool, tokio_postgres::Error> {
+    fn look(&mut self) -> Result<usize, tokio_postgres::Error> {
         let slot = &self.slot;
         let rows = self.sql.try_typed(&format!(
             "SELECT substr(data, 1, 120) FROM pg_logical_slot_peek_binary_changes('{slot}', NULL, {LOOK},
@@ -135,12 +136,12 @@ impl Decoder {
         ))?;
         learn_positions(rows.iter().map(|row| row.get(0)), &mut self.positions);
         let Some(end) = rows.iter().rev().find_map(|row| commit_end(row.get(0))) else {
-            return Ok(false);
+            return Ok(0);
         };
         self.sql.try_rows(&format!(
             "SELECT pg_replication_slot_advance('{slot}', '{end}')"
         ))?;
-        Ok(true)
+        Ok(rows.len())
     }
 }
 

@@ -7,10 +7,10 @@ use super::{
 };
 use crate::harness::Dice;
 
-/// The writers go on, so an old shard can get a dead letter just before it stops.
+/// Faults go on, so a drain can fail, or an old shard get a dead letter just before it stops.
 const ATTEMPTS: usize = 20;
 
-/// The change adds at most so many seconds to a run.
+/// The most seconds that the change adds to a run.
 pub const LONGEST: u64 = 600;
 
 const HANDED_OVER: &str = "SELECT 1 FROM walpost.audit_log WHERE verb = 'hand-over'";

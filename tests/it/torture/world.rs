@@ -323,7 +323,7 @@ pub fn limited_to(limit: &'static str) -> Vec<(&'static str, &'static str)> {
     ]
 }
 
-/// Returns the settings of topic `WIDE` with compaction of the records that are so many ms old.
+/// Returns the settings of topic `WIDE` with compaction of the records that have this age in ms.
 pub fn compacted_after(age: &'static str) -> Vec<(&'static str, &'static str)> {
     let mut settings = topic_settings(WIDE);
     settings.extend([
