@@ -5,6 +5,8 @@ pub(crate) mod command_line;
 pub mod error;
 pub mod faults;
 pub(crate) mod finding;
+#[cfg(test)]
+pub(crate) mod fuzz_tests;
 pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;

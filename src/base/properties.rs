@@ -1,12 +1,15 @@
 //! The syntax of `java.util.Properties`.
 //! <https://docs.oracle.com/en/java/javase/17/docs/api/java.base/java/util/Properties.html#load(java.io.Reader)>
 
-/// The next line, to an end that no backslash takes away.
+const BLANK: [char; 3] = [' ', '\t', '\x0c'];
+
+/// The next line, to an end that no backslash takes away. A comment is never continued.
 pub fn logical_line(text: &str) -> (&str, &str) {
+    let is_comment = text.trim_start_matches(BLANK).starts_with(['#', '!']);
     let mut escaped = false;
     for (at, c) in text.char_indices() {
         match c {
-            '\n' | '\r' if !escaped => return (&text[..at], &text[at + 1..]),
+            '\n' | '\r' if is_comment || !escaped => return (&text[..at], &text[at + 1..]),
             '\\' => escaped = !escaped,
             // Of a line's end of two characters, both are escaped.
             '\r' => {}
@@ -18,19 +21,18 @@ pub fn logical_line(text: &str) -> (&str, &str) {
 
 /// The name ends at the first `=`, `:` or blank; whitespace around the separator is ignored.
 pub fn split(line: &str) -> (&str, &str) {
-    let blank = [' ', '\t', '\x0c'];
     let mut escaped = false;
     let end = line.find(|c: char| {
-        let ends = !escaped && (matches!(c, '=' | ':') || blank.contains(&c));
+        let ends = !escaped && (matches!(c, '=' | ':') || BLANK.contains(&c));
         escaped = c == '\\' && !escaped;
         ends
     });
     let Some(end) = end else {
         return (line, "");
     };
-    let rest = line[end..].trim_start_matches(blank);
+    let rest = line[end..].trim_start_matches(BLANK);
     let rest = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-    (&line[..end], rest.trim_start_matches(blank))
+    (&line[..end], rest.trim_start_matches(BLANK))
 }
 
 pub fn unescape(text: &str, to: &mut Vec<u8>) {
@@ -47,9 +49,10 @@ pub fn unescape(text: &str, to: &mut Vec<u8>) {
             Some('r') => to.push(b'\r'),
             Some('f') => to.push(12),
             Some('u') => {
-                let digits: String = chars.by_ref().take(4).collect();
-                let code = u32::from_str_radix(&digits, 16).ok();
-                push(to, code.and_then(char::from_u32).unwrap_or('\u{fffd}'));
+                let c = escaped_char(chars.as_str()).unwrap_or(char::REPLACEMENT_CHARACTER);
+                let length = if c.len_utf16() == 2 { 10 } else { 4 };
+                chars.nth(length - 1);
+                push(to, c);
             }
             // A line that goes on: its end and the blanks that follow are ignored.
             Some('\n' | '\r') => {
@@ -60,4 +63,14 @@ pub fn unescape(text: &str, to: &mut Vec<u8>) {
             None => {}
         }
     }
+}
+
+/// Reads what follows `\u`. Java writes a character beyond U+FFFF as two such escapes.
+fn escaped_char(text: &str) -> Option<char> {
+    let unit = |text: &str| u16::from_str_radix(text.get(..4)?, 16).ok();
+    let first = unit(text)?;
+    let second = text[4..].strip_prefix("\\u").and_then(unit);
+    char::decode_utf16([first].into_iter().chain(second))
+        .next()?
+        .ok()
 }

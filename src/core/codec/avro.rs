@@ -2,6 +2,8 @@
 
 mod decode;
 mod encode;
+#[cfg(all(test, feature = "schemas"))]
+mod fuzz_tests;
 mod outer;
 mod parse;
 mod scalar;

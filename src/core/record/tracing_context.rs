@@ -58,4 +58,31 @@ mod tests {
             .collect();
         assert_eq!(found, expected);
     }
+
+    /// Any text is read without a panic, and survives as a name and a value that Java has escaped.
+    #[test]
+    fn fuzz_trace_properties() {
+        let seeds = [
+            "a = b\\\r\n  c\n!d\ne\\:f\\u00e9",
+            "baggage=😀",
+            r"a=\ud83d\u0041\ude00\u12",
+        ];
+        crate::base::fuzz_tests::fuzz_text(&seeds, |text| {
+            spread(text, &mut Headers::default(), |_| false);
+            let escape = |unit| match u8::try_from(unit).map(char::from) {
+                Ok(c @ (' ' | '\\' | '=' | ':' | '#' | '!')) => format!("\\{c}"),
+                Ok(c @ '"'..='~') => c.to_string(),
+                _ => format!("\\u{unit:04X}"),
+            };
+            let escaped: String = text.encode_utf16().map(escape).collect();
+            let mut headers = Headers::default();
+            spread(
+                &format!("# C:\\\n{escaped}={escaped}\n"),
+                &mut headers,
+                |_| false,
+            );
+            let text = text.as_bytes();
+            assert_eq!(headers.iter().collect::<Vec<_>>(), [(text, Some(text))]);
+        });
+    }
 }

@@ -1,7 +1,10 @@
 //! Values inside JSON columns, base64, and the application's own messages.
 
 use super::*;
-use crate::core::record::{GIANT, REWORKED, giant::Conversion};
+use crate::{
+    base::fuzz_tests::fuzz_text,
+    core::record::{GIANT, REWORKED, giant::Conversion, path::Path},
+};
 
 /// A table of one column `c`.
 const INSIDE: &str = r#"
@@ -173,4 +176,48 @@ fn messages_of_listed_prefixes_are_rows_of_their_fields() {
                 .contains("message_prefixes")
         );
     }
+}
+
+/// An input is a path, a bar, and a column's JSON. serde_json's tree must have the same value there.
+#[test]
+fn fuzz_json_paths() {
+    use serde_json::Value;
+    let seeds = [
+        r#"c->a->1|{"a": [null, "\ud83d\ude00\n"], "b": {}}"#,
+        r#""c" -> 'x->y' ->> 0|{"x->y": 1, "x->y": {"0": -1.5e3}}"#,
+        r#"c->0->é|[{"\u00e9": {"t": [true]}}]"#,
+        r"c->a|\x7b2261223a317d",
+    ];
+    fuzz_text(&seeds, |input| {
+        let (name, json) = input.split_once('|').unwrap_or((input, ""));
+        let Some(path) = Path::parse(name).filter(|path| path.column == "c") else {
+            return;
+        };
+        let config = format!("table = 'outbox'\nkey = {}", Value::from(name));
+        let Ok(mapping) = try_mapping(&config).map(Arc::new) else {
+            return;
+        };
+        let cells = row(&[(
+            "c",
+            if json.starts_with('\\') { BYTEA } else { TEXT },
+            Some(json),
+        )]);
+        let record = tell(&shape(&mapping, &cells), &tuple(&cells), Origin::Stream);
+        let Ok(tree) = serde_json::from_str::<Value>(json) else {
+            return;
+        };
+        let expected = path.steps.iter().try_fold(&tree, |at, step| match at {
+            Value::Array(elements) => elements.get(step.parse::<usize>().ok()?),
+            _ => at.get(step),
+        });
+        let key = record.unwrap().key;
+        match expected {
+            None | Some(Value::Null) => assert_eq!(key, None),
+            Some(Value::String(text)) => assert_eq!(key.unwrap(), text.as_bytes()),
+            Some(other) => assert_eq!(
+                &serde_json::from_slice::<Value>(&key.unwrap()).unwrap(),
+                other
+            ),
+        }
+    });
 }

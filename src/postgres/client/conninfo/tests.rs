@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use super::*;
-use crate::config::Postgres;
+use crate::{base::fuzz_tests::fuzz_text, config::Postgres};
 
 /// An environment whose HOME is an empty folder, so that the developer's own files don't count.
 struct Case {
@@ -486,4 +486,47 @@ fn secrets_are_not_shown() {
         .resolve(&with_url("password=hunter2 sslpassword=hunter2"))
         .unwrap();
     assert!(!format!("{info:?}").contains("hunter2"));
+}
+
+#[test]
+fn fuzz_connection_strings() {
+    let seeds = [
+        "postgresql+asyncpg://u%40x:p%3A@a:1,[::1]:2/d?ssl=disable&connect_timeout=3&options=-c%20a%3Db",
+        "jdbc:postgresql://h/d?user=u&password=a+b&ssl=false&targetServerType=primary&connectTimeout=5",
+        r"host = a,b hostaddr=127.0.0.1,::1 port=1,2 password='it\'s' require_auth=!md5,!none",
+        "host=/tmp keepalives=1 keepalives_idle=5 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=100",
+        "Host=h;Port=5432;Database=d",
+    ];
+    let case = Case::new(&[("PGUSER", "u"), ("PGSSLMODE", "disable")]);
+    fuzz_text(&seeds, move |text| {
+        // Any text survives as a password, in both syntaxes.
+        if !text.is_empty() && !text.contains('\0') {
+            let quoted = text.replace('\\', r"\\").replace('\'', r"\'");
+            let encoded =
+                percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC);
+            for written in [
+                format!("password='{quoted}'"),
+                format!("postgres://:{encoded}@"),
+            ] {
+                assert_eq!(
+                    string::parse(&written),
+                    Ok(vec![("password".into(), text.into())])
+                );
+            }
+        }
+        // No random path is opened.
+        let names_file = |key: &str| {
+            ["file", "cert", "key", "crl"]
+                .iter()
+                .any(|part| key.contains(part))
+        };
+        if !string::parse(text)
+            .unwrap_or_default()
+            .iter()
+            .any(|(key, _)| names_file(key))
+            && let Ok(info) = case.resolve(&with_url(text))
+        {
+            assert!(!shown(&info.hosts).is_empty());
+        }
+    });
 }

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{os::env::Env, postgres::client::conninfo::ConnInfo};
+use crate::{base::fuzz_tests::fuzz_text, os::env::Env, postgres::client::conninfo::ConnInfo};
 
 const SECRET: &str = "hunter2";
 const STRING: &str = "org.apache.kafka.connect.storage.StringConverter";
@@ -709,4 +709,19 @@ fn a_key_that_becomes_nothing_says_why() {
         import.assert_says(line.split('=').next().unwrap(), level, words);
         assert_eq!(import.toml(), with("").toml(), "{line}");
     }
+}
+
+#[test]
+fn fuzz_connector_properties() {
+    let seeds = [
+        properties("R.route.topic.replacement = a.\\\n ${routedByValue}\r\n! note\nslot.name:\\u0061"),
+        properties("R.table.fields.additional.placement=type:header:t\ntable.include.list=a\\\\.(b|c)"),
+        r#"{"name": ${NAME}, /* note */ "config": {"connector.class": "PostgresConnector", "database.port": "\$P",}} # end"#.into(),
+    ];
+    fuzz_text(&seeds, |text| {
+        if let Ok(keys) = input::connector(text) {
+            let import = translate(keys);
+            assert!(import.toml().is_object(), "{}", import.report());
+        }
+    });
 }
