@@ -12,10 +12,8 @@ COPY sql sql
 COPY docs docs
 COPY scripts scripts
 # The allocator must know the largest page of a machine that the image may run on: on ARM some have 64 KiB.
-# Most of the debug information is that of the C libraries: 46 MB become 9.
 RUN if [ "$(uname -m)" = aarch64 ]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi \
  && cargo build --release --locked \
- && strip --strip-debug target/release/walpost \
  && scripts/notices > NOTICES.txt
 
 FROM debian:bookworm-slim
