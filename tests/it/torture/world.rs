@@ -96,8 +96,9 @@ const PATIENCE: &str = "5s";
 impl World {
     /// `roomy`: many rows may be on their way, whatever the dice say.
     pub fn new(kinds: Kinds, roomy: bool, dice: &mut Dice) -> World {
+        // A shutdown waits for a login that a wire has swallowed, by default for a minute.
         let cluster = Cluster::start(&format!(
-            "wal_sender_timeout = '{PATIENCE}'\ncheckpoint_timeout = '30s'\nlogical_decoding_work_mem = '64kB'\ntrack_commit_timestamp = on\n"
+            "authentication_timeout = '20s'\nwal_sender_timeout = '{PATIENCE}'\ncheckpoint_timeout = '30s'\nlogical_decoding_work_mem = '64kB'\ntrack_commit_timestamp = on\n"
         ));
         // Only the publisher's commits wait for a standby: the application writes as the superuser.
         let admin = cluster.server.admin();
