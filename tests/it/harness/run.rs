@@ -163,6 +163,18 @@ impl Run {
         self.process.signal(signal);
     }
 
+    /// Sends SIGTERM once the program has a handler for it: a busy machine can take seconds to load it.
+    pub fn terminate(&mut self) {
+        let pid = self.process.pid().cast_signed();
+        until("it handles SIGTERM", 60, || {
+            let status = procfs::process::Process::new(pid).and_then(|process| process.status());
+            let is_handled =
+                status.is_ok_and(|status| status.sigcgt & 1 << (Signal::TERM.as_raw() - 1) != 0);
+            (is_handled || !self.alive()).then_some(())
+        });
+        self.signal(Signal::TERM);
+    }
+
     /// SIGKILL.
     pub fn kill(&mut self) {
         self.process.kill();

@@ -317,8 +317,9 @@ impl<'a> Keeper<'a> {
     /// SIGTERM: it ends in time, with everything confirmed or with a word about what isn't.
     pub(super) fn stop(&mut self, n: usize) -> Option<i32> {
         let session = self.session();
-        self.signal(n, Signal::TERM);
+        self.look();
         let mut run = self.publishers[n].run.take()?;
+        run.terminate();
         let code = match run.ended_within(STOPS_WITHIN) {
             None => {
                 let text = format!(

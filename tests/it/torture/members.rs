@@ -136,7 +136,7 @@ impl<'a> Members<'a> {
                 }
                 3 => {
                     self.history.fault(&name, "stopped", "");
-                    self.runs[n].signal(Signal::TERM);
+                    self.runs[n].terminate();
                     let ended = self.runs[n].ended_within(60);
                     if !matches!(ended.and_then(|status| status.code()), Some(0 | 6)) {
                         let text =
@@ -202,7 +202,7 @@ impl<'a> Members<'a> {
             sleep(Duration::from_millis(500));
         }
         for run in &mut self.runs {
-            run.signal(Signal::TERM);
+            run.terminate();
             let ended = run.ended_within(60);
             if ended.and_then(|status| status.code()) != Some(0) {
                 let text = format!(
