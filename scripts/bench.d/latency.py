@@ -120,4 +120,4 @@ def measure(bench: Any, who: str) -> pairs.Figures:
 
 def run(bench: Any) -> None:
     publishers = [*pairs.builds(bench), *bench.options.peers]
-    bench.result["pairs"] = {"from the commit": pairs.alternate(bench, publishers, lambda who: measure(bench, who), warm_up=False)}
+    bench.result["pairs"] = {"from the commit": pairs.alternate(bench, publishers, lambda who: measure(bench, who))}
