@@ -101,6 +101,19 @@ COMMENT ON TABLE walpost.consumer_subscription IS 'the last subscription of walp
 
 REVOKE ALL ON walpost.consumer_first_start, walpost.consumer_subscription FROM PUBLIC;
 
+-- Roles that run a consumer need the tables that are newer than their grants.
+DO $$
+DECLARE
+  grantee regrole;
+BEGIN
+  FOR grantee IN SELECT a.grantee FROM pg_catalog.pg_class c, pg_catalog.aclexplode(c.relacl) a
+    WHERE c.oid = 'walpost.consumer_position'::pg_catalog.regclass AND a.grantee NOT IN (0, c.relowner) AND a.privilege_type = 'UPDATE'
+  LOOP
+    EXECUTE pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON walpost.consumer_version, walpost.consumer_first_start, '
+      'walpost.consumer_subscription TO %s', grantee);
+  END LOOP;
+END $$;
+
 -- Under SERIALIZABLE a sequential scan locks the whole table, so requests with different keys would fail each other.
 ALTER FUNCTION walpost.idempotency_begin SET enable_seqscan = off;
 ALTER FUNCTION walpost.idempotency_finish SET enable_seqscan = off;

@@ -200,6 +200,26 @@ fn rights_and_marks_outlast_a_migration_that_a_superuser_runs() {
 }
 
 #[test]
+fn a_role_that_could_consume_may_write_every_table_of_consumers() {
+    let (scene, walpost) = stored(AB32535);
+    scene.sql.run(
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA walpost TO pg_monitor;
+         GRANT SELECT ON walpost.consumer_position TO pg_signal_backend",
+    );
+    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    let rights = |condition: &str| {
+        scene.sql.column(&format!(
+            "SELECT action || ' ' || relname FROM pg_class, unnest('{{SELECT, INSERT, UPDATE, DELETE}}'::text[]) action
+             WHERE relnamespace = 'walpost'::regnamespace AND relkind = 'r' AND relname LIKE 'consumer%' AND {condition}"
+        ))
+    };
+    let lacking = rights("NOT has_table_privilege('pg_monitor', oid, action)");
+    assert!(lacking.is_empty(), "{lacking:?}");
+    let of_reader = rights("has_table_privilege('pg_signal_backend', oid, action)");
+    assert_eq!(of_reader, ["SELECT consumer_position"]);
+}
+
+#[test]
 fn a_migration_that_fails_leaves_the_schema_as_it_was() {
     let (scene, walpost) = stored(B61FC35);
     scene.sql.run("CREATE TYPE walpost.event AS (mine text)");
