@@ -135,8 +135,8 @@ pub async fn make_schema(
         let (owner, role): (String, _) = (row.try_get(1)?, ident(place.role));
         return Err(stop!(
             Exit::Error,
-            "schema walpost belongs to role {owner}, which could have this role run its code: if you trust what is in it, give it to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run \
-             `walpost init` again"
+            "schema walpost belongs to role {owner}, which could have this role run its code: run `walpost init` as {owner}. If no walpost \
+             runs as that role and you trust what is in the schema, you can instead give it to this role: `ALTER SCHEMA walpost OWNER TO {role}`"
         )
         .into());
     }

@@ -215,7 +215,7 @@ fn init_trusts_no_finished_schema_of_another_role() {
     ));
     walpost
         .command(&["init"])
-        .expect(1, &["ALTER SCHEMA walpost OWNER TO"]);
+        .expect(1, &["` as pg_monitor", "ALTER SCHEMA walpost OWNER TO"]);
 }
 
 #[test]
