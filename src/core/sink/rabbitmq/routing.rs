@@ -102,8 +102,9 @@ impl RouteTemplate {
             };
             let value = value.ok_or_else(|| self.fault(format_args!("{{{name}}} is NULL")))?;
             if to.len() + value.len() > SHORT_STRING {
-                let why = format_args!("it would be longer than AMQP's {SHORT_STRING} bytes");
-                return Err(self.fault(why));
+                return Err(self.fault(format_args!(
+                    "it would be longer than AMQP's {SHORT_STRING} bytes"
+                )));
             }
             let text = std::str::from_utf8(value);
             to.push_str(text.map_err(|_| self.fault(format_args!("{{{name}}} is not UTF-8")))?);
