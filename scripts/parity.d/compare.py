@@ -81,7 +81,7 @@ class Trial:
             walpost.env["WALPOST_OUTBOX__0__ORDER_BY"] = self.shape.snapshot
             walpost.command("init", "--include-existing")
         with walpost.started("run", "--exit-on-stop"):
-            walpost.command("drain", "--timeout", "1m")
+            walpost.drain("--timeout", "1m")
         return topics.read()
 
 

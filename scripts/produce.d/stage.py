@@ -46,5 +46,5 @@ messages = {json.dumps(messages)}""")
 
     def published(self) -> list[Record]:
         """Waits until all committed events are published, and returns the whole topic, each partition in its order."""
-        self.walpost.command("drain")
+        self.walpost.drain()
         return self.topic.read()

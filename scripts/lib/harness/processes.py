@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
-from .checks import LIMIT, expect
+from .checks import LIMIT, expect, wait_until
 
 BINARY, WORK = os.environ["HARNESS_WALPOST"], Path(os.environ["HARNESS_WORK"])
 
@@ -64,6 +64,11 @@ class Walpost:
 
     def started(self, *arguments: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
         return running(self.line(*arguments), self.log, self.env)
+
+    def drain(self, *arguments: str) -> None:
+        """Waits for the publisher first, because `drain` fails if none has started."""
+        wait_until("the publisher is live", lambda: self.command("status", "--live", codes=(0, 1)).returncode == 0)
+        self.command("drain", *arguments)
 
     def metric(self, name: str, label: str = "") -> float:
         """Returns the sum of the series that have this label."""
