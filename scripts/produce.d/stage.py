@@ -6,6 +6,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+from harness.checks import wait_until
 from harness.database import new_database, on_server
 from harness.processes import Walpost
 from harness.topics import Record, new_topics
@@ -43,8 +44,10 @@ topic = "{self.name}.{{aggregate_type}}"
 messages = {json.dumps(messages)}""")
         self.walpost.command("init", "--create-table")
         self.cleanup.enter_context(self.walpost.started("run"))
+        is_read = f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{self.name}' AND active"
+        wait_until("the publisher reads its slot", lambda: self.sql(is_read))
 
     def published(self) -> list[Record]:
         """Waits until all committed events are published, and returns the whole topic, each partition in its order."""
-        self.walpost.drain()
+        self.walpost.command("drain")
         return self.topic.read()
