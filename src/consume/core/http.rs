@@ -73,6 +73,9 @@ pub struct Lane {
     after_letter: bool,
     /// Steps that may take letters before waiting records are looked up.
     letter_steps: u32,
+    /// The last lookup settled a record without a call. Duplicates and held records come in runs, so the next one also asks about
+    /// each key's successors. Behind a record that is called, they would be asked about again for each call.
+    looks_ahead: bool,
     health: Health,
     random: Random,
 }
@@ -140,6 +143,7 @@ impl Lane {
             backoff: Backoff::new(PAUSE.0, PAUSE.1),
             after_letter: false,
             letter_steps: LETTER_STEPS,
+            looks_ahead: false,
             health: Health::default(),
             random: Random::new(seed),
         }
@@ -272,6 +276,7 @@ impl Lane {
         };
         known.versions = Versions::read(session, &asked, self.settings.version_gaps).await?;
         let calls = self.decide(records, known, free);
+        self.looks_ahead = records.iter().any(|at| self.queue[*at].is_settled());
         Ok(Step::Worked(Done::default(), calls))
     }
 
@@ -343,7 +348,7 @@ impl Lane {
                         continue;
                     }
                     found.push(at);
-                    if is_silent {
+                    if is_silent || !self.looks_ahead {
                         busy.add(&entry.record);
                     }
                 }

@@ -58,6 +58,10 @@ struct Bench {
     calls: usize,
     due: Vec<i64>,
     new_letters: Vec<i64>,
+    /// The events below this offset are in the inbox.
+    applied_below: i64,
+    /// How many records each lookup asked about.
+    lookups: Vec<usize>,
 }
 
 impl Bench {
@@ -70,6 +74,8 @@ impl Bench {
             calls: 0,
             due: due.to_vec(),
             new_letters: Vec::new(),
+            applied_below: 0,
+            lookups: Vec::new(),
         }
     }
 
@@ -222,9 +228,31 @@ impl Session for Bench {
 }
 
 impl Lookup for Bench {
-    async fn look_up(&mut self, _: &Owned, _: &[&Record]) -> Result<Option<Known>, ()> {
-        Ok(Some(Known::default()))
+    async fn look_up(&mut self, _: &Owned, records: &[&Record]) -> Result<Option<Known>, ()> {
+        self.lookups.push(records.len());
+        let offsets = records.iter().map(|record| record.offset);
+        Ok(Some(Known {
+            duplicates: offsets.filter(|it| *it < self.applied_below).collect(),
+            ..Known::default()
+        }))
     }
+}
+
+#[test]
+fn a_busy_key_is_looked_up_by_single_events_and_its_duplicates_in_bulk() {
+    let mut bench = Bench::new(0, &[]);
+    bench.applied_below = 65;
+    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    for offset in 0..100 {
+        let key = Some(b"busy".to_vec());
+        lane.push(Record {
+            key,
+            ..record(offset)
+        });
+    }
+    assert_eq!(bench.run_http(&mut lane, 10, None), 35);
+    assert_eq!(bench.lookups[..4], [1, 32, 32, 32]);
+    assert_eq!(bench.lookups[4..], [1; 34]);
 }
 
 #[test]
