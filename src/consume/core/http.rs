@@ -73,8 +73,8 @@ pub struct Lane {
     after_letter: bool,
     /// Steps that may take letters before waiting records are looked up.
     letter_steps: u32,
-    /// The last lookup settled a record without a call. Duplicates and held records come in runs, so the next one also asks about
-    /// each key's successors. Behind a record that is called, they would be asked about again for each call.
+    /// Whether a lookup may include several records of one key. That pays only for runs of duplicates or held records, so it is
+    /// set when the last lookup found one. Otherwise a busy key's waiting records would be looked up again before each call.
     looks_ahead: bool,
     health: Health,
     random: Random,
