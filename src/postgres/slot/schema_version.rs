@@ -31,6 +31,10 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/migrations/6d-consumer.sql"),
         include_str!("../../../sql/migrations/6e-selections.sql"),
     ),
+    concat!(
+        include_str!("../../../sql/migrations/7a-version.sql"),
+        include_str!("../../../sql/migrations/7b-dead-letters.sql"),
+    ),
 ];
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.

@@ -1,0 +1,1 @@
+-- Version 7 of schema walpost: the publisher's dead letters.
