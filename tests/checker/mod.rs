@@ -2,6 +2,7 @@
 //!
 //! It holds all records in memory, and applies the rules of `walpost audit`. The simulator and the tests on real servers share it.
 
+pub mod consumer;
 mod key;
 
 use std::{
@@ -131,8 +132,12 @@ pub fn judge(committed: &[Committed], arrived: &[Arrived]) -> Verdict {
 
     let first_of = |event: &Committed| first[numbers[event.id.as_str()]];
     for (event, record) in committed.iter().zip(&first) {
-        // Events with one id are one event.
-        if record.or_else(|| first_of(event)).is_none() {
+        // Of different events with one id, a consumer keeps only one.
+        let is_same = || committed[numbers[event.id.as_str()]].value == event.value;
+        if record
+            .or_else(|| first_of(event).filter(|_| is_same()))
+            .is_none()
+        {
             verdict.add(Fault::Lost, || lost(event, committed, first_of));
         }
     }

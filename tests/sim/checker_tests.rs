@@ -277,3 +277,16 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn sending_again_repairs_no_order_and_only_an_announcement_excuses_it() {
+    let is_clean = |seqs, said| {
+        let (events, records) = history(seqs);
+        consumer::as_consumer(judge(&events, &records), said).is_clean()
+    };
+    let said = "the order of a key may change";
+    assert!(!is_clean(&[3, 4, 1, 2, 3, 4][..], ""));
+    assert!(is_clean(&[3, 4, 1, 2, 3, 4], said));
+    assert!(!is_clean(&[3, 4, 1, 2], said), "an old event is the last");
+    assert!(!is_clean(&[1, 3, 4], said), "an event is lost");
+}

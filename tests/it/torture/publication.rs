@@ -69,7 +69,10 @@ impl Keeper<'_> {
             "walpost recover",
             "walpost init --accept-publication",
         ];
-        let is_accepted = *dice.pick(&[true, false, false]) || !is_gap || self.kinds.only_gaps();
+        // Where nothing is missing, `recover` should need no backfill.
+        let may_recover = is_gap || self.kinds.commands;
+        let is_accepted =
+            *dice.pick(&[true, false, false]) || !may_recover || self.kinds.only_gaps();
         if self.all_refuse(&words) {
             if is_accepted {
                 self.command(&["init", "--accept-publication"], 0, dice);

@@ -33,12 +33,16 @@ impl Cluster {
 
     /// Takes the address of a server that is no more, and becomes what it was.
     pub fn succeed(&mut self, gone: &Cluster) {
+        self.take_address(gone);
+        self.server.admin().run("SELECT pg_promote()");
+    }
+
+    pub fn take_address(&mut self, gone: &Cluster) {
         self.stop();
         let (_, port) = gone.server.address();
         configure(&self.data, &format!("port = {port}"));
         self.server = gone.server.clone();
         self.restart();
-        self.server.admin().run("SELECT pg_promote()");
     }
 
     /// A crash, after which a standby that has the whole log is promoted: the same files on a new timeline.

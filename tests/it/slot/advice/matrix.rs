@@ -9,14 +9,16 @@ mod operator;
 use std::thread;
 
 use self::cell::{Cell, Layout};
-use crate::harness::postgres::Cluster;
+use crate::harness::{postgres::Cluster, sql::Sql, until};
 
 /// More OIDs than the objects of one cell take.
 const OIDS_OF_A_CELL: i64 = 1000;
 
 /// Causes the trouble while events wait in each cell, repairs it, and judges the topics.
 fn row(trouble: impl FnOnce(&mut Cluster, &mut [Cell])) {
-    let mut cluster = Cluster::start("autovacuum = off");
+    let mut cluster = Cluster::start(
+        "autovacuum = off\nmax_logical_replication_workers = 6\nwal_retrieve_retry_interval = 100",
+    );
     let mut oid = 20_000;
     let mut cells = Layout::ALL.map(|layout| {
         oid += OIDS_OF_A_CELL;
@@ -105,6 +107,118 @@ fn a_dump_restored_into_a_database_that_was_created_again() {
             cell.lose_slots();
             let drop = format!("DROP DATABASE {} WITH (FORCE);", cell.scene.tag);
             cluster.server.load("postgres", &(drop + &dump));
+        }
+    });
+}
+
+#[test]
+fn a_dump_that_lacks_published_events() {
+    row(|cluster, cells| {
+        let dumps = Vec::from_iter(cells.iter().map(|cell| cell.dump("--create")));
+        in_each(cells, Cell::publish_past_the_dump);
+        for (cell, dump) in cells.iter_mut().zip(dumps) {
+            cell.lose_slots();
+            let drop = format!("DROP DATABASE {} WITH (FORCE);", cell.scene.tag);
+            cluster.server.load("postgres", &(drop + &dump));
+        }
+    });
+}
+
+/// The copy follows by logical replication, writes less WAL, and takes over while events wait.
+#[test]
+fn blue_green_from_a_physical_copy() {
+    row(|blue, cells| {
+        for Cell { scene, .. } in &*cells {
+            scene
+                .sql
+                .run("CREATE PUBLICATION everything FOR ALL TABLES");
+            scene.sql.run("SELECT pg_create_logical_replication_slot('green_' || current_database(), 'pgoutput')");
+        }
+        let mut green = blue.standby();
+        green.server.admin().run("SELECT pg_promote()");
+        let (host, port) = blue.server.address();
+        let copies = Vec::from_iter(cells.iter().map(|cell| {
+            let name = &cell.scene.tag;
+            let copy = Sql::new(green.server.superuser(name));
+            copy.run(&format!(
+                "CREATE SUBSCRIPTION green CONNECTION 'host={host} port={port} user=postgres dbname={name}' PUBLICATION everything
+                 WITH (create_slot = false, copy_data = false, slot_name = 'green_{name}', enabled = false)"
+            ));
+            copy
+        }));
+        switch_wal(blue, 8);
+        in_each(cells, Cell::go_on);
+        for (cell, copy) in cells.iter_mut().zip(copies) {
+            copy.run("ALTER SUBSCRIPTION green ENABLE");
+            let last = "SELECT max(seq) FROM outbox";
+            until("the copy has all rows", 60, || {
+                (copy.number(last) == cell.scene.sql.number(last)).then_some(())
+            });
+            copy.run("DROP SUBSCRIPTION green");
+            copy.run("SELECT setval('outbox_seq_seq', max(seq)) FROM outbox");
+            cell.lose_slots();
+        }
+        blue.crash();
+        green.take_address(blue);
+        *blue = green;
+    });
+}
+
+/// Returns a block that runs this for each publication: `%I` is its name, and `%s` its row filter.
+fn in_each_publication(statement: &str) -> String {
+    format!(
+        "DO $$ BEGIN EXECUTE (SELECT string_agg(format($s${statement}$s$, pubname, 'WHERE (' || (to_jsonb(t) ->> 'rowfilter') || ')'), '; ')
+           FROM pg_publication_tables t); END $$"
+    )
+}
+
+#[test]
+fn a_table_swapped_for_an_empty_one() {
+    row(|_, cells| {
+        for cell in cells {
+            cell.as_owner(&format!(
+                "ALTER TABLE outbox RENAME TO old; CREATE TABLE public.outbox (LIKE old INCLUDING ALL);
+                 SELECT setval(pg_get_serial_sequence('outbox', 'seq'), last_value) FROM outbox_seq_seq; {}",
+                in_each_publication("ALTER PUBLICATION %I ADD TABLE outbox %s")
+            ));
+            cell.first_table = "old";
+            cell.has_whole_slots = true;
+        }
+    });
+}
+
+#[test]
+fn a_table_that_becomes_a_partition() {
+    row(|_, cells| {
+        for cell in cells {
+            let bound = cell.scene.sql.number("SELECT max(seq) + 4 FROM outbox");
+            cell.as_owner(&format!(
+                "ALTER TABLE outbox RENAME TO old;
+                 CREATE TABLE public.outbox (LIKE old INCLUDING DEFAULTS INCLUDING IDENTITY) PARTITION BY RANGE (seq);
+                 SELECT setval(pg_get_serial_sequence('outbox', 'seq'), last_value) FROM outbox_seq_seq; ALTER TABLE old ALTER seq DROP IDENTITY;
+                 CREATE INDEX ON outbox (seq); CREATE INDEX ON outbox (occurred_at);
+                 ALTER TABLE outbox ATTACH PARTITION old FOR VALUES FROM (MINVALUE) TO ({bound});
+                 CREATE TABLE public.new PARTITION OF outbox FOR VALUES FROM ({bound}) TO (MAXVALUE)"
+            ));
+        }
+    });
+}
+
+/// The publication is altered too, so that `recover` is the first to meet the new name.
+#[test]
+fn a_renamed_table() {
+    row(|_, cells| {
+        for cell in cells {
+            cell.as_owner(
+                "ALTER TABLE outbox RENAME TO events; CREATE VIEW public.outbox AS TABLE events",
+            );
+            cell.as_owner(&in_each_publication(
+                "ALTER PUBLICATION %I SET (publish = 'insert')",
+            ));
+            cell.publishers
+                .iter_mut()
+                .for_each(|one| one.follow_rename("public.events"));
+            cell.has_whole_slots = true;
         }
     });
 }

@@ -1,9 +1,12 @@
 //! One database with its application and publishers, and the verdict on its topics.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use super::operator::Publisher;
-use crate::harness::{Scene, kafka::Kafka, postgres::Server, until, uuid};
+use crate::{
+    checker::{Committed, consumer::as_consumer, judge},
+    harness::{Scene, kafka::Kafka, postgres::Server, until, uuid},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Layout {
@@ -12,28 +15,39 @@ pub enum Layout {
     TwoShards,
     /// The application also calls `walpost.emit`, and deletes some rows at once.
     WithoutRows,
+    /// A sequence fills the event id.
+    SerialIds,
+    /// As an ORM has it: a random primary key, `now()` as the order, and two events of a key in a transaction.
+    EqualTimes,
 }
 
 impl Layout {
-    pub const ALL: [Layout; 4] = [
+    pub const ALL: [Layout; 6] = [
         Self::OneSlot,
         Self::TwoGroups,
         Self::TwoShards,
         Self::WithoutRows,
+        Self::SerialIds,
+        Self::EqualTimes,
     ];
 }
 
 /// Each of two shards has some of them.
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-/// The keys of the events without a row.
-const EMITTED: &str = "emitted";
-const DELETED: &str = "deleted";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Source {
+    Row,
+    Emitted,
+    DeletedRow,
+}
 
 #[derive(Debug)]
 struct Event {
     id: String,
     key: &'static str,
     payload: String,
+    source: Source,
     /// Neither a table nor a usable slot need have it.
     may_be_lost: bool,
 }
@@ -43,6 +57,12 @@ pub struct Cell {
     pub publishers: Vec<Publisher>,
     /// The application writes the payload into each of them.
     pub payload_columns: &'static [&'static str],
+    /// The slots lack no event, so no announcement excuses anything.
+    pub has_whole_slots: bool,
+    /// The database lacks events that are published, and the application waits for the repair.
+    pub went_back: bool,
+    /// The table with the rows from before `init`.
+    pub first_table: &'static str,
     /// All that were committed since `init`, in their order.
     events: Vec<Event>,
     /// How many of them were published before the trouble.
@@ -55,7 +75,16 @@ impl Cell {
         let scene = Scene::on(server, Kafka::shared());
         scene.create_table("jsonb, unused boolean");
         scene.create_topic("order", 1, &[]);
-        let publisher = |topic| Publisher::new(&scene, topic, layout == Layout::WithoutRows);
+        if layout == Layout::EqualTimes {
+            scene.sql.run("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey, ADD PRIMARY KEY (event_id); CREATE INDEX ON outbox (occurred_at)");
+        }
+        let mapping = match layout {
+            Layout::WithoutRows => "messages = true",
+            Layout::SerialIds => "columns.event_id = 'seq'",
+            Layout::EqualTimes => "order_by = 'occurred_at'",
+            _ => "",
+        };
+        let publisher = |topic| Publisher::new(&scene, topic, mapping);
         let mut publishers = vec![publisher("order")];
         if layout == Layout::TwoGroups {
             scene.create_topic("copy", 1, &[]);
@@ -78,6 +107,9 @@ impl Cell {
             layout,
             publishers,
             payload_columns: &["payload"],
+            has_whole_slots: false,
+            went_back: false,
+            first_table: "outbox",
             events: Vec::new(),
             published: 0,
             scene,
@@ -94,6 +126,11 @@ impl Cell {
         for publisher in &self.publishers {
             publisher.walpost.init();
         }
+        self.go_on();
+    }
+
+    /// Publishes all events and some more, and leaves further ones waiting.
+    pub fn go_on(&mut self) {
         self.write("Published");
         self.publish_and_clean_up("Published");
         self.published = self.events.len();
@@ -101,47 +138,88 @@ impl Cell {
         self.write("Waiting");
     }
 
+    /// Publishes events that the restore of an earlier dump undoes.
+    pub fn publish_past_the_dump(&mut self) {
+        self.write("Undone");
+        self.publishers.iter_mut().for_each(Publisher::publish);
+        self.published = self.events.len();
+        self.scene.wait_no_walsender();
+        self.went_back = true;
+    }
+
     pub fn repair_and_judge(&mut self) {
-        // The application does not wait for the repair.
         let in_gap = self.events.len();
-        self.write("InGap");
-        self.allow_loss_from(in_gap);
+        if !self.went_back {
+            self.write("InGap");
+        }
+        if !self.has_whole_slots {
+            self.allow_loss_from(in_gap);
+        }
         // Each one cleans up before the next is repaired.
         for publisher in &mut self.publishers {
             publisher.repair(&self.scene);
             publisher.walpost.command(&["cleanup"]).expect(0, &[]);
         }
         // Now, because later events would hide an old one that has become the last of its key.
-        self.judge();
+        if !self.went_back {
+            self.judge();
+        }
         self.write("Later");
         self.publish_and_clean_up("Later");
         self.judge();
-        assert_eq!(self.rows("Old"), KEYS.len() as i64, "{}", self.transcript());
+        let old = format!(
+            "SELECT count(*) FROM {} WHERE event_type = 'Old'",
+            self.first_table
+        );
+        assert_eq!(
+            self.scene.sql.number(&old),
+            KEYS.len() as i64,
+            "{}",
+            self.transcript()
+        );
     }
 
     /// Commits an event of each key.
     fn write(&mut self, kind: &str) {
-        let without_rows = [EMITTED, DELETED].into_iter();
-        let without_rows = without_rows.filter(|_| self.layout == Layout::WithoutRows);
-        for key in without_rows.chain(KEYS) {
-            let (id, payload) = (uuid(), format!("{{\"seq\": {}}}", self.events.len()));
-            let insert = format!(
-                "INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, {}) VALUES ('{id}', 'order', '{key}', '{kind}'{})",
-                self.payload_columns.join(", "),
-                format!(", '{payload}'").repeat(self.payload_columns.len())
-            );
-            self.scene.sql.run(&match key {
-                EMITTED => format!("SELECT walpost.emit('order', '{key}', '{kind}', '{payload}', event_id => '{id}')"),
-                DELETED => format!("{insert}; DELETE FROM outbox WHERE event_id = '{id}'"),
-                _ => insert,
-            });
-            self.events.push(Event {
-                id,
-                key,
-                payload,
-                may_be_lost: false,
-            });
+        if self.layout == Layout::WithoutRows {
+            self.write_event(kind, KEYS[0], Source::Emitted);
+            self.write_event(kind, KEYS[1], Source::DeletedRow);
         }
+        for key in KEYS {
+            self.scene.sql.run("BEGIN");
+            self.write_event(kind, key, Source::Row);
+            if self.layout == Layout::EqualTimes {
+                self.write_event(kind, key, Source::Row);
+            }
+            self.scene.sql.run("COMMIT");
+        }
+    }
+
+    fn write_event(&mut self, kind: &str, key: &'static str, source: Source) {
+        let id = uuid();
+        let payload = format!("{{\"seq\": {}}}", self.events.len());
+        let insert = format!(
+            "INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, {}) VALUES ('{id}', 'order', '{key}', '{kind}'{}) RETURNING seq",
+            self.payload_columns.join(", "),
+            format!(", '{payload}'").repeat(self.payload_columns.len())
+        );
+        let emit = format!(
+            "SELECT walpost.emit('order', '{key}', '{kind}', '{payload}', event_id => '{id}')"
+        );
+        let number = self.scene.sql.value(&match source {
+            Source::Row => insert,
+            Source::Emitted => emit,
+            Source::DeletedRow => format!("{insert}; DELETE FROM outbox WHERE event_id = '{id}'"),
+        });
+        self.events.push(Event {
+            id: number
+                .filter(|_| self.layout == Layout::SerialIds)
+                .unwrap_or(id),
+            key,
+            payload,
+            source,
+            may_be_lost: false,
+        });
     }
 
     /// Repeats both while a transaction of another cell holds clean-up back.
@@ -166,7 +244,7 @@ impl Cell {
 
     fn allow_loss_from(&mut self, first: usize) {
         for event in &mut self.events[first..] {
-            event.may_be_lost = !KEYS.contains(&event.key);
+            event.may_be_lost = event.source != Source::Row;
         }
     }
 
@@ -200,43 +278,51 @@ impl Cell {
         self.publishers.iter().map(Publisher::transcript).collect()
     }
 
-    /// Each topic has every event as it was written and nothing else, and each key ends with its newest event. An
-    /// event may be missing only if it could not be saved, and a command that succeeded has said so.
+    /// Judges each topic as a consumer that drops duplicates. A row from before `init` counts as invented.
     fn judge(&self) {
         let said = self.transcript();
+        let excusing = self.publishers.iter().filter(|_| !self.has_whole_slots);
+        let announced: String = excusing.map(Publisher::announcements).collect();
         for topic in self.scene.topics() {
             let records = self.scene.kafka.read(&topic);
-            for record in &records {
-                let is_written = self.events.iter().any(|event| {
-                    event.id == record.event_id()
-                        && record.key.as_deref() == Some(event.key.as_bytes())
-                        && record.value.as_deref() == Some(event.payload.as_bytes())
-                });
-                assert!(
-                    is_written,
-                    "{:?} is changed, or from before init:\n{said}",
-                    record.texts()
+            let has_arrived = |event: &Event| records.iter().any(|one| one.event_id() == event.id);
+            let owed = self
+                .events
+                .iter()
+                .filter(|event| has_arrived(event) || !self.is_given_up(event));
+            let owed = owed.zip(0..).map(|(event, seq)| Committed {
+                id: event.id.clone(),
+                key: Some(event.key.into()),
+                seq,
+                value: Some(event.payload.clone().into()),
+            });
+            let arrived = Vec::from_iter(records.iter().map(|record| record.arrived()));
+            let verdict = as_consumer(judge(&Vec::from_iter(owed), &arrived), &announced);
+            assert!(verdict.is_clean(), "{topic}: {verdict}\n{said}");
+            // What is announced for events without a row does not excuse the last record of other keys.
+            for key in KEYS[2..]
+                .iter()
+                .filter(|_| self.layout == Layout::WithoutRows)
+            {
+                let last = records
+                    .iter()
+                    .rfind(|one| one.key.as_deref() == Some(key.as_bytes()));
+                let newest = self.events.iter().rfind(|event| event.key == *key);
+                assert_eq!(
+                    last.map(|one| one.event_id()),
+                    newest.map(|event| &*event.id),
+                    "{said}"
                 );
             }
-            let mut last_of_key = HashMap::new();
-            for event in &self.events {
-                if let Some(last) = records.iter().rposition(|one| one.event_id() == event.id) {
-                    let earlier = last_of_key.insert(event.key, last);
-                    assert!(
-                        earlier < Some(last),
-                        "{topic} has {event:?} too early:\n{said}"
-                    );
-                    continue;
-                }
-                assert!(event.may_be_lost, "{topic} lacks {event:?}:\n{said}");
-                let words = if event.key == EMITTED {
-                    "walpost.emit.* lost"
-                } else {
-                    "deleted.*(lost|cannot be published)|lost.*deleted"
-                };
-                let is_announced = self.publishers.iter().any(|one| one.has_announced(words));
-                assert!(is_announced, "{event:?} is lost silently:\n{said}");
-            }
         }
+    }
+
+    /// The event could not be saved, and a command that succeeded has said so.
+    fn is_given_up(&self, event: &Event) -> bool {
+        let words = match event.source {
+            Source::Emitted => "walpost.emit.* lost",
+            _ => "deleted.*(lost|cannot be published)|lost.*deleted",
+        };
+        event.may_be_lost && self.publishers.iter().any(|one| one.has_announced(words))
     }
 }

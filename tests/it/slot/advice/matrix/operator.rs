@@ -37,11 +37,9 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    pub fn new(scene: &Scene, topic: &str, takes_messages: bool) -> Publisher {
+    pub fn new(scene: &Scene, topic: &str, mapping: &str) -> Publisher {
         let topic = scene.topic(topic);
-        let outbox = format!(
-            "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\nmessages = {takes_messages}\n"
-        );
+        let outbox = format!("[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\n{mapping}\n");
         let mut walpost = scene.walpost();
         walpost
             .outbox(&outbox)
@@ -60,6 +58,17 @@ impl Publisher {
         self.walpost.outbox(format!("{}{lines}\n", self.outbox));
     }
 
+    pub fn follow_rename(&mut self, table: &str) {
+        self.outbox = self.outbox.replace("public.outbox", table);
+        self.map("");
+    }
+
+    /// Returns what the commands that succeeded have printed.
+    pub fn announcements(&self) -> String {
+        let done = self.commands.iter().filter(|(_, is_done)| *is_done);
+        done.map(|(text, _)| text.as_str()).collect()
+    }
+
     pub fn transcript(&self) -> String {
         self.commands
             .iter()
@@ -69,8 +78,7 @@ impl Publisher {
 
     /// Whether a command that succeeded has printed a line with this pattern.
     pub fn has_announced(&self, pattern: &str) -> bool {
-        let mut commands = self.commands.iter();
-        commands.any(|(text, is_done)| *is_done && !matches(pattern, text).is_empty())
+        !matches(pattern, &self.announcements()).is_empty()
     }
 
     /// Runs the publisher until nothing waits.
@@ -162,7 +170,10 @@ impl Publisher {
             let (said, is_done) = (output.out + &output.err, output.code == Some(0));
             self.record(step, &said, is_done);
             if !is_done {
-                self.follow(scene, &said);
+                return self.follow(scene, &said);
+            }
+            for statement in matches("`SELECT setval[^`]*`", &said) {
+                self.take(scene, statement);
             }
         } else {
             self.record(step, "", true);
