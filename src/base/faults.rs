@@ -95,6 +95,8 @@ planted! {
     SendUnread = "send-unread",
     /// A range of a table counts as done while its rows are on their way.
     NoteEarly = "note-early",
+    /// `recover` reads only the slot, although that lacks rows.
+    TrustSlot = "trust-slot",
 
     /// The first row after a change of the publication is lost.
     LoseAtChange = "lose-at-change", // Only on real servers.

@@ -19,6 +19,7 @@ pub(crate) mod presence;
 pub(crate) mod ranges;
 pub mod read_only;
 pub(crate) mod reader;
+pub(crate) mod replaced;
 pub(crate) mod rewritten;
 pub(crate) mod selection;
 pub(crate) mod sequence_gaps;

@@ -72,6 +72,8 @@ pub enum What {
     Giant,
     /// The table leaves the publication until an operator recovers.
     Unpublish,
+    /// The publication is altered, and leaves out no row.
+    Touch,
     /// A transaction that the server cannot decode.
     Undecodable,
     /// Any role sends walpost's notification and message.
@@ -135,7 +137,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 38] = [
+const FAULTS: [(What, u32); 39] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -174,6 +176,7 @@ const FAULTS: [(What, u32); 38] = [
     (What::Drain, 4),
     (What::Rest, 8),
     (What::Restore, 1),
+    (What::Touch, 2),
 ];
 
 /// A storm keeps these, if its history has them: they decide the way of dead letters.
@@ -654,6 +657,13 @@ impl World {
             // Copies of a megabyte take as long as a whole history.
             What::Giant if !self.dice.one_in(8) => {}
             What::Giant => self.postgres.disk.added = Some((TEXT, GIANT + 1)),
+            What::Touch if !self.setup.commands_take_steps => {}
+            What::Touch => {
+                self.trace
+                    .say(clock, "operator", || "alters the publication".into());
+                self.postgres.disk.installed.publication += 1;
+                self.postgres.was_lost = true;
+            }
             What::Unpublish => {
                 self.trace
                     .say(clock, "postgres", || "no longer publishes the table".into());

@@ -1,5 +1,7 @@
 //! Other sessions of the server, as `pg_stat_activity` shows them.
 
+use std::time::Duration;
+
 use tokio_postgres::{Client, types::Type};
 
 use crate::postgres::client::{error::explain, quote::literal};
@@ -14,6 +16,24 @@ pub async fn has_publisher(client: &Client, slot: &str) -> anyhow::Result<bool> 
           AND (pg_catalog.has_any_column_privilege(a.usesysid, c.oid, 'UPDATE') OR pg_catalog.pg_has_role(a.usesysid, c.relowner, 'MEMBER')))";
     let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
     Ok(rows.map_err(explain)?[0].try_get(0)?)
+}
+
+/// Waits for the transactions of this database that have written something by now. The caller limits the time.
+pub async fn await_writers(client: &Client) -> anyhow::Result<()> {
+    let text = "SELECT array(SELECT xid FROM (
+          SELECT backend_xid::text, datname FROM pg_catalog.pg_stat_activity WHERE backend_xid IS NOT NULL
+          UNION ALL SELECT transaction::text, database FROM pg_catalog.pg_prepared_xacts) t (xid, database)
+        WHERE database = pg_catalog.current_database() AND ($1 IS NULL OR xid = ANY ($1)))";
+    let mut open: Option<Vec<String>> = None;
+    loop {
+        let row = client
+            .query_typed_one(text, &[(&open, Type::TEXT_ARRAY)])
+            .await;
+        if open.insert(row.map_err(explain)?.try_get(0)?).is_empty() {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// Describes each transaction that a process waits for.

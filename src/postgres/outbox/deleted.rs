@@ -1,69 +1,9 @@
 //! Signs that the application deletes rows, which a backfill then cannot publish.
 
-use std::mem::take;
-
 use tokio_postgres::types::Type;
 
 use super::reader::Reader;
-use crate::{
-    core::{
-        record::{mapping::Role, relation::Shape, row::OutboxRow},
-        wal::pgoutput::Tuple,
-    },
-    postgres::client::{error::explain, quote::literal},
-};
-
-/// Looks up rows of the stream in their table, by `order_by` and event id.
-pub struct Lookup {
-    reader: Reader,
-    /// As SQL literals.
-    values: Vec<String>,
-    ids: Vec<String>,
-}
-
-impl Lookup {
-    pub fn new(reader: Reader) -> Self {
-        let (values, ids) = Default::default();
-        Lookup {
-            reader,
-            values,
-            ids,
-        }
-    }
-
-    /// Leaves out an event without a value of `order_by`, such as one without a row.
-    pub fn add(&mut self, shape: &Shape, tuple: Tuple<'_>) {
-        let quoted = |text: &[u8]| literal(&String::from_utf8_lossy(text));
-        if let Ok(row) = OutboxRow::new(shape, tuple) {
-            self.values.extend(row.order_by().map(quoted));
-            self.ids.push(quoted(row.event_id().unwrap_or_default()));
-        }
-    }
-
-    /// Counts the rows that a backfill could read, among those that were added since the last call.
-    pub async fn count(&mut self) -> anyhow::Result<u64> {
-        let (values, ids, table) = (
-            take(&mut self.values),
-            take(&mut self.ids),
-            self.reader.table(),
-        );
-        if values.is_empty() {
-            return Ok(0);
-        }
-        let mut is_listed = format!("{} IN ({})", table.order_by.quoted(), values.join(", "));
-        if let Some(id) = table.shape.mapping.column(Role::EventId) {
-            let (id, ids) = (table.value("", id), ids.join(", "));
-            is_listed += &format!(" AND coalesce({id}::text, '') IN ({ids})");
-        }
-        let (count, source) = (values.len(), table.source());
-        let text = format!(
-            "SELECT least(pg_catalog.count(*), {count}) FROM {source} WHERE {}",
-            table.events(&is_listed)
-        );
-        let rows: i64 = self.reader.read_one(&text).await?.try_get(0)?;
-        Ok(rows.cast_unsigned())
-    }
-}
+use crate::postgres::client::error::explain;
 
 /// Whether the statistics count deletes other than those of clean-up. A crash or a failover resets
 /// them, so an empty table counts too.

@@ -1,9 +1,24 @@
 //! How far the event ids of a table are unique.
 
+use std::{collections::HashSet, sync::Arc};
+
 use crate::{
-    core::record::{column_types::UUID, mapping::Role},
-    postgres::outbox::{column, reader::Reader},
+    core::record::{
+        column_types::{INT2, INT4, INT8, UUID},
+        mapping::{Mapping, Role},
+    },
+    postgres::{
+        client::{
+            conninfo::ConnInfo,
+            error::explain,
+            quote::{ident, literal},
+        },
+        outbox::{column, reader::Reader},
+    },
 };
+
+/// A sequence that may have gone back skips this many numbers, or a tenth of those that are left.
+const JUMP: i64 = 1_000_000_000;
 
 const SAMPLE_ROWS: u32 = 1000;
 
@@ -74,4 +89,51 @@ async fn sample_ids(
     );
     let row = reader.read_one(&text).await?;
     Ok((row.try_get(0)?, row.try_get(1)?))
+}
+
+/// Returns a warning for each sequence that fills event ids, with the statement that advances it.
+/// Only consumers know the ids that a restore has undone, so the distance is a guess, and is named.
+pub async fn reuse_warnings(
+    info: &ConnInfo,
+    mappings: &[Arc<Mapping>],
+) -> anyhow::Result<Vec<String>> {
+    let client = Reader::connect(info, "walpost:recover").await?;
+    let mut seen = HashSet::new();
+    let mut warnings = Vec::new();
+    for mapping in mappings {
+        let Some(id) = mapping.column(Role::EventId) else {
+            continue;
+        };
+        let reader = Reader::describe_on(client.clone(), mapping).await?;
+        let sequence = column::facts(&reader, id).await?.sequence;
+        let Some(sequence) = sequence.filter(|it| it.increment > 0 && seen.insert(it.oid)) else {
+            continue;
+        };
+        let text = format!(
+            "SELECT seqmax FROM pg_catalog.pg_sequence WHERE seqrelid = {}",
+            sequence.oid
+        );
+        let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
+        let type_limit = match reader.table().base_type(id) {
+            Some(INT2) => Some(i16::MAX.into()),
+            Some(INT4) => Some(i32::MAX.into()),
+            Some(INT8) => Some(i64::MAX),
+            _ => None,
+        };
+        let limit = type_limit.unwrap_or(i64::MAX).min(row.try_get("seqmax")?);
+        let jump = JUMP.min(limit.saturating_sub(sequence.last.unwrap_or(0)) / 10);
+        let name = literal(&sequence.name);
+        let table = reader.table().quoted();
+        let mut last = format!("nextval({name})");
+        // Logical replication brings the rows, and leaves the sequence behind.
+        if type_limit.is_some() {
+            last = format!("greatest({last}, (SELECT max({}) FROM {table}))", ident(id));
+        }
+        warnings.push(format!(
+            "A sequence fills the event ids of {table}. If a restore, a failover or a new table has set it back, new events get ids that \
+             were published, and consumers drop them. Before the application writes again, let the table's owner run \
+             `SELECT setval({name}, {last} + {jump})`. Add more if it may have gone back further"
+        ));
+    }
+    Ok(warnings)
 }

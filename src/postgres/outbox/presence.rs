@@ -1,68 +1,275 @@
-//! Finds out whether a table still has the rows that a slot holds.
+//! Compares the rows of a slot with those of their table, one by one.
 
+use std::{collections::HashMap, mem::take};
+
+use anyhow::ensure;
+use openssl::sha::Sha256;
 use tokio_postgres::{Client, types::Type};
 
-use super::{read_only, table::UNIQUE};
+use super::{copy::Rows, read_only, reader::Reader, slices::Slices, table::UNIQUE};
 use crate::{
     base::table_name::TableName,
-    postgres::client::{
-        error::explain,
-        quote::{ident, literal},
+    core::{
+        record::{
+            mapping::{Mapping, Role},
+            path::column_of,
+        },
+        wal::pgoutput::{Tuple, Value},
+    },
+    postgres::{
+        client::{
+            error::explain,
+            quote::{ident, literal, table},
+        },
+        slot::{condition, tables::no_table},
     },
 };
 
-/// A table under its present name, and the column by which its rows are looked up.
+/// A hash of the values that tell a row from all others.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RowDigest(u64);
+
+impl RowDigest {
+    fn of<'a>(values: impl IntoIterator<Item = Value<'a>>) -> RowDigest {
+        let mut hash = Sha256::new();
+        for value in values {
+            if let Value::Text(text) = value {
+                hash.update(&text.len().to_le_bytes());
+                hash.update(text);
+            } else {
+                hash.update(&usize::MAX.to_le_bytes());
+            }
+        }
+        let first = *hash.finish().first_chunk().expect("32 bytes");
+        RowDigest(u64::from_le_bytes(first))
+    }
+}
+
+/// Rows by their digests. Equal rows count separately.
+#[derive(Default)]
+pub struct RowSet {
+    counts: HashMap<RowDigest, u32>,
+    rows: u64,
+}
+
+impl RowSet {
+    pub fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    fn insert(&mut self, row: RowDigest) {
+        *self.counts.entry(row).or_default() += 1;
+        self.rows += 1;
+    }
+
+    pub fn remove(&mut self, row: RowDigest) {
+        if let Some(count @ 1..) = self.counts.get_mut(&row) {
+            *count -= 1;
+            self.rows -= 1;
+        }
+    }
+}
+
+/// The result for the rows that were sought. Those that cannot be identified count in neither field.
+#[derive(Clone, Copy)]
+pub struct Presence {
+    pub found: u64,
+    pub missing: u64,
+}
+
+/// Looks up rows of the stream in their table.
 pub struct RowLookup {
-    pub table: TableName,
-    pub column: Option<String>,
+    table: TableName,
+    /// What follows `FROM`.
+    source: String,
+    /// The columns that identify a row.
+    columns: Vec<String>,
+    /// The first of them is a key, an id or `order_by`. Otherwise a search reads the whole table.
+    is_searchable: bool,
+    sought: RowSet,
+    /// The first column's values, as SQL literals.
+    values: Vec<String>,
+    seeks_null: bool,
 }
 
 impl RowLookup {
-    /// Prefers a column with a unique index to the `fallbacks`. `None`: the table was dropped.
+    /// `is_replaced`: the slot also has rows of a former table, whose ids this one may have given to
+    /// other events. `None`: the table was dropped.
     pub async fn find(
         client: &Client,
         oid: u32,
-        fallbacks: &[&str],
+        mapping: Option<&Mapping>,
+        is_replaced: bool,
     ) -> anyhow::Result<Option<RowLookup>> {
+        let columns = "SELECT a.attname::text FROM pg_catalog.pg_attribute a
+            WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''";
         let text = format!(
-            "SELECT n.nspname::text AS schema, c.relname::text AS name, (SELECT a.attname::text
-                 FROM pg_catalog.pg_attribute a, LATERAL (SELECT a.attnotnull AND {UNIQUE}) k (is_key)
-                 WHERE a.attrelid = c.oid AND a.attgenerated = '' AND (is_key OR a.attname = ANY ($2))
-                 ORDER BY is_key DESC, pg_catalog.array_position($2, a.attname::text), a.attnum LIMIT 1) AS key
+            "SELECT n.nspname::text AS schema, c.relname::text AS name, c.relkind = 'r' AS is_plain,
+               array({columns} ORDER BY a.attnum) AS columns, array({columns} AND a.attnotnull AND {UNIQUE} ORDER BY a.attnum) AS keys
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1"
         );
-        let values = [(&oid as _, Type::OID), (&fallbacks as _, Type::TEXT_ARRAY)];
-        let rows = client.query_typed(&text, &values).await.map_err(explain)?;
-        let Some(row) = rows.first() else {
+        let rows = client.query_typed(&text, &[(&oid, Type::OID)]).await;
+        let Some(row) = rows.map_err(explain)?.pop() else {
             return Ok(None);
         };
-        let table = TableName {
+        let name = TableName {
             schema: row.try_get("schema")?,
             name: row.try_get("name")?,
         };
-        let column = row.try_get("key")?;
-        Ok(Some(RowLookup { table, column }))
+        let is_plain: bool = row.try_get("is_plain")?;
+        let columns: Vec<&str> = row.try_get("columns")?;
+        let keys: Vec<&str> = row.try_get("keys")?;
+        let (columns, is_searchable) = identifying(&columns, &keys, mapping, is_replaced);
+        Ok(Some(RowLookup {
+            source: format!("{}{}", if is_plain { "ONLY " } else { "" }, table(&name)),
+            table: name,
+            columns,
+            is_searchable,
+            sought: RowSet::default(),
+            values: Vec::new(),
+            seeks_null: false,
+        }))
     }
 
-    /// Returns how many of `rows` the table lacks at least. `values` has the column's value of those
-    /// that have one. `None`: the table cannot be read, or not every row can be looked up.
-    pub async fn count_missing(
-        &self,
-        client: &Client,
-        rows: u64,
-        values: &[String],
-    ) -> anyhow::Result<Option<u64>> {
-        let column = self.column.as_ref().filter(|_| !values.is_empty());
-        let (sought, condition) = column.map_or((rows, "true".to_owned()), |column| {
-            let listed: Vec<_> = values.iter().map(|value| literal(value)).collect();
-            let condition = format!("{} IN ({})", ident(column), listed.join(", "));
-            (values.len() as u64, condition)
-        });
-        let found = read_only::count_where(client, &self.table, &condition).await?;
-        let found = found.map(i64::cast_unsigned);
-        // The count ends at its limit, which says nothing of further rows.
-        let sought = sought.min(read_only::COUNT_TO.cast_unsigned());
-        let missing = found.map(|found| sought.saturating_sub(found));
-        Ok(missing.filter(|missing| *missing > 0 || values.len() as u64 == rows))
+    /// Returns the table's present name.
+    pub fn table(&self) -> &TableName {
+        &self.table
     }
+
+    /// `index` finds a column in the tuple. `None`: the row lacks one that identifies it.
+    pub fn digest(
+        &self,
+        tuple: Tuple<'_>,
+        index: impl Fn(&str) -> Option<usize>,
+    ) -> Option<RowDigest> {
+        let values = self
+            .columns
+            .iter()
+            .map(|name| tuple.values().nth(index(name)?));
+        let is_whole = !self.columns.is_empty() && values.clone().all(|value| value.is_some());
+        is_whole.then(|| RowDigest::of(values.flatten()))
+    }
+
+    /// Adds a row to those that are sought, if it can be identified.
+    pub fn seek(&mut self, tuple: Tuple<'_>, index: impl Fn(&str) -> Option<usize>) {
+        let Some(row) = self.digest(tuple, &index) else {
+            return;
+        };
+        match index(&self.columns[0]).and_then(|index| tuple.values().nth(index)) {
+            _ if !self.is_searchable => {}
+            Some(Value::Text(text)) => match str::from_utf8(text) {
+                Ok(text) => self.values.push(literal(text)),
+                Err(_) => return,
+            },
+            _ => self.seeks_null = true,
+        }
+        self.sought.insert(row);
+    }
+
+    /// Looks up the rows that were added since the last call, among those that meet `filter`.
+    pub async fn look_up(
+        &mut self,
+        client: &Client,
+        filter: Option<&str>,
+    ) -> anyhow::Result<Presence> {
+        let mut left = take(&mut self.sought);
+        let sought = left.rows();
+        if sought > 0 {
+            let searched = self.take_condition();
+            let select = self.select(&condition::and(&searched, filter));
+            let read = async {
+                let is_table = read_only::begin(client, &self.table).await;
+                ensure!(is_table.map_err(explain)?, no_table(&self.table));
+                let mut rows = Rows::of(client, &select).await.map_err(explain)?;
+                while let Some(tuple) = rows.next().await? {
+                    left.remove(RowDigest::of(Tuple::from_bytes(&tuple).values()));
+                }
+                Ok(())
+            };
+            let read = read.await;
+            client.batch_execute("ROLLBACK").await.map_err(explain)?;
+            read?;
+        }
+        Ok(Presence {
+            found: sought - left.rows(),
+            missing: left.rows(),
+        })
+    }
+
+    /// Returns the condition that selects at least the sought rows, as SQL.
+    fn take_condition(&mut self) -> String {
+        if !self.is_searchable {
+            return "true".into();
+        }
+        let column = ident(&self.columns[0]);
+        let nulls = format!("{column} IS NULL AND {}", take(&mut self.seeks_null));
+        self.values.push("NULL".into());
+        let values = take(&mut self.values).join(", ");
+        format!("({column} IN ({values}) OR {nulls})")
+    }
+
+    /// Reads all events that meet `wanted`, in short transactions. More than `most` are an error.
+    pub async fn read_all(
+        &self,
+        reader: &Reader,
+        wanted: &str,
+        most: u64,
+    ) -> anyhow::Result<RowSet> {
+        let mut all = RowSet::default();
+        let mut read = async |range: String| {
+            let events = reader.table().events(&format!("{range} AND ({wanted})"));
+            let mut rows = reader.copy(&self.select(&events)).await?;
+            while let Some(tuple) = rows.next().await? {
+                ensure!(all.rows() < most, "the gap has too many rows");
+                all.insert(RowDigest::of(Tuple::from_bytes(&tuple).values()));
+            }
+            Ok(())
+        };
+        let n = reader.order_by().quoted();
+        let mut left = format!("{n} IS NOT NULL");
+        let mut slices = Slices::new(reader, left.clone());
+        while let Some(slice) = slices.next().await? {
+            if let Some(last) = slice.last.as_deref().map(literal) {
+                read(format!("{left} AND {n} <= {last}")).await?;
+                left = format!("{n} > {last}");
+            } else {
+                read(left.clone()).await?;
+                read(format!("{n} IS NULL")).await?;
+            }
+        }
+        Ok(all)
+    }
+
+    fn select(&self, condition: &str) -> String {
+        let columns: Vec<_> = self.columns.iter().map(|name| ident(name)).collect();
+        let columns = columns.join(", ");
+        format!("SELECT {columns} FROM {} WHERE {condition}", self.source)
+    }
+}
+
+/// Chooses as few `columns` as identify a row, because any other may have been updated or retyped.
+/// `keys`: those with a unique index. Also returns whether a search can use the first one.
+fn identifying(
+    columns: &[&str],
+    keys: &[&str],
+    mapping: Option<&Mapping>,
+    is_replaced: bool,
+) -> (Vec<String>, bool) {
+    let exists = |name: &&str| columns.contains(name);
+    let is_key = |name: &&str| keys.contains(name);
+    let id = mapping.and_then(|it| it.column(Role::EventId).filter(exists));
+    let order_by = mapping.map(|it| it.order_by.as_str()).filter(exists);
+    let key = id.filter(is_key).or(order_by.filter(is_key));
+    // A publication's column list may lack a key that is not mapped.
+    let key = key.or(keys.first().copied().filter(|_| id.and(order_by).is_none()));
+    let mut chosen = Vec::from_iter(key.or(order_by).into_iter().chain(id));
+    let is_searchable = !chosen.is_empty();
+    if is_replaced || key.or(id).is_none() {
+        chosen.extend(columns.iter().copied().filter(|name| {
+            let reads_it = |mapped| column_of(mapped, |it| columns.contains(&it)) == *name;
+            mapping.is_none_or(|mapping| mapping.all_columns().any(reads_it))
+        }));
+    }
+    chosen.dedup();
+    (chosen.into_iter().map(Into::into).collect(), is_searchable)
 }

@@ -6,7 +6,7 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use super::backfill::{self, REQUEST, Request, VISIBLE};
+use super::backfill::{self, REQUEST, Request, Since, VISIBLE};
 use crate::{
     core::wal::position::Lsn,
     postgres::{
@@ -156,7 +156,7 @@ pub async fn keep(
 }
 
 /// Forgets how far clean-up was with the tables that others have replaced. Their numbers are not
-/// those of the new ones, unless a restore has replaced the horizons too.
+/// those of the new ones, unless a restore has replaced the horizons too, or they have become partitions.
 pub async fn forget_replaced(
     client: &Client,
     facts: &SlotFacts,
@@ -164,8 +164,19 @@ pub async fn forget_replaced(
 ) -> anyhow::Result<()> {
     for table in outboxes::former_tables(facts, names) {
         if table.is_replaced && horizon::of_slot(client, facts, None).await?.is_some() {
-            let text = "DELETE FROM walpost.cleanup WHERE outbox = $1";
-            execute(client, text, &[(&table.name, Type::TEXT)]).await?;
+            let text = "DELETE FROM walpost.cleanup WHERE outbox = $1
+                AND NOT EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors($2) WHERE relid::pg_catalog.oid = ANY ($3))";
+            let oids = Vec::from_iter(facts.oids());
+            execute(
+                client,
+                text,
+                &[
+                    (&table.name, Type::TEXT),
+                    (&table.oid, Type::OID),
+                    (&oids, Type::OID_ARRAY),
+                ],
+            )
+            .await?;
         }
     }
     Ok(())
@@ -196,11 +207,41 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
     });
     audit(client, "accept-publication", &detail).await?;
     forget_replaced(client, facts, names).await?;
+    record_publication(client, facts, names, !has_kept_coverage(facts, names)).await
+}
+
+/// Lets a slot go on that has all rows of these requests, which clean-up therefore counts as covered.
+pub async fn resume(
+    client: &Client,
+    facts: &SlotFacts,
+    names: &Names,
+    requests: &[Request],
+) -> anyhow::Result<()> {
+    let whole = requests.iter().filter(|it| it.since == Since::ALL);
+    let whole = Vec::from_iter(whole.map(|request| &request.outbox));
+    execute(client, "BEGIN", &[]).await?;
+    record_publication(client, facts, names, false).await?;
+    let text = "UPDATE walpost.covered SET since_xid = '0', above = NULL WHERE slot = $1 AND outbox = ANY ($2)";
+    execute(
+        client,
+        text,
+        &[(&names.slot, Type::TEXT), (&whole, Type::TEXT_ARRAY)],
+    )
+    .await?;
+    execute(client, "COMMIT", &[]).await
+}
+
+async fn record_publication(
+    client: &Client,
+    facts: &SlotFacts,
+    names: &Names,
+    may_lack_rows: bool,
+) -> anyhow::Result<()> {
     let fingerprint = facts.fingerprint().map(|print| print.to_string());
     let text = format!(
         "WITH {}, given_up AS (DELETE FROM walpost.backfill WHERE slot = $1 AND outbox <> ALL ($3))
          UPDATE walpost.slot SET publication = $2::jsonb, outboxes = $4::jsonb, updated_at = pg_catalog.now() WHERE slot = $1",
-        covers("$3", !has_kept_coverage(facts, names), facts)
+        covers("$3", may_lack_rows, facts)
     );
     let values: &[(&(dyn ToSql + Sync), Type)] = &[
         (&names.slot, Type::TEXT),

@@ -145,6 +145,9 @@ pub struct SlotFacts {
     /// Other slots that read the publication as it is. They are looked up only if it does not suit ours.
     #[serde(skip)]
     pub publication_readers: Option<String>,
+    /// The quoted names of the recorded tables that the configuration lacks and the publication still lists.
+    #[serde(skip)]
+    pub former_in_publication: Vec<String>,
     /// A transaction that changes the publication is not visible yet. Its commit may lie below
     /// positions that were received already: it waits for a synchronous standby.
     #[serde(default)]
@@ -376,6 +379,8 @@ pub struct SlotBookkeeping {
     pub reserved_lsn: Option<Lsn>,
     /// The settled position, if the publisher of this epoch notes it; see [`position`](super::position).
     pub noted_lsn: Option<Lsn>,
+    streamed_xid: Option<u64>,
+    streamed_epoch: Option<i64>,
     /// The names of the slot's tables, by their OIDs.
     pub outboxes: Option<BTreeMap<u32, String>>,
     /// Its last publisher took the events of `walpost.emit`.
@@ -449,6 +454,12 @@ impl SlotBookkeeping {
             Some(prints) => prints.iter().any(is_it),
             None => is_it(publication),
         }
+    }
+
+    /// Returns a transaction before which the publication has left out no row.
+    pub fn streamed_xid(&self) -> Option<u64> {
+        self.streamed_xid
+            .filter(|_| self.streamed_epoch == self.epoch && !self.is_foreign)
     }
 
     /// Behind this position the stream showed that the publication was missing.

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
 
-use super::{facts::SlotFacts, position::lost_position};
+use super::{facts::SlotFacts, origin, position::lost_position};
 use crate::{
     core::wal::position::Lsn,
     postgres::client::{error::explain, quote::literal},
@@ -50,13 +50,14 @@ pub async fn write_sql(client: &Client, tables: &[i64]) -> String {
     )
 }
 
-/// Writes down where the slot stands, once a minute at most: how long rows have been published follows
-/// from that.
-pub fn passed(slot: &str, epoch: i64) -> String {
+/// Writes down where the slot stands, once a minute and at the end of a stream: how long rows have been
+/// published follows from that.
+pub fn passed(slot: &str, epoch: i64, is_last: bool) -> String {
     format!(
         "INSERT INTO walpost.passed (slot, life, at, lsn) SELECT slot, life, pg_catalog.now(), confirmed_lsn FROM walpost.slot s
          WHERE slot = {} AND epoch = {epoch} AND confirmed_lsn IS NOT NULL
-           AND NOT EXISTS (SELECT FROM walpost.passed p WHERE p.slot = s.slot AND p.life = s.life AND p.at > pg_catalog.now() - interval '1 minute' AND p.at <= pg_catalog.now())
+           AND NOT EXISTS (SELECT FROM walpost.passed p WHERE p.slot = s.slot AND p.life = s.life AND p.at > pg_catalog.now() - interval '1 minute' AND p.at <= pg_catalog.now()
+             AND (NOT {is_last} OR p.lsn = s.confirmed_lsn))
          ON CONFLICT DO NOTHING",
         literal(slot)
     )
@@ -226,6 +227,22 @@ pub async fn forget_restored(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Lowers the positions of missing slots to the end of the WAL, before a command writes a new horizon.
+///
+/// Logical replication brings the positions of another server, which may have the same system
+/// identifier. A new horizon below such a position would pass for one that the slot has reached.
+pub async fn forget_unreached(client: &Client) -> anyhow::Result<()> {
+    let text = format!(
+        "UPDATE walpost.slot s SET confirmed_lsn = w.lsn, reserved_lsn = w.lsn, consistent_point = least(consistent_point, w.lsn)
+         FROM pg_catalog.pg_current_wal_insert_lsn() w (lsn)
+         WHERE greatest(confirmed_lsn, consistent_point) > w.lsn AND NOT (SELECT {} FROM pg_catalog.to_jsonb(s) j)
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots r WHERE r.slot_name = s.slot)",
+        origin::is_foreign()
+    );
+    client.query_typed(&text, &[]).await.map_err(explain)?;
+    Ok(())
+}
+
 /// A horizon that is not written yet.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingHorizon {
@@ -282,6 +299,11 @@ impl PendingHorizons {
         while self.0.get(1).is_some_and(is_passed) {
             self.0.pop_front();
         }
+    }
+
+    /// Returns the oldest transaction that was open at the last check.
+    pub fn newest_xid(&self) -> Option<u64> {
+        Some(self.0.back()?.xid)
     }
 
     pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {

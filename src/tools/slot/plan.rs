@@ -121,6 +121,8 @@ pub enum Step {
     /// [`Step::MarkCreating`] and [`Step::RecordReady`] in one transaction, for a slot that stays at this
     /// position. The named tables are read once more after the slot.
     Keep(Lsn, Vec<Request>, Vec<String>),
+    /// Records the publication, and nothing is read from the tables: the slot has all these rows.
+    Resume(Lsn, Vec<Request>),
     /// Rows from before the requested ones count as never published.
     BeginAnew,
     AcceptPublication,

@@ -10,23 +10,24 @@ use serde::Serialize;
 
 use self::{
     deletions::Deletions,
+    inspection::Inspector,
     start::{Starts, since},
 };
 use super::{
     gap_report::GapReport,
     plan::{
-        Cost, Plan, recover as planning,
+        Cost, CostKind, Plan, Step, recover as planning,
         recover::{Gap, Marks, Options, Rows},
     },
     setup::{Setup, possible, warn_all},
 };
 use crate::{
-    config::Config,
+    config::{Config, mappings},
     core::wal::position::Lsn,
     os::terminal::quantity,
     postgres::{
         client::error::explain,
-        outbox::reader::Reader,
+        outbox::{event_ids, reader::Reader, replaced},
         slot::{backfill::Request, facts::SlotFacts, horizon, publication},
     },
     sink::profile::Profile,
@@ -51,12 +52,14 @@ pub async fn recover<'a>(
         Recovered::of(slot, Outcome::NothingToRecover)
     } else {
         let client = setup.client();
+        let start = match options.rows {
+            Rows::SincePosition(at) => horizon::of_slot(client, &facts, Some(at)).await?,
+            _ if gap.is_some() => horizon::of_slot(client, &facts, None).await?,
+            _ => None,
+        };
         let marks = Marks {
-            start: match options.rows {
-                Rows::SincePosition(at) => horizon::of_slot(client, &facts, Some(at)).await?,
-                _ if gap.is_some() => horizon::of_slot(client, &facts, None).await?,
-                _ => None,
-            },
+            continued: replaced::continued(client, &facts, setup.names(), start.as_ref()).await?,
+            start,
             passed: horizon::newest(client, facts.confirmed().unwrap_or(Lsn::ZERO)).await?,
         };
         let recovery = Recovery {
@@ -182,14 +185,24 @@ impl<'a> Recovery<'a, '_> {
         let (setup, facts) = (self.setup, self.facts);
         let surveyor = setup.surveyor(self.config, facts);
         let mut survey = surveyor.with_contents().await?;
-        if self
-            .gap
-            .is_some_and(|gap| gap.valid_from.is_some() && !gap.is_intact)
-        {
-            survey.inspection = inspection::inspect(setup, self.config, facts, readers).await;
-            if let Some(starts) = starts {
-                survey.inspection.requested = starts.count().await?;
-            }
+        if let Some(gap) = self.gap.filter(|gap| gap.valid_from.is_some()) {
+            let record = facts
+                .record
+                .as_ref()
+                .filter(|_| self.options.rows == Rows::OfGap);
+            let streamed = record.and_then(|record| record.streamed_xid());
+            let wanted = match starts.filter(|_| !gap.is_intact) {
+                Some(starts) => starts.conditions(streamed)?,
+                None => Vec::new(),
+            };
+            let inspector = Inspector {
+                setup,
+                config: self.config,
+                facts,
+                gap,
+                readers,
+            };
+            survey.inspection = inspector.inspect(&wanted).await;
             let former = publication::former_name(setup.client(), setup.names()).await;
             survey.former_publication =
                 former.map_err(explain)?.filter(|_| facts.foreign.is_none());
@@ -202,13 +215,17 @@ impl<'a> Recovery<'a, '_> {
         }
         let requested = (self.gap, &self.marks, self.requests().unwrap_or_default());
         let (names, rows) = (self.setup.names(), self.options.rows);
-        Ok(planning::plan(
-            self.facts,
-            names,
-            rows,
-            requested,
-            (&survey, deleted),
-        )?)
+        let mut plan = planning::plan(facts, names, rows, requested, (&survey, deleted))?;
+        if self
+            .gap
+            .is_some_and(|gap| planning::may_repeat_ids(facts, &self.marks, gap))
+        {
+            for what in event_ids::reuse_warnings(setup.conninfo(), &mappings(self.config)?).await?
+            {
+                plan.costs.insert(0, Cost::new(CostKind::Events, what));
+            }
+        }
+        Ok(plan)
     }
 
     fn report(&self, outcome: Outcome) -> Recovered<'a> {
@@ -258,8 +275,12 @@ impl<'a> Recovery<'a, '_> {
                 done.slot
             ))?;
         }
-        let count = starts.count().await?;
-        self.say_rows(count, &since(mark, starts.requests()))?;
+        let (count, which) = if plan.steps.iter().any(|it| matches!(it, Step::Resume(..))) {
+            (0, "the slot has every row of the gap, and delivers its events in commit order, also those that no table has".into())
+        } else {
+            (starts.count().await?, since(mark, starts.requests()))
+        };
+        self.say_rows(count, &which)?;
         (done.rows, done.numbers, done.gives_up) = (Some(count), deletions.numbers(), plan.costs);
         Ok(done)
     }

@@ -160,6 +160,7 @@ impl Setup {
     ) -> anyhow::Result<SlotFacts> {
         self.migrate(facts, place).await?;
         horizon::forget_restored(&self.client).await?;
+        horizon::forget_unreached(&self.client).await?;
         let before = self.facts().await?;
         self.check_coverage(&before)?;
         bookkeeping::forget_replaced(&self.client, &before, &self.names).await?;
@@ -231,9 +232,15 @@ impl Setup {
                     ))?;
                     begins = Some(at);
                 }
-                Step::Keep(at, requests, again) => {
-                    let facts = self.finish_slot(&before).await?;
-                    bookkeeping::keep(client, (&facts, &self.names), *at, requests, again).await?;
+                Step::Keep(at, requests, _) | Step::Resume(at, requests) => {
+                    // The slot was inspected with the publication of `facts`.
+                    let facts = self.finish_slot(facts).await?;
+                    if let Step::Keep(.., again) = step {
+                        bookkeeping::keep(client, (&facts, &self.names), *at, requests, again)
+                            .await?;
+                    } else {
+                        bookkeeping::resume(client, &facts, &self.names, requests).await?;
+                    }
                     self.say(&format!(
                         "kept slot {slot}: rows committed after {at} are published by `walpost run`"
                     ))?;

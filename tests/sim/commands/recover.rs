@@ -78,6 +78,7 @@ impl Command for Recover {
                 _ => gap.and_then(|gap| postgres.mark(gap.position)),
             },
             passed: postgres.mark(stands),
+            continued: Vec::new(),
         };
         let Some(requests) = requests(&facts, &NAMES, rows, (gap, &marks)) else {
             if gap.is_none() || flag != Flag::None {
@@ -91,8 +92,14 @@ impl Command for Recover {
         survey
             .old_rows
             .retain(|_| reaches_back(&facts, rows, &requests[0]));
-        if let Some(at) = gap.and_then(|gap| gap.valid_from.filter(|_| !gap.is_intact)) {
-            survey.inspection = postgres.inspect(at, rows == Rows::None || world.dice.one_in(2));
+        let mut without_row = None;
+        if let Some(gap) = gap
+            && let Some(at) = gap.valid_from
+        {
+            let has_only_copy = rows == Rows::None || world.dice.one_in(2);
+            let since = (rows != Rows::None && !gap.is_intact).then(|| first_row(&requests[0]));
+            survey.inspection = postgres.inspect(at, has_only_copy, since);
+            without_row = postgres.first_streamed(at).filter(|_| has_only_copy);
         }
         let plan = plan(
             &facts,
@@ -101,7 +108,9 @@ impl Command for Recover {
             (gap, &marks, requests),
             (&survey, Vec::new()),
         )?;
-        *self = Recover::Apply(Steps::admit(world, plan, rows.are_chosen(), force)?);
+        *self = Recover::Apply(
+            Steps::admit(world, plan, rows.are_chosen(), force)?.without_row(without_row),
+        );
         Ok(Then::Next)
     }
 }

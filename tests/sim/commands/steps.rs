@@ -7,11 +7,17 @@ use walpost::{
     core::wal::position::Lsn,
     postgres::slot::{backfill::Request, publication::covers},
     stop,
-    tools::slot::plan::{Plan, Step},
+    tools::{
+        audit::Fault,
+        slot::plan::{Plan, Step},
+    },
 };
 
 use super::*;
-use crate::postgres::{NAMES, Rows};
+use crate::{
+    checker::consumer::announced,
+    postgres::{NAMES, Rows},
+};
 
 #[derive(Debug)]
 pub struct Steps {
@@ -20,6 +26,12 @@ pub struct Steps {
     choice: Option<Choice>,
     publication: u32,
     created: Option<Lsn>,
+    /// The event that only the slot has.
+    without_row: Option<usize>,
+    /// The plan says beforehand that the order may change.
+    gives_up_order: bool,
+    /// The fingerprint of the publication that the plan was made for.
+    planned: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,11 +51,24 @@ impl Steps {
         plan.admit(is_forced)?;
         let removed = world.postgres.disk.removed.len();
         Ok(Steps {
+            gives_up_order: plan
+                .costs
+                .iter()
+                .any(|cost| announced(&cost.what).contains(&Fault::OutOfOrder)),
+            planned: world.postgres.disk.installed.publication,
+            without_row: None,
             left: plan.steps.into(),
             choice: are_chosen.then_some(Choice { is_forced, removed }),
             publication: 0,
             created: None,
         })
+    }
+
+    pub fn without_row(self, without_row: Option<usize>) -> Self {
+        Steps {
+            without_row,
+            ..self
+        }
     }
 
     pub(super) fn step(&mut self, world: &mut World) -> Result<Then, Stop> {
@@ -84,7 +109,17 @@ impl Steps {
                 let gap = world.postgres.made(at, self.publication, clock);
                 world.excuse_gap(gap);
             }
+            Step::Resume(_, requests) => {
+                self.publication = self.planned;
+                self.check_publication(world)?;
+                let installed = &mut world.postgres.disk.installed;
+                installed.recorded = self.planned;
+                if first_row(&requests[0]) == 0 {
+                    installed.covered = Some(0);
+                }
+            }
             Step::Keep(at, requests, again) => {
+                self.publication = self.planned;
                 self.check_publication(world)?;
                 if requests.is_empty() {
                     world.excuse_abandoned_backfill();
@@ -93,7 +128,10 @@ impl Steps {
                 let gap = world.postgres.made(*at, self.publication, clock);
                 world.excuse_gap(gap);
                 world.postgres.disk.again = again.first().map(|_| first_row(&requests[0]));
-                if requests.len() == again.len() {
+                if self.gives_up_order {
+                    world.kafka.borrow_mut().overtaken.extend(self.without_row);
+                }
+                if requests.is_empty() || (self.gives_up_order && !again.is_empty()) {
                     world.excuse_missed(world.postgres.first_event(*at), requests.is_empty());
                 }
             }
@@ -117,6 +155,13 @@ impl Steps {
         };
         world.postgres.creating(rows, world.clock);
         if let Rows::Since(since) = rows {
+            world
+                .postgres
+                .disk
+                .request
+                .as_mut()
+                .expect("a request")
+                .without_row = self.without_row;
             self.excuse(world, since);
         }
     }

@@ -105,11 +105,21 @@ impl Postgres {
         facts
     }
 
-    /// What `recover` finds in a copy of the slot, which stands at this position.
-    pub fn inspect(&self, at: Lsn, has_only_copy: bool) -> Inspection {
+    /// The first event that a slot at this position delivers.
+    pub fn first_streamed(&self, at: Lsn) -> Option<usize> {
+        (self.first_event(at)..self.disk.events)
+            .find(|event| !self.disk.installed.missed.contains(event))
+    }
+
+    /// What `recover` finds in a copy of the slot, which stands at this position. `since`: the first row that it compares.
+    pub fn inspect(&self, at: Lsn, has_only_copy: bool, since: Option<usize>) -> Inspection {
         let disk = &self.disk;
-        let has_events = (self.first_event(at)..disk.events)
-            .any(|event| !disk.installed.missed.contains(&event));
+        let has_events = self.first_streamed(at).is_some();
+        let first = self.first_event(at);
+        let has_rows_from = |since| {
+            let mut rows = (since..disk.events).filter(|row| !disk.removed.contains(row));
+            rows.all(|row| row >= first && !disk.installed.missed.contains(&row))
+        };
         let fails = disk.undecodable.last() >= Some(&at.bytes());
         Inspection {
             decoded: if fails {
@@ -118,8 +128,8 @@ impl Postgres {
                 Decoded::Whole
             },
             events: u64::from(has_events),
-            with_row: u64::from(has_events && !has_only_copy),
-            requested: u64::MAX,
+            redundant: u64::from(has_events && !has_only_copy),
+            has_all_rows: !fails && since.is_some_and(has_rows_from),
         }
     }
 

@@ -12,6 +12,8 @@ pub struct Request {
     pub since: usize,
     /// The first one that is not done.
     pub next: usize,
+    /// This backfill does not find the row of this event.
+    pub without_row: Option<usize>,
 }
 
 impl Postgres {
@@ -103,6 +105,7 @@ impl Postgres {
             number: self.requests,
             since,
             next: since,
+            without_row: None,
         });
         self.disk.repeats_to = None;
     }

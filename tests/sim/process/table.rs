@@ -35,6 +35,7 @@ static SHAPES: LazyLock<[Arc<Shape>; 2]> = LazyLock::new(|| {
 pub struct Table {
     /// Of the request.
     number: u32,
+    without_row: Option<usize>,
     next: usize,
     /// Where the range ends that was read.
     read: usize,
@@ -55,6 +56,7 @@ impl Process {
         let (generation, letters) = outside.postgres.begin_table();
         self.table = Some(Table {
             number: request.number,
+            without_row: request.without_row,
             next: request.next,
             read: request.next,
             is_last: false,
@@ -95,7 +97,8 @@ impl Process {
             // Rows that were removed are none of the range.
             let removed = &outside.postgres.disk.removed;
             let rows = (table.next..table.read).filter(|row| !removed.contains(row));
-            let mut rows = rows.take(2);
+            let without_row = table.without_row;
+            let mut rows = rows.filter(|row| Some(*row) != without_row).take(2);
             let (row, has_more) = (rows.next(), rows.next().is_some());
             table.next = row.map_or(table.read, |row| row + 1);
             if row.is_none() && !table.is_last {

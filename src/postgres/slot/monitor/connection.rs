@@ -95,6 +95,8 @@ pub(super) struct SideConnection {
     /// The warnings of the last check, without their digits.
     warned: Vec<String>,
     pending_horizons: PendingHorizons,
+    /// Older transactions had ended when a check on this connection found the publication unchanged.
+    streamed_xid: Option<u64>,
 }
 
 impl SideConnection {
@@ -114,6 +116,7 @@ impl SideConnection {
             lock_warning: None,
             warned: Vec::new(),
             pending_horizons: PendingHorizons::default(),
+            streamed_xid: None,
         }
     }
 
@@ -192,7 +195,8 @@ impl SideConnection {
         }
         let (epoch, confirmed) = (end.epoch, end.confirmed);
         let horizon = self.pending_horizons.newest_passed(confirmed);
-        let released = statements::release(client, slot, epoch, confirmed, horizon).await;
+        let released =
+            statements::release(client, slot, epoch, confirmed, horizon, self.streamed_xid).await;
         released.map_err(|error| self.failure(error))
     }
 
@@ -261,6 +265,9 @@ impl SideConnection {
             let recorded =
                 statements::record_fingerprint(self.client(), &self.names.slot, &facts).await;
             recorded.map_err(|error| self.failure(error))?;
+        }
+        if verdict.is_ok() && !facts.is_changing {
+            self.streamed_xid = self.pending_horizons.newest_xid();
         }
         self.pending_horizons.prune(facts.confirmed());
         // The epoch proves nothing: after a restore another publisher may have our number.
@@ -407,6 +414,7 @@ impl SideConnection {
     async fn connect(&mut self) -> Result<(), Failure> {
         (self.client, self.prepared, self.is_verified) = (None, None, false);
         self.pending_horizons = PendingHorizons::default();
+        self.streamed_xid = None;
         let application = format!("walpost:{}", self.names.slot);
         let (hints, slot) = (self.hints.clone(), self.names.slot.clone());
         if self.is_listening {

@@ -219,7 +219,7 @@ pub(super) async fn write(
             columns.join(", "),
             literal(slot),
             note.epoch,
-            horizon::passed(slot, note.epoch),
+            horizon::passed(slot, note.epoch, false),
         );
         client.batch_execute(&soon(&text)).await?;
     }
@@ -320,28 +320,32 @@ pub(super) async fn record_fingerprint(
     unless_locked(client.batch_execute(&soon(&text)).await)
 }
 
-/// `horizon`: the newest one that the slot has passed.
+/// `horizon`: the newest one that the slot has passed. `streamed_xid`: as in `walpost.slot`.
 pub(super) async fn release(
     client: &Client,
     slot: &str,
     epoch: i64,
     confirmed: Lsn,
     horizon: Option<PendingHorizon>,
+    streamed_xid: Option<u64>,
 ) -> Result<(), tokio_postgres::Error> {
     if let Some(horizon) = horizon {
         horizon.write(client).await?;
     }
     client
         .query_typed(
-            "UPDATE walpost.slot SET updated_at = pg_catalog.now(), holder = NULL,
+            "UPDATE walpost.slot SET updated_at = pg_catalog.now(), holder = NULL, streamed_xid = $4, streamed_epoch = epoch,
                reserved_lsn = $3::pg_catalog.pg_lsn, confirmed_lsn = greatest(confirmed_lsn, $3::pg_catalog.pg_lsn)
              WHERE slot = $1 AND epoch = $2",
             &[
                 (&slot, Type::TEXT),
                 (&epoch, Type::INT8),
                 (&confirmed.to_string(), Type::TEXT),
+                (&streamed_xid.map(u64::cast_signed), Type::INT8),
             ],
         )
         .await?;
-    client.batch_execute(&horizon::passed(slot, epoch)).await
+    client
+        .batch_execute(&horizon::passed(slot, epoch, true))
+        .await
 }

@@ -11,6 +11,7 @@ use crate::{
         time::in_utc,
     },
     core::{record::row::Reread, wal::position::Lsn},
+    fault,
     postgres::slot::{
         backfill::{Request, Since},
         condition::has_new_filters,
@@ -18,7 +19,6 @@ use crate::{
         group,
         health::{health, initialised, ours, publication, tables, unfinished, unmoved},
         horizon::Horizon,
-        outboxes::former_tables,
         position::lost_position,
         publication::{covers, wider},
         schema_version,
@@ -71,10 +71,10 @@ pub struct Gap {
 pub struct Inspection {
     pub decoded: Decoded,
     pub events: u64,
-    /// Those of them that a backfill can read.
-    pub with_row: u64,
-    /// The rows of the backfill, counted afterwards.
-    pub requested: u64,
+    /// Those of them that a backfill can read, or that are published.
+    pub redundant: u64,
+    /// Each requested row that may be unpublished was found in the slot.
+    pub has_all_rows: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -134,6 +134,8 @@ pub struct Marks {
     pub start: Option<Horizon>,
     /// The newest one that a slot without a gap has passed.
     pub passed: Option<Horizon>,
+    /// New tables whose rows from before `start` are all in a partition that the slot has published.
+    pub continued: Vec<String>,
 }
 
 /// Returns what `run` is to publish of each table, or what an accepted gap leaves out. `None`:
@@ -166,7 +168,7 @@ pub fn requests(
             (Rows::All, ..) => Since::ALL,
             (Rows::SinceTime(time), ..) => Since::time(time),
             (Rows::OfGap | Rows::None, Some(left), _) => left,
-            (_, _, Some(_)) if is_new => Since::ALL,
+            (_, _, Some(_)) if is_new && !marks.continued.contains(&outbox) => Since::ALL,
             (_, _, Some(mark)) => from(mark),
             (Rows::None, _, None) => Since::ALL,
             (_, _, None) => return None,
@@ -222,17 +224,37 @@ pub fn plan(
     if rows.are_chosen() || !survey.old_rows.is_empty() {
         costs.extend(risks::chosen_rows(names, survey));
     }
+    let warnings = Vec::from_iter(facts.publication.iter().flat_map(|p| wider(p, names)));
+    let begins_anew = matches!(rows, Rows::SincePosition(_) | Rows::SinceTime(_));
+    let begin_anew = begins_anew.then_some(Step::BeginAnew);
+    costs.extend(gap.and_then(|_| risks::tables_left_out(facts, names, survey)));
     costs.extend(risks::backfills_left_out(facts, names));
+    let Inspection {
+        decoded,
+        events,
+        redundant,
+        has_all_rows,
+    } = survey.inspection;
+    let is_needed = redundant < events || names.messages;
+    // The operator may have chosen fewer rows than the slot has.
+    let is_enough = (has_all_rows || fault!(TrustSlot)) && (rows == Rows::OfGap || is_needed);
+    if let Some(at) = gap.and_then(|gap| gap.valid_from)
+        && is_enough
+        && can_resume(facts, names, marks, survey)
+    {
+        steps.extend([Step::Prepare, Step::Resume(at, requests)]);
+        steps.extend(begin_anew);
+        return Ok(Plan::new(costs, warnings, steps));
+    }
     costs.extend(risks::interrupted_repeat(facts, survey));
     if names.messages && rows != Rows::None {
-        let what = "a row that is published again can follow a later event of its key that has no row, and then stays the key's last record";
+        let what = "the order of a key may change: a row that is published again can pass an event that has no row, or follow a later one and stay the key's last record";
         costs.push(Cost::new(CostKind::Order, what.into()));
     }
     let Some(gap) = gap else {
         steps.push(Step::Request(requests));
         return Ok(Plan::new(costs, Vec::new(), steps));
     };
-    costs.extend(risks::tables_left_out(facts, names, survey));
     if names.messages {
         let what = "events of walpost.emit or message_prefixes that the slot cannot deliver are lost, because they have no row. The application must emit them again";
         costs.push(Cost::new(CostKind::Events, what.into()));
@@ -242,34 +264,25 @@ pub fn plan(
     } else {
         requests
     };
-    let Inspection {
-        decoded,
-        events,
-        with_row,
-        requested,
-    } = survey.inspection;
-    // A new table can have other events under the same numbers. A restored one has no mark.
-    let is_replaced =
-        marks.start.is_some() && former_tables(facts, names).iter().any(|it| it.is_replaced);
-    let is_needed = with_row < events || names.messages || is_replaced;
     let has_missed = (facts.record.as_ref()).is_some_and(|record| record.missed_after().is_some());
     let is_kept = match decoded {
+        _ if gap.is_intact => true,
         // The tables have all its events, and its repeat would only jump over the rows that it lacks.
         Decoded::Whole => is_needed || events == 0,
         Decoded::Unknown => !has_missed,
         Decoded::LacksPublication => false,
     };
     if let Some(at) = gap.valid_from.filter(|_| is_kept) {
-        // A slot that went back also has rows from before the request.
-        let is_comparable = at >= gap.position && !is_replaced && rows == Rows::OfGap;
-        let has_all_rows = requested == 0 || (is_comparable && with_row == requested);
-        let ends_in_order =
-            gap.is_intact || (decoded == Decoded::Whole && (events == 0 || has_all_rows));
+        let is_whole = decoded == Decoded::Whole;
+        let ends_in_order = gap.is_intact || (is_whole && (events == 0 || has_all_rows));
         let again = requests.iter().filter(|_| !ends_in_order);
         let again = Vec::from_iter(again.map(|request| request.outbox.clone()));
+        let mut what = "the order of a key may change: events that only the slot has arrive after the rows of the gap".to_owned();
         if !again.is_empty() {
-            let what = "events that only the slot has arrive after the rows of the gap. Those rows then follow once more, so that each key ends with its newest row";
-            costs.push(Cost::new(CostKind::Order, what.into()));
+            what += ". Those rows then follow once more, which does not help a consumer that drops duplicates";
+        }
+        if !requests.is_empty() && (!ends_in_order || !is_whole || redundant < events) {
+            costs.push(Cost::new(CostKind::Order, what));
         }
         steps.extend([Step::Prepare, Step::Keep(at, requests, again)]);
     } else {
@@ -285,11 +298,27 @@ pub fn plan(
         }
         steps.extend(new_slot::steps(facts, names, Some(requests))?);
     }
-    if matches!(rows, Rows::SincePosition(_) | Rows::SinceTime(_)) {
-        steps.push(Step::BeginAnew);
-    }
-    let warnings = facts.publication.iter().flat_map(|p| wider(p, names));
-    Ok(Plan::new(costs, warnings.collect(), steps))
+    steps.extend(begin_anew);
+    Ok(Plan::new(costs, warnings, steps))
+}
+
+/// Whether only the publication has changed, so that the stream can go on as after a restart.
+fn can_resume(facts: &SlotFacts, names: &Names, marks: &Marks, survey: &Survey) -> bool {
+    // Dead letters find their rows by position, and another publication may number the rows differently.
+    let has_same_positions = survey.former_publication.is_none() || survey.letters.open == 0;
+    has_same_positions
+        && marks.start.is_some()
+        && facts.unfinished().next().is_none()
+        && risks::is_readable_if_accepted(facts, names)
+}
+
+/// Whether a sequence may give out event ids that were published. A slot that is only invalidated,
+/// or that stands where it was, shows that the database has not gone back.
+pub fn may_repeat_ids(facts: &SlotFacts, marks: &Marks, gap: Gap) -> bool {
+    let has_same_tables =
+        (facts.record.as_ref()).is_some_and(|record| facts.oids().all(|oid| record.has_table(oid)));
+    let has_same_past = marks.start.is_some() && facts.former_timeline().is_none();
+    !(has_same_tables && has_same_past && facts.slot.is_some() && !gap.is_intact)
 }
 
 /// Refuses a time in the future, which is a local time without its offset. Returns the cost of one

@@ -55,7 +55,7 @@ fn recovery(facts: &SlotFacts, rows: Rows, survey: &Survey) -> Plan {
     };
     let marks = recover::Marks {
         start: Some(mark),
-        passed: None,
+        ..Default::default()
     };
     let gap = recover::gap(facts, &names()).unwrap();
     let requests = recover::requests(facts, &names(), rows, (gap, &marks)).unwrap();
@@ -81,8 +81,8 @@ fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
         let inspection = Inspection {
             decoded,
             events: 3,
-            with_row: if has_only_copy { 2 } else { 3 },
-            requested: 5,
+            redundant: if has_only_copy { 2 } else { 3 },
+            has_all_rows: false,
         };
         recovery(
             facts,
@@ -97,7 +97,7 @@ fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
     for kept in [
         plan(&changed, Rows::OfGap, Decoded::Whole, true),
         plan(&changed, Rows::OfGap, Decoded::Unknown, false),
-        plan(&replaced, Rows::OfGap, Decoded::Whole, false),
+        plan(&replaced, Rows::OfGap, Decoded::Whole, true),
     ] {
         assert!(matches!(&kept.steps[..], [_, Step::Keep(.., again)] if again.len() == 1));
         kept.admit(false).unwrap();

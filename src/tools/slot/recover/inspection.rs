@@ -1,19 +1,29 @@
-//! Decodes a copy of the slot, and looks up each of its events in the tables.
+//! Decodes a copy of the slot, and compares its events with the rows of the tables.
+//!
+//! The application goes on writing, so the order matters. First the open transactions end, because
+//! the publication may have left out their rows. Then the requested rows are read. Last the slot is
+//! decoded to the end of the WAL, which lies after each of those rows.
 
 use std::collections::HashMap;
 
+use anyhow::Context as _;
 use tokio::time::timeout;
 use tracing::warn;
 
 use crate::{
+    base::table_name::TableName,
     config::Config,
     postgres::{
-        outbox::{deleted::Lookup, reader::Reader},
-        slot::facts::SlotFacts,
+        admin::activity::await_writers,
+        outbox::{
+            presence::{RowLookup, RowSet},
+            reader::Reader,
+        },
+        slot::{facts::SlotFacts, outboxes::former_tables},
     },
     tools::{
         slot::{
-            plan::recover::{Decoded, Inspection},
+            plan::recover::{Decoded, Gap, Inspection},
             setup::Setup,
         },
         slot_copy::{SlotCopy, is_before_publication},
@@ -23,57 +33,120 @@ use crate::{
 /// The events that are looked up at once.
 const BATCH: u64 = 2000;
 
-/// Takes at most half of `--timeout`. An event of a table without a reader counts as an only copy.
-pub(super) async fn inspect(
-    setup: &Setup,
-    config: &Config,
-    facts: &SlotFacts,
-    readers: &[Reader],
-) -> Inspection {
-    let mut found = Inspection::default();
-    let compared = compare(setup, config, facts, readers, &mut found);
-    match timeout(setup.within().timeout / 2, compared).await {
-        Ok(Ok(())) => found.decoded = Decoded::Whole,
-        Ok(Err(error)) if is_before_publication(&error) => {
-            found.decoded = Decoded::LacksPublication
-        }
-        Ok(Err(error)) => warn!("cannot compare the slot with the tables: {error:#}"),
-        Err(_) => warn!("cannot compare the slot with the tables in half of --timeout"),
-    }
-    found
+/// The digests of this many requested rows take about 35 MiB.
+const MOST_ROWS: u64 = 1_000_000;
+
+const APPLICATION: &str = "walpost:recover";
+
+/// A time-out may leave a connection in a transaction, so each part opens one of its own.
+pub(super) struct Inspector<'a> {
+    pub setup: &'a Setup,
+    pub config: &'a Config,
+    pub facts: &'a SlotFacts,
+    pub gap: Gap,
+    /// An event of a table without a reader counts as an only copy.
+    pub readers: &'a [Reader],
 }
 
-async fn compare(
-    setup: &Setup,
-    config: &Config,
-    facts: &SlotFacts,
-    readers: &[Reader],
-    found: &mut Inspection,
-) -> anyhow::Result<()> {
-    // A time-out may leave this connection in a transaction, so the caller's readers are not used.
-    let client = Reader::connect(setup.conninfo(), "walpost:recover").await?;
-    let mut lookups = HashMap::new();
-    for reader in readers {
-        let own = Reader::describe_on(client.clone(), &reader.shape().mapping).await?;
-        lookups.insert(reader.table().name.clone(), Lookup::new(own));
-    }
-    let (server, slot) = ((setup.conninfo(), setup.client()), (setup.names(), facts));
-    let mut copy = SlotCopy::open(config, server, slot, "walpost:recover").await?;
-    let end = copy.end_of_wal().await?;
-    while !copy.is_past(end) {
-        let batch_end = found.events + BATCH;
-        let read = copy.read_to(end, |row| {
-            if let Some(lookup) = lookups.get_mut(&row.shape.mapping.table) {
-                lookup.add(row.shape, row.tuple);
-            }
-            found.events += 1;
-            found.events < batch_end
+impl Inspector<'_> {
+    /// Takes at most two thirds of `--timeout`. `wanted`: selects the rows of each table that the
+    /// slot may lack, as SQL.
+    pub async fn inspect(&self, wanted: &[String]) -> Inspection {
+        let limit = self.setup.within().timeout;
+        let rows = timeout(limit / 6, self.read_rows(wanted)).await;
+        let rows = rows.context("a transaction stays open, or the tables need a longer --timeout");
+        let mut unseen = rows.and_then(|rows| rows).unwrap_or_else(|error| {
+            warn!("cannot tell whether the slot has all rows of the gap: {error:#}");
+            HashMap::new()
         });
-        let read = read.await;
-        for lookup in lookups.values_mut() {
-            found.with_row += lookup.count().await?;
+        let mut found = Inspection::default();
+        match timeout(limit / 2, self.decode(&mut unseen, &mut found)).await {
+            Ok(Ok(())) => {
+                found.decoded = Decoded::Whole;
+                found.has_all_rows = !unseen.is_empty() && unseen.values().all(|it| it.rows() == 0);
+            }
+            Ok(Err(error)) if is_before_publication(&error) => {
+                found.decoded = Decoded::LacksPublication
+            }
+            Ok(Err(error)) => warn!("cannot compare the slot with the tables: {error:#}"),
+            Err(_) => warn!("cannot compare the slot with the tables in half of --timeout"),
         }
-        read?;
+        found
     }
-    Ok(())
+
+    async fn lookups(&self) -> anyhow::Result<Vec<(Reader, RowLookup)>> {
+        let client = Reader::connect(self.setup.conninfo(), APPLICATION).await?;
+        let former = former_tables(self.facts, self.setup.names());
+        let mut lookups = Vec::new();
+        for (reader, oid) in self.readers.iter().zip(self.facts.oids()) {
+            let mapping = &reader.shape().mapping;
+            let is_replaced = former.iter().any(|table| mapping.table.is(&table.name));
+            let lookup = RowLookup::find(&client, oid, Some(mapping), is_replaced).await?;
+            let own = Reader::describe_on(client.clone(), mapping).await?;
+            lookups.push((own, lookup.context("a table was dropped meanwhile")?));
+        }
+        Ok(lookups)
+    }
+
+    async fn read_rows(&self, wanted: &[String]) -> anyhow::Result<HashMap<TableName, RowSet>> {
+        let mut tables = HashMap::new();
+        let mut room = MOST_ROWS;
+        for ((reader, lookup), wanted) in self.lookups().await?.iter().zip(wanted) {
+            if tables.is_empty() {
+                await_writers(reader.client()).await?;
+            }
+            let rows = lookup.read_all(reader, wanted, room).await?;
+            room -= rows.rows();
+            tables.insert(reader.table().name.clone(), rows);
+        }
+        Ok(tables)
+    }
+
+    /// Counts the slot's events, and removes each from the rows that are `unseen`.
+    async fn decode(
+        &self,
+        unseen: &mut HashMap<TableName, RowSet>,
+        found: &mut Inspection,
+    ) -> anyhow::Result<()> {
+        let mut lookups = HashMap::new();
+        for (reader, lookup) in self.lookups().await? {
+            lookups.insert(reader.table().name.clone(), (reader, lookup));
+        }
+        let server = (self.setup.conninfo(), self.setup.client());
+        let slot = (self.setup.names(), self.facts);
+        let mut copy = SlotCopy::open(self.config, server, slot, APPLICATION).await?;
+        let end = copy.end_of_wal().await?;
+        while !copy.is_past(end) {
+            let batch_end = found.events + BATCH;
+            let read = copy.read_to(end, |row| {
+                let table = &row.shape.mapping.table;
+                if let Some((reader, lookup)) = lookups.get_mut(table) {
+                    let index = |name: &str| row.shape.columns.iter().position(|it| it == name);
+                    // A column list of the publication may have left out a part of the row.
+                    let is_whole = (reader.shape().columns.iter()).all(|it| index(it).is_some());
+                    if is_whole
+                        && let Some(rows) = unseen.get_mut(table)
+                        && let Some(digest) = lookup.digest(row.tuple, index)
+                    {
+                        rows.remove(digest);
+                    }
+                    // A restart of the server can set the slot back to events that are published.
+                    if row.position.commit < self.gap.position {
+                        found.redundant += 1;
+                    } else {
+                        lookup.seek(row.tuple, index);
+                    }
+                }
+                found.events += 1;
+                found.events < batch_end
+            });
+            let read = read.await;
+            for (reader, lookup) in lookups.values_mut() {
+                let filter = reader.shape().mapping.condition.as_deref();
+                found.redundant += lookup.look_up(reader.client(), filter).await?.found;
+            }
+            read?;
+        }
+        Ok(())
+    }
 }

@@ -11,12 +11,13 @@ use crate::{
     core::wal::position::Lsn,
     os::terminal::quantity,
     postgres::{
-        client::quote::table,
+        client::quote::{literal, table},
         outbox::{
             extent::{count, count_from, find_start},
             old_rows::{first_time_after, has_removed_rows},
             ranges::Start,
             reader::Reader,
+            replaced::is_before_slot,
             rewritten::is_rewritten,
         },
         slot::{
@@ -70,6 +71,26 @@ impl<'a> Starts<'a> {
         Ok(rows)
     }
 
+    /// Selects the requested rows of each table that the stream may lack, as SQL. It has those of
+    /// transactions before `streamed`.
+    pub fn conditions(&self, streamed: Option<u64>) -> Result<Vec<String>, Stop> {
+        let mut conditions = Vec::new();
+        for ((reader, Request { since, .. }), start) in self.each() {
+            let xid = since.transaction.map(|xid| xid.max(streamed.unwrap_or(0)));
+            let mut either =
+                vec![xid.map_or((*since == Since::ALL).to_string(), horizon::is_recent)];
+            if let Some(time) = since.time {
+                let n = reader.order_by().quoted();
+                either.extend([reader.table().since_time(time)?, format!("{n} IS NULL")]);
+                if let Some(Start::At(first)) = start {
+                    either.push(format!("{n} >= {}", literal(first)));
+                }
+            }
+            conditions.push(either.join(" OR "));
+        }
+        Ok(conditions)
+    }
+
     /// Refuses to begin at a row that only looks unpublished because it was written again, or copied into a new table. Such a
     /// row can be one that `init` left out, and would become the last record of its key.
     pub async fn refuse_rewritten(
@@ -90,15 +111,18 @@ impl<'a> Starts<'a> {
                 xid: request.since.transaction.unwrap_or(0),
                 ..horizon.clone()
             };
-            if is_begun
-                || (request.since == Since::ALL && !is_replaced)
-                || !is_rewritten(reader, &setup.names().slot, first, &since).await?
-            {
+            let slot = &setup.names().slot;
+            let is_whole = request.since == Since::ALL;
+            if is_begun || (is_whole && !is_replaced) {
+                continue;
+            }
+            let is_old = is_whole && is_before_slot(reader, slot, first).await?;
+            if !is_old && !is_rewritten(reader, slot, first, &since).await? {
                 continue;
             }
             let mapping = &reader.shape().mapping;
             let cause = format!(
-                "Old rows of {} look new, from {} {first} on, as after pg_repack, a change of a column's type, a copy or an UPDATE",
+                "Old rows of {} look new, from {} {first} on, as after pg_repack, a change of a column's type, a copy, an attached partition or an UPDATE",
                 table(&mapping.table),
                 mapping.order_by
             );

@@ -3,17 +3,18 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tokio_postgres::Client;
+use tracing::warn;
 
 use crate::{
     config::mappings,
     core::{
-        record::mapping::{Mapping, Role},
+        record::mapping::Mapping,
         wal::pgoutput::{Relation, Tuple, Value},
     },
     postgres::{
         admin::slot_contents,
         client::quote::table,
-        outbox::presence::RowLookup,
+        outbox::{presence::RowLookup, read_only},
         slot::{outboxes::former_tables, shards::Slots},
     },
     tools::slot::{
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// One transaction can have any number of rows. Those beyond this many are only counted.
-const MOST_LOOKUPS: usize = 200_000;
+const MOST_LOOKUPS: u64 = 200_000;
 
 pub(super) async fn count(surveyor: &Surveyor<'_>) -> anyhow::Result<Backlog> {
     let Surveyor {
@@ -77,7 +78,7 @@ pub(super) async fn count(surveyor: &Surveyor<'_>) -> anyhow::Result<Backlog> {
             return Ok(backlog);
         };
         for rows in tables.into_values().filter(|rows| rows.waiting.rows > 0) {
-            backlog.tables.push(rows.look_up(client).await?);
+            backlog.tables.push(rows.look_up(client).await);
         }
         backlog.messages += if with_messages { contents.messages } else { 0 };
         backlog.is_partial |= contents.is_partial;
@@ -91,7 +92,6 @@ struct RowsInSlot {
     /// `None`: the table was dropped.
     lookup: Option<RowLookup>,
     order_by: Option<String>,
-    values: Vec<String>,
     waiting: WaitingRows,
 }
 
@@ -101,26 +101,20 @@ impl RowsInSlot {
         oid: u32,
         mapping: Option<&Arc<Mapping>>,
     ) -> anyhow::Result<Self> {
-        let order_by = mapping.map(|mapping| mapping.order_by.clone());
-        let id = mapping.and_then(|mapping| mapping.column(Role::EventId));
-        let fallbacks: Vec<_> = id.into_iter().chain(order_by.as_deref()).collect();
         Ok(RowsInSlot {
-            lookup: RowLookup::find(client, oid, &fallbacks).await?,
-            order_by,
-            values: Vec::new(),
+            lookup: RowLookup::find(client, oid, mapping.map(Arc::as_ref), false).await?,
+            order_by: mapping.map(|mapping| mapping.order_by.clone()),
             waiting: WaitingRows::default(),
         })
     }
 
     fn add(&mut self, relation: &Relation, tuple: Tuple<'_>) {
-        let text = |name: Option<&String>| {
-            let index = (relation.columns.iter()).position(|one| Some(&one.name) == name)?;
-            match tuple.values().nth(index)? {
-                Value::Text(text) => str::from_utf8(text).ok(),
-                _ => None,
-            }
-        };
-        let seq = text(self.order_by.as_ref()).and_then(|text| text.parse().ok());
+        let index = |name: &str| relation.columns.iter().position(|one| one.name == name);
+        let order_by = self.order_by.as_deref().and_then(index);
+        let seq = order_by.and_then(|index| match tuple.values().nth(index)? {
+            Value::Text(text) => str::from_utf8(text).ok()?.parse().ok(),
+            _ => None,
+        });
         let waiting = &mut self.waiting;
         if waiting.rows == 0 {
             waiting.table = format!("{}.{}", relation.namespace, relation.name);
@@ -129,21 +123,29 @@ impl RowsInSlot {
         // `None` is the least, so one row without a number leaves no range.
         waiting.from_seq = waiting.from_seq.min(seq);
         waiting.rows += 1;
-        if let Some(lookup) = &self.lookup
-            && self.values.len() < MOST_LOOKUPS
+        if let Some(lookup) = &mut self.lookup
+            && waiting.rows <= MOST_LOOKUPS
         {
-            let value = text(lookup.column.as_ref());
-            self.values.extend(value.map(str::to_owned));
+            lookup.seek(tuple, index);
         }
     }
 
-    async fn look_up(self, client: &Client) -> anyhow::Result<WaitingRows> {
+    async fn look_up(self, client: &Client) -> WaitingRows {
         let mut waiting = self.waiting;
-        waiting.deleted = Some(waiting.rows);
-        if let Some(lookup) = self.lookup {
-            waiting.table = table(&lookup.table);
-            waiting.deleted = (lookup.count_missing(client, waiting.rows, &self.values)).await?;
+        let Some(mut lookup) = self.lookup else {
+            waiting.deleted = Some(waiting.rows);
+            return waiting;
+        };
+        waiting.table = table(lookup.table());
+        if read_only::may_read(client, lookup.table()).await {
+            match lookup.look_up(client, None).await {
+                Ok(rows) if rows.missing > 0 || rows.found == waiting.rows => {
+                    waiting.deleted = Some(rows.missing)
+                }
+                Ok(_) => {}
+                Err(error) => warn!("the rows of {} cannot be counted: {error:#}", waiting.table),
+            }
         }
-        Ok(waiting)
+        waiting
     }
 }

@@ -1,7 +1,12 @@
 //! What `recover` does when its evidence is missing, or the slot has the only copy of an event.
 
+use walpost::cli::docs::Page;
+
 use super::{leave_horizon, seqs};
-use crate::harness::{Scene, Walpost};
+use crate::{
+    harness::{Scene, Walpost, kafka::Kafka, postgres::Cluster, sql::Sql, until},
+    manual::examples,
+};
 
 fn publish(scene: &Scene, walpost: &Walpost) {
     let mut run = scene.started(walpost);
@@ -40,7 +45,7 @@ fn a_kept_slot_that_lacks_rows_leaves_each_key_with_its_newest_one_on_every_vers
 }
 
 #[test]
-fn a_kept_slot_that_lacks_no_row_has_the_last_word() {
+fn a_slot_that_lacks_no_row_is_the_only_source_on_every_version() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     scene.insert("a", 2);
@@ -50,7 +55,89 @@ fn a_kept_slot_that_lacks_no_row_has_the_last_word() {
     ));
     walpost.command(&["recover"]).expect(0, &["kept slot"]);
     publish(&scene, &walpost);
-    assert_eq!(seqs(&scene, "a"), [1, 1, 2]);
+    assert_eq!(seqs(&scene, "a"), [1, 2]);
+}
+
+#[test]
+fn rows_that_were_published_a_moment_before_a_change_are_not_missing_from_the_slot() {
+    // A transaction in any database would hold the horizon back.
+    let cluster = Cluster::start("autovacuum = off");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 2);
+    scene.wait_confirmed(60);
+    scene.sql.run(&format!(
+        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        scene.tag
+    ));
+    run.expect_end(4, &["has changed"], 60);
+    scene.wait_no_walsender();
+    scene.insert("a", 2);
+    scene.sql.run("DELETE FROM outbox WHERE seq = 3; DELETE FROM walpost.mark WHERE lsn > (SELECT min(lsn) FROM walpost.mark)");
+    walpost
+        .command(&["recover"])
+        .expect(0, &["the slot has every row"]);
+    publish(&scene, &walpost);
+    assert_eq!(seqs(&scene, "a"), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_row_that_the_slot_lacks_is_published_although_its_transaction_is_open_during_recover() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let alter = |verb| {
+        scene.sql.run(&format!(
+            "ALTER PUBLICATION {} {verb} TABLE outbox",
+            scene.tag
+        ))
+    };
+    alter("DROP");
+    let open = Sql::new(scene.server.superuser(&scene.tag));
+    open.run(&format!("BEGIN; {}", scene.rows("a", 1, 0)));
+    alter("ADD");
+    let mut recover = walpost.spawn(&["recover"]);
+    let waits = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'SELECT array(SELECT xid%'";
+    until("it waits", 60, || scene.sql.column(waits).pop());
+    open.run("COMMIT");
+    recover.expect_end(0, &["at most 1 row"], 60);
+    publish(&scene, &walpost);
+    assert_eq!(seqs(&scene, "a"), [1]);
+}
+
+#[test]
+fn a_new_table_that_repeats_the_ids_of_waiting_events_does_not_have_these_events() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{}'\ncolumns.event_id = 'seq'\n",
+        scene.topic("order")
+    ));
+    scene.insert("a", 1);
+    scene.sql.run("ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING ALL); GRANT SELECT ON outbox TO PUBLIC");
+    scene.insert("a", 1);
+    scene
+        .sql
+        .run(&format!("ALTER PUBLICATION {} ADD TABLE outbox", scene.tag));
+    walpost
+        .command(&["recover"])
+        .expect(0, &["the order of a key may change", "SELECT setval("]);
+    publish(&scene, &walpost);
+    assert_eq!(seqs(&scene, "a"), [2, 1, 2]);
+}
+
+#[test]
+fn old_rows_of_a_table_that_takes_the_name_are_not_published_unasked() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.insert("a", 2);
+    scene
+        .sql
+        .run("CREATE TABLE archive AS TABLE outbox; GRANT SELECT ON archive TO PUBLIC");
+    let walpost = scene.walpost();
+    walpost.init();
+    scene.sql.run(&format!("DROP TABLE outbox; ALTER TABLE archive RENAME TO outbox; ALTER PUBLICATION {} ADD TABLE outbox", scene.tag));
+    walpost.command(&["recover"]).expect(2, &["Old rows of"]);
 }
 
 #[test]
@@ -144,4 +231,28 @@ fn the_backfill_of_a_table_is_given_up_with_it() {
         .command(&["init", "--accept-publication"])
         .expect(0, &["backfill of public.gone stays unfinished"]);
     assert_eq!(scene.sql.number("SELECT count(*) FROM walpost.backfill"), 0);
+}
+
+#[test]
+fn the_recipe_for_partitioning_repeats_no_event_and_publishes_no_old_row_on_every_version() {
+    // A transaction in any database would make the old rows look recent.
+    let cluster = Cluster::start("autovacuum = off");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    scene.create_table("jsonb");
+    scene.insert("a", 2);
+    let walpost = scene.ready(1);
+    let mut ids = scene.insert("a", 2);
+    let recipe = examples::sql(Page::Recovery, "Partition or replace the outbox table");
+    let recipe = recipe
+        .replace("walpost", &scene.tag)
+        .replace("10000000", "6");
+    scene
+        .sql
+        .run(&format!("SET ROLE walpost; {recipe} RESET ROLE"));
+    ids.extend(scene.insert("a", 2));
+    walpost.command(&["recover"]).expect(0, &[]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    let records = scene.records();
+    assert_eq!(Vec::from_iter(records.iter().map(|r| r.event_id())), ids);
 }
