@@ -46,7 +46,7 @@ pub use self::{
     decision::{Cause, Known, NewDeadLetter},
     identity::Aggregate,
     record::Record,
-    session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session, Token},
+    session::{Answer, DeadLetter, DeadLetterEnd, IdOrder, Lookup, Owned, Session, Token},
     versions::{GapRange, VersionGaps, Versions},
     window::Window,
 };

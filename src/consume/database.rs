@@ -1,6 +1,7 @@
 //! The consumer's database as a [`Session`]: the transactions of a partition, and its position.
 //! The inbox, dead letters, versions and the handler's function each have a module.
 
+mod deferred;
 pub mod function;
 mod inbox;
 mod letters;
@@ -11,7 +12,7 @@ mod versions;
 
 use std::{collections::HashMap, sync::Arc, time::Instant};
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::join;
 use tokio_postgres::types::Type;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -25,8 +26,8 @@ use self::{
 use super::{
     consumer::Consumer,
     core::{
-        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, GapRange, Known, Lookup,
-        NewDeadLetter, Owned, Record, Session, Token, identity::EventIdentity,
+        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
+        Owned, Record, Session, Token, VersionGaps, Versions, identity::EventIdentity,
     },
     deadlocks::Deadlocks,
     group::offsets::Offsets,
@@ -114,6 +115,47 @@ impl Connection {
             .collect()
     }
 
+    async fn end_with(&mut self, command: &'static str) -> Result<(), Lost> {
+        self.link.defer(command, &[])?;
+        self.link.flush().await?;
+        self.open = None;
+        Ok(())
+    }
+
+    /// Whether the open transaction has locked the partition as its owner left it. If not, it is rolled back.
+    async fn confirm_owner(&mut self) -> Result<bool, Lost> {
+        let is_ours = self.link.is_fence_passed().await?;
+        if !is_ours {
+            self.end_with("ROLLBACK").await?;
+        }
+        Ok(is_ours)
+    }
+
+    /// Defers the last statements of a transaction. If one fails, the server turns the commit into a rollback.
+    fn defer_commit(&self, owned: &Owned, new: &[NewDeadLetter<'_>]) -> Result<Token, Lost> {
+        for letter in new {
+            let name = inbox::name(&self.names, letter.record);
+            letters::insert(&self.link, &self.consumer, letter, name)?;
+        }
+        let token: i64 = rand::random();
+        let values: [Typed<'_>; 4] = [
+            (&self.consumer.name, Type::TEXT),
+            (&owned.partition, Type::INT4),
+            (&owned.position, Type::INT8),
+            (&token, Type::INT8),
+        ];
+        self.link.defer(statements::MOVE, &values)?;
+        self.link.defer("COMMIT", &[])?;
+        Ok(Token(token))
+    }
+
+    async fn finish_commit(&mut self, new: &[NewDeadLetter<'_>]) -> Result<(), Lost> {
+        self.link.flush().await?;
+        self.open = None;
+        new.iter().for_each(|letter| self.fail_uncalled(letter));
+        Ok(())
+    }
+
     fn begin_span(&self, record: &Record) -> Option<HandlerSpan> {
         HandlerSpan::begin(&self.consumer.name, &self.consumer.topic, record)
     }
@@ -175,12 +217,11 @@ impl Connection {
             ];
             let renamed = self.link.query(statements::RENAME, &values).await?;
             if renamed.is_empty() {
-                letters::end(link, &[(one.letter, DeadLetterEnd::Resolved)]).await?;
+                letters::end(link, &[(one.letter, DeadLetterEnd::Resolved)])?;
                 repeats += 1;
             }
         }
-        self.link.run("COMMIT").await?;
-        self.open = None;
+        self.end_with("COMMIT").await?;
         let (count, attribute) = (changed.len(), &self.consumer.event_id);
         info!(
             partition = owned.partition,
@@ -244,29 +285,7 @@ impl Session for Connection {
     }
 
     async fn begin(&mut self, owned: &Owned) -> Result<bool, Lost> {
-        self.open = Some(owned.partition);
-        let values: [Typed<'_>; 3] = [
-            (&self.consumer.name, Type::TEXT),
-            (&owned.partition, Type::INT4),
-            (&owned.token.0, Type::INT8),
-        ];
-        let begun = self.link.run("BEGIN");
-        let turn = async {
-            if self.deadlocks.is_recent() {
-                // The topics of a consumer share its function, and so the rows that it changes.
-                let name: [Typed<'_>; 1] = [(&self.consumer.configured_name, Type::TEXT)];
-                self.link.query(statements::TAKE_TURN, &name).await?;
-            }
-            Ok::<(), Lost>(())
-        };
-        let locked = self.link.query(statements::LOCK, &values);
-        let (begun, turn, locked) = join3(begun, turn, locked).await;
-        begun.and(turn)?;
-        let is_ours = !locked?.is_empty();
-        if !is_ours {
-            self.rollback().await?;
-        }
-        Ok(is_ours)
+        Ok(self.begin_ahead(owned).await? && self.confirm_owner().await?)
     }
 
     async fn rest(&mut self, owned: &Owned, except: &[i64]) -> Result<Option<bool>, Lost> {
@@ -303,15 +322,19 @@ impl Session for Connection {
     }
 
     async fn raise_versions(&mut self, raised: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
-        versions::raise(&self.link, &self.consumer, raised).await
+        versions::raise(&self.link, &self.consumer, raised)
     }
 
-    async fn gap_ranges(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, GapRange)>, Lost> {
-        versions::gap_ranges(&self.link, &self.consumer, of).await
+    async fn versions_and_gaps(
+        &mut self,
+        of: &[Aggregate],
+        gaps: VersionGaps,
+    ) -> Result<Versions, Lost> {
+        versions::read_with_gaps(&self.link, &self.consumer, of, gaps, self.open.is_some()).await
     }
 
     async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<(), Lost> {
-        versions::wake_gap_letters(&self.link, &self.consumer, applied).await
+        versions::wake_gap_letters(&self.link, &self.consumer, applied)
     }
 
     async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
@@ -333,7 +356,12 @@ impl Session for Connection {
         answer
     }
 
-    async fn due_letters(&mut self, except: &[i64], most: usize) -> Result<Vec<DeadLetter>, Lost> {
+    async fn due_letters(
+        &mut self,
+        except: &[i64],
+        most: usize,
+        order: IdOrder,
+    ) -> Result<Vec<DeadLetter>, Lost> {
         let (partition, most) = (self.open.unwrap_or_default(), most as i64);
         let values: [Typed<'_>; 5] = [
             (&self.consumer.name, Type::TEXT),
@@ -343,7 +371,11 @@ impl Session for Connection {
             (&LETTER_BYTES, Type::INT8),
         ];
         let mut due = Vec::new();
-        for row in self.link.query(statements::due_letters(), &values).await? {
+        for row in self
+            .link
+            .query(statements::due_letters(order), &values)
+            .await?
+        {
             due.push(letters::from_row(&self.consumer, partition, &row).await?);
         }
         Ok(due)
@@ -371,45 +403,75 @@ impl Session for Connection {
     }
 
     async fn end_letters(&mut self, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
-        letters::end(&self.link, ends).await
+        letters::end(&self.link, ends)
     }
 
     async fn commit(&mut self, owned: &Owned, new: &[NewDeadLetter<'_>]) -> Result<Token, Lost> {
-        let (link, consumer) = (&self.link, &self.consumer);
-        let inserts = new
-            .iter()
-            .map(|one| letters::insert(link, consumer, one, inbox::name(&self.names, one.record)));
-        for written in join_all(inserts).await {
-            written?;
-        }
-        let token: i64 = rand::random();
-        let values: [Typed<'_>; 4] = [
-            (&self.consumer.name, Type::TEXT),
-            (&owned.partition, Type::INT4),
-            (&owned.position, Type::INT8),
-            (&token, Type::INT8),
-        ];
-        let moved = self.link.query(statements::MOVE, &values);
-        // Of a transaction that failed it makes a rollback: what was written before tells.
-        let (moved, committed) = join(moved, self.link.run("COMMIT")).await;
-        moved?;
-        committed?;
-        self.open = None;
-        new.iter().for_each(|letter| self.fail_uncalled(letter));
-        Ok(Token(token))
+        let token = self.defer_commit(owned, new)?;
+        self.finish_commit(new).await?;
+        Ok(token)
     }
 
     async fn rollback(&mut self) -> Result<(), Lost> {
-        self.link.run("ROLLBACK").await?;
-        self.open = None;
-        Ok(())
+        self.end_with("ROLLBACK").await
     }
 }
 
 impl Lookup for Connection {
-    async fn look_up(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
+    async fn look_up(
+        &mut self,
+        owned: &Owned,
+        records: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Option<Known>, Lost> {
         let (link, consumer) = (&self.link, &self.consumer);
         let suffixes = self.plain.suffixes(link, consumer, records).await?;
-        inbox::look_up(link, consumer, owned, records, &suffixes).await
+        let aggregates = Versions::guarded(records, gaps);
+        let known = inbox::look_up(link, consumer, owned, records, &suffixes);
+        let versions = versions::read_with_gaps(link, consumer, &aggregates, gaps, false);
+        let (known, versions) = join(known, versions).await;
+        let known = known?;
+        let versions = versions?;
+        Ok(known.map(|known| Known { versions, ..known }))
+    }
+
+    async fn begin_ahead(&mut self, owned: &Owned) -> Result<bool, Lost> {
+        self.open = Some(owned.partition);
+        self.link.expire_plans()?;
+        self.link.defer("BEGIN", &[])?;
+        if self.deadlocks.is_recent() {
+            // The topics of a consumer share its function, and so the rows that it changes.
+            let name: [Typed<'_>; 1] = [(&self.consumer.configured_name, Type::TEXT)];
+            self.link.defer(statements::TAKE_TURN, &name)?;
+        }
+        let values: [Typed<'_>; 3] = [
+            (&self.consumer.name, Type::TEXT),
+            (&owned.partition, Type::INT4),
+            (&owned.token.0, Type::INT8),
+        ];
+        self.link.defer_fence(statements::LOCK, &values)?;
+        Ok(true)
+    }
+
+    async fn commit_and_look_up(
+        &mut self,
+        owned: &Owned,
+        new: &[NewDeadLetter<'_>],
+        records: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Option<(Token, Known)>, Lost> {
+        if !self.confirm_owner().await? {
+            return Ok(None);
+        }
+        let token = self.defer_commit(owned, new)?;
+        let known = match records {
+            [] => Some(Known::default()),
+            _ => {
+                self.look_up(&Owned { token, ..*owned }, records, gaps)
+                    .await?
+            }
+        };
+        self.finish_commit(new).await?;
+        Ok(known.map(|known| (token, known)))
     }
 }

@@ -7,11 +7,14 @@
 //! - while many recent events fail, none is blamed;
 //! - the same error of a function blames only a few events per `retry_limit`.
 //!
+//! Dead letters have failed before, so their failures are no sign of an outage: see [`super::turns`].
+//!
 //! When nothing has helped for `retry_limit`, one event is blamed whatever the others do.
 
 use std::time::{Duration, Instant};
 
-use crate::core::dead_letter::messages::Fault;
+use super::batch::PAUSE;
+use crate::core::{Random, dead_letter::messages::Fault};
 
 /// A lost lock or a full disk is seldom over before the second try.
 const TRIES: u32 = 3;
@@ -24,6 +27,10 @@ const DECAY: f32 = 0.98;
 
 /// So many failing events among the last 32 are an outage.
 const OUTAGE_EVENTS: u32 = 8;
+
+/// Failing dead letters that one answered event can blame. A single answer during an outage must
+/// not cost thousands of them a retry.
+const LETTERS_PER_ANSWER: usize = 16;
 
 /// SQLSTATE classes that name something that the function needs: another server, a writable
 /// database, a table or a right, room.
@@ -39,7 +46,9 @@ pub struct Health {
     begun: u64,
     /// The last call to begin of those that were answered: done, or refused for good.
     answered: u64,
-    /// Calls in a row that were not.
+    /// The number of events in answered calls.
+    events_answered: usize,
+    /// Calls for records that got no answer since then.
     silence: u32,
     /// When the limit alone last blamed an event. It starts again for all others, or a long outage would blame them together.
     limit_used: Option<Instant>,
@@ -62,6 +71,8 @@ pub struct Suspect {
     postponed: u32,
     /// The last call that had begun when it first failed: an answer to one of these may be older than the failure.
     last_before: u64,
+    /// [`Health::events_answered`] at that time.
+    events_before: usize,
     since: Instant,
     /// It stays blamed if the transaction of its letter is rolled back.
     is_blamed: bool,
@@ -74,6 +85,11 @@ impl Health {
     }
 
     pub fn answers(&mut self, call: Call) {
+        self.answers_batch(call, 1);
+    }
+
+    pub fn answers_batch(&mut self, call: Call, events: usize) {
+        self.events_answered += events;
         self.answered = self.answered.max(call.0);
         self.silence = 0;
         self.extra_tries *= DECAY;
@@ -125,6 +141,24 @@ impl Health {
         suspect
     }
 
+    /// The same for a dead letter, which is one of so many `failing` ones.
+    pub fn letter_fails(
+        &mut self,
+        before: Option<&Suspect>,
+        failing: usize,
+        now: Instant,
+        limit: Duration,
+    ) -> Suspect {
+        let may_compare = before.is_some_and(|it| self.works_for_others(it, failing));
+        self.count_try(before, may_compare, now, limit)
+    }
+
+    /// Whether enough events were answered since this dead letter first failed to rule out an outage.
+    pub fn works_for_others(&self, suspect: &Suspect, failing: usize) -> bool {
+        let answers = self.events_answered - suspect.events_before;
+        self.answered > suspect.last_before && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
+    }
+
     /// `may_compare`: whether answers to other events can blame this one.
     fn judge(
         &mut self,
@@ -134,16 +168,29 @@ impl Health {
         limit: Duration,
     ) -> Suspect {
         self.silence += 1;
+        if before.is_none_or(|suspect| suspect.tries == 0) {
+            self.recent = self.recent << 1 | 1;
+        }
+        let is_outage = self.recent.count_ones() >= OUTAGE_EVENTS;
+        self.count_try(before, may_compare && !is_outage, now, limit)
+    }
+
+    fn count_try(
+        &mut self,
+        before: Option<&Suspect>,
+        may_compare: bool,
+        now: Instant,
+        limit: Duration,
+    ) -> Suspect {
         let mut suspect = before.copied().unwrap_or(Suspect::new(now));
         if suspect.tries == 0 {
             (suspect.last_before, suspect.since) = (self.begun, now);
-            self.recent = self.recent << 1 | 1;
+            suspect.events_before = self.events_answered;
         }
         suspect.tries += 1;
         suspect.is_blamed |= may_compare
             && self.answered > suspect.last_before
-            && suspect.tries >= TRIES + self.extra_tries.round() as u32
-            && self.recent.count_ones() < OUTAGE_EVENTS;
+            && suspect.tries >= TRIES + self.extra_tries.round() as u32;
         let since = suspect.since.max(self.limit_used.unwrap_or(suspect.since));
         if !suspect.is_blamed && now.saturating_duration_since(since) >= limit {
             suspect.is_blamed = true;
@@ -159,6 +206,7 @@ impl Suspect {
             tries: 0,
             postponed: 0,
             last_before: 0,
+            events_before: 0,
             since: now,
             is_blamed: false,
         }
@@ -187,9 +235,10 @@ impl Suspect {
         self.tries
     }
 
-    /// Calls that did not settle the event, for whatever reason.
-    pub fn calls(&self) -> u32 {
-        self.tries.saturating_add(self.postponed)
+    /// Draws the pause before its next try, which grows with each call that did not settle it.
+    pub fn pause(&self, random: &mut Random) -> Duration {
+        let calls = self.tries.saturating_add(self.postponed);
+        random.up_to(PAUSE.0.saturating_mul(1 << calls.min(20)).min(PAUSE.1))
     }
 
     pub fn failing_for(&self, now: Instant) -> Duration {
@@ -207,7 +256,6 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::core::Random;
     use crate::core::dead_letter::messages::Class;
 
     const LIMIT: Duration = Duration::from_secs(3600);

@@ -4,7 +4,7 @@
 //! is committed, and a lookup finds every event that was settled.
 //!
 //! The transaction that writes the ends of dead letters also takes the next ones. So a held event costs one transaction, as
-//! a free one does, and all keys share it.
+//! a free one does, and all keys share it. Likewise, the next records are looked up in the round trip of the commit.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -17,7 +17,7 @@ use super::{
     decision::{Decision, Known, Wait},
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session},
-    turns::Turns,
+    turns::{Room, Turns},
     versions::{VersionGaps, Versions},
 };
 use crate::{
@@ -27,6 +27,9 @@ use crate::{
 
 /// Records that a lookup asks about, for each call that may be under way.
 const LOOKED_AT: usize = 8;
+
+/// How often a busy lane asks for dead letters that their time or an operator has made due.
+const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// How long an event is tried again in place while the receiver answers 409. By the draft of
 /// `Idempotency-Key` that means that an earlier request is still at work, which is likely only after
@@ -66,11 +69,11 @@ pub struct Lane {
     queue: VecDeque<Entry>,
     letters: HashMap<i64, Running>,
     turns: Turns,
-    /// While nothing gets an answer, no call begins before this.
+    /// While nothing gets an answer, no record is called before this.
     until: Option<Instant>,
     backoff: Backoff,
-    /// The last step took the letters that were due, so the next need not ask for more.
-    after_letter: bool,
+    /// When to ask for due letters. `None`: at once, because this lane may have made some due.
+    ask_at: Option<Instant>,
     /// Steps that may take letters before waiting records are looked up.
     letter_steps: u32,
     /// Whether a lookup may include several records of one key. That pays only for runs of duplicates or held records, so it is
@@ -86,6 +89,8 @@ struct Entry {
     record: Record,
     state: State,
     suspect: Option<Suspect>,
+    /// Gap letters of its aggregate may wait for it.
+    is_awaited: bool,
 }
 
 #[derive(Debug)]
@@ -104,12 +109,14 @@ enum State {
 #[derive(Debug)]
 struct Running {
     call: Call,
+    began: Instant,
     attempts: u32,
     end: Option<DeadLetterEnd>,
     /// Its version, to be stored if it is applied.
     version: Versions,
-    /// The key of a gap letter, which does not hold it in the database.
-    gap_key: Option<Vec<u8>>,
+    key: Option<Vec<u8>>,
+    /// A gap letter does not hold its key in the database.
+    is_gap: bool,
 }
 
 /// What follows from an answer.
@@ -138,10 +145,10 @@ impl Lane {
             concurrency,
             queue: VecDeque::new(),
             letters: HashMap::new(),
-            turns: Turns::default(),
+            turns: Turns::new(seed),
             until: None,
             backoff: Backoff::new(PAUSE.0, PAUSE.1),
-            after_letter: false,
+            ask_at: None,
             letter_steps: LETTER_STEPS,
             looks_ahead: false,
             health: Health::default(),
@@ -188,6 +195,7 @@ impl Lane {
             record,
             state: State::New(None),
             suspect: None,
+            is_awaited: false,
         });
     }
 
@@ -203,40 +211,26 @@ impl Lane {
         session: &mut S,
         now: Instant,
     ) -> Result<Step, S::Lost> {
-        let after_letter = std::mem::take(&mut self.after_letter);
-        if self.has_answers() {
-            let has_ended = self.letters.values().any(|letter| letter.end.is_some());
-            let room = if has_ended {
-                self.room_for_letters(now)
-            } else {
-                0
-            };
-            return self.write(session, room).await;
-        }
-        // These need no call, so they do not wait for a handler that is down.
-        let urgent = self
-            .queue
-            .iter()
-            .take_while(|entry| entry.record.must_be_stored);
-        let urgent = urgent.enumerate().filter(|(_, entry)| !entry.is_settled());
-        let urgent: Vec<_> = urgent.map(|(at, _)| at).collect();
-        if !urgent.is_empty() {
-            return self.look_up(session, &urgent, 0).await;
-        }
-        let free = self.free(now);
-        let records = match free {
-            0 => Vec::new(),
-            _ => self.candidates(now, free),
-        };
+        let must_ask = self.ask_at <= Some(now);
         let room = self.room_for_letters(now);
+        if self.has_answers() {
+            return self
+                .write(session, if must_ask { room } else { 0 }, now)
+                .await;
+        }
+        let records = self.next_records(now);
         // With nothing to do, this still verifies that the partition is as it was left.
-        if !after_letter && (records.is_empty() || room > 0) {
+        let is_idle = records.is_empty() && self.in_flight() == 0;
+        if is_idle || must_ask && room > 0 {
             let running: Vec<_> = self.letters.keys().copied().collect();
             match session.rest(&self.owned, &running).await? {
                 None => return Ok(Step::Fenced),
-                Some(false) => self.turns.none_is_due(&running),
+                Some(false) => {
+                    self.turns.none_is_due(&running);
+                    self.ask_at = Some(now + ASK_EVERY);
+                }
                 Some(true) if room == 0 => {}
-                Some(true) => match self.write(session, room).await? {
+                Some(true) => match self.write(session, room, now).await? {
                     Step::Idle => {}
                     step => return Ok(step),
                 },
@@ -245,8 +239,13 @@ impl Lane {
         if records.is_empty() {
             return Ok(Step::Idle);
         }
-        self.letter_steps = LETTER_STEPS;
-        self.look_up(session, &records, free).await
+        let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
+        let gaps = self.settings.version_gaps;
+        let Some(known) = session.look_up(&self.owned, &asked, gaps).await? else {
+            return Ok(Step::Fenced);
+        };
+        let calls = self.decide(&records, known, self.free(now));
+        Ok(Step::Worked(Done::default(), calls))
     }
 
     /// Returns how many letters may begin.
@@ -255,44 +254,41 @@ impl Lane {
             .queue
             .front()
             .is_some_and(|it| it.record.must_be_stored);
-        let has_turn = self.letter_steps > 0 || self.candidates(now, 1).is_empty();
+        let has_turn =
+            self.letter_steps > 0 || self.is_paused(now) || self.candidates(now, 1).is_empty();
         if has_turn && !is_urgent && self.turns.may_run(now) {
-            self.free(now)
+            self.concurrency.saturating_sub(self.in_flight())
         } else {
             0
         }
     }
 
-    /// Reads what is known of the records at these places in the queue, and begins up to `free` calls.
-    async fn look_up<S: Lookup>(
-        &mut self,
-        session: &mut S,
-        records: &[usize],
-        free: usize,
-    ) -> Result<Step, S::Lost> {
-        let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
-        let Some(mut known) = session.look_up(&self.owned, &asked).await? else {
-            return Ok(Step::Fenced);
-        };
-        known.versions = Versions::read(session, &asked, self.settings.version_gaps).await?;
-        let calls = self.decide(records, known, free);
-        self.looks_ahead = records.iter().any(|at| self.queue[*at].is_settled());
-        Ok(Step::Worked(Done::default(), calls))
+    /// Returns the places in the queue of the records to look up.
+    fn next_records(&self, now: Instant) -> Vec<usize> {
+        // These need no call, so they do not wait for a handler that is down.
+        let urgent = self.queue.iter().take_while(|it| it.record.must_be_stored);
+        let urgent = urgent.enumerate().filter(|(_, entry)| !entry.is_settled());
+        let urgent: Vec<_> = urgent.map(|(at, _)| at).collect();
+        match self.free(now) {
+            free if free > 0 && urgent.is_empty() => self.candidates(now, free),
+            _ => urgent,
+        }
     }
 
     /// The answer to a call. The handler may say how long it wants to be left alone.
     pub fn answers(&mut self, of: For, answer: Answer, pause: Option<Duration>, now: Instant) {
         if let Answer::Passing(_) = answer {
             // Calls that were under way together lengthen the pause once.
-            let running = self.until.filter(|until| now < *until);
-            let until = running.unwrap_or_else(|| now + self.random.up_to(self.backoff.longest()));
-            self.until = Some(until.max(now + pause.unwrap_or_default()));
+            if matches!(of, For::Offset(_)) && self.until <= Some(now) {
+                self.until = Some(now + self.random.up_to(self.backoff.longest()));
+            }
+            self.until = self.until.max(pause.map(|pause| now + pause));
         } else {
             self.until = None;
             self.backoff.reset();
         }
         if let Some((call, before)) = self.call_of(of) {
-            let verdict = self.judge(call, before.as_ref(), answer, now);
+            let verdict = self.judge(of, call, before.as_ref(), answer, now);
             self.settle(of, verdict, pause, now);
         }
     }
@@ -314,30 +310,37 @@ impl Lane {
         }
     }
 
-    /// Calls that may begin. While nothing gets an answer, one at a time asks whether the handler is back.
-    fn free(&self, now: Instant) -> usize {
+    fn letters_in_flight(&self) -> impl Iterator<Item = &Running> {
+        self.letters.values().filter(|letter| letter.end.is_none())
+    }
+
+    fn in_flight(&self) -> usize {
         let entries = self.queue.iter();
         let calling = entries.filter(|entry| matches!(entry.state, State::Calling(_)));
-        let letters = self.letters.values().filter(|letter| letter.end.is_none());
-        let under_way = calling.count() + letters.count();
-        let most = match self.health.is_silent() {
-            true if self.until.is_some_and(|until| now < until) => 0,
-            true => self.concurrency.min(1),
-            false => self.concurrency,
+        calling.count() + self.letters_in_flight().count()
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.health.is_silent() && self.until > Some(now)
+    }
+
+    /// Calls of records that may begin. While none gets an answer, one at a time asks whether the handler is back.
+    fn free(&self, now: Instant) -> usize {
+        let most = if self.health.is_silent() {
+            self.concurrency.min(usize::from(!self.is_paused(now)))
+        } else {
+            self.concurrency
         };
-        most.saturating_sub(under_way)
+        most.saturating_sub(self.in_flight())
     }
 
     /// Records that may be called, as far as others of their key or event don't come first.
     fn candidates(&self, now: Instant, free: usize) -> Vec<usize> {
         let is_silent = self.health.is_silent();
         let mut busy = Busy::default();
-        busy.keys.extend(
-            self.letters
-                .values()
-                .filter(|letter| letter.end.is_none())
-                .filter_map(|letter| letter.gap_key.clone()),
-        );
+        let gap_letters = self.letters_in_flight().filter(|letter| letter.is_gap);
+        busy.keys
+            .extend(gap_letters.filter_map(|letter| letter.key.clone()));
         let mut found = Vec::new();
         for (at, entry) in self.queue.iter().enumerate() {
             match entry.state {
@@ -384,6 +387,7 @@ impl Lane {
                     busy.add(&entry.record);
                     if calls.len() < free {
                         entry.state = State::Calling(self.health.begin());
+                        entry.is_awaited = known.versions.has_gap_letters(&entry.record);
                         let mut record = entry.record.clone();
                         record.stored_as = known.names.get(&record.offset).cloned();
                         calls.push((For::Offset(record.offset), record));
@@ -406,13 +410,22 @@ impl Lane {
                 }
             }
         }
+        if !records.is_empty() {
+            self.letter_steps = LETTER_STEPS;
+            self.looks_ahead = records.iter().any(|at| self.queue[*at].is_settled());
+        }
         calls
     }
 
     /// Writes all answers and takes up to `room` letters, in one transaction. The position is the first offset that isn't
     /// settled; what is settled above it is in the inbox.
-    async fn write<S: Session>(&mut self, session: &mut S, room: usize) -> Result<Step, S::Lost> {
-        if !session.begin(&self.owned).await? {
+    async fn write<S: Lookup>(
+        &mut self,
+        session: &mut S,
+        room: usize,
+        now: Instant,
+    ) -> Result<Step, S::Lost> {
+        if !session.begin_ahead(&self.owned).await? {
             return Ok(Step::Fenced);
         }
         let (mut batch, claims) = unwritten(&self.queue, &self.settings, &mut self.random);
@@ -434,8 +447,17 @@ impl Lane {
         let mut taken = Vec::new();
         if room > 0 {
             let running: Vec<_> = self.letters.keys().copied().collect();
-            let must_wait = |letter: &DeadLetter| yields(letter, &self.queue);
-            taken = self.turns.next(session, &running, room, must_wait).await?;
+            let must_wait = |letter: &DeadLetter| yields(letter, &self.queue, &self.letters);
+            let room = Room {
+                most: room,
+                running: &running,
+                must_wait,
+            };
+            taken = self.turns.next(session, room, &self.health, now).await?;
+        }
+        let found = taken.len();
+        if found < room {
+            self.ask_at = Some(now + ASK_EVERY);
         }
         if !taken.is_empty() {
             self.letter_steps = self.letter_steps.saturating_sub(1);
@@ -450,9 +472,35 @@ impl Lane {
             position: position.unwrap_or(self.owned.position),
             ..self.owned
         };
-        let token = session.commit(&owned, batch.dead_letters()).await?;
+        let letters = batch.dead_letters();
+        if !letters.is_empty() || taken.len() < found {
+            self.ask_at = None;
+        }
+        // Gap letters get their turn first, or each further event of their keys would become one.
+        let is_letters_turn = found > 0 || letters.iter().any(|letter| letter.is_gap());
+        let records = if is_letters_turn {
+            Vec::new()
+        } else {
+            self.next_records(now)
+        };
+        let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
+        let committed = session.commit_and_look_up(&owned, letters, &asked, gaps);
+        let Some((token, known)) = committed.await? else {
+            return Ok(Step::Fenced);
+        };
         let done = batch.into_done();
         self.owned = Owned { token, ..owned };
+        self.mark_written(ends);
+        let mut calls = self.decide(&records, known, self.free(now));
+        calls.extend(taken.into_iter().map(|it| self.begin_letter(it, now)));
+        let passed = self
+            .queue
+            .partition_point(|it| it.record.offset < owned.position);
+        self.queue.drain(..passed);
+        Ok(Step::Worked(done, calls))
+    }
+
+    fn mark_written(&mut self, ends: Vec<(i64, DeadLetterEnd)>) {
         for (id, end) in ends {
             end.log(id);
             self.letters.remove(&id);
@@ -463,15 +511,9 @@ impl Lane {
                 entry.state = State::Written;
             }
         }
-        while self.queue.front().is_some_and(Entry::is_settled) {
-            self.queue.pop_front();
-        }
-        self.after_letter = !taken.is_empty();
-        let calls = taken.into_iter().map(|letter| self.begin_letter(letter));
-        Ok(Step::Worked(done, calls.collect()))
     }
 
-    fn begin_letter(&mut self, letter: DeadLetter) -> (For, Record) {
+    fn begin_letter(&mut self, letter: DeadLetter, now: Instant) -> (For, Record) {
         let mut version = Versions::default();
         version.raise(&letter.record);
         let running = Running {
@@ -479,7 +521,9 @@ impl Lane {
             attempts: letter.attempts,
             end: None,
             version,
-            gap_key: letter.record.key.clone().filter(|_| letter.is_gap),
+            began: now,
+            key: letter.record.key.clone(),
+            is_gap: letter.is_gap,
         };
         self.letters.insert(letter.id, running);
         (For::DeadLetter(letter.id), letter.record)
@@ -511,6 +555,7 @@ impl Lane {
 
     fn judge(
         &mut self,
+        of: For,
         call: Call,
         before: Option<&Suspect>,
         answer: Answer,
@@ -520,8 +565,10 @@ impl Lane {
         match answer {
             Answer::Done => {
                 self.health.answers(call);
-                if let Some(suspect) = before {
-                    self.health.recovers(suspect);
+                match (of, before) {
+                    (For::DeadLetter(id), _) => self.turns.record_success(id, &mut self.health),
+                    (For::Offset(_), Some(suspect)) => self.health.recovers(suspect),
+                    (For::Offset(_), None) => {}
                 }
                 Verdict::Applied
             }
@@ -532,16 +579,36 @@ impl Lane {
                 self.health.answers(call);
                 Verdict::Failed(fault)
             }
-            Answer::Passing(fault) => match self.health.fails(before, now, limit) {
-                suspect if suspect.is_blamed() => Verdict::Failed(fault),
-                suspect => Verdict::Again(suspect),
-            },
+            Answer::Passing(fault) => {
+                let suspect = match of {
+                    For::Offset(_) => self.health.fails(before, now, limit),
+                    For::DeadLetter(id) => self.turns.judge(id, &mut self.health, now, limit),
+                };
+                if suspect.is_blamed() {
+                    Verdict::Failed(fault)
+                } else {
+                    Verdict::Again(suspect)
+                }
+            }
         }
     }
 
     fn settle(&mut self, of: For, verdict: Verdict, pause: Option<Duration>, now: Instant) {
-        if matches!(of, For::DeadLetter(_)) && !matches!(verdict, Verdict::Applied) {
-            self.letter_steps = 0;
+        match of {
+            For::DeadLetter(id) => {
+                self.ask_at = None;
+                if !matches!(verdict, Verdict::Applied) {
+                    self.letter_steps = 0;
+                    self.turns.record_failure(self.letters[&id].began, now);
+                }
+            }
+            For::Offset(offset) if self.entry(offset).is_awaited => self.ask_at = None,
+            For::Offset(_) => {}
+        }
+        if let (Verdict::Again(_), Some(pause)) = (&verdict, pause)
+            && (matches!(of, For::DeadLetter(_)) || self.health.is_silent())
+        {
+            self.turns.pause_until(now + pause);
         }
         match (of, verdict) {
             (For::Offset(offset), Verdict::Applied) => self.entry(offset).state = State::Applied,
@@ -549,7 +616,10 @@ impl Lane {
                 self.entry(offset).state = State::Failed(fault);
             }
             (For::Offset(offset), Verdict::Again(suspect)) => {
-                let until = now + wait(&suspect, pause, &mut self.random);
+                let until = now
+                    + suspect
+                        .pause(&mut self.random)
+                        .max(pause.unwrap_or_default());
                 let entry = self.entry(offset);
                 (entry.state, entry.suspect) = (State::New(Some(until)), Some(suspect));
             }
@@ -558,8 +628,7 @@ impl Lane {
             (For::DeadLetter(id), Verdict::Again(suspect)) => {
                 // An operator may ignore it meanwhile, so its status is read again before the next try.
                 self.letters.remove(&id);
-                let until = now + wait(&suspect, pause, &mut self.random);
-                self.turns.fails(id, suspect, until);
+                self.turns.retry(id, suspect, now);
             }
         }
     }
@@ -603,14 +672,19 @@ fn unwritten<'a>(
     (batch, claims)
 }
 
-/// Whether a gap letter waits for a record of its key, whose outcome the database does not have yet.
-fn yields(letter: &DeadLetter, queue: &VecDeque<Entry>) -> bool {
-    letter.is_gap
-        && queue.iter().any(|entry| match entry.state {
-            State::Written => false,
-            State::New(_) => letter.yields_to(&entry.record),
-            _ => entry.record.key == letter.record.key,
-        })
+/// Whether a letter waits for another event of its key. Neither a gap letter nor one that was
+/// ignored has held the key, so a request may be in flight, or its outcome not yet be stored.
+fn yields(letter: &DeadLetter, queue: &VecDeque<Entry>, running: &HashMap<i64, Running>) -> bool {
+    let key = &letter.record.key;
+    let comes_first = |entry: &Entry| match entry.state {
+        State::Written | State::Applied => false,
+        State::New(_) => letter.yields_to(&entry.record),
+        State::Calling(_) => true,
+        State::Failed(_) | State::Waits(_) => letter.is_gap,
+    };
+    let mut records = queue.iter().filter(|it| it.record.key == *key);
+    let mut letters = running.values().filter(|it| it.key == *key);
+    key.is_some() && (records.any(comes_first) || letters.any(|it| it.end.is_none()))
 }
 
 /// Removes the letters that must not be called, and stores their ends while their versions are locked.
@@ -627,7 +701,7 @@ async fn end_without_calls<S: Session>(
         let Some(end) = letter.end_without_call(&versions) else {
             return true;
         };
-        if end == DeadLetterEnd::Resolved {
+        if end == DeadLetterEnd::Stale {
             batch.count_stale(&letter.record.event_id);
         }
         ends.push((letter.id, end));
@@ -648,15 +722,6 @@ fn may_wait(before: Option<&Suspect>, now: Instant, limit: Duration) -> bool {
         };
         suspect.failing_for(now) < longest.min(limit)
     })
-}
-
-/// Until the next try, and at least as long as the handler asks for.
-fn wait(suspect: &Suspect, asked: Option<Duration>, random: &mut Random) -> Duration {
-    let longest = PAUSE
-        .0
-        .saturating_mul(1 << suspect.calls().min(20))
-        .min(PAUSE.1);
-    random.up_to(longest).max(asked.unwrap_or_default())
 }
 
 /// Keys and events whose records come first.

@@ -61,7 +61,7 @@ impl LetterPage {
             let Some(end) = letter.end_without_call(&self.versions) else {
                 break;
             };
-            if end == DeadLetterEnd::Resolved {
+            if end == DeadLetterEnd::Stale {
                 self.batch.count_stale(&letter.record.event_id);
             }
             self.end_first(end);
@@ -86,13 +86,24 @@ impl LetterPage {
         }
     }
 
+    pub fn is_finished(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Leaves the first letter and the rest of its key for another transaction.
+    pub fn skip_first(&mut self) {
+        if let Some((key, _)) = self.waiting.pop_front() {
+            self.waiting.retain(|(other, _)| *other != key);
+        }
+    }
+
     /// Ends the first letter, which was not applied.
     pub fn end_first(&mut self, end: DeadLetterEnd) {
         let Some((key, letter)) = self.waiting.pop_front() else {
             return;
         };
         match end {
-            DeadLetterEnd::Resolved => {}
+            DeadLetterEnd::Stale => {}
             // It no longer holds its key, and the missing version may be among its followers.
             DeadLetterEnd::Waits { .. } if !letter.is_gap => {
                 self.versions

@@ -1,5 +1,6 @@
 //! What a lane asks of the consumer's database. Each function is one statement, or several that nothing depends on in
-//! between; any of them may find the connection lost.
+//! between; any of them may find the connection lost. One that returns nothing may be sent with the next, which then
+//! reports its error.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,7 +10,7 @@ use super::{
     decision::{Known, NewDeadLetter, Wait},
     identity::Aggregate,
     record::Record,
-    versions::{GapRange, VersionVerdict, Versions},
+    versions::{VersionGaps, VersionVerdict, Versions},
 };
 use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
@@ -65,6 +66,13 @@ impl Answer {
     }
 }
 
+/// Which of the due dead letters are taken first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdOrder {
+    OldestFirst,
+    NewestFirst,
+}
+
 /// A dead letter that is to be run.
 #[derive(Clone, Debug)]
 pub struct DeadLetter {
@@ -89,14 +97,14 @@ impl DeadLetter {
             && record.version < own.version
     }
 
-    /// Returns its end if it must not be called. `Resolved` means that it is stale.
+    /// Returns its end if it must not be called.
     pub(super) fn end_without_call(&self, versions: &Versions) -> Option<DeadLetterEnd> {
         if let Some(fault) = &self.record.fault {
             return Some(DeadLetterEnd::Failed(fault.clone(), None));
         }
         match versions.judge_letter(self) {
             VersionVerdict::Apply => None,
-            VersionVerdict::Stale => Some(DeadLetterEnd::Resolved),
+            VersionVerdict::Stale => Some(DeadLetterEnd::Stale),
             VersionVerdict::Late(applied) => {
                 Some(DeadLetterEnd::Failed(Wait::Late(applied).fault()?, None))
             }
@@ -112,6 +120,8 @@ impl DeadLetter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeadLetterEnd {
     Resolved,
+    /// It is resolved without a call, because a higher version was applied.
+    Stale,
     /// `None`: it is dead.
     Failed(Fault, Option<Duration>),
     /// It is a gap letter from now on, which costs no attempt.
@@ -125,7 +135,7 @@ pub enum DeadLetterEnd {
 impl DeadLetterEnd {
     pub fn change(&self) -> Change {
         match self {
-            DeadLetterEnd::Resolved => Change::Resolve,
+            DeadLetterEnd::Resolved | DeadLetterEnd::Stale => Change::Resolve,
             DeadLetterEnd::Failed(_, pause) => rule::after_failure(*pause),
             DeadLetterEnd::Waits { .. } => Change::Fail,
         }
@@ -177,11 +187,12 @@ pub trait Session {
         versions: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Lost>;
 
-    /// Reads the range of the open gap letters of each of these aggregates that has any.
-    async fn gap_ranges(
+    /// Does what [`Session::versions`] does. If gaps hold, it also reads the range of each aggregate's open gap letters.
+    async fn versions_and_gaps(
         &mut self,
         of: &[Aggregate],
-    ) -> Result<Vec<(Aggregate, GapRange)>, Self::Lost>;
+        gaps: VersionGaps,
+    ) -> Result<Versions, Self::Lost>;
 
     /// Makes those gap letters due whose predecessors are these versions, or lower ones.
     async fn wake_gap_letters(
@@ -198,6 +209,7 @@ pub trait Session {
         &mut self,
         except: &[i64],
         most: usize,
+        order: IdOrder,
     ) -> Result<Vec<DeadLetter>, Self::Lost>;
 
     /// Locks for each of `heads` up to `each` open letters that come next in its key, in order. They end before the first
@@ -225,11 +237,37 @@ pub trait Session {
 /// For effects that are elsewhere.
 #[expect(async_fn_in_trait, reason = "see above")]
 pub trait Lookup: Session {
-    /// What is known of these records' events, in one statement without a transaction. `None`: the partition is not as its
-    /// owner left it.
+    /// Reads what is known of these records' events and versions, without a transaction. `None`: the partition is not as
+    /// its owner left it.
     async fn look_up(
         &mut self,
         owned: &Owned,
         records: &[&Record],
+        gaps: VersionGaps,
     ) -> Result<Option<Known>, Self::Lost>;
+
+    /// As [`Session::begin`], but it need not wait for the answer. So the transaction must have no effect outside the
+    /// database, and only [`Lookup::commit_and_look_up`] may commit it.
+    async fn begin_ahead(&mut self, owned: &Owned) -> Result<bool, Self::Lost> {
+        self.begin(owned).await
+    }
+
+    /// Commits, and then looks up `records` if there are any. `None`: the partition is not as its owner left it, and no
+    /// transaction is open.
+    async fn commit_and_look_up(
+        &mut self,
+        owned: &Owned,
+        letters: &[NewDeadLetter<'_>],
+        records: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Option<(Token, Known)>, Self::Lost> {
+        let token = self.commit(owned, letters).await?;
+        if records.is_empty() {
+            return Ok(Some((token, Known::default())));
+        }
+        let known = self
+            .look_up(&Owned { token, ..*owned }, records, gaps)
+            .await?;
+        Ok(known.map(|known| (token, known)))
+    }
 }

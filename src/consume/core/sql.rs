@@ -14,7 +14,7 @@ use super::{
     page::LetterPage,
     record::Record,
     session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
-    turns::Turns,
+    turns::{Room, Turns},
     versions::{VersionGaps, Versions},
 };
 use crate::{
@@ -28,6 +28,8 @@ const SINGLY: usize = 50;
 
 /// The SQLSTATE of a statement that has run into `consumer.timeout`.
 const TIMED_OUT: &str = "57014";
+
+const DEADLOCK: &str = "40P01";
 
 /// What a step came to.
 #[derive(Debug, PartialEq, Eq)]
@@ -64,29 +66,32 @@ pub struct Lane {
     /// Letters and records take turns: steps that are left to letters before records go on.
     letter_steps: u32,
     letters: Turns,
-    letter_backoff: Backoff,
+    /// Letters in the next page, at most. It shrinks while transactions leave some untried.
+    page_rows: usize,
+    /// Letters that were applied since a call of letters failed.
+    letter_streak: usize,
     /// Letters in the next call, at most. It grows while they succeed.
     letter_rows: usize,
 }
 
 impl Lane {
     pub fn new(owned: Owned, settings: Settings, seed: u64) -> Self {
-        let backoff = Backoff::new(PAUSE.0, PAUSE.1);
         Lane {
             owned,
             call_rows: settings.batch_rows,
+            page_rows: settings.batch_rows,
             settings,
             queue: VecDeque::new(),
             health: Health::default(),
             suspects: HashMap::new(),
             random: Random::new(seed),
-            backoff: backoff.clone(),
+            backoff: Backoff::new(PAUSE.0, PAUSE.1),
             singly_to: None,
             cut: None,
             letter_steps: LETTER_STEPS,
             probe_from: 0,
-            letters: Turns::default(),
-            letter_backoff: backoff,
+            letters: Turns::new(seed),
+            letter_streak: 0,
             letter_rows: 1,
         }
     }
@@ -127,20 +132,22 @@ impl Lane {
     ) -> Result<Step, S::Lost> {
         // Records that the broker may drop need no call, so they wait for none.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
-        let may_run = urgent == 0 && self.letters.may_run(now());
         if self.queue.is_empty() {
             match session.rest(&self.owned, &[]).await? {
                 None => return Ok(Step::Fenced),
-                Some(has_letter) if !(has_letter && may_run) => return Ok(Step::Idle),
-                Some(_) => {}
+                Some(false) => {
+                    self.letters.none_is_due(&[]);
+                    return Ok(Step::Idle);
+                }
+                Some(true) => {}
             }
         }
         if !session.begin(&self.owned).await? {
             return Ok(Step::Fenced);
         }
-        if may_run
+        if urgent == 0
             && (self.letter_steps > 0 || self.queue.is_empty())
-            && let Some(page) = self.read_letters(session).await?
+            && let Some(page) = self.read_letters(session, now()).await?
         {
             let left = std::mem::take(&mut self.letter_steps);
             let step = self.run(session, page, now).await?;
@@ -202,7 +209,7 @@ impl Lane {
                 self.singly_to = records.last().map(|last| last.offset);
                 return Ok((Step::Worked(Done::default()), false));
             }
-            self.health.answers(call);
+            self.health.answers_batch(call, calls.len());
         }
         self.commit(session, records, batch).await
     }
@@ -358,10 +365,16 @@ impl Lane {
     async fn read_letters<S: Session>(
         &mut self,
         session: &mut S,
+        now: Instant,
     ) -> Result<Option<LetterPage>, S::Lost> {
-        let (most, gaps) = (self.settings.batch_rows, self.settings.version_gaps);
+        let (most, gaps) = (self.page_rows, self.settings.version_gaps);
         let must_wait = |letter: &DeadLetter| yields(letter, &self.queue);
-        let heads = self.letters.next(session, &[], most, must_wait).await?;
+        let room = Room {
+            most,
+            running: &[],
+            must_wait,
+        };
+        let heads = self.letters.next(session, room, &self.health, now).await?;
         if heads.is_empty() {
             return Ok(None);
         }
@@ -379,63 +392,77 @@ impl Lane {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
         for _ in 0..SINGLY {
-            let Some((first, records)) = page.next_call(self.letter_rows) else {
-                break;
-            };
-            let (call, count) = (self.health.begin(), records.len());
-            let fault = match session.call(&records).await? {
-                Answer::Done => {
-                    self.health.answers(call);
-                    page.apply(count);
-                    if now() > deadline {
-                        break;
-                    }
-                    self.letter_rows = self.letter_rows.max(2 * count);
-                    continue;
-                }
-                Answer::Refused(_) if count > 1 => {
-                    self.letter_rows = count.div_ceil(4);
-                    None
-                }
-                // The transaction ends, because its locks may be the cause.
-                Answer::Passing(_) if count > 1 => {
-                    self.letter_rows = 1;
-                    break;
-                }
-                Answer::Refused(fault) => {
-                    self.health.answers(call);
-                    Some(fault)
-                }
-                Answer::Passing(fault) if self.blames(first.id, now()) => Some(fault),
-                Answer::Passing(_) => break,
-            };
-            if let Some(fault) = fault {
-                let pause = self.settings.pause(first.attempts + 1, &mut self.random);
-                page.end_first(DeadLetterEnd::Failed(fault, pause));
-            }
-            if now() > deadline {
+            if !self.call_letters(session, &mut page, &now).await? || now() > deadline {
                 break;
             }
         }
+        let rows = if page.is_finished() {
+            self.page_rows * 2
+        } else {
+            SINGLY.max(self.page_rows / 2)
+        };
+        self.page_rows = rows.min(self.settings.batch_rows);
         let (ends, done) = page.commit(session, &mut self.owned).await?;
         for (id, end) in ends {
-            if let (Some(suspect), DeadLetterEnd::Resolved) = (self.letters.suspect(id), &end) {
-                self.health.recovers(suspect);
+            if end == DeadLetterEnd::Resolved {
+                self.letters.record_success(id, &mut self.health);
             }
             end.log(id);
             self.letters.ends(id);
-            self.letter_backoff.reset();
         }
         Ok(Step::Worked(done))
     }
 
-    /// Counts a transient failure of a letter. Unless the letter is to blame, all letters pause.
+    /// Makes the page's next call. Returns whether the transaction may make another.
+    async fn call_letters<S: Session>(
+        &mut self,
+        session: &mut S,
+        page: &mut LetterPage,
+        now: impl Fn() -> Instant,
+    ) -> Result<bool, S::Lost> {
+        let Some((first, records)) = page.next_call(self.letter_rows) else {
+            return Ok(false);
+        };
+        let count = records.len();
+        let call = self.health.begin();
+        let began = now();
+        let (fault, is_transient) = match session.call(&records).await? {
+            Answer::Done => {
+                self.health.answers_batch(call, count);
+                page.apply(count);
+                self.letter_streak += count;
+                self.letter_rows = self.letter_rows.max(self.letter_streak);
+                return Ok(true);
+            }
+            Answer::Refused(fault) => (fault, false),
+            Answer::Passing(fault) => (fault, true),
+        };
+        // The locks of this transaction may be the cause.
+        let is_deadlock = fault.code == DEADLOCK;
+        self.letter_streak = 0;
+        self.letter_rows = if is_transient { 1 } else { count.div_ceil(4) };
+        if count > 1 {
+            return Ok(!is_deadlock);
+        }
+        self.letters.record_failure(began, now());
+        if !is_transient {
+            self.health.answers(call);
+        }
+        if !is_transient || self.blames(first.id, now()) {
+            let pause = self.settings.pause(first.attempts + 1, &mut self.random);
+            page.end_first(DeadLetterEnd::Failed(fault, pause));
+        } else {
+            page.skip_first();
+        }
+        Ok(!is_deadlock)
+    }
+
+    /// Counts a transient failure of a letter. Unless the letter is to blame, it stays due.
     fn blames(&mut self, id: i64, now: Instant) -> bool {
-        let before = self.letters.suspect(id);
-        let suspect = self.health.fails(before, now, self.settings.retry_limit);
+        let limit = self.settings.retry_limit;
+        let suspect = self.letters.judge(id, &mut self.health, now, limit);
         if !suspect.is_blamed() {
-            let pause = self.random.up_to(self.letter_backoff.longest());
-            self.letters.fails(id, suspect, now + pause);
+            self.letters.retry(id, suspect, now);
         }
         suspect.is_blamed()
     }

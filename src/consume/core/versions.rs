@@ -60,31 +60,43 @@ pub struct Versions {
 }
 
 impl Versions {
+    pub fn new(
+        gaps: VersionGaps,
+        applied: Vec<(Aggregate, i64)>,
+        gap_ranges: Vec<(Aggregate, GapRange)>,
+    ) -> Self {
+        Versions {
+            applied: applied.into_iter().collect(),
+            gap_ranges: gap_ranges.into_iter().collect(),
+            gaps,
+        }
+    }
+
     /// Reads the stored versions of these records' aggregates.
     pub async fn read<S: Session>(
         session: &mut S,
         records: &[&Record],
         gaps: VersionGaps,
     ) -> Result<Self, S::Lost> {
+        let aggregates = Versions::guarded(records, gaps);
+        if aggregates.is_empty() {
+            return Ok(Versions::new(gaps, Vec::new(), Vec::new()));
+        }
+        session.versions_and_gaps(&aggregates, gaps).await
+    }
+
+    /// Returns the distinct aggregates whose versions decide about these records.
+    pub fn guarded(records: &[&Record], gaps: VersionGaps) -> Vec<Aggregate> {
         let is_guarded = |it: &&&Record| it.version.is_some() || gaps != VersionGaps::Allow;
         let guarded = records.iter().filter(is_guarded);
-        let aggregates = distinct(guarded.filter_map(|it| it.aggregate()));
-        let mut versions = Versions {
-            gaps,
-            ..Versions::default()
-        };
-        if aggregates.is_empty() {
-            return Ok(versions);
-        }
-        versions
-            .applied
-            .extend(session.versions(&aggregates).await?);
-        if gaps != VersionGaps::Allow {
-            versions
-                .gap_ranges
-                .extend(session.gap_ranges(&aggregates).await?);
-        }
-        Ok(versions)
+        distinct(guarded.filter_map(|it| it.aggregate()))
+    }
+
+    pub fn has_gap_letters(&self, record: &Record) -> bool {
+        !self.gap_ranges.is_empty()
+            && record
+                .aggregate()
+                .is_some_and(|it| self.gap_ranges.contains_key(&it))
     }
 
     /// Stores these versions as applied, and makes due what has waited for them. Returns the stored

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 
-use futures_util::future::join;
 use serde_json::Value;
 use tokio_postgres::{Row, types::Type};
 
@@ -16,7 +15,10 @@ use crate::{
         core::{Cause, DeadLetter, DeadLetterEnd, NewDeadLetter, Record, decision::Wait},
         records::{LONGEST_ID, complete, reread},
     },
-    core::record::stored::{headers_from_json, headers_to_json},
+    core::{
+        dead_letter::messages::Fault,
+        record::stored::{headers_from_json, headers_to_json},
+    },
 };
 
 /// Dead letters whose ids are looked at in one statement.
@@ -26,7 +28,7 @@ const PAGE: i64 = 1000;
 const PAGE_BYTES: i64 = 1 << 20;
 
 /// `name`: under which its event was claimed.
-pub(super) async fn insert(
+pub(super) fn insert(
     link: &Link,
     consumer: &Consumer,
     letter: &NewDeadLetter<'_>,
@@ -49,7 +51,7 @@ pub(super) async fn insert(
         _ => record.version,
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name);
-    link.query(
+    link.defer(
         statements::insert_letter(),
         &[
             (&consumer.name, Type::TEXT),
@@ -72,8 +74,6 @@ pub(super) async fn insert(
             (&version, Type::INT8),
         ],
     )
-    .await
-    .map(drop)
 }
 
 /// Reads a row with the columns that a call needs of a dead letter.
@@ -117,13 +117,18 @@ pub(super) async fn from_row(
     })
 }
 
-/// Stores the ends of dead letters and releases those behind them, in one round trip.
-pub(super) async fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
+/// Stores the ends of dead letters and releases those behind them.
+pub(super) fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
     let (mut ids, mut statuses, mut pauses, mut versions) = (vec![], vec![], vec![], vec![]);
     let (mut classes, mut codes, mut texts) = (vec![], vec![], vec![]);
+    let stale = Fault::event(
+        "version_stale",
+        "it was not applied, because its key already had a higher version".to_owned(),
+    );
     for (id, end) in ends {
         let (fault, pause, version) = match end {
             DeadLetterEnd::Resolved => (None, None, None),
+            DeadLetterEnd::Stale => (Some(&stale), None, None),
             DeadLetterEnd::Failed(fault, pause) => {
                 (Some(fault), pause.map(|it| it.as_secs_f64()), None)
             }
@@ -150,9 +155,8 @@ pub(super) async fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<()
         (&codes, Type::TEXT_ARRAY),
         (&texts, Type::TEXT_ARRAY),
     ];
-    let ended = link.query(statements::end_letters(), &values);
-    let (ended, released) = join(ended, link.query(statements::RELEASE, &values[..1])).await;
-    ended.and(released).map(drop)
+    link.defer(statements::end_letters(), &values)?;
+    link.defer(statements::RELEASE, &values[..1])
 }
 
 /// One page of open dead letters.

@@ -2,6 +2,7 @@
 //! functions of handlers. Times are milliseconds since 1970.
 
 use crate::{
+    consume::core::IdOrder,
     core::dead_letter::{rule::first_status, state::Change},
     postgres::slot::letter_status::{
         CLOSED, MAY_RUN, OPEN, REPLAYING, SCHEDULED, quoted, statement, target,
@@ -36,10 +37,11 @@ pub const TAKE_TURN: &str = "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.
 
 /// Selects the letters `d` of a partition that can be run, except `$3`. A held one becomes `replaying`
 /// when the one before it is closed. `OFFSET 0` rules out a join, which would read all open letters.
+/// `$3` can have thousands of ids. The planner hashes them if a subquery hides their number.
 fn runnable() -> &'static str {
     statement!(
         "FROM walpost.consumer_dead_letter d
-        WHERE d.consumer = $1 AND d.partition = $2 AND d.id <> ALL ($3) AND d.{SCHEDULED}
+        WHERE d.consumer = $1 AND d.partition = $2 AND d.id NOT IN (SELECT pg_catalog.unnest((SELECT $3))) AND d.{SCHEDULED}
           AND (d.{REPLAYING} OR d.next_retry_at <= pg_catalog.clock_timestamp())
           AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
             WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
@@ -155,15 +157,22 @@ const BYTES: &str =
     "coalesce(pg_catalog.octet_length(d.value), 0) + pg_catalog.pg_column_size(d.headers)";
 
 /// Takes up to `$4` letters that can be run, until they have `$5` bytes.
-pub fn due_letters() -> &'static str {
-    statement!(
-        "WITH due AS (SELECT d.id, {BYTES} AS bytes {runnable} ORDER BY d.id LIMIT $4 FOR UPDATE SKIP LOCKED),
+pub fn due_letters(order: IdOrder) -> &'static str {
+    match order {
+        IdOrder::OldestFirst => statement!("{}", due_letters_by("id")),
+        IdOrder::NewestFirst => statement!("{}", due_letters_by("id DESC")),
+    }
+}
+
+fn due_letters_by(order: &str) -> String {
+    format!(
+        "WITH due AS (SELECT d.id, {BYTES} AS bytes {runnable} ORDER BY d.{order} LIMIT $4 FOR UPDATE SKIP LOCKED),
         taken AS (
           UPDATE walpost.consumer_dead_letter d SET status = {to},
             replaying_since = CASE WHEN {REPLAYING} THEN replaying_since ELSE pg_catalog.clock_timestamp() END
-          WHERE id = ANY (ARRAY(SELECT id FROM (SELECT id, pg_catalog.sum(bytes) OVER (ORDER BY id) - bytes AS before FROM due) AS summed WHERE before < $5))
+          WHERE id = ANY (ARRAY(SELECT id FROM (SELECT id, pg_catalog.sum(bytes) OVER (ORDER BY {order}) - bytes AS before FROM due) AS summed WHERE before < $5))
           RETURNING {LETTER})
-        SELECT * FROM taken ORDER BY id",
+        SELECT * FROM taken ORDER BY {order}",
         runnable = runnable(),
         to = target(Change::Due)
     )
@@ -193,7 +202,7 @@ pub fn followers() -> &'static str {
 }
 
 /// Ends letters `$1`. A follower skips the step to `replaying`, which no other session would see. A
-/// resolved letter keeps its last error, and one that begins to wait for a version spends no attempt.
+/// letter that was applied keeps its last error. One that is stale or begins to wait for a version spends no attempt.
 /// The status is tested in a form that no partial index matches, so that the primary key is used.
 pub fn end_letters() -> &'static str {
     statement!(
@@ -204,9 +213,10 @@ pub fn end_letters() -> &'static str {
               coalesce(($5)[n], d.error_class), coalesce(($6)[n], d.error_code), coalesce(($7)[n], d.error_text),
               coalesce(d.first_failed_at, failed_at), coalesce(failed_at, d.last_failed_at)
             FROM pg_catalog.array_position($1, d.id) AS n,
-              LATERAL (SELECT CASE WHEN ($6)[n] IS NOT NULL THEN pg_catalog.clock_timestamp() END AS failed_at) AS f),
+              LATERAL (SELECT CASE WHEN ($2)[n] <> {resolved} THEN pg_catalog.clock_timestamp() END AS failed_at) AS f),
           held_behind = NULL
-        WHERE d.id = ANY ($1) AND NOT d.{CLOSED}"
+        WHERE d.id = ANY ($1) AND NOT d.{CLOSED}",
+        resolved = target(Change::Resolve)
     )
 }
 

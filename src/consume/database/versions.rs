@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 
+use futures_util::future::join;
 use tokio_postgres::types::Type;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 use crate::{
     consume::{
         consumer::Consumer,
-        core::{Aggregate, GapRange},
+        core::{Aggregate, GapRange, VersionGaps, Versions},
     },
     postgres::slot::letter_status::{OPEN, PENDING, statement},
 };
@@ -93,7 +94,7 @@ pub(super) async fn read(
         (&names.scopes, Type::TEXT_ARRAY),
     ];
     if must_lock {
-        link.query(LOCK, &values[..2]).await?;
+        link.defer(LOCK, &values[..2])?;
     }
     let mut versions = Vec::new();
     for row in link.query(READ, &values).await? {
@@ -103,7 +104,26 @@ pub(super) async fn read(
     Ok(versions)
 }
 
-pub(super) async fn raise(
+/// Reads all that the version guard needs, in one round trip.
+pub(super) async fn read_with_gaps(
+    link: &Link,
+    consumer: &Consumer,
+    aggregates: &[Aggregate],
+    gaps: VersionGaps,
+    must_lock: bool,
+) -> Result<Versions, Lost> {
+    if aggregates.is_empty() {
+        return Ok(Versions::new(gaps, Vec::new(), Vec::new()));
+    }
+    let applied = read(link, consumer, aggregates, must_lock);
+    if gaps == VersionGaps::Allow {
+        return Ok(Versions::new(gaps, applied.await?, Vec::new()));
+    }
+    let (applied, ranges) = join(applied, gap_ranges(link, consumer, aggregates)).await;
+    Ok(Versions::new(gaps, applied?, ranges?))
+}
+
+pub(super) fn raise(
     link: &Link,
     consumer: &Consumer,
     versions: &HashMap<Aggregate, i64>,
@@ -117,10 +137,10 @@ pub(super) async fn raise(
         (&names.scopes, Type::TEXT_ARRAY),
         (&versions, Type::INT8_ARRAY),
     ];
-    link.query(RAISE, &values).await.map(drop)
+    link.defer(RAISE, &values)
 }
 
-pub(super) async fn gap_ranges(
+async fn gap_ranges(
     link: &Link,
     consumer: &Consumer,
     aggregates: &[Aggregate],
@@ -154,7 +174,7 @@ pub(super) async fn gap_ranges(
     Ok(ranges)
 }
 
-pub(super) async fn wake_gap_letters(
+pub(super) fn wake_gap_letters(
     link: &Link,
     consumer: &Consumer,
     applied: &HashMap<Aggregate, i64>,
@@ -175,5 +195,5 @@ pub(super) async fn wake_gap_letters(
         (&scopes, Type::TEXT_ARRAY),
         (&next, Type::INT8_ARRAY),
     ];
-    link.query(text, &values).await.map(drop)
+    link.defer(text, &values)
 }

@@ -34,8 +34,6 @@ pub struct Calls {
     silence: Option<String>,
     /// A call ended without a word: its record waits for it.
     is_broken: bool,
-    /// The last step wrote answers.
-    has_written: bool,
 }
 
 /// What comes after a step.
@@ -65,7 +63,6 @@ impl Work {
                 finishing: CancellationToken::new(),
                 silence: None,
                 is_broken: false,
-                has_written: false,
             })),
         }
     }
@@ -147,12 +144,8 @@ impl Work {
 
 impl Calls {
     async fn step(&mut self, session: &mut Connection) -> Result<Next, Lost> {
-        // Answers are written first, so a steady flow of them would leave no step for new calls.
-        if !self.has_written {
-            let first = self.under_way.try_join_next();
-            self.collect(first);
-        }
-        self.has_written = self.lane.has_answers();
+        let first = self.under_way.try_join_next();
+        self.collect(first);
         if self.is_broken {
             return Ok(Next::Fenced);
         }

@@ -169,6 +169,28 @@ fn a_receiver_gets_each_key_in_order_and_repeats_with_the_same_id() {
 }
 
 #[test]
+fn an_owner_whose_token_is_gone_stores_no_answer() {
+    let (receiver, url) = Receiver::start();
+    // Without room for a dead letter, no other statement meets the new token first.
+    let handler = format!("handler = \"http\"\nurl = \"{url}\"\nconcurrency = 1");
+    let shop = Shop::with(1, &handler);
+    shop.send("1", "a", "{}");
+    shop.send("2", "a", "{}");
+    let unanswered = receiver.gate.write().unwrap();
+    let mut run = shop.consume();
+    until("a request is in flight", 60, || receiver.events().pop());
+    shop.scene
+        .sql
+        .run("UPDATE walpost.consumer_position SET token = 0");
+    drop(unanswered);
+    until("the last event arrives", 60, || {
+        receiver.events().pop().filter(|id| id == "2")
+    });
+    run.stop(0);
+    assert_eq!(receiver.events(), ["1", "1", "2"]);
+}
+
+#[test]
 fn a_failing_event_that_fills_the_window_holds_up_no_other_key() {
     let (receiver, url) = Receiver::start();
     receiver.set("1", 503);

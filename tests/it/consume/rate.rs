@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::join_all;
 
-use super::{FUNCTION, Shop, http::Receiver};
+use super::{FUNCTION, Shop, gaps::HOLD, http::Receiver};
 use crate::harness::{block_on, proxy::Proxy, until};
 
 /// The time in which a consumer with two partitions applies 60 events. It is measured from the last
@@ -139,4 +139,44 @@ fn a_busy_key_of_handler_http_does_not_read_the_whole_inbox_for_each_event() {
     });
     let read = counted("seq_tup_read");
     assert!(read < 20 * 5000, "{read} rows read");
+}
+
+#[test]
+fn a_busy_key_costs_few_round_trips_and_rows_after_the_inbox_has_grown_on_every_version() {
+    let (receiver, url) = Receiver::start();
+    let mut shop = Shop::with(1, &format!("handler = \"http\"\nurl = \"{url}\"\n{HOLD}"));
+    let (name, sql) = (&shop.scene.tag, &shop.scene.sql);
+    let proxy = Proxy::new(shop.scene.server.socket_address());
+    let url = shop.scene.server.url_at("127.0.0.1", proxy.port, name);
+    shop.walpost.set("postgres.url", url);
+    sql.run("ALTER TABLE walpost.inbox SET (autovacuum_enabled = off); ANALYZE walpost.inbox");
+    let apply = |first: usize, last: usize| {
+        let events = (first..=last).map(|n| (n.to_string(), format!(r#"{{"v": {n}}}"#)));
+        let events: Vec<_> = events.collect();
+        block_on(join_all(
+            events.iter().map(|(id, body)| shop.sent(id, "busy", body)),
+        ));
+        until("all are applied", 60, || {
+            (receiver.events().len() == last).then_some(())
+        });
+    };
+    let mut run = shop.consume();
+    apply(1, 3);
+    sql.run(&format!(
+        "INSERT INTO walpost.inbox (consumer, event_id, partition, \"offset\", record_at)
+         SELECT '{name}', gen_random_uuid(), 0, 0, now() FROM generate_series(1, 5000)"
+    ));
+    proxy.delay(2);
+    let before = proxy.round_trips();
+    apply(4, 103);
+    let trips = proxy.round_trips() - before;
+    run.stop(0);
+    assert!(trips <= 350, "{trips} round trips");
+    let read = until("the server has counted the lookups", 60, || {
+        sql.value(
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables
+            WHERE relid = 'walpost.inbox'::regclass AND n_tup_ins = 5103",
+        )
+    });
+    assert!(read.parse::<u64>().unwrap() < 5 * 5000, "{read} rows read");
 }

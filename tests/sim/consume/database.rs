@@ -10,8 +10,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, GapRange, Known, Lookup,
-        NewDeadLetter, Owned, Record, Session, Token, decision::Wait,
+        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
+        Owned, Record, Session, Token, VersionGaps, Versions, decision::Wait,
     },
     core::dead_letter::{
         messages::{Class, Fault},
@@ -567,11 +567,16 @@ impl Session for Connection {
         .await
     }
 
-    async fn gap_ranges(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, GapRange)>, Lost> {
+    async fn versions_and_gaps(
+        &mut self,
+        of: &[Aggregate],
+        gaps: VersionGaps,
+    ) -> Result<Versions, Lost> {
+        let applied = self.versions(of).await?;
         self.statement(|world| {
             world.read_as(self.id, |world| {
                 let places = of.iter().filter_map(|it| world.gap_range(it));
-                Some(places.collect())
+                Some(Versions::new(gaps, applied.clone(), places.collect()))
             })
         })
         .await
@@ -622,7 +627,12 @@ impl Session for Connection {
         .await
     }
 
-    async fn due_letters(&mut self, except: &[i64], most: usize) -> Result<Vec<DeadLetter>, Lost> {
+    async fn due_letters(
+        &mut self,
+        except: &[i64],
+        most: usize,
+        _: IdOrder,
+    ) -> Result<Vec<DeadLetter>, Lost> {
         let id = self.id;
         let chosen = self.statement(|world| {
             let mut runnable = world.read_as(id, |world| world.runnable(world.open[&id].part));
@@ -720,9 +730,14 @@ impl Session for Connection {
 }
 
 impl Lookup for Connection {
-    async fn look_up(&mut self, owned: &Owned, records: &[&Record]) -> Result<Option<Known>, Lost> {
+    async fn look_up(
+        &mut self,
+        owned: &Owned,
+        records: &[&Record],
+        gaps: VersionGaps,
+    ) -> Result<Option<Known>, Lost> {
         let (part, events) = (owned.partition as usize, Self::numbers(records));
-        self.statement(|world| {
+        let known = self.statement(|world| {
             let disk = &world.disk;
             if world.has(Rule::LookWithToken) && disk.token[part] != owned.token.0 {
                 return Some(None);
@@ -741,8 +756,12 @@ impl Lookup for Connection {
                 letters,
                 duplicates,
             )))
-        })
-        .await
+        });
+        let Some(known) = known.await? else {
+            return Ok(None);
+        };
+        let versions = Versions::read(self, records, gaps).await?;
+        Ok(Some(Known { versions, ..known }))
     }
 }
 

@@ -1,8 +1,10 @@
 //! What histories do not judge: how soon a lane goes on, how often it calls, and when it reports trouble.
 
+mod replays;
+
 use std::{
     cell::Cell,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -11,8 +13,8 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Aggregate, Answer, DeadLetter, DeadLetterEnd, GapRange, Known, Lookup, NewDeadLetter,
-            Owned, Record, Session, Settings, Token, Window, http, sql,
+            Aggregate, Answer, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
+            Owned, Record, Session, Settings, Token, VersionGaps, Versions, Window, http, sql,
         },
         progress::{Progress, Source},
     },
@@ -51,6 +53,11 @@ fn record(offset: i64) -> Record {
 struct Bench {
     clock: Rc<Cell<Instant>>,
     fails_below: i64,
+    /// Further offsets that fail, without a timeout.
+    is_broken: fn(i64) -> bool,
+    /// The number of keys that the letters have.
+    keys: i64,
+    resolved: usize,
     /// The function fails with this SQLSTATE, and passes over events at odd offsets.
     lacks: Option<&'static str>,
     /// What the function takes for each event.
@@ -69,6 +76,9 @@ impl Bench {
         Bench {
             clock: Rc::new(Cell::new(Instant::now())),
             fails_below,
+            is_broken: |_| false,
+            keys: i64::MAX,
+            resolved: 0,
             lacks: None,
             each: Duration::ZERO,
             calls: 0,
@@ -84,7 +94,7 @@ impl Bench {
     }
 
     fn answer(&self, record: &Record) -> Answer {
-        match record.offset < self.fails_below {
+        match record.offset < self.fails_below || (self.is_broken)(record.offset) {
             true => Answer::Passing(Fault {
                 class: Class::Event,
                 code: "timeout".into(),
@@ -159,7 +169,7 @@ impl Session for Bench {
         unreachable!("events without versions cause no statement")
     }
 
-    async fn gap_ranges(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, GapRange)>, ()> {
+    async fn versions_and_gaps(&mut self, _: &[Aggregate], _: VersionGaps) -> Result<Versions, ()> {
         unreachable!("events without versions cause no statement")
     }
 
@@ -178,6 +188,10 @@ impl Session for Bench {
                 text: String::new(),
             }));
         }
+        if let Some(at) = records.iter().position(|it| (self.is_broken)(it.offset)) {
+            self.pass(self.each * (at as u32 + 1));
+            return Ok(self.answer(records[at]));
+        }
         let takes = self.each * records.len() as u32;
         self.pass(takes.min(TIMEOUT));
         if takes > TIMEOUT {
@@ -190,12 +204,24 @@ impl Session for Bench {
         Ok(answer)
     }
 
-    async fn due_letters(&mut self, except: &[i64], most: usize) -> Result<Vec<DeadLetter>, ()> {
-        let due = self.due.iter().filter(|id| !except.contains(id));
-        let letters = due.take(most).map(|&id| DeadLetter {
+    async fn due_letters(
+        &mut self,
+        except: &[i64],
+        most: usize,
+        order: IdOrder,
+    ) -> Result<Vec<DeadLetter>, ()> {
+        let except: HashSet<_> = except.iter().collect();
+        let mut due: Vec<_> = self.due.iter().filter(|id| !except.contains(id)).collect();
+        if order == IdOrder::NewestFirst {
+            due.reverse();
+        }
+        let letters = due.into_iter().take(most).map(|&id| DeadLetter {
             id,
             attempts: 0,
-            record: record(id),
+            record: Record {
+                key: record(id % self.keys).key,
+                ..record(id)
+            },
             is_gap: false,
             is_accepted: false,
         });
@@ -212,6 +238,8 @@ impl Session for Bench {
     }
 
     async fn end_letters(&mut self, ends: &[(i64, DeadLetterEnd)]) -> Result<(), ()> {
+        let resolved = ends.iter().filter(|it| it.1 == DeadLetterEnd::Resolved);
+        self.resolved += resolved.count();
         self.due.retain(|due| ends.iter().all(|(id, _)| id != due));
         Ok(())
     }
@@ -228,7 +256,12 @@ impl Session for Bench {
 }
 
 impl Lookup for Bench {
-    async fn look_up(&mut self, _: &Owned, records: &[&Record]) -> Result<Option<Known>, ()> {
+    async fn look_up(
+        &mut self,
+        _: &Owned,
+        records: &[&Record],
+        _: VersionGaps,
+    ) -> Result<Option<Known>, ()> {
         self.lookups.push(records.len());
         let offsets = records.iter().map(|record| record.offset);
         Ok(Some(Known {
@@ -382,8 +415,9 @@ fn letters_that_succeed_go_faster_than_a_backlog_and_do_not_stop_it() {
     let mut bench = Bench::new(0, &Vec::from_iter(0..100));
     let mut lane = http::Lane::new(OWNED, self::settings(), 1, 0);
     (100..200).for_each(|offset| lane.push(record(offset)));
-    bench.run_http(&mut lane, 7, None);
-    assert_eq!((bench.due.len(), lane.waiting()), (60, 90));
+    bench.run_http(&mut lane, 5, None);
+    // The tenth record is answered, and not yet written.
+    assert_eq!((bench.due.len(), lane.waiting()), (60, 91));
 }
 
 #[test]
