@@ -13,6 +13,8 @@ mod review;
 mod select;
 mod skipped;
 
+use std::time::Duration;
+
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
 pub use act::{Actor, Outcome, Refusal, Verb, act, act_for};
@@ -45,7 +47,7 @@ use crate::{
 
 /// Longest wait for a letter that another transaction holds: those of operators and of the
 /// publisher are short, and a paused one is ended by the server after 5 s.
-const LOCK_TIMEOUT: &str = "8s";
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Makes the connection one for letters of this slot, and looks whether the schema is ours.
 pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Result<()> {
@@ -53,10 +55,11 @@ pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Re
     // while it waited for it.
     let settings = "SELECT pg_catalog.set_config('walpost.slot', $1, false), pg_catalog.set_config('lock_timeout', $2, false),
         pg_catalog.set_config('default_transaction_isolation', 'read committed', false)";
+    let lock_timeout = LOCK_TIMEOUT.as_millis().to_string();
     client
         .query_typed(
             settings,
-            &[(&slot, Type::TEXT), (&LOCK_TIMEOUT, Type::TEXT)],
+            &[(&slot, Type::TEXT), (&lock_timeout, Type::TEXT)],
         )
         .await
         .map_err(explain)?;
@@ -111,7 +114,7 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     } else if code == SqlState::LOCK_NOT_AVAILABLE {
         stop!(
             Exit::Error,
-            "{cause:#}: another session has locked the dead letter for {LOCK_TIMEOUT}; look at pg_stat_activity, then try again"
+            "{cause:#}: another session has locked the dead letter or its partition for too long; look at pg_stat_activity, then try again"
         )
     } else {
         return cause;

@@ -57,6 +57,10 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
             Outcome::Refused(refusal) if is_single || !has_gone_ahead(letter, &refusal) => {
                 report.refused(Some(letter.id), refusal.text);
             }
+            Outcome::Done { id, status } if status == "pending" => {
+                let text = "pending; it waits for the earlier versions of its key again. Another replay accepts the gap";
+                report.add(id, status, text)?;
+            }
             _ => replayed.push(letter.id),
         }
     }
@@ -77,21 +81,24 @@ async fn act_on_all(
     ids: &[i64],
 ) -> anyhow::Result<Vec<Acted>> {
     let mut progress = Progress::of(ids.len() as u64, "dead letters", "changing dead letters")?;
-    let mut batches = Batches::new(&operator.book, verb, ids);
+    let batches = Batches::new(&operator.client, &operator.book, verb, ids).await;
+    let mut batches = batches.map_err(|error| operator.trouble(error))?;
     let mut results = Vec::<Acted>::new();
     while !batches.is_done() {
         let acted = batches.act(&operator.client, None).await;
-        if let (Err(_), Some(last)) = (&acted, results.last()) {
+        if acted.is_err() && !results.is_empty() {
             tracing::warn!(
-                "the selected dead letters from {} to {} were handled before this error",
-                ids[0],
-                last.id
+                "{} of the {} selected dead letters were handled before this error",
+                results.len(),
+                ids.len()
             );
         }
         results.extend(acted.map_err(|error| operator.trouble(error))?);
         progress.report(results.len() as u64);
     }
     progress.end();
+    let places: HashMap<_, usize> = ids.iter().copied().zip(0..).collect();
+    results.sort_by_key(|acted| places[&acted.id]);
     Ok(results)
 }
 

@@ -121,6 +121,7 @@ fn report_fate(
 ) -> anyhow::Result<()> {
     let id = letter.id;
     let text = match (letter.status.as_str(), &letter.error_text, held) {
+        ("resolved", ..) if letter.is_stale => return report.add_stale(id, letter.status),
         ("resolved", _, None) => book.done().to_owned(),
         ("resolved", _, Some(1)) => {
             format!("{}; the event that waited for it follows", book.done())

@@ -16,7 +16,7 @@ use crate::{
     commands::output::Out,
     config::Config,
     consume::subscription::Subscription,
-    dead_letters::operator::{Book, Selection, prepare, trouble},
+    dead_letters::operator::{Book, LOCK_TIMEOUT, Selection, prepare, trouble},
     os::env::Env,
     postgres::client::{conninfo::ConnInfo, sql},
     stop,
@@ -57,6 +57,12 @@ pub async fn dead_letters(
         return Err(stop!(Exit::Usage, "{why}").into());
     }
     prepare(&client, &info, &config.postgres.slot).await?;
+    if let Some(name) = book.consumer()
+        && let Ok(consumer) = Subscription::one_topic(config, Some(name))
+    {
+        // A change waits for the partition's transaction, in which several calls can reach the timeout.
+        sql::set_lock_timeout(&client, LOCK_TIMEOUT + 3 * consumer.timeout).await?;
+    }
     let operator = Operator { client, info, book };
     match &options.verb {
         Verb::List(options) => list::list(&operator, options).await,

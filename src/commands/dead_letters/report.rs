@@ -34,6 +34,9 @@ pub(super) struct Report {
 struct Done {
     id: i64,
     status: String,
+    /// It is resolved, but was not applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stale: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -57,10 +60,21 @@ impl Report {
     }
 
     pub fn add(&mut self, id: i64, status: String, text: &str) -> anyhow::Result<()> {
+        let stale = false;
+        self.push(Done { id, status, stale }, text)
+    }
+
+    pub fn add_stale(&mut self, id: i64, status: String) -> anyhow::Result<()> {
+        let stale = true;
+        let text = "stale; it was skipped, because its key already has a higher version";
+        self.push(Done { id, status, stale }, text)
+    }
+
+    fn push(&mut self, done: Done, text: &str) -> anyhow::Result<()> {
         if !self.json {
-            writeln!(io::stdout(), "dead letter {id}: {text}").context(TO_STDOUT)?;
+            writeln!(io::stdout(), "dead letter {}: {text}", done.id).context(TO_STDOUT)?;
         }
-        self.done.push(Done { id, status });
+        self.done.push(done);
         Ok(())
     }
 
@@ -96,8 +110,10 @@ impl Report {
             return Ok(());
         }
         let mut counts = BTreeMap::<&str, usize>::new();
-        for Done { status, .. } in &self.done {
-            let word = if status == "resolved" {
+        for Done { status, stale, .. } in &self.done {
+            let word = if *stale {
+                "stale"
+            } else if status == "resolved" {
                 resolved
             } else {
                 status

@@ -3,7 +3,7 @@
 //! | change | from | to | when |
 //! |---|---|---|---|
 //! | Replay | `pending`, `dead` | `replaying` | an operator replays it |
-//! | Reopen | `ignored` | `replaying` | consumer: an operator replays it by its id |
+//! | Reopen | `ignored` | `replaying` | consumer: an operator replays it by its id. With code `version_gap` it is first `pending`, and due |
 //! | Ignore | `pending`, `held`, `dead` | `ignored` | an operator gives it up |
 //! | IgnoreStuck | `pending`, `replaying`, `held`, `dead` | `ignored` | the same, a minute or more after its last change |
 //! | Due | `pending` | `replaying` | the time of its next attempt has come |

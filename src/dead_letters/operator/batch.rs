@@ -1,7 +1,10 @@
 //! Replay and ignore for many dead letters. One statement calls the verb's SQL function for each, so
 //! a selection has the rules, the audit entries and the privileges of a single dead letter.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, SystemTime},
+};
 
 use tokio_postgres::{
     Client, Error, Row,
@@ -46,29 +49,40 @@ pub struct Acted {
     pub needs_code: Option<String>,
 }
 
-/// The dead letters of a selection that are yet to be acted on, in that order.
+/// The dead letters of a selection that are yet to be acted on. Those of a key keep their order.
 ///
 /// A statement passes over those whose status forbids the verb. If a status changes while it runs,
 /// the function fails the whole statement. It is then repeated with half as many, down to one.
 pub struct Batches<'a> {
     book: &'a Book,
     verb: BatchVerb<'a>,
-    left: &'a [i64],
+    /// A statement takes dead letters of one group only.
+    groups: VecDeque<Vec<i64>>,
     size: usize,
 }
 
 impl<'a> Batches<'a> {
-    pub fn new(book: &'a Book, verb: BatchVerb<'a>, ids: &'a [i64]) -> Self {
-        Batches {
+    pub async fn new(
+        client: &Client,
+        book: &'a Book,
+        verb: BatchVerb<'a>,
+        ids: &[i64],
+    ) -> Result<Self, Error> {
+        let groups = match book {
+            _ if ids.is_empty() => VecDeque::new(),
+            Book::Slot(_) => VecDeque::from([ids.to_vec()]),
+            Book::Consumer(_) => group_by_partition(client, ids).await?,
+        };
+        Ok(Batches {
             book,
             verb,
-            left: ids,
+            groups,
             size: MOST,
-        }
+        })
     }
 
     pub fn is_done(&self) -> bool {
-        self.left.is_empty()
+        self.groups.is_empty()
     }
 
     /// Runs one statement in a transaction of its own. Returns nothing if it has to be repeated.
@@ -78,11 +92,18 @@ impl<'a> Batches<'a> {
         client: &Client,
         actor: Option<&Actor>,
     ) -> Result<Vec<Acted>, Error> {
-        let (ids, later) = self.left.split_at(self.size.min(self.left.len()));
-        let began = Instant::now();
+        let Some(group) = self.groups.front() else {
+            return Ok(Vec::new());
+        };
+        let count = self.size.min(group.len());
+        let ids = &group[..count];
         let signature = begin_for(client, actor).await?;
         let rows = self.query(client, ids).await;
         end_for(client, signature, rows.is_ok()).await?;
+        let is_slow = match &rows {
+            Ok(rows) => working_time(rows)? > SLOW,
+            Err(_) => false,
+        };
         let acted = match (rows, ids) {
             (Ok(rows), _) => rows
                 .iter()
@@ -95,16 +116,17 @@ impl<'a> Batches<'a> {
                 needs_code: None,
             }],
             (Err(error), _) if is_conflict(&error) => {
-                self.size = ids.len().div_ceil(2);
+                self.size = count.div_ceil(2);
                 return Ok(Vec::new());
             }
             (Err(error), _) => return Err(error),
         };
-        self.left = later;
-        self.size = if began.elapsed() > SLOW {
-            ids.len().div_ceil(2)
+        self.groups[0].drain(..count);
+        self.groups.retain(|group| !group.is_empty());
+        self.size = if is_slow {
+            count.div_ceil(2)
         } else {
-            MOST.min(ids.len() * 2)
+            (count * 2).clamp(self.size, MOST)
         };
         Ok(acted)
     }
@@ -132,7 +154,8 @@ impl<'a> Batches<'a> {
         };
         // PostgreSQL calls a volatile function of the select list after the sort.
         let text = format!(
-            "SELECT wanted.id, CASE WHEN {may_act} THEN {functions}{call} END AS new_status, {NEVER_FAILED} AS has_never_failed,
+            "SELECT wanted.id, CASE WHEN {may_act} THEN {functions}{call} END AS new_status,
+              pg_catalog.clock_timestamp() AS done_at, {NEVER_FAILED} AS has_never_failed,
               CASE WHEN $2 = 'failed' AND {replay} AND {NEEDS_DECISION} THEN error_code END AS needs_code,
               CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
                 'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS standing
@@ -178,6 +201,37 @@ impl<'a> Batches<'a> {
             needs_code,
         })
     }
+}
+
+/// The functions lock the partition, and a busy consumer has it for a whole batch. A statement for
+/// several partitions would stop each while it waits for the next. Only keys that have moved between
+/// partitions share a group, to keep their order.
+async fn group_by_partition(client: &Client, ids: &[i64]) -> Result<VecDeque<Vec<i64>>, Error> {
+    let text = "SELECT pg_catalog.array_agg(id ORDER BY place) AS ids FROM (
+          SELECT wanted.id, wanted.place,
+            CASE WHEN d.key IS NULL OR pg_catalog.min(d.partition) OVER of_key = pg_catalog.max(d.partition) OVER of_key
+              THEN d.partition END AS partition
+          FROM pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
+            LEFT JOIN walpost.consumer_dead_letter d ON d.id = wanted.id
+          WINDOW of_key AS (PARTITION BY d.key)) AS placed
+        GROUP BY partition ORDER BY pg_catalog.min(place)";
+    let rows = client
+        .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
+        .await?;
+    rows.iter().map(|row| row.try_get("ids")).collect()
+}
+
+/// Returns the time from the statement's first change to its last, which leaves out the wait for the partition.
+fn working_time(rows: &[Row]) -> Result<Duration, Error> {
+    let mut first = None;
+    let mut time = Duration::ZERO;
+    for row in rows {
+        if row.try_get::<_, Option<&str>>("new_status")?.is_some() {
+            let at: SystemTime = row.try_get("done_at")?;
+            time = at.duration_since(*first.get_or_insert(at)).unwrap_or(time);
+        }
+    }
+    Ok(time)
 }
 
 /// Whether the statement met another transaction's change, so that a smaller one may succeed.

@@ -24,6 +24,8 @@ pub struct Fared {
     pub is_resend: bool,
     /// Its event does not fit its schema.
     pub is_mismatch: bool,
+    /// A consumer has resolved it without a call, because a higher version was applied.
+    pub is_stale: bool,
 }
 
 /// Those of the letters that are no longer being replayed.
@@ -32,7 +34,8 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
     // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
     let text = format!(
         "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL,
-          error_class IS NOT DISTINCT FROM 'resend', error_code IS NOT DISTINCT FROM 'schema_mismatch'
+          error_class IS NOT DISTINCT FROM 'resend', error_code IS NOT DISTINCT FROM 'schema_mismatch',
+          error_code IS NOT DISTINCT FROM 'version_stale' AS is_stale
         FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
     );
     let rows = client
@@ -47,6 +50,7 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
             is_unmapped: row.try_get(4)?,
             is_resend: row.try_get(5)?,
             is_mismatch: row.try_get(6)?,
+            is_stale: row.try_get("is_stale")?,
         })
     });
     fared.collect()

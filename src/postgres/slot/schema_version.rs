@@ -34,6 +34,7 @@ pub const MIGRATIONS: &[&str] = &[
     concat!(
         include_str!("../../../sql/migrations/7a-version.sql"),
         include_str!("../../../sql/migrations/7b-dead-letters.sql"),
+        include_str!("../../../sql/migrations/7f-consumer.sql"),
         include_str!("../../../sql/migrations/7r-recovery.sql"),
     ),
 ];

@@ -11,6 +11,7 @@ use axum::{
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tokio_postgres::error::SqlState;
 use tracing::info;
 
 use super::{
@@ -19,7 +20,10 @@ use super::{
 };
 use crate::{
     core::dead_letter::state::Change,
-    dead_letters::operator::{Acted, BatchVerb, Batches, Order, Outcome, Refusal, window},
+    dead_letters::operator::{
+        Acted, BatchVerb, Batches, LOCK_TIMEOUT, Order, Outcome, Refusal, window,
+    },
+    postgres::client::sql::set_lock_timeout,
 };
 
 /// Dead letters that one request acts on, at most.
@@ -93,11 +97,17 @@ async fn change_all<P: HasLetters>(
             Change::Replay => BatchVerb::Replay(selection.reach()),
             _ => BatchVerb::Ignore { reason: &reason },
         };
-        let mut batches = Batches::new(book, verb, &ids);
+        let batches = Batches::new(&session.client, book, verb, &ids).await;
+        let mut batches = batches.map_err(|error| operator.trouble(error))?;
         while count == expect && !batches.is_done() && began.elapsed() < ACT_FOR {
-            let acted = batches.act(&session.client, Some(&actor)).await;
-            outcomes.extend(acted.map_err(|error| operator.trouble(error))?);
+            // All waits for a busy consumer's partitions share one limit.
+            set_lock_timeout(&session.client, LOCK_TIMEOUT - began.elapsed().min(ACT_FOR)).await?;
+            match batches.act(&session.client, Some(&actor)).await {
+                Err(error) if is_locked(&error) && !outcomes.is_empty() => break,
+                acted => outcomes.extend(acted.map_err(|error| operator.trouble(error))?),
+            }
         }
+        set_lock_timeout(&session.client, LOCK_TIMEOUT).await?;
         session.give_back();
         Ok((count, outcomes))
     })
@@ -122,6 +132,10 @@ async fn change_all<P: HasLetters>(
         body["never_failed"] = never_failed.into();
     }
     Ok(Json(body))
+}
+
+fn is_locked(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
 }
 
 /// The last three fields are null if the dead letter was deleted meanwhile.

@@ -131,7 +131,8 @@ export function askOne(verb, letter) {
   if (!allows(letter, verb)) return;
   const { id, consumer = "" } = letter;
   const done = consumer ? "applied" : "published";
-  const subject = facts([["Key", keyOf(letter) ?? "none"], ["Topic", cut(letter.topic, 300)], ["Event id", cut(letter.event_id ?? "", 300)], riskOf(verb, letter.error_code)]);
+  const waitsAgain = letter.status === "ignored" && letter.error_code === "version_gap";
+  const subject = facts([["Key", keyOf(letter) ?? "none"], ["Topic", cut(letter.topic, 300)], ["Event id", cut(letter.event_id ?? "", 300)], riskOf(verb, waitsAgain ? null : letter.error_code)]);
   ask(verb, `dead letter ${id}`, subject, consequence(verb, done, letter.held, true), async () => {
     const body = verb === "ignore" ? { reason: reason.value } : {};
     try {
@@ -163,7 +164,9 @@ async function follow(id, consumer, done) {
     const letter = await readLetter(id, consumer).catch(() => undefined);
     if (!toast.isConnected) return;
     if (!letter || letter.status === "replaying") continue;
-    if (letter.status === "resolved") report("good", `Dead letter ${id} is ${done}.`);
+    if (letter.error_code === "version_stale") report("warn", `Dead letter ${id} is stale, and was skipped.`);
+    else if (letter.status === "resolved") report("good", `Dead letter ${id} is ${done}.`);
+    else if (letter.status === "pending" && letter.error_code === "version_gap") report("warn", `Dead letter ${id} waits for an earlier version.`);
     else if (ALLOWS.replay.includes(letter.status)) report("bad", `Dead letter ${id} failed again: ${cut(letter.error_text ?? "", 400)}`);
     else report("warn", `Dead letter ${id} is ${letter.status} now.`);
     actionEvents.dispatchEvent(new Event("settled"));

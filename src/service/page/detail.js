@@ -31,7 +31,7 @@ function prospect(letter) {
     pending: letter.next_retry_at ? `It is retried at ${moment(letter.next_retry_at)}.` : "No retry is scheduled. Repair the cause and replay it, or ignore it.",
     held: `It follows when dead letter ${letter.held_behind ?? "before it"} is resolved or ignored.`,
     replaying: "It is queued for another attempt.",
-    resolved: `It was ${letter.consumer ? "applied" : "published"}.`,
+    resolved: letter.error_code === "version_stale" ? "It was stale, and was skipped." : `It was ${letter.consumer ? "applied" : "published"}.`,
     ignored: "An operator gave it up.",
   };
   return next[letter.status] + held;

@@ -174,3 +174,38 @@ fn an_idempotency_key_does_not_depend_on_what_came_first_on_every_version() {
         assert_eq!(keys, format!("{UUID} {expected}"));
     }
 }
+
+#[test]
+fn a_consumer_that_is_renamed_as_the_manual_says_keeps_its_state() {
+    let (receiver, url) = Receiver::start();
+    let mut shop = Shop::with(1, &format!("handler = \"http\"\nurl = \"{url}\""));
+    let apply = |shop: &Shop, scope: &str, expected: &[&str]| {
+        shop.send_raw(b"a", &[("event_id", "7"), ("aggregate_type", scope)]);
+        let mut run = shop.consume();
+        until("the event arrives", 60, || {
+            (receiver.events().len() >= expected.len()).then_some(())
+        });
+        run.stop(0);
+        assert_eq!(receiver.events(), expected);
+    };
+    apply(&shop, "order", &["7"]);
+    let sql = &shop.scene.sql;
+    sql.run("DELETE FROM walpost.inbox");
+
+    let manual = include_str!("../../../docs/consume-failures.md");
+    let (_, section) = manual.split_once("## Rename, reset").expect("the section");
+    let step = section.split('`').find(|it| it.starts_with("UPDATE"));
+    let name = format!("{}_new", shop.scene.tag);
+    let step = step
+        .expect("a statement")
+        .replace("'new'", &format!("'{name}'"));
+    let step = step.replace("'old'", &format!("'{}'", shop.scene.tag));
+    let tables = "SELECT 'walpost.' || table_name FROM information_schema.columns
+        WHERE table_schema = 'walpost' AND column_name = 'consumer'";
+    for table in sql.column(tables) {
+        assert!(section.contains(&format!("`{table}`")), "{table}");
+        sql.run(&step.replace('…', &table));
+    }
+    shop.walpost.environment("WALPOST_CONSUMER__0__NAME", &name);
+    apply(&shop, "payment", &["7", "7@@payment"]);
+}

@@ -61,7 +61,12 @@ fn a_selection_retries_only_what_failed_and_an_ignore_can_be_undone_on_every_ver
     verb("replay 2 1").expect(0, &["2 dead letters: "]);
     shop.wait_effects(&["late", "bad", "old", "new"]);
     shop.scene.sql.run("UPDATE walpost.consumer_dead_letter SET event_id = 'gap@@x', shared_id = 'gap' WHERE id = 3");
-    verb("replay --event-id gap").expect(0, &["dead letter 3"]);
+    verb("replay --event-id gap").expect(0, &["dead letter 3: pending"]);
+    until("it waits for its version again", 60, || {
+        let text = "SELECT 1 FROM walpost.consumer_dead_letter WHERE status = 'pending' AND next_retry_at IS NULL";
+        shop.scene.sql.value(text)
+    });
+    verb("replay 3").expect(0, &["dead letter 3"]);
     shop.wait_effects(&["late", "bad", "old", "new", "gap"]);
     run.stop(0);
 }
@@ -153,4 +158,60 @@ fn the_guard_advises_a_command_that_reaches_its_dead_letter() {
     shop.walpost
         .command(&["consume"])
         .expect(5, &["list --code version_late"]);
+}
+
+#[test]
+fn undoing_an_ignore_restores_the_wait_for_a_version() {
+    let shop = Shop::with(1, &format!("{FUNCTION}\n{HOLD}"));
+    let send = |version: &str| shop.send(version, "k", &format!(r#"{{"v": {version}}}"#));
+    ["1", "4", "3"].into_iter().for_each(send);
+    let mut run = shop.consume();
+    shop.wait_letters(&["4 pending", "3 pending"]);
+    let verb = |line| shop.walpost.command(&words(line));
+    verb("ignore --all --reason mistake").expect(0, &["replay 1 2`"]);
+    verb("replay 1 2").expect(0, &["2 dead letters: 2 pending"]);
+    send("2");
+    shop.wait_effects(&["1", "2", "3", "4"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_replay_that_the_version_check_skips_is_called_stale() {
+    let shop = Shop::with(1, &format!("{FUNCTION}\nversion = \"payload->v\""));
+    store(
+        &shop,
+        "VALUES ('old', 'a', 'ignored', 'P0001', 1), ('other', 'b', 'ignored', 'P0001', 1)",
+    );
+    shop.send("new", "a", r#"{"v": 2}"#);
+    let mut run = shop.consume();
+    shop.wait_effects(&["new"]);
+    let replayed = shop.walpost.command(&words("replay 1 2"));
+    replayed.expect(0, &["dead letter 1: stale", "1 applied, 1 stale"]);
+    assert_eq!(shop.effects(), ["new", "other"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_replay_waits_for_one_busy_partition_at_a_time_on_every_version() {
+    let shop = Shop::new(1);
+    let scene = &shop.scene;
+    store(
+        &shop,
+        "SELECT n::text, n::text, 'dead', 'P0001', 1 FROM generate_series(1, 3) n",
+    );
+    scene.sql.run(&format!(
+        "UPDATE walpost.consumer_dead_letter SET partition = id % 2;
+        INSERT INTO walpost.consumer_position (consumer, partition, topic, next_offset, token)
+        SELECT '{}', n, 't', 0, 0 FROM generate_series(0, 1) n;
+        ALTER TABLE walpost.audit_log ADD lock_timeout text DEFAULT current_setting('lock_timeout')",
+        scene.tag
+    ));
+    let batch = Sql::new(scene.server.superuser(&scene.tag));
+    batch.run("BEGIN; SELECT FROM walpost.consumer_position WHERE partition = 0 FOR UPDATE");
+    let mut run = shop.walpost.spawn(&words("replay --all"));
+    shop.wait_letters(&["1 replaying", "2 dead", "3 replaying"]);
+    batch.run("COMMIT");
+    run.expect_end(0, &["3 dead letters: 3 replaying"], 60);
+    let patient = "SELECT count(*) FROM walpost.audit_log WHERE verb = 'replay' AND lock_timeout::interval > '1 minute'";
+    assert_eq!(scene.sql.number(patient), 3);
 }
