@@ -21,6 +21,7 @@ pub mod position;
 pub mod publication;
 pub(crate) mod publisher_lock;
 pub(crate) mod query;
+pub(crate) mod renames;
 pub mod schema_version;
 pub(crate) mod sequence;
 pub mod shards;

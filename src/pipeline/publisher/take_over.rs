@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use tokio::time::timeout;
+use tokio_postgres::Client;
 use tracing::warn;
 
 use super::{
@@ -24,11 +25,13 @@ use crate::{
     core::{Start, dead_letter::messages::Owner, wal::position::Lsn},
     pipeline::driver::Driver,
     postgres::{
+        client::sql,
         outbox::stream_schema,
         replication::session::ReplicationSession,
         slot::{
             facts::{SlotFacts, TableFacts},
             health::{behind_record, unmoved},
+            renames::{self, NamesByOid},
         },
     },
     sink::SinkIo,
@@ -40,6 +43,10 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often that session is used while a slow step runs on another connection.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A rename rewrites each dead letter of its table, and an operator may have one locked.
+const RENAME_TIMEOUT: Duration = Duration::from_mins(10);
+const RENAME_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replication connection to the server that the side connection has checked.
 pub struct Connected {
@@ -95,7 +102,13 @@ pub async fn acquire(
 ) -> Result<Owned, Failure> {
     let mut session = connected.session;
     standby::take_locks(slot, &mut session, connected.table_oids).await?;
-    let facts = slot.check().await?;
+    let mut facts = slot.check().await?;
+    let renamed = renames::pending(&facts, slot.names());
+    if !renamed.is_empty() {
+        let client = sql::connect(slot.info(), &slot.application_name()).await?;
+        keep_alive_during(&mut session, follow_renames(&client, &renamed)).await?;
+        facts = slot.check().await?;
+    }
     halts.ensure_none_recorded(&facts)?;
     connected.server.ensure_same(&ServerId::of(&facts))?;
     unmoved(&facts, slot.names())?;
@@ -113,6 +126,18 @@ pub async fn acquire(
         facts,
         confirmed,
     })
+}
+
+async fn follow_renames(client: &Client, renamed: &NamesByOid) -> Result<(), Failure> {
+    let followed = timeout(RENAME_TIMEOUT, async {
+        sql::without_time_limits(client).await?;
+        sql::set_lock_timeout(client, RENAME_LOCK_TIMEOUT).await?;
+        renames::follow(client, renamed).await
+    });
+    let answer = followed
+        .await
+        .context("no answer while recording a table's new name");
+    answer.map_err(Failure::Passing)?.map_err(Failure::Passing)
 }
 
 /// Loads what the engine needs before the first row, and starts replication.

@@ -51,7 +51,10 @@ const ORDERED: &str = "EXISTS (SELECT FROM pg_catalog.pg_index i
 /// The OIDs of the types that hold a time.
 const TIMESTAMPTZ: u32 = 1184;
 const TIMESTAMP: u32 = 1114;
-const DATE: u32 = 1082;
+pub(super) const DATE: u32 = 1082;
+
+/// The system columns that give a row's physical location.
+const LOCATION: [&str; 2] = ["tableoid", "ctid"];
 
 pub struct OutboxTable {
     pub name: TableName,
@@ -84,6 +87,8 @@ pub struct OrderColumn {
     /// The columns that order rows with equal values, as SQL: the primary key, or else the row's
     /// physical location. Empty if no two rows can be equal.
     pub tie_breakers: Vec<String>,
+    /// The only tie-breaker as SQL, if no sequence fills it. Its values may be random.
+    pub unsequenced_key: Option<String>,
 }
 
 /// How well the rows can be sorted by `order_by`.
@@ -139,6 +144,10 @@ impl OutboxTable {
     pub fn base_type(&self, column: &str) -> Option<u32> {
         let found = self.columns.iter().find(|found| found.name == column)?;
         Some(self.known_types.base(found.type_oid))
+    }
+
+    pub fn is_partitioned(&self) -> bool {
+        !self.is_plain
     }
 
     /// Returns the qualified name, as SQL.
@@ -202,12 +211,13 @@ impl OrderColumn {
         let is_nullable = found.is_none_or(|found| found.is_nullable);
         let has_unique_index = found.is_some_and(|found| found.has_unique_index);
         let others = attributes.iter().filter(|one| one.column.name != name);
-        let primary_key = others.filter(|one| one.is_in_primary_key);
-        let mut tie_breakers: Vec<_> = primary_key.map(|one| ident(&one.column.name)).collect();
+        let primary_key = Vec::from_iter(others.filter(|one| one.is_in_primary_key));
+        let mut tie_breakers =
+            Vec::from_iter(primary_key.iter().map(|one| ident(&one.column.name)));
         if has_unique_index && !is_nullable {
             tie_breakers.clear();
         } else if tie_breakers.is_empty() {
-            tie_breakers.extend(["tableoid", "ctid"].map(str::to_owned));
+            tie_breakers.extend(LOCATION.map(str::to_owned));
         }
         OrderColumn {
             name: name.to_owned(),
@@ -219,6 +229,10 @@ impl OrderColumn {
             type_oid: types.base(found.map_or(0, |found| found.column.type_oid)),
             is_unique: has_unique_index || found.is_some_and(|found| found.has_sequence),
             is_nullable,
+            unsequenced_key: match primary_key.as_slice() {
+                [key] if !key.has_sequence => tie_breakers.first().cloned(),
+                _ => None,
+            },
             tie_breakers,
         }
     }
@@ -226,6 +240,11 @@ impl OrderColumn {
     /// Returns its name, as SQL.
     pub fn quoted(&self) -> String {
         ident(&self.name)
+    }
+
+    /// Whether the table has no primary key to sort equal values by.
+    pub fn breaks_ties_by_location(&self) -> bool {
+        self.tie_breakers == LOCATION
     }
 
     /// Returns the columns that sort the rows completely, as SQL.

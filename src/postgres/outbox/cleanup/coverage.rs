@@ -18,6 +18,7 @@ use crate::{
             quote::{ident, literal},
         },
         outbox::{read_only, reader::Reader},
+        slot::renames,
     },
 };
 
@@ -85,6 +86,10 @@ impl<'a> Coverage<'a> {
 
     pub async fn record(&self, may_read: bool) -> anyhow::Result<()> {
         self.record_table(may_read).await?;
+        if self.cleaner.reader.table().is_partitioned() {
+            self.carry_over_upgrade().await?;
+            self.record_first_partitions().await?;
+        }
         self.record_partitions(may_read).await
     }
 
@@ -92,7 +97,9 @@ impl<'a> Coverage<'a> {
         let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let covered = format!("SELECT FROM walpost.covered WHERE outbox = {outbox}");
         if self.cleaner.query(&covered).await?.is_empty() {
-            // The table was renamed, or an early release set it up: only later rows count.
+            let current = [(oid, self.cleaner.reader.table().name.to_string())].into();
+            renames::follow(self.cleaner.client(), &current).await?;
+            // A slot that still has no record covers only later rows.
             self.cleaner.query(&format!(
                 "INSERT INTO walpost.covered (slot, outbox, since_xid)
                  SELECT slot, {outbox}, pg_catalog.pg_current_xact_id() FROM walpost.horizon({oid}) ON CONFLICT DO NOTHING"
@@ -120,6 +127,43 @@ impl<'a> Coverage<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Keeps the records valid after `pg_upgrade`, which attaches each partition again. It creates
+    /// all tables, attaches the partitions, creates the indexes, and then copies the files. So only
+    /// then is a record older than its table, and a later attachment is newer than the index.
+    async fn carry_over_upgrade(&self) -> anyhow::Result<()> {
+        let created = |relation: &str, column: i16| {
+            format!(
+                "(SELECT walpost.writer(xmin)::text::bigint FROM pg_catalog.pg_attribute
+                  WHERE attrelid = pg_catalog.to_regclass('walpost.{relation}') AND attnum = {column})"
+            )
+        };
+        let text = format!(
+            "UPDATE walpost.covered_partition r SET attached = walpost.attached(r.partition)
+             WHERE CASE WHEN walpost.writer(r.xmin)::text::bigint < {}
+               THEN walpost.attached(r.partition)::text::bigint - 1 <= {} END",
+            created("covered_partition", -1),
+            created("covered_partition_pkey", 1),
+        );
+        self.cleaner.query(&text).await.map(drop)
+    }
+
+    /// Records the partitions that the table had when each of its slots began, so that the table's
+    /// own coverage applies to them. The catalogue shows that only until `pg_upgrade`.
+    async fn record_first_partitions(&self) -> anyhow::Result<()> {
+        let outbox = self.cleaner.outbox();
+        let oid = self.cleaner.oid;
+        let text = format!(
+            "INSERT INTO walpost.covered_partition SELECT partition, attached, '0', '', NULL
+             FROM walpost.partition_coverage({oid})
+             WHERE NOT is_recorded AND pg_catalog.pg_partition_root({oid}) = {oid} AND attached <= (
+               SELECT greatest(c.since_xid, b.open_below) FROM walpost.covered c LEFT JOIN walpost.backfill b
+                 ON (b.slot, b.outbox) = (c.slot, c.outbox) AND b.since_xid IS NULL AND b.since_time IS NULL
+               WHERE c.outbox = {outbox} ORDER BY 1 LIMIT 1)
+             ORDER BY partition {REPLACE}"
+        );
+        self.cleaner.query(&text).await.map(drop)
     }
 
     async fn record_partitions(&self, may_read: bool) -> anyhow::Result<()> {

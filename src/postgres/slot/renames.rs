@@ -1,0 +1,142 @@
+//! Moves the records of a renamed outbox table to its new name.
+//!
+//! Schema `walpost` refers to tables by name, which survives a restore. `walpost.slot` also has
+//! their OIDs, which survive a rename. All slots follow at once, because clean-up must see the
+//! coverage and the dead letters of each.
+
+use std::collections::{BTreeMap, HashSet};
+
+use anyhow::Context as _;
+use tokio_postgres::{Client, types::Type};
+use tracing::info;
+
+use super::{
+    facts::{Names, SlotFacts},
+    origin,
+};
+use crate::postgres::client::{error::explain, quote::literal};
+
+/// Qualified table names by OID.
+pub type NamesByOid = BTreeMap<u32, String>;
+
+struct Rename {
+    slot: String,
+    oid: u32,
+    from: String,
+    to: String,
+}
+
+/// Returns the configured tables that the slot has recorded under another name.
+pub fn pending(facts: &SlotFacts, names: &Names) -> NamesByOid {
+    let recorded = facts.record.as_ref().and_then(|it| it.outboxes.as_ref());
+    let tables = names.tables.iter().zip(&facts.tables);
+    let renamed = tables.filter_map(|(outbox, found)| {
+        let oid = found.table.as_ref()?.oid;
+        let is_renamed = !outbox.table.is(recorded?.get(&oid)?);
+        is_renamed.then(|| (oid, outbox.table.to_string()))
+    });
+    renamed.collect()
+}
+
+/// Records the `current` names of these tables. A role that may only clean up leaves that to the publisher.
+pub async fn follow(client: &Client, current: &NamesByOid) -> anyhow::Result<()> {
+    if current.is_empty() || !may_write(client).await? {
+        return Ok(());
+    }
+    client.batch_execute("BEGIN").await.map_err(explain)?;
+    let renamed = rename_records(client, current).await;
+    let end = if renamed.is_ok() {
+        "COMMIT"
+    } else {
+        "ROLLBACK"
+    };
+    let ended = client.batch_execute(end).await;
+    let renames = renamed.context("cannot record the new name of an outbox table")?;
+    ended.map_err(explain)?;
+    for Rename { slot, from, to, .. } in renames {
+        info!(slot, from, to, "table renamed");
+    }
+    Ok(())
+}
+
+async fn may_write(client: &Client) -> anyhow::Result<bool> {
+    let text = "SELECT WHERE pg_catalog.has_table_privilege('walpost.slot', 'UPDATE')";
+    let rows = client.query_typed(text, &[]).await.map_err(explain)?;
+    Ok(!rows.is_empty())
+}
+
+async fn rename_records(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<Rename>> {
+    let renames = lock_and_plan(client, current).await?;
+    rename_dead_letters(client, &renames).await?;
+    // Tables can exchange their names, so each record first gets a name that no table has.
+    let mut set_aside = String::new();
+    let mut put_back = String::new();
+    for (interim, rename) in renames.iter().enumerate() {
+        let [slot, from, to] = [&rename.slot, &rename.from, &rename.to].map(|it| literal(it));
+        let of_slot = &format!("slot = {slot}")[..];
+        for (table, rows) in [
+            ("covered", of_slot),
+            ("backfill", of_slot),
+            ("cleanup", "true"),
+        ] {
+            set_aside += &format!(
+                "UPDATE walpost.{table} SET outbox = '{interim}' WHERE {rows} AND outbox = {from};"
+            );
+            put_back += &format!(
+                "DELETE FROM walpost.{table} WHERE {rows} AND outbox = {to}
+                   AND EXISTS (SELECT FROM walpost.{table} WHERE {rows} AND outbox = '{interim}');
+                 UPDATE walpost.{table} SET outbox = {to} WHERE {rows} AND outbox = '{interim}';"
+            );
+        }
+        put_back += &format!(
+            "UPDATE walpost.slot SET outboxes = outboxes || pg_catalog.jsonb_build_object('{}', {to})
+             WHERE {of_slot};",
+            rename.oid
+        );
+    }
+    let statements = set_aside + &put_back;
+    client.batch_execute(&statements).await.map_err(explain)?;
+    Ok(renames)
+}
+
+/// Plans nothing if a table took the name of another that a slot still has: that is a replacement.
+async fn lock_and_plan(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<Rename>> {
+    let text = format!(
+        "SELECT slot, pg_catalog.to_jsonb(s) ->> 'outboxes' AS outboxes FROM walpost.slot s
+         WHERE (SELECT j ->> 'outboxes' IS NOT NULL AND NOT {} FROM pg_catalog.to_jsonb(s) j)
+         ORDER BY slot FOR UPDATE",
+        origin::is_foreign()
+    );
+    let mut renames = Vec::new();
+    for row in client.query_typed(&text, &[]).await.map_err(explain)? {
+        let recorded: NamesByOid = serde_json::from_str(row.try_get("outboxes")?)?;
+        let mut taken = HashSet::new();
+        for (oid, from) in &recorded {
+            let to = current.get(oid).unwrap_or(from);
+            if !taken.insert(to) {
+                return Ok(Vec::new());
+            }
+            if to != from {
+                renames.push(Rename {
+                    slot: row.try_get("slot")?,
+                    oid: *oid,
+                    from: from.clone(),
+                    to: to.clone(),
+                });
+            }
+        }
+    }
+    Ok(renames)
+}
+
+/// Includes the dead letters of uninstalled slots, which keep their rows from clean-up too.
+async fn rename_dead_letters(client: &Client, renames: &[Rename]) -> anyhow::Result<()> {
+    let text = "UPDATE walpost.dead_letter d SET outbox = r.new_name
+        FROM unnest($1, $2, $3) AS r (slot, old_name, new_name)
+        WHERE d.outbox = r.old_name AND (d.slot = r.slot OR d.slot NOT IN (SELECT slot FROM walpost.slot))";
+    let column = |field: fn(&Rename) -> &str| Vec::from_iter(renames.iter().map(field));
+    let columns = [column(|r| &r.slot), column(|r| &r.from), column(|r| &r.to)];
+    let values = columns.each_ref().map(|it| (it as _, Type::TEXT_ARRAY));
+    client.query_typed(text, &values).await.map_err(explain)?;
+    Ok(())
+}
