@@ -13,7 +13,10 @@ use super::{
 use crate::{
     base::error::{Exit, Failure, Stop},
     core::{
-        Start, dead_letter::messages::Owner, record::relation::Mapping, session::table::Requested,
+        Start,
+        dead_letter::messages::Owner,
+        record::{relation::Mapping, row::Reread},
+        session::table::Requested,
         wal::position::Lsn,
     },
     os::shutdown::Shutdown,
@@ -155,6 +158,13 @@ impl Backfills {
         let work = Work::begin(info, (&slot.names().slot, slot.epoch()), table);
         let work = limit.bound(work).await?;
         wait_for_open_transactions(&work, limit).await?;
+        if let (Reread::Recover, Some(gap), None) =
+            (work.reason, work.since.transaction, work.since.time)
+        {
+            limit
+                .bound(selection.only_since_init(&slot.names().slot, gap))
+                .await?;
+        }
         let start = find_start(&mut selection, &work, table, limit).await?;
         Ok((selection, work, start))
     }
@@ -183,15 +193,15 @@ async fn find_start(
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::Start> {
     if let Some(place) = &work.reached {
-        selection.only_until(work.last.as_deref());
+        selection.only_until(work.last.as_deref(), work.since)?;
         info!(
             table,
             "publishing rows of the table, from where the last attempt ended"
         );
-        return Ok(ranges::Start::After(place.clone()));
+        return Ok(ranges::resume(place, selection.reader().order_by()));
     }
     let last = limit.bound(selection.reader().last()).await?;
-    selection.only_until(last.as_deref());
+    selection.only_until(last.as_deref(), work.since)?;
     let mut pass = Pass::new(selection.reader(), work.since)?;
     while limit.bound(pass.step()).await? {}
     let (start, rows) = match pass.extent() {

@@ -12,7 +12,7 @@ use crate::postgres::{
         ranges::Start,
         reader::Reader,
         slices::{Window, scan},
-        table::Order,
+        table::{Order, time_literal},
     },
     slot::{backfill::Since, horizon},
 };
@@ -37,29 +37,22 @@ pub struct Pass<'a> {
     reader: &'a Reader,
     /// As SQL.
     wanted: String,
-    /// The rows that are left begin at this place, or above this value of `order_by`.
-    left: Option<Left>,
+    /// Selects the requested rows whose `order_by` is NULL, as SQL.
+    nulls: String,
+    /// Where the rows that are left begin.
+    left: Option<Start>,
     extent: Option<Extent>,
-}
-
-enum Left {
-    From(Start),
-    Above(String),
 }
 
 impl<'a> Pass<'a> {
     pub fn new(reader: &'a Reader, since: Since) -> anyhow::Result<Self> {
-        let wanted = wanted_rows(reader, since)?;
-        Ok(Pass::starting_at(reader, Start::First, wanted))
-    }
-
-    fn starting_at(reader: &'a Reader, start: Start, wanted: String) -> Self {
-        Pass {
+        Ok(Pass {
             reader,
-            wanted,
-            left: Some(Left::From(start)),
+            wanted: wanted_rows(reader, since)?,
+            nulls: wanted_nulls(reader, since)?,
+            left: Some(Start::First),
             extent: None,
-        }
+        })
     }
 
     /// Reads one slice, so that the caller can limit the time of each. `false`: none was left.
@@ -68,20 +61,20 @@ impl<'a> Pass<'a> {
         let Some(left) = self.left.take() else {
             return Ok(false);
         };
-        let is_last = matches!(left, Left::From(Start::Nulls));
-        let among = match left {
-            Left::From(start) => start.condition(reader.order_by()),
-            Left::Above(value) => format!("{} > {}", reader.order_by().quoted(), literal(&value)),
+        let is_last = left == Start::Nulls;
+        let scanned = if is_last {
+            scan(reader, &self.nulls, "true", Window::All).await?
+        } else {
+            let among = left.condition(reader.order_by());
+            scan(reader, &among, &self.wanted, Window::Next).await?
         };
-        let window = if is_last { Window::All } else { Window::Next };
-        let scanned = scan(reader, &among, &self.wanted, window).await?;
         if let Some(start) = scanned.first {
             self.extent.get_or_insert(Extent { start, rows: 0 }).rows += scanned.rows;
             self.wanted = "true".into();
         }
         self.left = match scanned.edge {
-            Some(edge) => Some(Left::Above(edge)),
-            None => (reader.order_by().is_nullable && !is_last).then_some(Left::From(Start::Nulls)),
+            Some(edge) => Some(Start::Above(edge)),
+            None => (reader.order_by().is_nullable && !is_last).then_some(Start::Nulls),
         };
         Ok(true)
     }
@@ -136,14 +129,12 @@ pub async fn count_from(
     start: Option<Start>,
     since: Since,
 ) -> anyhow::Result<u64> {
-    match extend_down(reader, start, &wanted_rows(reader, since)?).await? {
-        Some(start) => {
-            Pass::starting_at(reader, start, "true".into())
-                .count()
-                .await
-        }
-        None => Ok(0),
-    }
+    let pass = Pass {
+        left: extend_down(reader, start, &wanted_rows(reader, since)?).await?,
+        wanted: "true".into(),
+        ..Pass::new(reader, since)?
+    };
+    pass.count().await
 }
 
 /// Lowers `start` for as long as the rows just below it include wanted ones. Without a start
@@ -190,8 +181,28 @@ async fn may_have_changed_rows(reader: &Reader, xid: u64) -> anyhow::Result<bool
     Ok(row.map_err(explain)?.try_get(0)?)
 }
 
+/// Returns the SQL condition for the requested rows whose `order_by` is NULL. They have no place
+/// in the order, so each must be wanted itself. One without a time is wanted unless a horizon
+/// shows that it was committed earlier.
+pub(super) fn wanted_nulls(reader: &Reader, since: Since) -> anyhow::Result<String> {
+    let without_time = since.time.map_or("false".into(), |time| {
+        format!(
+            "{} >= (SELECT coalesce(pg_catalog.max(m.xid::text::bigint), 0) FROM walpost.mark m
+               WHERE m.at <= {} AND m.xmin = m.written_by::pg_catalog.xid
+                 AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn))",
+            horizon::writer("xmin"),
+            time_literal(time)
+        )
+    });
+    let n = reader.order_by().quoted();
+    let wanted = wanted_rows(reader, since)?;
+    Ok(format!(
+        "{n} IS NULL AND coalesce({wanted}, {without_time})"
+    ))
+}
+
 /// Returns the SQL condition for a row at which the requested rows may begin.
-fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
+pub(super) fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
     let time = since
         .time
         .map(|at| reader.table().since_time(at))

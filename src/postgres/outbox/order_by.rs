@@ -7,12 +7,13 @@ use jiff::Timestamp;
 use self::sample::{Row, Sample};
 use crate::{
     base::error::Exit,
+    core::record::column_types::{INT2, INT4, INT8, TIMESTAMP, TIMESTAMPTZ},
     postgres::{
-        client::error::explain,
+        client::{error::explain, quote::ident},
         outbox::{
             column::{self, Sequence},
             reader::Reader,
-            table::Order,
+            table::{DATE, Order},
         },
         slot::horizon,
     },
@@ -24,6 +25,9 @@ const MAY_HOLD_UUIDS: [u32; 4] = [2950, 25, 1043, 1042];
 
 const UUID: u32 = MAY_HOLD_UUIDS[0];
 
+/// Equal values of these types have equal texts, so ties can be recognised without the server.
+const CANONICAL: [u32; 6] = [INT2, INT4, INT8, DATE, TIMESTAMP, TIMESTAMPTZ];
+
 const SAMPLE_ROWS: usize = 1000;
 
 const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
@@ -33,7 +37,7 @@ const CONSEQUENCE: &str = "rows that are read from the table can be published ou
 pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<String>> {
     let (name, column) = (reader.table().quoted(), &reader.order_by().name);
     let sample = if may_read {
-        take_sample(reader).await?
+        take_sample(reader, &reader.order_by().quoted()).await?
     } else {
         Sample::default()
     };
@@ -77,6 +81,18 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
     )))
 }
 
+/// Returns the primary key as SQL, if the physical order sorts equal values of `order_by` better.
+pub(super) async fn random_key(reader: &Reader) -> anyhow::Result<Option<String>> {
+    let order_by = reader.order_by();
+    let has_ties = !order_by.is_unique && CANONICAL.contains(&order_by.type_oid);
+    let Some(key) = order_by.unsequenced_key.as_ref().filter(|_| has_ties) else {
+        return Ok(None);
+    };
+    let sample = take_sample(reader, key).await?;
+    let is_random = sample.is_disordered() || sample.has_random_uuids(Timestamp::now());
+    Ok(is_random.then(|| key.clone()))
+}
+
 /// Whether the type of the column can hold uuids. Only then can its values be a reason to refuse it.
 pub fn may_hold_uuids(reader: &Reader) -> bool {
     MAY_HOLD_UUIDS.contains(&reader.order_by().type_oid)
@@ -86,26 +102,32 @@ fn has_collation(reader: &Reader) -> bool {
     may_hold_uuids(reader) && reader.order_by().type_oid != UUID
 }
 
-/// Prefers the highest values, which are the newest rows if the column rises. If it is random,
+/// Samples column `n`. Prefers the highest `order_by`: the newest rows, if it rises. If it is random,
 /// those rows share no page, and the table's first pages are taken instead.
-async fn take_sample(reader: &Reader) -> anyhow::Result<Sample> {
+async fn take_sample(reader: &Reader, n: &str) -> anyhow::Result<Sample> {
     if reader.order() == Order::Indexed {
-        let rows = sample_rows(reader, "ORDER BY 1 DESC").await?;
+        let by = format!("{}.{}", reader.table().quoted(), reader.order_by().quoted());
+        let rows = sample_rows(
+            reader,
+            n,
+            &format!("AND {by} IS NOT NULL ORDER BY {by} DESC"),
+        )
+        .await?;
         let is_whole_table = rows.len() < SAMPLE_ROWS;
         let sample = Sample::new(rows);
         if is_whole_table || sample.has_enough_pairs() {
             return Ok(sample);
         }
     }
-    Ok(Sample::new(sample_rows(reader, "").await?))
+    Ok(Sample::new(sample_rows(reader, n, "").await?))
 }
 
-async fn sample_rows(reader: &Reader, order: &str) -> anyhow::Result<Vec<Row>> {
-    let (n, source) = (reader.order_by().quoted(), reader.table().source());
+async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Vec<Row>> {
+    let source = reader.table().source();
     let events = reader.table().events(&format!("{n} IS NOT NULL"));
     let time = reader.table().time_column.as_deref();
     // A column is no witness of its own order.
-    let time = time.filter(|column| *column != reader.order_by().name);
+    let time = time.filter(|column| ident(column) != n);
     let time = time.and_then(|column| reader.table().time(column).ok());
     let text = format!(
         "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),

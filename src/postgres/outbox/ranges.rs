@@ -6,11 +6,15 @@
 //! one NULL, the ranges are 1 to 100, 101 to 250 (less than the doubled limit, so the values end),
 //! and the NULL row.
 
+mod position;
+
 use std::vec;
 
 use anyhow::Context as _;
 use tokio::sync::{mpsc, oneshot};
 
+use self::position::ReadPosition;
+pub use self::position::resume;
 use crate::{
     core::{
         session::table::{RowPlace, TableRow},
@@ -18,7 +22,7 @@ use crate::{
     },
     postgres::{
         client::quote::literal,
-        outbox::{reader::Reader, table::OrderColumn},
+        outbox::{order_by, reader::Reader, table::OrderColumn},
     },
 };
 
@@ -33,7 +37,7 @@ const FIRST_ROWS: usize = 100;
 pub struct Ranges {
     ranges: mpsc::Receiver<anyhow::Result<Range>>,
     rows: vec::IntoIter<Vec<u8>>,
-    /// The sort key of the current range's last row.
+    /// The progress to save when the current range is settled.
     last: Option<RowPlace>,
     is_end: bool,
     brake: Option<oneshot::Sender<()>>,
@@ -62,13 +66,17 @@ impl Ranges {
     /// Spawns the task that reads the rows which meet an SQL condition. It ends when this is dropped.
     pub(super) fn spawn(reader: Reader, condition: String, start: Start) -> Ranges {
         let (sender, ranges) = mpsc::channel(1);
-        let cursor = Cursor {
-            reader,
-            condition,
-            start,
-            limit: FIRST_ROWS,
-        };
-        tokio::spawn(cursor.run(sender));
+        tokio::spawn(async move {
+            let opened = tokio::select! {
+                opened = Cursor::open(reader, condition, start) => opened,
+                () = sender.closed() => return,
+            };
+            match opened {
+                Ok(cursor) => cursor.run(sender).await,
+                // Without a receiver, nobody needs the error.
+                Err(error) => drop(sender.send(Err(error)).await),
+            }
+        });
         Ranges {
             ranges,
             rows: Vec::new().into_iter(),
@@ -121,6 +129,8 @@ pub enum Start {
     First,
     /// At this value of `order_by`.
     At(String),
+    /// After all rows with this value.
+    Above(String),
     /// At the rows where it is NULL, which come last.
     Nulls,
     After(RowPlace),
@@ -138,6 +148,7 @@ impl Start {
         match self {
             Start::First => format!("{n} IS NOT NULL"),
             Start::At(value) => format!("{n} >= {}", literal(value)),
+            Start::Above(value) => format!("{n} > {}", literal(value)),
             Start::Nulls => format!("{n} IS NULL"),
             Start::After(RowPlace(values)) => match values.as_slice() {
                 [None, ties @ ..] => {
@@ -149,10 +160,12 @@ impl Start {
         }
     }
 
-    fn is_among_nulls(&self) -> bool {
+    /// Returns its value of `order_by`.
+    fn value(&self) -> Option<&str> {
         match self {
-            Start::After(RowPlace(values)) => values.first() == Some(&None),
-            start => *start == Start::Nulls,
+            Start::First | Start::Nulls => None,
+            Start::At(value) | Start::Above(value) => Some(value),
+            Start::After(RowPlace(values)) => values.first()?.as_deref(),
         }
     }
 }
@@ -182,13 +195,21 @@ struct Cursor {
     reader: Reader,
     /// Selects the rows, as SQL.
     condition: String,
-    /// Where the next range begins.
-    start: Start,
+    position: ReadPosition,
     /// How many rows the next range asks for: doubled until a range reaches [`BYTES`] or [`ROWS`].
     limit: usize,
 }
 
 impl Cursor {
+    async fn open(reader: Reader, condition: String, start: Start) -> anyhow::Result<Cursor> {
+        Ok(Cursor {
+            position: ReadPosition::new(start, order_by::random_key(&reader).await?),
+            reader,
+            condition,
+            limit: FIRST_ROWS,
+        })
+    }
+
     /// Sends ranges until the last one, an error, or the receiver's end.
     async fn run(mut self, ranges: mpsc::Sender<anyhow::Result<Range>>) {
         while let Ok(permit) = ranges.reserve().await {
@@ -217,19 +238,18 @@ impl Cursor {
         Ok(range)
     }
 
-    /// Reads the next rows. A range that is not full is the last one of the rows with a value in
-    /// `order_by`, or of those without.
+    /// Reads the next rows. A range that is not full is the last one with the position's condition.
     async fn fetch(&mut self) -> anyhow::Result<Range> {
         let (table, limit) = (self.reader.table(), self.limit);
         let (order_by, key) = (&table.order_by, table.order_by.sort_key());
         let select = format!(
-            "SELECT {}, {key} FROM {} WHERE {} AND {} ORDER BY {key} LIMIT {limit}",
+            "SELECT {}, {key} FROM {} WHERE {} AND {} LIMIT {limit}",
             table.select_list(),
             table.source(),
             self.condition,
-            self.start.condition(order_by),
+            self.position.sql(order_by),
         );
-        let reads_nulls = self.start.is_among_nulls();
+        let mut places = Vec::new();
         let mut rows = self.reader.copy(&select).await?;
         let (mut range, mut bytes) = (Range::default(), 0);
         // What the server sends beyond this is read again.
@@ -237,16 +257,17 @@ impl Cursor {
             && let Some(mut tuple) = rows.next().await?
         {
             bytes += tuple.len();
-            range.last = Some(take_place(&mut tuple, 1 + order_by.tie_breakers.len())?);
+            places.push(take_place(&mut tuple, 1 + order_by.tie_breakers.len())?);
             range.rows.push(tuple);
         }
         let is_full = bytes >= BYTES || range.rows.len() == limit;
-        if let Some(last) = &range.last {
-            self.start = Start::After(last.clone());
-        }
-        if !is_full {
-            range.is_end = reads_nulls || !order_by.is_nullable;
-            self.start = Start::Nulls;
+        if is_full {
+            range.last = self.position.advance(places);
+        } else {
+            range.last = places
+                .pop()
+                .and_then(|last| self.position.final_place(last));
+            range.is_end = !self.position.next_condition(order_by);
         }
         self.limit = if bytes >= BYTES {
             range.rows.len()

@@ -3,12 +3,19 @@
 use jiff::Timestamp;
 
 use super::{
+    extent::wanted_nulls,
     keyed,
     ranges::{Ranges, Start},
     reader::Reader,
     table::time_literal,
 };
-use crate::postgres::client::quote::{ident, literal};
+use crate::postgres::{
+    client::{
+        error::explain,
+        quote::{ident, literal},
+    },
+    slot::{backfill::Since, horizon},
+};
 
 /// A reader with the conditions that its rows must meet. Each `only_` method adds one.
 pub struct Selection {
@@ -74,12 +81,33 @@ impl Selection {
         Ok(())
     }
 
-    /// Keeps the rows up to this value of `order_by`, and those where it is NULL.
-    pub fn only_until(&mut self, last: Option<&str>) {
+    /// Keeps the rows up to this value of `order_by`, and the requested ones where it is NULL.
+    pub fn only_until(&mut self, last: Option<&str>, since: Since) -> anyhow::Result<()> {
         let n = self.order_by();
         let present = last.map(|last| format!("{n} <= {} OR ", literal(last)));
         let present = present.unwrap_or_default();
-        self.conditions.push(format!("({present}{n} IS NULL)"));
+        let nulls = wanted_nulls(&self.reader, since)?;
+        self.conditions.push(format!("({present}{nulls})"));
+        Ok(())
+    }
+
+    /// Leaves out the rows that `init` left out. They can sort among those of a gap that begins at
+    /// transaction `gap`, because times can be equal or backdated. No row of the gap is affected.
+    pub async fn only_since_init(&mut self, slot: &str, gap: u64) -> anyhow::Result<()> {
+        // Coverage can begin again later. The oldest horizon keeps the published rows before that
+        // in the selection: they must follow an earlier event of their key that is repeated.
+        let text = format!(
+            "SELECT least(since_xid::text::bigint, (SELECT pg_catalog.min(xid::text::bigint) FROM walpost.mark)) AS init
+             FROM walpost.covered WHERE slot = {} AND outbox = {} AND since_xid <> '0'",
+            literal(slot),
+            literal(&self.reader.table().name.to_string()),
+        );
+        let rows = self.reader.client().query_typed(&text, &[]).await;
+        if let Some(row) = rows.map_err(explain)?.first() {
+            let init = row.try_get::<_, i64>("init")?.cast_unsigned();
+            self.conditions.push(horizon::is_recent(init.min(gap)));
+        }
+        Ok(())
     }
 
     /// Keeps the rows whose mapped `column` is at or after `from` and before `to`. The error says
