@@ -2,6 +2,7 @@
 //! publishes them.
 
 mod columns;
+mod equal_times;
 mod evidence;
 mod rewritten;
 
@@ -818,7 +819,7 @@ fn a_row_that_shares_all_but_its_content_with_a_dead_letter_is_not_taken_for_it(
     scene.drop_slot();
     walpost
         .command(&["recover"])
-        .expect(0, &["order of the primary key"]);
+        .expect(0, &["can be published out of order"]);
     let _run = scene.started(&walpost);
     assert_eq!(scene.records().len(), 1);
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{clean, cleaning, from_manual, publish, rows};
-use crate::harness::{Scene, Walpost};
+use crate::harness::{Scene, Walpost, kafka::Kafka, postgres::Cluster};
 
 /// The job that the manual of release ab32535 gave.
 const BY_TRANSACTIONS: &str = "DELETE FROM public.outbox o USING walpost.published('public.outbox', '0') p
@@ -13,7 +13,10 @@ const BY_TRANSACTIONS: &str = "DELETE FROM public.outbox o USING walpost.publish
 /// An outbox with a partition for the numbers below 1000. Needs PostgreSQL 15: on 14 an attached
 /// partition stops the publisher.
 fn partitioned() -> Option<(Scene, Walpost)> {
-    let scene = Scene::new();
+    partitioned_in(Scene::new())
+}
+
+fn partitioned_in(scene: Scene) -> Option<(Scene, Walpost)> {
     let version = "SELECT current_setting('server_version_num')::int";
     if scene.sql.number(version) < 150_000 {
         return None;
@@ -143,4 +146,39 @@ fn a_partition_that_is_not_recorded_keeps_its_updated_rows() {
     scene.sql.run("DELETE FROM walpost.covered_partition");
     assert_eq!(left_by(&scene, &from_manual("DELETE FROM")), ["1000"]);
     assert_eq!(clean(&walpost)["kept"]["before_slot"], 1);
+}
+
+#[test]
+fn pg_upgrade_changes_neither_which_rows_go_nor_which_stay() {
+    let mut cluster = Cluster::start("autovacuum = off");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let Some((scene, walpost)) = partitioned_in(scene) else {
+        return;
+    };
+    let attach_with_row = |name: &str, seq| {
+        as_owner(&scene, &insert(name, seq, "never"));
+        as_owner(&scene, &attach(name, seq));
+    };
+    for name in ["recorded", "unrecorded", "again"] {
+        as_owner(&scene, &create(name));
+    }
+    attach_with_row("recorded", 1000);
+    as_owner(&scene, &attach("again", 3000));
+    walpost.command(&["cleanup", "--dry-run"]).expect(0, &[]);
+    scene.insert("a", 2);
+    scene.sql.run(&insert("outbox", 1001, "b"));
+    as_owner(&scene, &insert("unrecorded", 2000, "never"));
+    publish(&scene, &walpost);
+    as_owner(&scene, &attach("unrecorded", 2000));
+    scene.drop_slot();
+    if !cluster.upgrade() {
+        return;
+    }
+    as_owner(&scene, "ALTER TABLE outbox DETACH PARTITION again");
+    attach_with_row("again", 3000);
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    publish(&scene, &walpost);
+    clean(&walpost);
+    let left = scene.sql.column("SELECT seq FROM outbox ORDER BY seq");
+    assert_eq!(left, ["1000", "2000", "3000"]);
 }

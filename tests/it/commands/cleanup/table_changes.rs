@@ -126,3 +126,43 @@ fn a_role_that_could_clean_up_still_can_after_the_migration() {
     }
     scene.sql.run("ROLLBACK");
 }
+
+#[test]
+fn coverage_dead_letters_and_a_backfill_follow_a_renamed_table() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.insert("before", 1);
+    let mut walpost = cleaning(&scene);
+    scene.insert("a", 3);
+    scene.insert_row(&[("aggregate_id", "'bad'"), ("headers", "'[]'")]);
+    publish(&scene, &walpost);
+    scene.sql.run("ALTER TABLE outbox RENAME TO events");
+    walpost.tables(&["public.events"]);
+    assert_eq!(clean(&walpost)["removed_rows"], 3);
+
+    scene.drop_slot();
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    scene.sql.run("ALTER TABLE events RENAME TO outbox");
+    walpost.tables(&["public.outbox"]);
+    scene.insert("a", 1);
+    publish(&scene, &walpost);
+    assert_eq!(clean(&walpost)["removed_rows"], 1);
+    let left = "SELECT aggregate_id FROM outbox ORDER BY seq";
+    assert_eq!(scene.sql.column(left), ["before", "bad"]);
+    let total = "SELECT outbox || ' ' || removed_rows FROM walpost.cleanup";
+    assert_eq!(scene.sql.column(total), ["public.outbox 4"]);
+}
+
+#[test]
+fn each_stop_records_its_position_for_keep() {
+    let scene = Scene::new();
+    let walpost = cleaning(&scene);
+    let recorded = "SELECT FROM walpost.passed p JOIN walpost.slot s ON p.lsn = s.confirmed_lsn";
+    for _ in 0..2 {
+        scene.insert("a", 1);
+        let mut run = scene.started(&walpost);
+        scene.wait_confirmed(60);
+        run.stop(0);
+        assert!(!scene.sql.rows(recorded).is_empty());
+    }
+}
