@@ -202,7 +202,7 @@ pub(super) fn wanted_nulls(reader: &Reader, since: Since) -> anyhow::Result<Stri
 }
 
 /// Returns the SQL condition for a row at which the requested rows may begin.
-pub(super) fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
+fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
     let time = since
         .time
         .map(|at| reader.table().since_time(at))

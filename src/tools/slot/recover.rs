@@ -39,6 +39,9 @@ pub async fn recover<'a>(
     options: Options,
 ) -> anyhow::Result<Recovered<'a>> {
     setup.lock().await?;
+    if !options.dry_run {
+        setup.follow_renames().await?;
+    }
     let facts = setup.facts().await?;
     possible(&facts, &setup.session().await?)?;
     let gap = planning::gap(&facts, setup.names())?;

@@ -36,7 +36,7 @@ use crate::{
             horizon, lock,
             publication::covers,
             query::{query_facts, query_facts_at_rest},
-            schema_version, sequence,
+            renames, schema_version, sequence,
             timeline::History,
         },
     },
@@ -113,6 +113,12 @@ impl Setup {
             .complete(&self.conninfo, &mut facts)
             .await?;
         Ok(facts)
+    }
+
+    /// Moves the records of renamed tables to their new names, before a plan reads them.
+    pub async fn follow_renames(&self) -> anyhow::Result<()> {
+        let facts = query_facts(&self.client, &self.names, &self.conninfo.user).await?;
+        renames::follow(&self.client, &renames::pending(&facts, &self.names)).await
     }
 
     pub async fn session(&self) -> anyhow::Result<Session> {
