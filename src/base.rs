@@ -5,8 +5,10 @@ pub(crate) mod command_line;
 pub mod error;
 pub mod faults;
 pub(crate) mod finding;
+pub mod fix;
 #[cfg(test)]
 pub(crate) mod fuzz_tests;
+pub mod problem;
 pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::{fix::Fix, problem::Problem};
+
 /// How the process ends; the numbers are the contract with scripts and service managers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -28,6 +30,8 @@ pub enum Exit {
 pub struct Stop {
     pub exit: Exit,
     pub cause: anyhow::Error,
+    /// The fix, after its separator. Boxed, because a `Stop` is in the result of hot functions.
+    fix: Option<Box<(&'static str, Fix)>>,
 }
 
 impl Stop {
@@ -35,6 +39,22 @@ impl Stop {
         Stop {
             exit,
             cause: cause.into(),
+            fix: None,
+        }
+    }
+
+    /// Adds the fix, which is printed after the cause and `separator`.
+    pub fn with_fix(self, separator: &'static str, fix: impl Into<Fix>) -> Self {
+        let fix = Some(Box::new((separator, fix.into())));
+        Stop { fix, ..self }
+    }
+
+    pub fn problem(&self) -> Problem {
+        match self.fix.as_deref() {
+            Some((separator, fix)) => {
+                Problem::new(format!("{:#}", self.cause), separator, fix.clone())
+            }
+            None => Problem::of(&self.cause),
         }
     }
 }
@@ -49,7 +69,7 @@ macro_rules! stop {
 
 impl fmt::Display for Stop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#}", self.cause)
+        self.problem().fmt(f)
     }
 }
 

@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use super::fix::{Fix, FixId, Procedure};
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -26,6 +28,8 @@ pub struct Finding {
     pub message: String,
     /// What repairs it, commands in back-quotes; always there unless it passes.
     pub fix: Option<String>,
+    #[serde(flatten)]
+    pub procedure: Option<Procedure>,
 }
 
 /// What comes after `check`, if nothing is wrong.
@@ -70,64 +74,64 @@ impl Findings {
         self.then = then;
     }
 
-    fn add(&mut self, finding: Finding) {
-        self.found.push(finding);
+    fn add(
+        &mut self,
+        id: &'static str,
+        level: Level,
+        subject: &str,
+        message: String,
+        fix: Option<Fix>,
+    ) {
+        self.found.push(Finding {
+            id,
+            level,
+            subject: subject.into(),
+            message,
+            fix: fix.as_ref().map(Fix::to_string),
+            procedure: fix.as_ref().and_then(Fix::procedure).cloned(),
+        });
     }
 
     pub fn pass(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
-        self.add(Finding {
-            id,
-            level: Level::Pass,
-            subject: subject.into(),
-            message: message.into(),
-            fix: None,
-        });
+        self.add(id, Level::Pass, subject, message.into(), None);
     }
 
-    pub fn warn(&mut self, id: &'static str, subject: &str, message: impl Into<String>, fix: &str) {
-        self.add(Finding {
-            id,
-            level: Level::Warn,
-            subject: subject.into(),
-            message: message.into(),
-            fix: Some(fix.into()),
-        });
+    pub fn warn(
+        &mut self,
+        id: &'static str,
+        subject: &str,
+        message: impl Into<String>,
+        fix: impl Into<Fix>,
+    ) {
+        self.add(id, Level::Warn, subject, message.into(), Some(fix.into()));
     }
 
-    pub fn fail(&mut self, id: &'static str, subject: &str, message: impl Into<String>, fix: &str) {
-        self.add(Finding {
-            id,
-            level: Level::Fail,
-            subject: subject.into(),
-            message: message.into(),
-            fix: Some(fix.into()),
-        });
+    pub fn fail(
+        &mut self,
+        id: &'static str,
+        subject: &str,
+        message: impl Into<String>,
+        fix: impl Into<Fix>,
+    ) {
+        self.add(id, Level::Fail, subject, message.into(), Some(fix.into()));
     }
 
     /// What `walpost init` is there for.
     pub fn init(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
         self.then = Then::Init;
-        self.add(Finding {
-            id,
-            level: Level::Next,
-            subject: subject.into(),
-            message: message.into(),
-            fix: Some("run `walpost init`".into()),
-        });
+        let fix = Fix::steps(FixId::Init).text("run ").walpost("init");
+        self.add(id, Level::Next, subject, message.into(), Some(fix));
     }
 
     /// The same where `init` must begin at the position of a connector's slot.
     pub fn take_over(&mut self, id: &'static str, slot: &str, message: String) {
         self.then = Then::TakeOver;
-        self.add(Finding {
-            id,
-            level: Level::Next,
-            subject: slot.into(),
-            message: format!("{message}, and belongs to another program"),
-            fix: Some(format!(
-                "if walpost replaces it, run `walpost init --from-slot {slot}`; otherwise set `postgres.slot` to another name"
-            )),
-        });
+        let message = format!("{message}, and belongs to another program");
+        let fix = Fix::steps(FixId::TakeOver)
+            .text("if walpost replaces it, run ")
+            .walpost(&format!("init --from-slot {slot}"))
+            .text("; otherwise set `postgres.slot` to another name");
+        self.add(id, Level::Next, slot, message, Some(fix));
     }
 
     /// An error that says what to do about it.

@@ -202,6 +202,7 @@ mod tests {
             subject: String::new(),
             message: message.into(),
             fix: (level != Level::Pass).then(|| fix.into()),
+            procedure: None,
         }
     }
 

@@ -14,7 +14,8 @@ fn check(walpost: &Walpost, code: i32) -> Vec<Value> {
     let output = walpost.command(&["check", "--json"]).expect(code, &[]);
     let found: Vec<Value> = serde_json::from_str(&output.out).expect("an array");
     for one in &found {
-        let keys: Vec<_> = one.as_object().expect("an object").keys().collect();
+        let mut keys: Vec<_> = one.as_object().expect("an object").keys().collect();
+        keys.retain(|key| !["fix_id", "steps"].contains(&key.as_str()));
         assert_eq!(keys, ["fix", "id", "level", "message", "subject"]);
         assert_eq!(one["fix"].is_null(), one["level"] == "pass", "{one}");
     }

@@ -271,6 +271,7 @@ impl Keys {
                     subject: entry.subject.clone(),
                     message: format!("{label}: {message}"),
                     fix: fix.map(String::from),
+                    procedure: None,
                 });
             }
         }

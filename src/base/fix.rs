@@ -1,0 +1,135 @@
+//! Fixes: the text that tells an operator what to do, and the same as steps that can be run.
+//!
+//! The text is built from the steps, so the two cannot differ. Alternatives and commands with a
+//! placeholder are only text. `tests/it/slot/advice` runs the steps of each [`FixId`].
+
+mod id;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::id::FixId;
+use super::command_line;
+
+/// The role that runs a statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunAs {
+    Superuser,
+    DatabaseOwner,
+    /// The owner of the outbox tables, their schema and their publication.
+    TableOwner,
+    /// The owner of schema `walpost`.
+    SchemaOwner,
+    /// The role of `postgres.url`.
+    Walpost,
+}
+
+/// A step whose command depends on the deployment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ManualAction {
+    DrainEarlierConfiguration,
+    StopPublisher,
+    RestartPublisher,
+    RestartServer,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum FixStep {
+    Sql { sql: String, role: RunAs },
+    Command { command: String },
+    Manual { action: ManualAction },
+}
+
+/// The part of a fix that can be run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Procedure {
+    pub fix_id: FixId,
+    pub steps: Vec<FixStep>,
+}
+
+/// A fix without steps is made from a string; one with steps by [`Fix::steps`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Fix {
+    #[serde(rename = "fix")]
+    text: String,
+    #[serde(flatten)]
+    procedure: Option<Procedure>,
+}
+
+impl Fix {
+    /// Begins a fix with steps, as in `Fix::steps(FixId::Init).text("run ").walpost("init")`.
+    pub fn steps(fix_id: FixId) -> Fix {
+        let steps = Vec::new();
+        Fix {
+            text: String::new(),
+            procedure: Some(Procedure { fix_id, steps }),
+        }
+    }
+
+    /// Appends words that are no step.
+    pub fn text(mut self, text: &str) -> Fix {
+        self.text += text;
+        self
+    }
+
+    /// Appends SQL that can be sent as one query.
+    pub fn sql(self, role: RunAs, sql: impl Into<String>) -> Fix {
+        let sql = sql.into();
+        self.text(&format!("`{sql}`"))
+            .step(FixStep::Sql { sql, role })
+    }
+
+    /// Appends a command of walpost. Its step has this process's `--config` and shard.
+    pub fn walpost(self, arguments: &str) -> Fix {
+        let command = command_line::walpost(arguments);
+        self.text(&format!("`walpost {arguments}`"))
+            .step(FixStep::Command { command })
+    }
+
+    /// Appends a command line of another program.
+    pub fn command(self, command: String) -> Fix {
+        self.text(&format!("`{command}`"))
+            .step(FixStep::Command { command })
+    }
+
+    pub fn manual(self, action: ManualAction) -> Fix {
+        let text = match action {
+            ManualAction::DrainEarlierConfiguration => {
+                "drain the slot with the earlier configuration"
+            }
+            ManualAction::StopPublisher => "stop the publisher",
+            ManualAction::RestartPublisher => "restart the publisher",
+            ManualAction::RestartServer => "restart the server",
+        };
+        self.text(text).step(FixStep::Manual { action })
+    }
+
+    fn step(mut self, step: FixStep) -> Fix {
+        let procedure = self.procedure.as_mut();
+        procedure.expect("begun with Fix::steps").steps.push(step);
+        self
+    }
+
+    pub fn procedure(&self) -> Option<&Procedure> {
+        self.procedure.as_ref()
+    }
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for Fix {
+    fn from(text: &T) -> Fix {
+        Fix {
+            text: text.as_ref().to_owned(),
+            procedure: None,
+        }
+    }
+}
+
+impl fmt::Display for Fix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
