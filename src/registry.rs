@@ -21,6 +21,7 @@ use tokio::{
 
 use self::{api::Api, by_id::ById, subject::Subject};
 use crate::{
+    base::problem::Problem,
     config::Config,
     core::{
         Now,
@@ -169,6 +170,10 @@ fn wait<T>(work: impl Future<Output = T>) -> T {
 async fn compiling<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let failed = |error| Err(Kind::Invalid.because(format!("a schema cannot be read: {error}")));
+    let failed = |error| {
+        Err(Kind::Invalid.because(Problem::without_fix(format!(
+            "a schema cannot be read: {error}"
+        ))))
+    };
     spawn_blocking(work).await.unwrap_or_else(failed)
 }

@@ -2,7 +2,13 @@
 
 use serde::Serialize;
 
-use super::fix::{Fix, FixId, Procedure};
+use super::{
+    fix::{Fix, FixId, Procedure},
+    problem::{Problem, ToProblem},
+};
+
+/// For an error that has no fix of its own.
+const GENERAL_FIX: &str = "repair the cause that the message names";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -119,8 +125,8 @@ impl Findings {
     /// What `walpost init` is there for.
     pub fn init(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
         self.then = Then::Init;
-        let fix = Fix::steps(FixId::Init).text("run ").walpost("init");
-        self.add(id, Level::Next, subject, message.into(), Some(fix));
+
+        self.add(id, Level::Next, subject, message.into(), Some(Fix::init()));
     }
 
     /// The same where `init` must begin at the position of a connector's slot.
@@ -134,20 +140,28 @@ impl Findings {
         self.add(id, Level::Next, slot, message, Some(fix));
     }
 
-    /// An error that says what to do about it.
-    pub fn error(&mut self, id: &'static str, subject: &str, error: &impl std::fmt::Display) {
-        let (message, fix) = split(&error.to_string());
-        self.fail(id, subject, message, &fix);
+    pub fn error(&mut self, id: &'static str, subject: &str, error: &impl ToProblem) {
+        let Problem { cause, fix, .. } = error.to_problem();
+        self.fail(
+            id,
+            subject,
+            cause,
+            fix.unwrap_or_else(|| GENERAL_FIX.into()),
+        );
     }
 
-    /// A warning that says what to do about it.
-    pub fn warning(&mut self, id: &'static str, subject: &str, warning: &str) {
-        let (message, fix) = split(warning);
-        self.warn(id, subject, message, &fix);
+    pub fn warning(&mut self, id: &'static str, subject: &str, warning: &impl ToProblem) {
+        let Problem { cause, fix, .. } = warning.to_problem();
+        self.warn(
+            id,
+            subject,
+            cause,
+            fix.unwrap_or_else(|| GENERAL_FIX.into()),
+        );
     }
 
     /// The error, or that all is well.
-    pub fn judge<T, E: std::fmt::Display>(
+    pub fn judge<T, E: ToProblem>(
         &mut self,
         id: &'static str,
         subject: &str,
@@ -184,134 +198,5 @@ pub fn split(text: &str) -> (String, String) {
             (message.into(), text[at..].into())
         }
         None => (text.into(), text.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::postgres::slot::{
-        facts::tests::{facts, good, names},
-        health::{health, not_waited_for, possible_failover, recover},
-        schema_version,
-    };
-
-    #[test]
-    fn an_error_is_split_before_its_advice() {
-        for (text, message, fix) in [
-            (
-                "x is gone: run `walpost init`",
-                "x is gone",
-                "run `walpost init`",
-            ),
-            (
-                "x is gone. It was there. Run `a`; `b` counts them",
-                "x is gone. It was there",
-                "Run `a`; `b` counts them",
-            ),
-            (
-                "p leaves it out: `ALTER`; y",
-                "p leaves it out",
-                "`ALTER`; y",
-            ),
-            (
-                "it is not as `init` left it: moved. `recover` mends it",
-                "it is not as `init` left it: moved",
-                "`recover` mends it",
-            ),
-            ("a: b; name it", "a: b", "name it"),
-        ] {
-            assert_eq!(split(text), (message.into(), fix.into()));
-        }
-    }
-
-    #[test]
-    fn what_is_wrong_with_a_slot_has_its_own_fix() {
-        let with = |pointer: &str, value: serde_json::Value| {
-            let mut facts = good();
-            *facts.pointer_mut(pointer).expect("a fact") = value;
-            serde_json::from_value(facts).expect("facts")
-        };
-        let null = serde_json::Value::Null;
-        let yes = serde_json::Value::from(true);
-        for (facts, says, mends) in [
-            (
-                with("/record", null.clone()),
-                "never initialised",
-                "run `walpost init`",
-            ),
-            (
-                with("/record/state", "creating".into()),
-                "its creation was interrupted",
-                "run `walpost init`",
-            ),
-            (with("/slot", null.clone()), "is missing", recover()),
-            (
-                with("/slot/plugin", "x".into()),
-                "another program",
-                "choose another name (`postgres.slot`)",
-            ),
-            (
-                with("/slot/wal_status", "lost".into()),
-                "is lost",
-                recover(),
-            ),
-            (
-                with("/tables/0/table", null.clone()),
-                "does not exist",
-                "set `outbox.table`",
-            ),
-            (
-                with("/publication", null),
-                "is missing",
-                "set `postgres.publication`",
-            ),
-            (
-                with("/publication/insert", false.into()),
-                "leaves out inserts",
-                "`ALTER PUBLICATION",
-            ),
-            (
-                with("/tables/0/table/columns", serde_json::json!([])),
-                "no columns",
-                "add them, or map others in its `[[outbox]]`",
-            ),
-            (
-                with("/tables/0/published/names_table", false.into()),
-                "does not cover",
-                "`ALTER PUBLICATION",
-            ),
-            (
-                with("/tables/0/published/filter", "(x > 1)".into()),
-                "row filter",
-                "`BEGIN; ALTER",
-            ),
-            (
-                with("/record/publication", serde_json::json!({"table": yes})),
-                "dropped and created again",
-                "`walpost recover` repairs",
-            ),
-            (
-                with("/schema_version", (schema_version::VERSION - 1).into()),
-                "has version",
-                "run `walpost init`",
-            ),
-        ] {
-            let stop = health(&facts, &names()).expect_err(says);
-            let (message, fix) = split(&stop.to_string());
-            assert!(message.contains(says), "{message}");
-            assert!(fix.starts_with(mends), "{fix}");
-        }
-        let synchronous = with("/holder/sync_state", "sync".into());
-        let stop = not_waited_for(&synchronous, &names()).expect_err("it is waited for");
-        assert!(
-            split(&stop.to_string())
-                .1
-                .starts_with("name the real standbys")
-        );
-        let mut wanted = names();
-        wanted.failover = true;
-        let stop = possible_failover(&facts(), &wanted).expect_err("it is old");
-        assert_eq!(split(&stop.to_string()).1, "set failover_slot = false");
     }
 }

@@ -61,13 +61,17 @@ pub struct Fix {
 }
 
 impl Fix {
-    /// Begins a fix with steps, as in `Fix::steps(FixId::Init).text("run ").walpost("init")`.
+    /// Begins a fix with steps, as in [`Fix::init`].
     pub fn steps(fix_id: FixId) -> Fix {
         let steps = Vec::new();
         Fix {
             text: String::new(),
             procedure: Some(Procedure { fix_id, steps }),
         }
+    }
+
+    pub fn init() -> Fix {
+        Fix::steps(FixId::Init).text("run ").walpost("init")
     }
 
     /// Appends words that are no step.
@@ -96,6 +100,11 @@ impl Fix {
             .step(FixStep::Command { command })
     }
 
+    /// Appends the same without backticks, for a line of its own.
+    pub fn line(self, command: String) -> Fix {
+        self.text(&command).step(FixStep::Command { command })
+    }
+
     pub fn manual(self, action: ManualAction) -> Fix {
         let text = match action {
             ManualAction::DrainEarlierConfiguration => {
@@ -111,6 +120,12 @@ impl Fix {
     fn step(mut self, step: FixStep) -> Fix {
         let procedure = self.procedure.as_mut();
         procedure.expect("begun with Fix::steps").steps.push(step);
+        self
+    }
+
+    /// Keeps only the text if a step has a placeholder.
+    pub fn runnable_if(mut self, is_complete: bool) -> Fix {
+        self.procedure.take_if(|_| !is_complete);
         self
     }
 

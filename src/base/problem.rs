@@ -53,6 +53,12 @@ impl Problem {
     }
 }
 
+impl From<&str> for Problem {
+    fn from(cause: &str) -> Problem {
+        Problem::without_fix(cause)
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.cause)?;
@@ -64,6 +70,35 @@ impl fmt::Display for Problem {
 }
 
 impl std::error::Error for Problem {}
+
+/// An error that `check` can report.
+pub trait ToProblem {
+    fn to_problem(&self) -> Problem;
+}
+
+impl ToProblem for anyhow::Error {
+    fn to_problem(&self) -> Problem {
+        Problem::of(self)
+    }
+}
+
+impl ToProblem for Stop {
+    fn to_problem(&self) -> Problem {
+        self.problem()
+    }
+}
+
+impl ToProblem for Problem {
+    fn to_problem(&self) -> Problem {
+        self.clone()
+    }
+}
+
+/// Logs the problem, and returns it for `--json`.
+pub fn warn_of(problem: Problem) -> Problem {
+    tracing::warn!("{problem}");
+    problem
+}
 
 #[cfg(test)]
 mod tests {

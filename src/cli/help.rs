@@ -9,8 +9,8 @@ use clap::{
 
 const EXAMPLE: &str = r#"  export DATABASE_URL=postgres://app@localhost/app KAFKA_BROKERS=localhost:9092
   printf '[[outbox]]\ntable = "public.outbox"\n' > walpost.toml
+  walpost check                  # what is missing, and a mapping for your own table
   walpost init --create-table    # the table, the publication and the slot
-  walpost check                  # what is missing, and its fix
   walpost run                    # publishes each row that commits"#;
 
 const FIRST: &str = "check init run status";

@@ -5,7 +5,7 @@ mod report;
 
 use self::report::Initialised;
 use crate::{
-    base::error::Exit,
+    base::{error::Exit, problem::warn_of},
     cli,
     commands::{
         output::{Out, print},
@@ -22,7 +22,7 @@ use crate::{
         slot::facts::Names,
     },
     tools::{
-        check::warn_of_shards,
+        check::{missing_shards, warn_of_shards},
         slot::{self, Setup, plan::init::Options},
     },
 };
@@ -54,12 +54,19 @@ pub async fn init(
         names_shard,
         force: flags.force,
     };
-    let setup = Setup::open(names, conninfo, flags.timeout, "walpost init", out.say()).await?;
-    let report = slot::init(&setup, config, &options).await?;
+    let setup = Setup::open(names, conninfo, flags.timeout, "walpost init", out.say())
+        .await
+        .inspect_err(|error| out.print_steps(error))?;
+    let mut report = slot::init(&setup, config, &options)
+        .await
+        .inspect_err(|error| out.print_steps(error))?;
     let facts = setup.facts().await?;
     warn_of_shards(setup.client(), setup.names(), &facts).await;
+    report
+        .problems
+        .extend(missing_shards(setup.client(), setup.names(), &facts).await);
     if let Some(warning) = dump::owner_warning(setup.client(), config).await? {
-        tracing::warn!("{warning}");
+        report.problems.push(warn_of(warning));
     }
     out.object(&Initialised::of(setup.names(), &facts, report))?;
     if flags.include_existing && !flags.detach {

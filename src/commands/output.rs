@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::{
-    base::{command_line::complete, error::Exit, time::TimeRange},
+    base::{command_line::complete, error::Exit, problem::Problem, time::TimeRange},
     os::terminal::shown,
     stop,
     tools::slot::Say,
@@ -49,6 +49,15 @@ impl Out {
         match TimeRange::new(start, end).map_err(|why| stop!(Exit::Usage, "{why}"))? {
             Some(range) => self.print_line(&range.to_string()),
             None => Ok(()),
+        }
+    }
+
+    /// With `--json`, prints an error whose fix has steps. It takes the place of the command's object.
+    pub fn print_steps(self, error: &anyhow::Error) {
+        let problem = Problem::of(error);
+        if problem.has_steps() {
+            // The command ends with the first error.
+            let _ = self.object(&serde_json::json!({"problems": [problem]}));
         }
     }
 

@@ -13,6 +13,7 @@ use crate::{
         version,
     },
     os::{env::Env, reactor},
+    postgres::client::error::{ASK_CHECK, PermissionDenied},
 };
 
 /// Must be called before any thread starts. `allocator` has the allocator's name and version.
@@ -59,7 +60,11 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
         if is_closed_pipe(&error) {
             return Exit::Done;
         }
-        tracing::error!("{error:#}");
+        if error.is::<PermissionDenied>() {
+            tracing::error!("{error:#}; {ASK_CHECK}");
+        } else {
+            tracing::error!("{error:#}");
+        }
         Exit::of(&error)
     });
     ExitCode::from(exit as u8)

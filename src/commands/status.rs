@@ -19,10 +19,11 @@ use crate::{
     base::{
         command_line::{complete, complete_in_json},
         error::{Exit, Stop},
-        finding::split,
+        fix::{Fix, FixId, RunAs},
+        problem::{Problem, warn_of},
     },
     cli,
-    commands::output::TO_STDOUT,
+    commands::output::{Out, TO_STDOUT},
     config::{Config, Delayed},
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
@@ -44,6 +45,7 @@ use crate::{
             timeline::History,
         },
     },
+    tools::check::missing_shards,
 };
 
 /// Between two looks of `--watch`.
@@ -83,6 +85,9 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
             Err(error) => {
                 client = None;
                 let alone = alone(&config.http.listen, &names, &error).await;
+                if alone.is_none() && !has_seen {
+                    Out::new(options.json).print_steps(&error);
+                }
                 has_seen |= alone.is_some();
                 (alone, Err(error))
             }
@@ -116,6 +121,7 @@ async fn alone(listen: &str, names: &Names, error: &anyhow::Error) -> Option<See
         facts: None,
         object: answer,
         sizes: None,
+        problems: vec![Problem::of(error)],
     })
 }
 
@@ -126,16 +132,18 @@ struct Seen {
     object: StatusObject,
     /// Of the tables of letters; `None` where there are none.
     sizes: Option<Sizes>,
+    problems: Vec<Problem>,
 }
 
 impl Seen {
     /// Shows that an operator must act. The command ends with the whole error, so the text has only
     /// its cause, and that once.
     fn show_stop(&mut self, stop: &Stop, is_json: bool) {
+        self.problems.push(stop.problem());
         let object = &mut self.object;
         let mut reason = stop.to_string();
         if !is_json {
-            reason = split(&reason).0;
+            reason = stop.problem().cause;
             object
                 .last_error
                 .take_if(|error| error.starts_with(&reason));
@@ -158,6 +166,7 @@ async fn query(
     if let Err(failure) = History::default().complete(info, &mut facts).await {
         tracing::warn!("cannot compare the slot's position with the timelines: {failure}");
     }
+    let mut problems = Vec::new();
     let (mut letters, mut sizes) = (None, None);
     if let Some(version) = facts.schema_version {
         schema_version::check(version, &facts.database)?;
@@ -166,14 +175,21 @@ async fn query(
             .map_err(explain)?;
         sizes = Some(operator::sizes(client).await.map_err(explain)?);
         if letters.is_none() {
-            tracing::warn!(
-                "role {role} may not count the dead letters; their owner runs: GRANT SELECT (slot, outbox, topic, key, status, position_lsn, held_behind) ON \
-                 walpost.dead_letter TO {role}",
-                role = ident(&info.user)
-            );
+            let role = ident(&info.user);
+            let cause = format!("role {role} may not count the dead letters");
+            let fix = Fix::steps(FixId::GrantDeadLetterCounts)
+                .text("their owner runs: ")
+                .sql(
+                    RunAs::SchemaOwner,
+                    format!(
+                        "GRANT SELECT (slot, outbox, topic, key, status, position_lsn, \
+                         held_behind) ON walpost.dead_letter TO {role}"
+                    ),
+                );
+            problems.push(warn_of(Problem::new(cause, "; ", fix)));
         }
     }
-    crate::tools::check::warn_of_missing_shards(client, names, &facts).await;
+    problems.extend(missing_shards(client, names, &facts).await.map(warn_of));
     let publisher = publisher(&config.http.listen, names, &facts).await;
     let mut object = object(names, Some(&facts), letters, publisher.as_ref());
     if object.delayed.is_empty() {
@@ -183,6 +199,7 @@ async fn query(
         facts: None,
         object,
         sizes,
+        problems,
     };
     Ok((facts, seen))
 }
@@ -223,6 +240,8 @@ struct Object<'a> {
     #[serde(flatten)]
     publisher: &'a StatusObject,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    problems: &'a [Problem],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
     consumers: &'a [consumers::Seen],
 }
 
@@ -231,6 +250,7 @@ fn print(seen: &Seen, consumers: &[consumers::Seen], options: &cli::Status) -> i
     if options.json {
         let object = Object {
             publisher: &seen.object,
+            problems: &seen.problems,
             consumers,
         };
         let json = serde_json::to_string(&object)?;
@@ -294,6 +314,7 @@ fn table(seen: &Seen) -> Table {
         facts,
         object: o,
         sizes,
+        ..
     } = seen;
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -549,6 +570,7 @@ mod tests {
         let mut seen = Seen {
             object: object(&names(), Some(&lost), None, None),
             facts: Some(lost),
+            problems: Vec::new(),
             sizes: None,
         };
         seen.object.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
@@ -573,6 +595,7 @@ mod tests {
         let seen = |facts: SlotFacts| Seen {
             object: object(&names(), Some(&facts), Some(counted), None),
             facts: Some(facts),
+            problems: Vec::new(),
             sizes: Some(Sizes {
                 letters: 4096,
                 audit_log: 100,

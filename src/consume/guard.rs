@@ -150,6 +150,8 @@ fn halted(consumer: &Consumer, letter: i64, code: &str, reason: &str) -> Stop {
     };
     stop!(
         Exit::Policy,
-        "{reason}. Consumer {name} stays stopped until dead letter {letter} is replayed or ignored: {advice}, and start it again"
+        "{reason}. Consumer {name} stays stopped until dead letter {letter} is replayed or \
+         ignored"
     )
+    .with_fix(": ", &format!("{advice}, and start it again"))
 }

@@ -7,7 +7,7 @@ use super::{
     guard, queue,
 };
 use crate::{
-    base::error::Exit,
+    base::{error::Exit, fix::Fix},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table},
         slot::schema_version,
@@ -23,16 +23,18 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => None,
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
             let why = format!("database {database} has no schema walpost that this role can read");
-            return Err(stop!(Exit::Slot, "{why}: `walpost check` prints the grants").into());
+            return Err(stop!(Exit::Slot, "{why}")
+                .with_fix(": ", "`walpost check` prints the grants")
+                .into());
         }
         Err(error) => return Err(explain(error)),
     };
     let Some(version) = version else {
-        return Err(stop!(
-            Exit::Slot,
-            "database {database} has no schema walpost: run `walpost init`"
-        )
-        .into());
+        return Err(
+            stop!(Exit::Slot, "database {database} has no schema walpost")
+                .with_fix(": ", Fix::init())
+                .into(),
+        );
     };
     schema_version::check(version, database)?;
     let text = "SELECT pg_catalog.getdatabaseencoding()";
@@ -41,8 +43,9 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
     if encoding != "UTF8" {
         return Err(stop!(
             Exit::Usage,
-            "database {database} has encoding {encoding}, and events may have any character: walpost consume needs UTF8"
+            "database {database} has encoding {encoding}, and events may have any character"
         )
+        .with_fix(": ", "walpost consume needs UTF8")
         .into());
     }
     match consumer.queue {
@@ -68,12 +71,17 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         Some(true) => Ok(()),
         Some(false) => Err(stop!(
             Exit::Usage,
-            "function {name}(walpost.event) returns a value, which nobody would read: let it return void"
+            "function {name}(walpost.event) returns a value, which nobody would read"
         )
+        .with_fix(": ", "let it return void")
         .into()),
         None => Err(stop!(
             Exit::Usage,
-            "there is no function {name}(walpost.event) in database {database}: create it, returning void, or change consumer.function"
+            "there is no function {name}(walpost.event) in database {database}"
+        )
+        .with_fix(
+            ": ",
+            "create it, returning void, or change consumer.function",
         )
         .into()),
     }
@@ -106,7 +114,9 @@ async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> 
     }
     Err(stop!(
         Exit::Usage,
-        "topic {topic} was read under the name {other}, and as {name} its events would be applied again: {fix}"
+        "topic {topic} was read under the name {other}, and as {name} its events would be applied \
+         again"
     )
+    .with_fix(": ", &fix)
     .into())
 }

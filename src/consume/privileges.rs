@@ -6,7 +6,10 @@ use tokio_postgres::{Client, types::Type};
 
 use super::consumer::{Consumer, Handler};
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     config::consumer::From,
     postgres::client::{error::explain, quote::ident},
 };
@@ -34,7 +37,7 @@ const LACKING: &str = "WITH wanted AS (
 pub struct MissingGrants {
     /// Events or dead letters cannot be applied without one of them. The others are for an operator's actions.
     pub is_required: bool,
-    pub fix: String,
+    pub fix: Fix,
 }
 
 /// Returns what the role of this connection lacks, if anything. `role` is its name.
@@ -107,10 +110,9 @@ pub async fn find_missing(
     let grants = by_object.iter().map(|(object, privileges)| {
         format!("GRANT {} ON {object} TO {role};", privileges.join(", "))
     });
-    let fix = format!(
-        "let their owner run `{}`",
-        grants.collect::<Vec<_>>().join(" ")
-    );
+    let fix = Fix::steps(FixId::GrantConsumer)
+        .text("let their owner run ")
+        .sql(RunAs::SchemaOwner, grants.collect::<Vec<_>>().join(" "));
     Ok((!rows.is_empty()).then_some(MissingGrants { is_required, fix }))
 }
 
@@ -127,12 +129,12 @@ pub async fn check(
     match find_missing(client, role, consumer).await {
         Ok(None) => {}
         Ok(Some(missing)) if missing.is_required => {
-            findings.fail(ID, name, lacks, &missing.fix);
+            findings.fail(ID, name, lacks, missing.fix);
             return false;
         }
         Ok(Some(missing)) => {
             let message = format!("{lacks} that only replay, ignore and --accept-gap need");
-            findings.warn(ID, name, message, &missing.fix);
+            findings.warn(ID, name, message, missing.fix);
         }
         Err(error) => findings.error(ID, name, &error),
     }

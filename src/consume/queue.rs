@@ -174,11 +174,9 @@ pub async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<
         return Ok(());
     };
     let other: &str = row.try_get(0)?;
-    Err(stop!(
-        Exit::Usage,
-        "consumer {name} belongs to {other}: give the one of queue {queue} another name"
-    )
-    .into())
+    Err(stop!(Exit::Usage, "consumer {name} belongs to {other}")
+        .with_fix(": ", &format!("give the one of queue {queue} another name"))
+        .into())
 }
 
 /// The configuration of such a build has no queue, so nothing calls these.

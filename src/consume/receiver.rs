@@ -30,6 +30,7 @@ use super::{
     rate_limit::RateLimit,
 };
 use crate::{
+    base::problem::Problem,
     config,
     core::dead_letter::{
         messages::{Class, Fault},
@@ -129,10 +130,8 @@ impl Receiver {
             Ok(Err(error)) => format!("{error:#}"),
             Err(_) => "no answer".into(),
         };
-        bail!(
-            "{}: {error}; start it, or correct `consumer.url`",
-            self.shown()
-        )
+        let cause = format!("{}: {error}", self.shown());
+        Err(Problem::new(cause, "; ", "start it, or correct `consumer.url`").into())
     }
 
     /// Never fails: no answer is an answer, too. After `finishing` no request begins.

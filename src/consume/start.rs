@@ -134,11 +134,12 @@ pub async fn connect_with(
 /// Ends the process. `what`: what `--accept-gap` does.
 pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
     let name = &consumer.name;
-    stop!(
-        Exit::Slot,
-        "events of consumer {name} are missing: {why}. {what}: `walpost consume {name} --accept-gap`"
-    )
-    .into()
+    stop!(Exit::Slot, "events of consumer {name} are missing: {why}")
+        .with_fix(
+            ". ",
+            &format!("{what}: `walpost consume {name} --accept-gap`"),
+        )
+        .into()
 }
 
 /// Whether it is worth another try.

@@ -3,6 +3,7 @@
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
+    base::fix::Fix,
     core::dead_letter::state::Status,
     postgres::{
         client::error::{OUR_ROLE, explain, unless_denied},
@@ -53,7 +54,9 @@ pub async fn of_event(
     ];
     let rows = client.query_typed(&text, &values).await.map_err(|error| {
         unless_denied(error, "read the dead letters", || {
-            format!("let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`")
+            Fix::from(&format!(
+                "let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`"
+            ))
         })
     })?;
     let Some(row) = rows.first() else {

@@ -13,6 +13,7 @@ pub struct Tools {
     /// What each command needs to connect.
     connect: String,
     principal: String,
+    names_user: bool,
     brokers: usize,
     /// The flags for a topic like those that walpost creates, if it does.
     new_topic: Option<String>,
@@ -31,6 +32,7 @@ impl Tools {
         Tools {
             connect: format!("--bootstrap-server {}{login}", kafka.brokers),
             principal: format!("User:{}", user.map_or("NAME", String::as_str)),
+            names_user: user.is_some(),
             brokers,
             new_topic: kafka.create_topics.as_ref().map(CreateTopics::as_flags),
         }
@@ -39,6 +41,11 @@ impl Tools {
     /// With three brokers a topic loses no record with one of them, and still accepts new ones.
     pub fn is_small(&self) -> bool {
         self.brokers < 3
+    }
+
+    /// Whether the commands for rights have the login, and no placeholder for it.
+    pub fn names_user(&self) -> bool {
+        self.names_user
     }
 
     pub fn create(&self, topic: &str) -> String {

@@ -10,6 +10,7 @@ pub mod install;
 pub mod leftovers;
 pub mod privileges;
 mod repeatable;
+pub mod schema_owner;
 pub mod script;
 pub mod server_settings;
 pub mod slot_contents;

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::compiling;
 use crate::{
+    base::problem::Problem,
     config::Registry,
     core::{
         codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
@@ -213,8 +214,11 @@ impl Api {
                 "" => format!("subject {subject}"),
                 _ => format!("version {version} of subject {subject}"),
             };
-            let text = format!("registry {} has no {what}: register it", self.url());
-            Kind::Missing.because(text)
+            Kind::Missing.because(Problem::new(
+                format!("registry {} has no {what}", self.url()),
+                ": ",
+                "register it",
+            ))
         })
     }
 
@@ -234,9 +238,10 @@ impl Api {
             text = self.get(&path).await?;
         }
         let Some(text) = text else {
-            return Err(Kind::Missing.because(format!(
-                "registry {} has no schema with id {id}: set `registry.url` to the producer's registry",
-                self.url()
+            return Err(Kind::Missing.because(Problem::new(
+                format!("registry {} has no schema with id {id}", self.url()),
+                ": ",
+                "set `registry.url` to the producer's registry",
             )));
         };
         self.compile(Purpose::Decoding, text, &format!("the schema with id {id}"))
@@ -256,8 +261,11 @@ impl Api {
             Purpose::Decoding => "have the producer send the event with another schema",
         };
         let invalid = move |why: &str| {
-            let text = format!("{title} cannot be used: {why}; {fix}");
-            Kind::Invalid.because(text)
+            Kind::Invalid.because(Problem::new(
+                format!("{title} cannot be used: {why}"),
+                "; ",
+                fix,
+            ))
         };
         let format = text.format();
         let format = format.ok_or_else(|| invalid("it is not Avro, Protobuf or JSON Schema"))?;
@@ -380,7 +388,11 @@ impl Api {
     }
 
     fn unavailable(&self, why: &str, fix: &str) -> Failure {
-        Kind::Unavailable.because(format!("cannot read registry {}: {why}; {fix}", self.url()))
+        Kind::Unavailable.because(Problem::new(
+            format!("cannot read registry {}: {why}", self.url()),
+            "; ",
+            fix,
+        ))
     }
 }
 

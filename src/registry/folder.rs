@@ -8,6 +8,7 @@ use std::{
 };
 
 use crate::{
+    base::problem::Problem,
     core::{
         codec::{MAX_SCHEMA_BYTES, Reference, Schema},
         record::schemas::cache::{Failure, Kind, Loaded},
@@ -36,9 +37,10 @@ pub fn name(event_type: &str, version: &str) -> String {
 pub fn load(folder: &Path, name: &str) -> Result<Loaded, Failure> {
     let files = list(folder)?;
     if !files.contains_key(name) {
-        return Err(Kind::NoFile.because(format!(
-            "folder {} has no file {name:?}: add it, or correct the event's type or version",
-            folder.display()
+        return Err(Kind::NoFile.because(Problem::new(
+            format!("folder {} has no file {name:?}", folder.display()),
+            ": ",
+            "add it, or correct the event's type or version",
         )));
     }
     compile(&files, name)
@@ -52,8 +54,13 @@ pub fn load_all(folder: &Path) -> Result<Vec<Result<Loaded, Failure>>, Failure> 
 
 fn compile(files: &Files, name: &str) -> Result<Loaded, Failure> {
     let title = format!("file {}", files[name].display());
-    let invalid =
-        |why: String| Kind::Invalid.because(format!("{title} cannot be used: {why}; correct it"));
+    let invalid = |why: String| {
+        Kind::Invalid.because(Problem::new(
+            format!("{title} cannot be used: {why}"),
+            "; ",
+            "correct it",
+        ))
+    };
     let own = read(name, &files[name]).map_err(|error| invalid(error.to_string()))?;
     let mut texts = Vec::new();
     if own.text.contains("$ref") || own.text.contains("$dynamicRef") {
@@ -84,9 +91,10 @@ fn list(folder: &Path) -> Result<Files, Failure> {
         Ok(_) => "it has no file whose name ends in .json".into(),
         Err(error) => error.to_string(),
     };
-    Err(Kind::Unavailable.because(format!(
-        "cannot read folder {}: {why}; put the schemas there, or correct `schemas`",
-        folder.display()
+    Err(Kind::Unavailable.because(Problem::new(
+        format!("cannot read folder {}: {why}", folder.display()),
+        "; ",
+        "put the schemas there, or correct `schemas`",
     )))
 }
 

@@ -4,11 +4,14 @@
 use std::sync::Arc;
 
 use super::api::{Api, Version};
-use crate::core::{
-    codec::{Encoder, Format, Options, Purpose},
-    record::schemas::{
-        cache::{Failure, Kind, Loaded, Lookup},
-        rule,
+use crate::{
+    base::problem::Problem,
+    core::{
+        codec::{Encoder, Format, Options, Purpose},
+        record::schemas::{
+            cache::{Failure, Kind, Loaded, Lookup},
+            rule,
+        },
     },
 };
 
@@ -69,11 +72,16 @@ impl Subject<'_> {
 
     fn refuse_encryption(&self, found: &Version) -> Result<(), Failure> {
         match found.rules().find(|rule| rule.encrypts()) {
-            Some(rule) if !self.ignores_encryption => Err(Kind::Encrypted.because(format!(
-                "{} cannot be used, as its rule {} encrypts events and walpost applies no rules: remove the rule, or send \
-                 them in the clear with `encryption_rules = \"ignore\"` in [[outbox]]",
-                self.title(found),
-                rule.name()
+            Some(rule) if !self.ignores_encryption => Err(Kind::Encrypted.because(Problem::new(
+                format!(
+                    "{} cannot be used, as its rule {} encrypts events and walpost applies no \
+                     rules",
+                    self.title(found),
+                    rule.name()
+                ),
+                ": ",
+                "remove the rule, or send them in the clear with `encryption_rules = \"ignore\"` \
+                 in [[outbox]]",
             ))),
             _ => Ok(()),
         }
@@ -94,16 +102,20 @@ impl Subject<'_> {
         let schema = compiled.await?;
         if schema.format() != format {
             let (actual, key) = (schema.format(), &rule.key);
-            return Err(Kind::Invalid.because(format!(
-                "{title} is {actual}, not {format}: correct the format, or `{key}`"
+            return Err(Kind::Invalid.because(Problem::new(
+                format!("{title} is {actual}, not {format}"),
+                ": ",
+                &format!("correct the format, or `{key}`"),
             )));
         }
         if options.message.is_none() {
             options.message = schema.message_of_subject(subject);
         }
         let encoder = Encoder::new(&schema, found.id, &options).map_err(|why| {
-            Kind::Invalid.because(format!(
-                "{title} cannot be used: {why}; correct the [[outbox]], or register another version"
+            Kind::Invalid.because(Problem::new(
+                format!("{title} cannot be used: {why}"),
+                "; ",
+                "correct the [[outbox]], or register another version",
             ))
         })?;
         Ok(Loaded {

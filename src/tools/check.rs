@@ -28,17 +28,20 @@ use tokio_postgres::Client;
 
 pub use self::{
     report::{lines, report},
-    shards::{warn_of_missing_shards, warn_of_shards},
+    shards::{missing_shards, warn_of_shards},
 };
 use crate::{
-    base::finding::{Findings, Then},
+    base::{
+        finding::{Findings, Then},
+        problem::Problem,
+    },
     config::{Config, mappings},
     consume,
     observe::remote,
     os::env::{Env, Setting},
     postgres::{
         admin::dump,
-        client::{conninfo::ConnInfo, error::ON_MANAGED, quote, sql},
+        client::{conninfo::ConnInfo, quote, sql},
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
@@ -157,10 +160,12 @@ async fn connect(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
             findings.pass("postgres.replication", &server, message);
         }
         Err(error) => {
-            let error = format!("{error:#}");
-            let (why, fix) = replicate(&error);
-            let message = format!("no replication connection: {why}");
-            findings.fail("postgres.replication", &server, message, &fix);
+            const FIX: &str = "allow the role for this database in pg_hba.conf, and connect to PostgreSQL \
+                 itself, not to a pooler";
+            let Problem { cause, fix, .. } = Problem::of(&error);
+            let message = format!("no replication connection: {cause}");
+            let fix = fix.unwrap_or_else(|| FIX.into());
+            findings.fail("postgres.replication", &server, message, fix);
         }
     }
     Some(client)
@@ -173,12 +178,14 @@ async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
     let client = match within(sql::connect(info, APPLICATION)).await {
         Ok(client) => client,
         Err(error) => {
-            let message = format!("no connection to PostgreSQL: {error:#}");
+            let problem = Problem::of(&error);
+            let message = format!("no connection to PostgreSQL: {}", problem.cause);
             let source = info.password_source_name();
             let fix = match source.filter(|source| message.contains(source)) {
                 Some(source) => &format!("repair {source}, as the message says"),
                 None => FIX,
             };
+            let fix = problem.fix.unwrap_or_else(|| fix.into());
             findings.fail("postgres.connect", &server, message, fix);
             return None;
         }
@@ -189,20 +196,6 @@ async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
     );
     findings.pass("postgres.connect", &server, message);
     Some(client)
-}
-
-/// Why there is no replication connection, and what repairs it.
-fn replicate(error: &str) -> (&str, String) {
-    match error.split_once("; as a superuser: ") {
-        Some((why, statement)) => {
-            let statement = statement.trim_end_matches(ON_MANAGED);
-            (why, format!("`{statement}`{ON_MANAGED}"))
-        }
-        None => (
-            error,
-            "allow the role for this database in pg_hba.conf, and connect to PostgreSQL itself, not to a pooler".into(),
-        ),
-    }
 }
 
 /// An answer, or that there is none in time.

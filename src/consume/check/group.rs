@@ -5,6 +5,7 @@ use tokio_postgres::Client;
 
 use super::{Findings, PATIENCE, ask};
 use crate::{
+    base::fix::{Fix, FixId},
     config::Config,
     consume::{
         consumer::Consumer,
@@ -43,8 +44,11 @@ pub async fn check(
         Ok(None) => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on group {name}");
-            let allow = Tools::new(&config.kafka, 0).allow_group(name);
-            findings.fail(id, name, message, &format!("`{allow}`"));
+            let tools = Tools::new(&config.kafka, 0);
+            let fix = Fix::steps(FixId::AllowGroup)
+                .command(tools.allow_group(name))
+                .runnable_if(tools.names_user());
+            findings.fail(id, name, message, fix);
         }
         Err(error) => {
             let message =

@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 
 use super::{Findings, ask};
 use crate::{
+    base::fix::{Fix, FixId},
     config::{Config, consumer::From},
     consume::{
         attribute::Attribute,
@@ -74,8 +75,11 @@ pub async fn check(
         None => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on topic {topic}");
-            let allow = Tools::new(&config.kafka, 0).allow_reading(topic);
-            findings.fail("consumer.read", name, message, &format!("`{allow}`"));
+            let tools = Tools::new(&config.kafka, 0);
+            let fix = Fix::steps(FixId::AllowReading)
+                .command(tools.allow_reading(topic))
+                .runnable_if(tools.names_user());
+            findings.fail("consumer.read", name, message, fix);
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows;
 /// `name`: of the consumer.
 pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
-    let found = depth(queue).await.map_err(|error| format!("{error:#}"));
+    let found = depth(queue).await;
     let well = |depth: &Option<Depth>| match depth {
         Some(depth) => format!("{what} has {} messages ready", depth.ready),
         None => format!("{what}: RabbitMQ accepts the login"),
@@ -16,7 +16,7 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     let Some(depth) = findings.judge("consumer.queue", name, found, well) else {
         return;
     };
-    let probed = is_stream(queue).await.map_err(|error| format!("{error:#}"));
+    let probed = is_stream(queue).await;
     let may_read = |_: &bool| format!("{what} may be read");
     match findings.judge("consumer.queue_read", name, probed, may_read) {
         None => return,

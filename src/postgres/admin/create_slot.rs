@@ -7,7 +7,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
-    base::error::{Exit, Failure, Stop},
+    base::{
+        error::{Exit, Failure, Stop},
+        fix::{Fix, FixId, ManualAction, RunAs},
+    },
     core::wal::position::Lsn,
     postgres::{
         admin::{
@@ -229,7 +232,10 @@ async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -
                 .ok()
                 .and_then(|rows| rows[0].try_get::<_, String>(0).ok());
             let role = role.as_deref().map_or("…".into(), ident);
-            format!("let a superuser run `ALTER ROLE {role} REPLICATION`{ON_MANAGED}")
+            Fix::steps(FixId::GrantReplication)
+                .text("let a superuser run ")
+                .sql(RunAs::Superuser, format!("ALTER ROLE {role} REPLICATION"))
+                .text(ON_MANAGED)
         }
         Some(SqlState::CONFIGURATION_LIMIT_EXCEEDED) => {
             let text = "SELECT pg_catalog.current_setting('max_replication_slots')::int";
@@ -238,11 +244,19 @@ async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -
                 .ok()
                 .and_then(|rows| rows[0].try_get(0).ok())
                 .unwrap_or(10);
-            format!(
-                "drop one that is not needed (`SELECT slot_name, active FROM pg_replication_slots`), or let \
-                 a superuser run `ALTER SYSTEM SET max_replication_slots = {}` and restart the server; {WITHOUT_ALTER_SYSTEM}",
-                now.saturating_add(10)
-            )
+            let more = now.saturating_add(10);
+            Fix::steps(FixId::RaiseSlots)
+                .text(
+                    "drop one that is not needed (`SELECT slot_name, active FROM \
+                     pg_replication_slots`), or let a superuser run ",
+                )
+                .sql(
+                    RunAs::Superuser,
+                    format!("ALTER SYSTEM SET max_replication_slots = {more}"),
+                )
+                .text(" and ")
+                .manual(ManualAction::RestartServer)
+                .text(&format!("; {WITHOUT_ALTER_SYSTEM}"))
         }
         Some(SqlState::DUPLICATE_OBJECT) => {
             let text = "was created by another program meanwhile";
@@ -255,7 +269,9 @@ async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -
         _ if Exit::of(&failure) != Exit::Error => return failure,
         _ => return failure.context(format!("cannot create slot {slot}")),
     };
-    stop!(Exit::Error, "cannot create slot {slot}: {failure:#}; {fix}").into()
+    stop!(Exit::Error, "cannot create slot {slot}: {failure:#}")
+        .with_fix("; ", fix)
+        .into()
 }
 
 async fn cancel(client: &Client, pid: i32) -> anyhow::Result<()> {

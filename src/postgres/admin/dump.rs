@@ -3,12 +3,16 @@
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
+    base::{
+        fix::{Fix, FixId, RunAs},
+        problem::Problem,
+    },
     config::{Config, Delayed},
     postgres::{client::error::explain, slot::schema_version::OLDER_6},
 };
 
 /// Returns a warning with the missing grants if the database's owner cannot dump walpost's objects.
-pub async fn owner_warning(client: &Client, config: &Config) -> anyhow::Result<Option<String>> {
+pub async fn owner_warning(client: &Client, config: &Config) -> anyhow::Result<Option<Problem>> {
     let outboxes = config.outbox.iter().map(|outbox| outbox.table.clone());
     let delayed = config.outbox.iter().filter_map(Delayed::of);
     let tables = outboxes.chain(delayed.map(|delayed| delayed.table));
@@ -23,10 +27,14 @@ pub async fn owner_warning(client: &Client, config: &Config) -> anyhow::Result<O
         return Ok(None);
     };
     let (role, statements): (&str, &str) = (row.try_get("role")?, row.try_get("statements")?);
-    Ok(Some(format!(
-        "pg_dump fails for role {role}, which owns the database but may not read all of walpost's tables: if it makes dumps, let their \
-         owner run `{statements}`"
-    )))
+    let cause = format!(
+        "pg_dump fails for role {role}, which owns the database but may not read \
+         all of walpost's tables"
+    );
+    let fix = Fix::steps(FixId::GrantDump)
+        .text("if it makes dumps, let their owner run ")
+        .sql(RunAs::SchemaOwner, statements);
+    Ok(Some(Problem::new(cause, ": ", fix)))
 }
 
 /// Writes the row of `walpost.meta`, which a schema-only dump lacks, and returns its version. `None`:

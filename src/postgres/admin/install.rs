@@ -3,9 +3,12 @@
 
 use tokio_postgres::{Client, error::SqlState};
 
-use super::dump;
+use super::{dump, schema_owner::SchemaOwner};
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     core::record::mapping::{Mapping, Preset},
     postgres::{
         client::{
@@ -63,17 +66,29 @@ pub async fn create_table(
         condition::try_as_filter(client, outbox, condition, &statements).await?;
     }
     let made = client.batch_execute(&statements).await;
+    let schema = ident(&outbox.schema);
+    let role = ident(place.role);
     made.map_err(|error| match error.code() {
         Some(&SqlState::INVALID_SCHEMA_NAME) => stop!(
             Exit::Usage,
-            "schema {} of `outbox.table` does not exist in database {}: create it with `CREATE SCHEMA {}`",
+            "schema {} of `outbox.table` does not exist in database {}",
             outbox.schema,
-            place.database,
-            ident(&outbox.schema)
+            place.database
+        )
+        .with_fix(
+            ": ",
+            Fix::steps(FixId::CreateTableSchema)
+                .text("create it with ")
+                .sql(RunAs::DatabaseOwner, format!("CREATE SCHEMA {schema}")),
         )
         .into(),
         _ => unless_denied(error, &format!("create table {}", table(outbox)), || {
-            format!("let its owner create it, or `GRANT CREATE ON SCHEMA {} TO {}`", ident(&outbox.schema), ident(place.role))
+            Fix::steps(FixId::GrantCreateTable)
+                .text("let its owner create it, or ")
+                .sql(
+                    RunAs::TableOwner,
+                    format!("GRANT CREATE ON SCHEMA {schema} TO {role}"),
+                )
         }),
     })
 }
@@ -100,13 +115,23 @@ pub async fn make_publication(
     );
     let both = format!("{statement}; {comment}");
     client.batch_execute(&both).await.map_err(|error| {
-        unless_denied(error, &format!("create publication {}", names.publication), || {
-            format!(
-                "let the owner of {}, who also needs `GRANT CREATE ON DATABASE {}`, run `{statement}`, then run `walpost init` again",
-                names.listed(),
-                ident(place.database)
-            )
-        })
+        unless_denied(
+            error,
+            &format!("create publication {}", names.publication),
+            || {
+                let tables = names.listed();
+                let database = ident(place.database);
+                Fix::steps(FixId::CreatePublication)
+                    .text(&format!(
+                        "let the owner of {tables}, who also needs `GRANT CREATE ON DATABASE \
+                         {database}`, run "
+                    ))
+                    .sql(RunAs::TableOwner, &statement)
+                    .text(", then run ")
+                    .walpost("init")
+                    .text(" again")
+            },
+        )
     })
 }
 
@@ -116,26 +141,18 @@ pub async fn make_schema(
     recorded: Option<i32>,
     place: &Place<'_>,
 ) -> anyhow::Result<Option<String>> {
-    let rows = client
-        .query_typed(
-            "SELECT pg_catalog.pg_has_role(n.nspowner, 'USAGE') OR r.rolsuper, r.rolname::text
-             FROM pg_catalog.pg_namespace n JOIN pg_catalog.pg_roles r ON r.oid = n.nspowner WHERE n.nspname = 'walpost'",
-            &[],
-        )
-        .await
-        .map_err(explain)?;
-    let exists = !rows.is_empty();
-    if let Some(row) = rows.first()
-        && !row.try_get::<_, bool>(0)?
-    {
+    let owner = SchemaOwner::query(client).await?;
+    let exists = owner.is_some();
+    if let Some(owner) = owner.filter(|owner| !owner.is_us && !owner.is_superuser) {
         // Its owner could put functions into it, which would run with our rights.
-        let (owner, role): (String, _) = (row.try_get(1)?, ident(place.role));
-        return Err(stop!(
+        let stop = stop!(
             Exit::Error,
-            "schema walpost belongs to role {owner}, which could have this role run its code: run `walpost init` as {owner}. If no walpost \
-             runs as that role and you trust what is in the schema, you can instead give it to this role: `ALTER SCHEMA walpost OWNER TO {role}`"
-        )
-        .into());
+            "schema walpost belongs to role {}, which could have this role run its code",
+            owner.name
+        );
+        return Err(stop
+            .with_fix(": ", owner.fix("walpost init", place.role))
+            .into());
     }
     let from = match recorded {
         Some(version) => version,
@@ -154,15 +171,27 @@ pub async fn make_schema(
         let (doing, fix) = match (from, exists) {
             (0, false) => (
                 "create",
-                format!(
-                    "let a superuser or a member of {role} run `CREATE SCHEMA walpost AUTHORIZATION {role}`, then run `walpost init` again"
-                ),
+                Fix::steps(FixId::CreateSchema)
+                    .text(&format!("let a superuser or a member of {role} run "))
+                    .sql(
+                        RunAs::Superuser,
+                        format!("CREATE SCHEMA walpost AUTHORIZATION {role}"),
+                    )
+                    .text(", then run ")
+                    .walpost("init")
+                    .text(" again"),
             ),
             (0, true) => (
                 "create",
-                format!(
-                    "give the schema to this role: `ALTER SCHEMA walpost OWNER TO {role}`, then run `walpost init` again"
-                ),
+                Fix::steps(FixId::TakeOverSchema)
+                    .text("give the schema to this role: ")
+                    .sql(
+                        RunAs::Superuser,
+                        format!("ALTER SCHEMA walpost OWNER TO {role}"),
+                    )
+                    .text(", then run ")
+                    .walpost("init")
+                    .text(" again"),
             ),
             _ => (
                 "migrate",

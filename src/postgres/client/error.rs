@@ -6,12 +6,23 @@ use tokio_postgres::error::{DbError, SqlState};
 
 use super::{conninfo::ConnInfo, quote::ident};
 use crate::{
-    base::error::{Exit, Failure},
+    base::{
+        error::{Exit, Failure, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     stop,
 };
 
 /// Follows a statement that needs a superuser: the alternative on managed servers.
 pub const ON_MANAGED: &str = "; managed servers (RDS, Aurora, Cloud SQL, Azure) have their own command: `walpost docs platforms`";
+
+/// The fix for a missing privilege whose statement has none of its own.
+pub const ASK_CHECK: &str = "`walpost check` prints the missing grants";
+
+/// The server refused a statement for lack of a privilege.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct PermissionDenied(String);
 
 /// A login that failed.
 #[derive(Debug)]
@@ -94,16 +105,26 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
             "connect to PostgreSQL itself, not to a connection pooler: walpost needs sessions of its own",
         ),
         c if *c == SqlState::INSUFFICIENT_PRIVILEGE => {
-            let advice = match during {
-                During::Login => {
-                    format!("as its owner: GRANT CONNECT ON DATABASE {database} TO {user}")
-                }
-                During::ReplicationLogin => {
-                    format!("as a superuser: ALTER ROLE {user} REPLICATION{ON_MANAGED}")
-                }
-                During::Statement => format!("role {user} lacks the right"),
-            };
-            Failure::Stop(stop!(Exit::Error, "{}", text(&advice)))
+            let stop = Stop::new(Exit::Error, text(""));
+            Failure::Stop(match during {
+                During::Login => stop.with_fix(
+                    "; as its owner: ",
+                    Fix::steps(FixId::GrantConnect).sql(
+                        RunAs::DatabaseOwner,
+                        format!("GRANT CONNECT ON DATABASE {database} TO {user}"),
+                    ),
+                ),
+                During::ReplicationLogin => stop.with_fix(
+                    "; as a superuser: ",
+                    Fix::steps(FixId::GrantReplication)
+                        .sql(RunAs::Superuser, format!("ALTER ROLE {user} REPLICATION"))
+                        .text(ON_MANAGED),
+                ),
+                During::Statement => stop.with_fix(
+                    "; ",
+                    &format!("role {user} lacks the right, and {ASK_CHECK}"),
+                ),
+            })
         }
         c if *c == SqlState::TOO_MANY_CONNECTIONS => {
             let setting = match during {
@@ -169,7 +190,11 @@ pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
     let detail = db
         .detail()
         .map_or_else(String::new, |detail| format!(": {detail}"));
-    anyhow::anyhow!("{} ({}){detail}", db.message(), db.code().code())
+    let text = format!("{} ({}){detail}", db.message(), db.code().code());
+    if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE {
+        return PermissionDenied(text).into();
+    }
+    anyhow!(text)
 }
 
 /// Describes the error of a statement that has an event's data, without that data. The server's
@@ -209,17 +234,15 @@ pub fn without_data(error: &DbError) -> String {
 pub fn unless_denied(
     error: tokio_postgres::Error,
     doing: &str,
-    fix: impl FnOnce() -> String,
+    fix: impl FnOnce() -> Fix,
 ) -> anyhow::Error {
     let row_security = row_security_fix(&error, OUR_ROLE);
     match error.code() {
-        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
-            Exit::Error,
-            "cannot {doing}: {:#}; {}",
-            explain(error),
-            row_security.unwrap_or_else(fix)
-        )
-        .into(),
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+            stop!(Exit::Error, "cannot {doing}: {:#}", explain(error))
+                .with_fix("; ", row_security.unwrap_or_else(fix))
+                .into()
+        }
         Some(&SqlState::LOCK_NOT_AVAILABLE) => stop!(
             Exit::Grace,
             "cannot {doing}: another session holds the table for longer than --timeout"
@@ -234,10 +257,14 @@ pub const OUR_ROLE: &str = "<role of postgres.url>";
 
 /// Returns the repair if row security refused the statement. That error has the SQLSTATE of a
 /// missing right and its text may be translated, so the server's routine identifies it.
-pub fn row_security_fix(error: &tokio_postgres::Error, role: &str) -> Option<String> {
-    let routine = error.as_db_error()?.routine()?;
-    (routine == "check_enable_rls")
-        .then(|| format!("let a superuser run `ALTER ROLE {role} BYPASSRLS`"))
+pub fn row_security_fix(error: &tokio_postgres::Error, role: &str) -> Option<Fix> {
+    if error.as_db_error()?.routine()? != "check_enable_rls" {
+        return None;
+    }
+    let fix = Fix::steps(FixId::BypassRowSecurity)
+        .text("let a superuser run ")
+        .sql(RunAs::Superuser, format!("ALTER ROLE {role} BYPASSRLS"));
+    Some(fix.runnable_if(role != OUR_ROLE))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use tokio_postgres::{error::SqlState, types::Type};
 
 use super::{copy::Rows, reader::Reader, selection::Selection, table::Order};
 use crate::{
+    base::fix::Fix,
     core::{
         record::{
             column_types::{INT2, INT4, INT8},
@@ -256,9 +257,9 @@ async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
         .await
         .map_err(|error| {
             unless_denied(error, "read walpost.covered", || {
-                format!(
+                Fix::from(&format!(
                     "let its owner run `GRANT SELECT ON ALL TABLES IN SCHEMA walpost TO {OUR_ROLE}`"
-                )
+                ))
             })
         })?;
     let Some(row) = rows.first() else {

@@ -21,7 +21,7 @@ pub use self::{
 use self::{coverage::Coverage, hold::Hold};
 use super::{read_only, reader::Reader, table::Order};
 use crate::{
-    base::error::Exit,
+    base::{error::Exit, problem::Problem},
     config::{Config, Outbox},
     core::wal::position::Lsn,
     postgres::{
@@ -386,7 +386,7 @@ impl Cleaner {
 
 /// A foreign key that refers to the table: the server would change the other table, too, with the rights of its
 /// owner.
-pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
+pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<Problem>> {
     let text = "SELECT conrelid::pg_catalog.regclass::text, conname::text FROM pg_catalog.pg_constraint
         WHERE contype = 'f' AND confrelid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) LIMIT 1";
     let rows = client.query_typed(text, &[(&name, Type::TEXT)]).await;
@@ -395,8 +395,11 @@ pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<Str
         return Ok(None);
     };
     let (other, key): (String, String) = (row.try_get(0)?, row.try_get(1)?);
-    Ok(Some(format!(
-        "foreign key {key} of table {other} refers to {name}, so removing rows of {name} would change {other}: drop the foreign key, or set \
-         `cleanup.mode = \"none\"` and remove the rows of both yourself"
-    )))
+    let cause = format!(
+        "foreign key {key} of table {other} refers to {name}, so removing rows of \
+         {name} would change {other}"
+    );
+    let fix = "drop the foreign key, or set `cleanup.mode = \"none\"` and remove the rows of both \
+        yourself";
+    Ok(Some(Problem::new(cause, ": ", fix)))
 }

@@ -9,7 +9,10 @@ use tokio_postgres::{Client, Error, error::SqlState};
 
 use self::layout::Layout;
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     config::Delayed,
     core::record::path::Path,
     postgres::client::{
@@ -92,14 +95,26 @@ pub async fn create(client: &Client, delayed: &Delayed, role: &str) -> anyhow::R
         made.map_err(|error| match error.code() {
             Some(&SqlState::INVALID_SCHEMA_NAME) => stop!(
                 Exit::Usage,
-                "schema {schema} of `outbox.delayed` does not exist: create it with `CREATE SCHEMA {schema}`"
+                "schema {schema} of `outbox.delayed` does not exist"
+            )
+            .with_fix(
+                ": ",
+                Fix::steps(FixId::CreateTableSchema)
+                    .text("create it with ")
+                    .sql(RunAs::DatabaseOwner, format!("CREATE SCHEMA {schema}")),
             )
             .into(),
             _ => unless_denied(error, &format!("create table {name}"), || {
-                format!(
-                    "let the outbox's owner run what `walpost init --print-sql --as owner` prints, or `GRANT CREATE ON SCHEMA {schema} TO {}`",
-                    ident(role)
-                )
+                let role = ident(role);
+                Fix::steps(FixId::GrantCreateTable)
+                    .text(
+                        "let the outbox's owner run what `walpost init --print-sql --as owner` \
+                         prints, or ",
+                    )
+                    .sql(
+                        RunAs::TableOwner,
+                        format!("GRANT CREATE ON SCHEMA {schema} TO {role}"),
+                    )
             }),
         })?;
         let layout = Layout::query(client, delayed).await.map_err(explain)??;
@@ -143,7 +158,8 @@ pub fn explain_failure(error: Error, delayed: &Delayed, role: &str) -> anyhow::E
             anyhow::anyhow!("cannot {doing}: another session holds a lock on it, or in the outbox")
         }
         _ => unless_denied(error, &doing, || {
-            format!("`{}`", grants_sql(delayed, role).join(" "))
+            Fix::steps(FixId::GrantDelayed)
+                .sql(RunAs::TableOwner, grants_sql(delayed, role).join(" "))
         }),
     }
 }
@@ -244,7 +260,13 @@ pub async fn has_excluded_rows(
 fn missing(delayed: &Delayed) -> Stop {
     stop!(
         Exit::Usage,
-        "table {} of key delayed does not exist: run `walpost init --create-table`",
+        "table {} of key delayed does not exist",
         table(&delayed.table)
+    )
+    .with_fix(
+        ": ",
+        Fix::steps(FixId::CreateTable)
+            .text("run ")
+            .walpost("init --create-table"),
     )
 }

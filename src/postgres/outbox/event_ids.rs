@@ -3,6 +3,10 @@
 use std::{collections::HashSet, sync::Arc};
 
 use crate::{
+    base::{
+        fix::{Fix, FixId, RunAs},
+        problem::Problem,
+    },
     core::record::{
         column_types::{INT2, INT4, INT8, UUID},
         mapping::{Mapping, Role},
@@ -96,7 +100,7 @@ async fn sample_ids(
 pub async fn reuse_warnings(
     info: &ConnInfo,
     mappings: &[Arc<Mapping>],
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Vec<Problem>> {
     let client = Reader::connect(info, "walpost:recover").await?;
     let mut seen = HashSet::new();
     let mut warnings = Vec::new();
@@ -129,11 +133,19 @@ pub async fn reuse_warnings(
         if type_limit.is_some() {
             last = format!("greatest({last}, (SELECT max({}) FROM {table}))", ident(id));
         }
-        warnings.push(format!(
-            "A sequence fills the event ids of {table}. If a restore, a failover or a new table has set it back, new events get ids that \
-             were published, and consumers drop them. Before the application writes again, let the table's owner run \
-             `SELECT setval({name}, {last} + {jump})`. Add more if it may have gone back further"
-        ));
+        let cause = format!(
+            "A sequence fills the event ids of {table}. If a restore, a failover or a new \
+                 table has set it back, new events get ids that were published, and consumers \
+                 drop them"
+        );
+        let fix = Fix::steps(FixId::AdvanceSequence)
+            .text("Before the application writes again, let the table's owner run ")
+            .sql(
+                RunAs::TableOwner,
+                format!("SELECT setval({name}, {last} + {jump})"),
+            )
+            .text(". Add more if it may have gone back further");
+        warnings.push(Problem::new(cause, ". ", fix));
     }
     Ok(warnings)
 }

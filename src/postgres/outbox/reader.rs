@@ -13,7 +13,10 @@ use super::{
     table::{Order, OrderColumn, OutboxTable},
 };
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     core::record::{mapping::Mapping, path::Path, relation::Shape},
     postgres::{
         client::{
@@ -146,18 +149,27 @@ impl Reader {
         let role = ident(role);
         if let Some(fix) = row_security_fix(&error, &role) {
             let cause = explain(error);
-            return Err(stop!(
-                Exit::Error,
-                "cannot read the rows of {outbox}: {cause:#}; {fix}"
-            )
-            .into());
+            return Err(
+                stop!(Exit::Error, "cannot read the rows of {outbox}: {cause:#}")
+                    .with_fix("; ", fix)
+                    .into(),
+            );
         }
         Err(match error.code() {
             Some(&SqlState::INSUFFICIENT_PRIVILEGE) => stop!(
                 Exit::Error,
-                "cannot read the rows of {outbox}: {:#}; let its owner run `GRANT USAGE ON SCHEMA {schema} TO {role}; \
-                 GRANT SELECT ON {outbox} TO {role}`",
+                "cannot read the rows of {outbox}: {:#}",
                 explain(error)
+            )
+            .with_fix(
+                "; ",
+                Fix::steps(FixId::GrantRead).text("let its owner run ").sql(
+                    RunAs::TableOwner,
+                    format!(
+                        "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT SELECT ON {outbox} TO \
+                         {role}"
+                    ),
+                ),
             )
             .into(),
             _ => explain(error).context(format!("cannot read the rows of {outbox}")),

@@ -8,9 +8,10 @@ use tokio_postgres::{
 
 use super::backfill::{self, REQUEST, Request, Since, VISIBLE};
 use crate::{
+    base::fix::Fix,
     core::wal::position::Lsn,
     postgres::{
-        client::error::{explain, unless_denied},
+        client::error::{ASK_CHECK, explain, unless_denied},
         slot::{
             condition::has_new_filters,
             facts::{Names, SlotFacts},
@@ -276,7 +277,9 @@ pub(in crate::postgres) async fn execute(
 ) -> anyhow::Result<()> {
     client.query_typed(text, values).await.map_err(|error| {
         unless_denied(error, "write to schema walpost", || {
-            "its owner is another role: let that role run init, or `GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA walpost`".into()
+            Fix::from(&format!(
+                "its owner is another role: let that role run this command, or {ASK_CHECK}"
+            ))
         })
     })?;
     Ok(())

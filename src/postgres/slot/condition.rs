@@ -185,18 +185,20 @@ pub fn has_row_filters(version_num: i32, name: &TableName, condition: &str) -> R
     if Shard::is_in(condition) {
         return Err(stop!(
             Exit::Usage,
-            "a shard needs PostgreSQL 15 or later, whose publications have row filters, and the server is PostgreSQL {}: upgrade it, or \
-             remove `postgres.shard`",
+            "a shard needs PostgreSQL 15 or later, whose publications have row filters, and the \
+             server is PostgreSQL {}",
             version_num / 10_000
-        ));
+        )
+        .with_fix(": ", "upgrade it, or remove `postgres.shard`"));
     }
     Err(stop!(
         Exit::Usage,
-        "the key \"where\" of table {} needs PostgreSQL 15 or later, whose publications have row filters, and the server is \
-         PostgreSQL {}: upgrade it, or remove `where` and publish all rows",
+        "the key \"where\" of table {} needs PostgreSQL 15 or later, whose publications have row \
+         filters, and the server is PostgreSQL {}",
         table(name),
         version_num / 10_000
-    ))
+    )
+    .with_fix(": ", "upgrade it, or remove `where` and publish all rows"))
 }
 
 /// Only `CREATE PUBLICATION` knows what a row filter may contain, so this runs it and rolls it back. Where the role may
@@ -231,10 +233,15 @@ fn refused(name: &TableName, condition: &str, why: &str) -> Stop {
     if Shard::is_in(condition) {
         return stop!(
             Exit::Usage,
-            "PostgreSQL refuses the shard's condition ({condition}) as a row filter of table {}: {}; with shards, `key` must be a column of \
-             a built-in type such as text, uuid or bigint, or a path into a jsonb column, and `where` a valid row filter",
+            "PostgreSQL refuses the shard's condition ({condition}) as a row filter of table {}: \
+             {}",
             table(name),
             why.trim_end_matches('.')
+        )
+        .with_fix(
+            "; ",
+            "with shards, `key` must be a column of a built-in type such as text, uuid or bigint, \
+             or a path into a jsonb column, and `where` a valid row filter",
         );
     }
     // The server casts such a list as an array, which it does not allow in a row filter, and does not say so.
@@ -245,10 +252,16 @@ fn refused(name: &TableName, condition: &str, why: &str) -> Stop {
     };
     stop!(
         Exit::Usage,
-        "PostgreSQL refuses the condition ({condition}) as a row filter of table {}: {}; set `where` to a condition of the table's \
-         columns, constants, and built-in immutable operators and functions{cast}",
+        "PostgreSQL refuses the condition ({condition}) as a row filter of table {}: {}",
         table(name),
         why.trim_end_matches('.')
+    )
+    .with_fix(
+        "; ",
+        &format!(
+            "set `where` to a condition of the table's columns, constants, and built-in \
+             immutable operators and functions{cast}"
+        ),
     )
 }
 

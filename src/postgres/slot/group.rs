@@ -23,10 +23,17 @@ pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     };
     Err(stop!(
         Exit::Slot,
-        "slot {} was initialised with `postgres.group` {recorded:?}, and this configuration has {:?}: give each group a `postgres.slot` \
-         of its own, or set `postgres.group = {recorded:?}`. `walpost docs operations` says how a slot changes its group",
+        "slot {} was initialised with `postgres.group` {recorded:?}, and this configuration has \
+         {:?}",
         names.slot,
-        names.group,
+        names.group
+    )
+    .with_fix(
+        ": ",
+        &format!(
+            "give each group a `postgres.slot` of its own, or set `postgres.group = \
+             {recorded:?}`. `walpost docs operations` says how a slot changes its group"
+        ),
     ))
 }
 

@@ -8,6 +8,8 @@ use serde_json::Value;
 use crate::{
     base::{
         error::{Exit, Stop},
+        fix::{Fix, FixId, ManualAction, RunAs},
+        problem::Problem,
         table_name::TableName,
     },
     config::Shard,
@@ -16,7 +18,7 @@ use crate::{
         slot::{
             facts::{Names, Publication, Slot, SlotBookkeeping, SlotFacts},
             group,
-            outboxes::{former_tables, left_out},
+            outboxes::{former_tables, left_out, table_change},
             publication::{columns_are_there, covers, create_publication, wider},
             schema_version,
         },
@@ -47,7 +49,7 @@ pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
     possible_failover(facts, names)?;
     Ok(pressure(slot, names)
         .into_iter()
-        .chain(unsynchronised(facts, names))
+        .chain(unsynchronised(facts, names).map(|it| it.to_string()))
         .chain(wider(publication, names))
         .chain(changing(facts, names))
         .chain(rewritten(facts, names))
@@ -63,29 +65,32 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
     }
     let Some(record) = &facts.record else {
         if let Some((what, fix)) = forgotten_shard(facts, names) {
-            return Err(stop!(Exit::Slot, "{what}: {fix}"));
+            return Err(stop!(Exit::Slot, "{what}").with_fix(": ", &fix));
         }
         return Err(stop!(
             Exit::Slot,
-            "slot {slot} was never initialised in database {database}: run `walpost init`"
-        ));
+            "slot {slot} was never initialised in database {database}"
+        )
+        .with_fix(": ", Fix::init()));
     };
     group::check(facts, names)?;
     unfinished(record, slot)?;
+    not_in_old_database(facts, names)?;
     match &record.system_identifier {
         Some(was) if *was != facts.server.system_identifier => Err(stop!(
             Exit::Slot,
-            "slot {slot} was initialised on the cluster with system identifier {was}, this one has {}: the database was upgraded, restored \
-             or copied to another cluster, and it is unknown which rows were published. {}",
-            facts.server.system_identifier,
-            recover()
-        )),
+            "slot {slot} was initialised on the cluster with system identifier {was}, this one \
+             has {}: the database was upgraded, restored or copied to another cluster, and it is \
+             unknown which rows were published",
+            facts.server.system_identifier
+        )
+        .with_fix(". ", recover())),
         _ if record.is_foreign => Err(stop!(
             Exit::Slot,
-            "slot {slot} was initialised in another database: this one was restored or copied, and it is unknown which rows were \
-             published. {}",
-            recover()
-        )),
+            "slot {slot} was initialised in another database: this one was restored or copied, \
+             and it is unknown which rows were published"
+        )
+        .with_fix(". ", recover())),
         _ => Ok(record),
     }
 }
@@ -132,10 +137,12 @@ pub fn unfinished(record: &SlotBookkeeping, slot: &str) -> Result<(), Stop> {
         return Ok(());
     }
     let text = format!(
-        "slot {slot} is not ready (it is being created, or its creation was interrupted, state {state} in walpost.slot): run `walpost init` \
-         if that or `walpost recover --accept-gap` was interrupted, and `walpost recover` again if that was"
+        "slot {slot} is not ready (it is being created, or its creation was \
+         interrupted, state {state} in walpost.slot)"
     );
-    Err(Stop::new(Exit::Slot, Unfinished(text)))
+    let fix = "run `walpost init` if that or `walpost recover --accept-gap` was interrupted, and \
+        `walpost recover` again if that was";
+    Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix))
 }
 
 /// The slot is there, ours, and its WAL is.
@@ -160,13 +167,19 @@ pub fn slot<'a>(
         };
         return Err(stop!(
             Exit::Slot,
-            "{cause}. Rows committed after its position were not published. {}. Patroni drops a slot that is not in its `slots:` \
-             setting: see `walpost docs failover`",
-            recover()
+            "{cause}. Rows committed after its position were not published"
+        )
+        .with_fix(
+            ". ",
+            recover().text(
+                ". Patroni drops a slot that is not in its `slots:` setting: see \
+                 `walpost docs failover`",
+            ),
         ));
     };
+    not_in_old_database(facts, names)?;
     ours(slot, &facts.database, name)?;
-    without_two_phase(slot, name)?;
+    without_two_phase(slot, name).map_err(|stop| stop.with_fix(". ", recover()))?;
     if slot.is_invalidated() {
         let cause = match slot.invalidation_reason.as_deref() {
             Some("idle_timeout") => "the slot was idle longer than idle_replication_slot_timeout",
@@ -179,12 +192,50 @@ pub fn slot<'a>(
             .map_or_else(String::new, |lsn| format!(" after {lsn}"));
         return Err(stop!(
             Exit::Slot,
-            "slot {name} is lost: {cause}, and the server removed the WAL. Rows committed{at} were not \
-             published. {}",
-            recover()
-        ));
+            "slot {name} is lost: {cause}, and the server removed the WAL. Rows committed{at} \
+             were not published"
+        )
+        .with_fix(". ", recover()));
     }
     Ok(slot)
+}
+
+/// Returns the database that has the slot, if this one has only its record, as after a restore
+/// beside the original.
+pub fn old_database(facts: &SlotFacts) -> Option<&str> {
+    let theirs = facts.slot.as_ref()?.database.as_deref()?;
+    (facts.record.is_some() && theirs != facts.database).then_some(theirs)
+}
+
+/// Names the fixes for a restore and for a copy, because nothing shows which of them this database is.
+pub fn not_in_old_database(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let Some(theirs) = old_database(facts) else {
+        return Ok(());
+    };
+    let slot = &names.slot;
+    let database = &facts.database;
+    let fix = Fix::steps(FixId::DropSlotOfOldDatabase)
+        .text(&format!("If {database} replaces {theirs}, "))
+        .manual(ManualAction::StopPublisher)
+        .text(", drop the old slot with ")
+        .sql(RunAs::Walpost, drop_slot_sql(slot))
+        .text(", and run ")
+        .walpost("recover")
+        .text(&format!(
+            "; events that only {theirs} has are then lost, unless you drain it first. If \
+             {database} is a copy, `walpost uninstall` removes its record and leaves the slot; \
+             then choose another name (`postgres.slot`)"
+        ));
+    let stop = stop!(
+        Exit::Slot,
+        "slot {slot} belongs to database {theirs}, not to {database}, which was restored or \
+         copied with the slot's record"
+    );
+    Err(stop.with_fix(". ", fix))
+}
+
+pub fn drop_slot_sql(slot: &str) -> String {
+    format!("SELECT pg_drop_replication_slot({})", literal(slot))
 }
 
 /// The slot is one that pgoutput of this database can be read from.
@@ -193,16 +244,19 @@ pub fn ours(slot: &Slot, database: &str, name: &str) -> Result<(), Stop> {
     match (&slot.plugin, &slot.database) {
         (None, _) => Err(stop!(
             Exit::Slot,
-            "slot {name} is a physical slot, not a logical one with plugin pgoutput: {other}"
-        )),
+            "slot {name} is a physical slot, not a logical one with plugin pgoutput"
+        )
+        .with_fix(": ", other)),
         (Some(plugin), _) if plugin != "pgoutput" => Err(stop!(
             Exit::Slot,
-            "slot {name} has plugin {plugin}, not pgoutput: it belongs to another program; {other}"
-        )),
+            "slot {name} has plugin {plugin}, not pgoutput: it belongs to another program"
+        )
+        .with_fix("; ", other)),
         (_, Some(theirs)) if theirs != database => Err(stop!(
             Exit::Slot,
-            "slot {name} belongs to database {theirs}, not to {database}: {other}"
-        )),
+            "slot {name} belongs to database {theirs}, not to {database}"
+        )
+        .with_fix(": ", other)),
         _ => Ok(()),
     }
 }
@@ -214,9 +268,16 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
     }
     Err(stop!(
         Exit::Slot,
-        "slot {name} was created with two_phase, and walpost cannot read prepared transactions from it. If it is in use, `walpost recover` \
-         creates a new one; otherwise drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init`",
-        literal(name)
+        "slot {name} was created with two_phase, and walpost cannot read prepared transactions \
+         from it"
+    )
+    .with_fix(
+        ". ",
+        Fix::steps(FixId::ReplaceUnusableSlot)
+            .text("If no program reads it, drop it with ")
+            .sql(RunAs::Walpost, drop_slot_sql(name))
+            .text(", then ")
+            .walpost("init"),
     ))
 }
 
@@ -234,12 +295,20 @@ fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some(tables) = left_out(&former_tables(facts, names)) else {
         return Ok(());
     };
+    table_change::check(facts, names)?;
     Err(stop!(
         Exit::Slot,
-        "slot {} publishes {tables}, which this configuration lacks, so it would pass those events. {OWN_SLOT}. To stop publishing \
-         {tables}, drain the slot with the earlier configuration, remove the table from the publication, and run `walpost init \
-         --accept-publication`",
-        names.slot,
+        "slot {} publishes {tables}, which this configuration lacks, so it would pass those \
+         events",
+        names.slot
+    )
+    .with_fix(
+        ". ",
+        &format!(
+            "{OWN_SLOT}. To stop publishing {tables}, drain the slot with the earlier \
+             configuration, remove the table from the publication, and run `walpost init \
+             --accept-publication`"
+        ),
     ))
 }
 
@@ -252,24 +321,28 @@ pub const OWN_SLOT: &str = "If this is another service, give it a `postgres.slot
 pub struct MissingTableOrColumn(pub String);
 
 pub fn missing_table(outbox: &TableName) -> Stop {
-    let text = format!(
-        "table {} does not exist: set `outbox.table`, or let `walpost init --create-table` create it",
-        table(outbox)
-    );
-    Stop::new(Exit::Usage, MissingTableOrColumn(text))
+    let text = format!("table {} does not exist", table(outbox));
+    let fix = Fix::steps(FixId::CreateTable)
+        .text("set `outbox.table`, or let ")
+        .walpost("init --create-table")
+        .text(" create it");
+    Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
 }
 
 pub fn publication<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Publication, Stop> {
     facts.publication.as_ref().ok_or_else(|| {
+        let fix = Fix::steps(FixId::RecreatePublication)
+            .text("set `postgres.publication`, or create it with ")
+            .sql(RunAs::TableOwner, create_publication(names))
+            .text("; rows that were written without it are not in the stream");
+
         stop!(
             Exit::Slot,
-            "publication {} is missing in database {}: set `postgres.publication`, or create it with `{}`; rows that were written without \
-             it are not in the stream{}",
+            "publication {} is missing in database {}",
             names.publication,
-            facts.database,
-            create_publication(names),
-            after_repair(facts)
+            facts.database
         )
+        .with_fix(": ", after_repair(fix, facts))
     })
 }
 
@@ -288,46 +361,76 @@ pub fn unchanged(
     if let Some(after) = record.missed_after() {
         return Err(stop!(
             Exit::Slot,
-            "rows that were written after {after} are not in the stream: publication {} was missing then, or a table was unlogged. This \
-             slot cannot pass that position without losing them. {}",
-            names.publication,
-            recover()
-        ));
+            "rows that were written after {after} are not in the stream: publication {} was \
+             missing then, or a table was unlogged. This slot cannot pass that position without \
+             losing them",
+            names.publication
+        )
+        .with_fix(". ", recover()));
     }
     if let Some((rewritten, outbox)) = new_since(record, facts, names, REWRITTEN)
         && !is_streaming(facts, names)
     {
         return Err(stop!(
             Exit::Slot,
-            "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the slot. If it was UNLOGGED until then, rows \
-             that were written meanwhile are not in the WAL. Nothing after {after} is confirmed. If it never was, run `walpost init \
-             --accept-publication`; otherwise `walpost recover`, after which `walpost run` publishes its rows again",
+            "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the \
+             slot. If it was UNLOGGED until then, rows that were written meanwhile are not in the \
+             WAL. Nothing after {after} is confirmed",
             outbox = table(outbox),
-            after = after(slot),
+            after = after(slot)
+        )
+        .with_fix(
+            ". ",
+            Fix::steps(FixId::Recover)
+                .text(
+                    "If it never was, run `walpost init --accept-publication`; \
+                     otherwise ",
+                )
+                .walpost("recover")
+                .text(", after which `walpost run` publishes its rows again"),
         ));
     }
     if let Some((attached, outbox)) = new_since(record, facts, names, ATTACHED) {
         return Err(stop!(
             Exit::Slot,
-            "{attached} became a partition of table {}: PostgreSQL 14 does not stream its rows if it was written to before that. Nothing \
-             after {} is confirmed. If it was never written to before, run `walpost init --accept-publication`; otherwise `walpost \
-             recover`, after which `walpost run` publishes the rows of the gap again",
+            "{attached} became a partition of table {}: PostgreSQL 14 does not stream its rows if \
+             it was written to before that. Nothing after {} is confirmed",
             table(outbox),
-            after(slot),
+            after(slot)
+        )
+        .with_fix(
+            ". ",
+            Fix::steps(FixId::Recover)
+                .text(
+                    "If it was never written to before, run `walpost init \
+                     --accept-publication`; otherwise ",
+                )
+                .walpost("recover")
+                .text(", after which `walpost run` publishes the rows of the gap again"),
         ));
     }
     let today = facts.fingerprint().unwrap_or_default();
-    match &record.publication {
-        Some(was) if !is_same(was, &today) => Err(stop!(
-            Exit::Slot,
-            "publication {} has changed since init recorded it: it was altered, or dropped and created again, so rows may be missing from \
-             the stream. `walpost recover` repairs the slot, after which `walpost run` publishes the rows of the gap again; if you know that \
-             nothing is missing, `walpost init --accept-publication` only records the change. Nothing after {} is confirmed",
-            names.publication,
-            after(slot),
-        )),
-        _ => Ok(()),
+    if record
+        .publication
+        .as_ref()
+        .is_none_or(|was| is_same(was, &today))
+    {
+        return Ok(());
     }
+    table_change::check(facts, names)?;
+    let after = after(slot);
+    let fix = Fix::steps(FixId::Recover).walpost("recover").text(&format!(
+        " repairs the slot, after which `walpost run` publishes the rows of the gap again; if you \
+         know that nothing is missing, `walpost init --accept-publication` only records the \
+         change. Nothing after {after} is confirmed"
+    ));
+    let stop = stop!(
+        Exit::Slot,
+        "publication {} has changed since init recorded it: it was altered, or dropped and \
+         created again, so rows may be missing from the stream",
+        names.publication
+    );
+    Err(stop.with_fix(". ", fix))
 }
 
 /// A publisher reads the slot. It checks every few seconds that the tables are logged.
@@ -380,7 +483,7 @@ const REWRITTEN: &str = "rewritten";
 
 /// All else of a fingerprint stays as it was. What an earlier version did not
 /// record is not compared.
-fn is_same(recorded: &Value, today: &Value) -> bool {
+pub(super) fn is_same(recorded: &Value, today: &Value) -> bool {
     let (recorded, today) = (of_tables(recorded), of_tables(today));
     let same = |(was, now): (&Value, &Value)| match was.as_object() {
         Some(was) => was.iter().all(|(part, was)| {
@@ -392,7 +495,7 @@ fn is_same(recorded: &Value, today: &Value) -> bool {
 }
 
 /// A fingerprint of several tables is an array.
-fn of_tables(fingerprint: &Value) -> &[Value] {
+pub(super) fn of_tables(fingerprint: &Value) -> &[Value] {
     match fingerprint {
         Value::Array(tables) => tables,
         one => std::slice::from_ref(one),
@@ -455,17 +558,18 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         return Ok(());
     };
     let unless = if facts.parted >= Some(stands) {
-        " (A standby that was promoted before it received walpost's last record looks the same.)"
+        " (a standby that was promoted before it received walpost's last record looks the same)"
     } else {
         ""
     };
     Err(stop!(
         Exit::Slot,
-        "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost never confirmed a position after \
-         {reserved}. Rows committed in between are not in it.{unless} {recover}",
-        slot = names.slot,
-        recover = recover(),
-    ))
+        "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost \
+         never confirmed a position after {reserved}. Rows committed in between are not in \
+         it{unless}",
+        slot = names.slot
+    )
+    .with_fix(". ", recover()))
 }
 
 /// What keeps `run` from starting, or from going on. A publisher looks whether the slot was moved when it takes over, and
@@ -510,12 +614,12 @@ pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     }
     let reader = holder.and_then(|h| h.application.as_deref());
     let text = format!(
-        "the server treats the reader of slot {} as a synchronous standby, so commits wait for it: synchronous_standby_names is {:?}; {}",
-        names.slot,
-        facts.server.synchronous_standby_names,
-        name_real_standbys(reader.unwrap_or("ours")),
+        "the server treats the reader of slot {} as a synchronous standby, so commits wait for \
+         it: synchronous_standby_names is {:?}",
+        names.slot, facts.server.synchronous_standby_names,
     );
-    Err(Stop::new(Exit::Slot, WaitedFor(text)))
+    let fix = name_real_standbys(reader.unwrap_or("ours"));
+    Err(Stop::new(Exit::Slot, WaitedFor(text)).with_fix("; ", &fix))
 }
 
 /// A failover slot is asked for where there are such slots.
@@ -525,9 +629,11 @@ pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     }
     Err(stop!(
         Exit::Usage,
-        "postgres.failover_slot (or --failover) needs PostgreSQL 17 or later, and the server is {}: set failover_slot = false",
+        "postgres.failover_slot (or --failover) needs PostgreSQL 17 or later, and the server is \
+         {}",
         facts.server.version
-    ))
+    )
+    .with_fix(": ", "set failover_slot = false"))
 }
 
 /// A failover slot is asked for, and the one that is there is none.
@@ -536,13 +642,18 @@ pub fn lacks_failover(facts: &SlotFacts, names: &Names) -> bool {
     names.failover && slot.is_some_and(|slot| slot.failover == Some(false))
 }
 
-pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<String> {
+pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<Problem> {
     lacks_failover(facts, names).then(|| {
-        format!(
-            "postgres.failover_slot is set, but slot {} is not a failover slot, so a promoted standby will not have it: stop the publisher \
-             and run `walpost init`",
+        let cause = format!(
+            "postgres.failover_slot is set, but slot {} is not a failover slot, so a promoted \
+             standby will not have it",
             names.slot
-        )
+        );
+        let fix = Fix::steps(FixId::EnableFailover)
+            .manual(ManualAction::StopPublisher)
+            .text(" and run ")
+            .walpost("init");
+        Problem::new(cause, ": ", fix)
     })
 }
 
@@ -587,19 +698,29 @@ pub fn pressure(slot: &Slot, names: &Names) -> Option<String> {
     }
 }
 
-/// The step that follows the repair of a publication, as the end of a message. Before `init` there is none.
-pub fn after_repair(facts: &SlotFacts) -> &'static str {
-    if facts.record.as_ref().is_some_and(|r| r.state == "ready") {
-        ". Then run `walpost recover`, or `walpost init --accept-publication` if no event is missing"
-    } else {
-        ""
+/// Appends the step that follows the repair of a publication. Before `init` there is none.
+pub fn after_repair(fix: Fix, facts: &SlotFacts) -> Fix {
+    if !is_ready(facts) {
+        return fix;
     }
+    fix.text(". Then run ")
+        .walpost("recover")
+        .text(", or `walpost init --accept-publication` if no event is missing")
+}
+
+pub fn is_ready(facts: &SlotFacts) -> bool {
+    facts.record.as_ref().is_some_and(|r| r.state == "ready")
 }
 
 /// What can be done when the slot's position is gone for good.
-pub fn recover() -> &'static str {
-    "Run `walpost recover`, which repairs the slot; `walpost run` then publishes the rows of the gap again. \
-     `walpost recover --dry-run` counts them"
+pub fn recover() -> Fix {
+    Fix::steps(FixId::Recover)
+        .text("Run ")
+        .walpost("recover")
+        .text(
+            ", which repairs the slot; `walpost run` then publishes the rows of the gap again. \
+             `walpost recover --dry-run` counts them",
+        )
 }
 
 /// The last resort for WAL that the server cannot read, with its cost.

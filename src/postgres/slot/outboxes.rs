@@ -1,5 +1,7 @@
 //! Compares the tables of the configuration with those that the slot was recorded to publish.
 
+pub(super) mod table_change;
+
 use std::collections::HashSet;
 
 use super::facts::{Names, SlotFacts};

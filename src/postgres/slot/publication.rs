@@ -3,7 +3,10 @@
 use tokio_postgres::{Client, Error, types::Type};
 
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     config::Shard,
     core::{
         record::path::{column_of, is_malformed},
@@ -16,8 +19,9 @@ use crate::{
             facts::{
                 Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table, TableFacts,
             },
-            health::{MissingTableOrColumn, after_repair, has_kept_coverage, recover},
+            health::{MissingTableOrColumn, after_repair, has_kept_coverage, is_ready, recover},
             origin::is_foreign,
+            outboxes::table_change::TableChange,
         },
     },
     stop,
@@ -71,7 +75,7 @@ pub fn covers_table(
         version_num: facts.server.version_num,
         facts,
     };
-    coverage.is_whole(after_repair(facts))?;
+    coverage.is_whole(names)?;
     coverage.has_our_filter(&found.condition, names)
 }
 
@@ -103,25 +107,33 @@ pub async fn former_name(client: &Client, names: &Names) -> Result<Option<String
 fn all_in_the_log(facts: &SlotFacts, found: &Table, outbox: &Outbox) -> Result<(), Stop> {
     let outbox = table(&outbox.table);
     if !found.unlogged.is_empty() {
-        let alter = |name: &String| format!("`ALTER TABLE {name} SET LOGGED`");
+        let alter = |name: &String| format!("ALTER TABLE {name} SET LOGGED");
+        let statements = Vec::from_iter(found.unlogged.iter().map(alter));
+        let mut fix = Fix::steps(FixId::SetLogged).sql(RunAs::TableOwner, statements.join("; "));
+        if is_ready(facts) {
+            fix = fix
+                .text(". ")
+                .walpost("recover")
+                .text(" then publishes the rows that it has");
+        }
         let text = format!(
-            "rows of {} are not in the WAL, so they are never published (table {outbox}): {}. `walpost recover` then publishes the rows \
-             that it has",
-            found.unlogged.join(", "),
-            found
-                .unlogged
-                .iter()
-                .map(alter)
-                .collect::<Vec<_>>()
-                .join(", ")
+            "rows of {} are not in the WAL, so they are never published (table {outbox})",
+            found.unlogged.join(", ")
         );
-        return Err(Stop::new(Exit::Slot, Unlogged(text)));
+        return Err(Stop::new(Exit::Slot, Unlogged(text)).with_fix(": ", fix));
     }
     if let Some(foreign) = found.foreign.first() {
         return Err(stop!(
             Exit::Slot,
-            "partition {foreign} of {outbox} is a foreign table, whose rows are not in this server's WAL and are never published: `ALTER \
-             TABLE {outbox} DETACH PARTITION {foreign}`"
+            "partition {foreign} of {outbox} is a foreign table, whose rows are not in this \
+             server's WAL and are never published"
+        )
+        .with_fix(
+            ": ",
+            Fix::steps(FixId::DetachForeignPartition).sql(
+                RunAs::TableOwner,
+                format!("ALTER TABLE {outbox} DETACH PARTITION {foreign}"),
+            ),
         ));
     }
     let is_configured =
@@ -134,8 +146,17 @@ fn all_in_the_log(facts: &SlotFacts, found: &Table, outbox: &Outbox) -> Result<(
         None => Ok(()),
         Some(Child { name, .. }) => Err(stop!(
             Exit::Slot,
-            "table {name} inherits from {outbox}, but the server streams its rows as those of another table, so they are not published: \
-             give it an `[[outbox]]` of its own, or `ALTER TABLE {name} NO INHERIT {outbox}`"
+            "table {name} inherits from {outbox}, but the server streams its rows as those of \
+             another table, so they are not published"
+        )
+        .with_fix(
+            ": ",
+            Fix::steps(FixId::Disinherit)
+                .text("give it an `[[outbox]]` of its own, or ")
+                .sql(
+                    RunAs::TableOwner,
+                    format!("ALTER TABLE {name} NO INHERIT {outbox}"),
+                ),
         )),
     }
 }
@@ -153,10 +174,10 @@ struct Coverage<'a> {
 
 impl Coverage<'_> {
     /// Names a fault of the publication with its repair, unless that would change what other slots read.
-    fn refuse(&self, fault: &str, repair: &str) -> Result<(), Stop> {
+    fn refuse(&self, fault: &str, repair: Fix) -> Result<(), Stop> {
         let name = self.name;
         let Some(readers) = &self.facts.publication_readers else {
-            return Err(stop!(Exit::Slot, "{fault}: {repair}"));
+            return Err(stop!(Exit::Slot, "{fault}").with_fix(": ", repair));
         };
         let then = if self.facts.record.is_some() {
             "create the publication that `walpost status` then prints"
@@ -165,12 +186,15 @@ impl Coverage<'_> {
         };
         Err(stop!(
             Exit::Slot,
-            "{fault}. Do not change publication {name}, because slot {readers} reads it: set `postgres.publication` to a new name, and {then}"
+            "{fault}. Do not change publication {name}, because slot {readers} reads it"
+        )
+        .with_fix(
+            ": ",
+            &format!("set `postgres.publication` to a new name, and {then}"),
         ))
     }
 
-    /// `then` ends each message that names a repair of the publication.
-    fn is_whole(&self, then: &str) -> Result<(), Stop> {
+    fn is_whole(&self, names: &Names) -> Result<(), Stop> {
         let Coverage {
             publication,
             published,
@@ -181,33 +205,52 @@ impl Coverage<'_> {
         let outbox = &self.outbox.table;
         let (alter, outbox) = (format!("ALTER PUBLICATION {}", ident(name)), table(outbox));
         let missed = "rows that were written meanwhile are not in the stream";
+        let then = |fix: Fix| after_repair(fix, self.facts);
         self.has_no_exceptions()?;
         if !publication.insert {
-            return Err(stop!(
-                Exit::Slot,
-                "publication {name} leaves out inserts: `{alter} SET (publish = 'insert')`; {missed}{then}"
-            ));
+            let fix = Fix::steps(FixId::PublishInserts)
+                .sql(
+                    RunAs::TableOwner,
+                    format!("{alter} SET (publish = 'insert')"),
+                )
+                .text(&format!("; {missed}"));
+            return Err(stop!(Exit::Slot, "publication {name} leaves out inserts")
+                .with_fix(": ", then(fix)));
         }
         if !published.names_table && !published.names_root {
             let fault = format!("publication {name} does not cover table {outbox}");
-            let repair = format!("`{}`; {missed}{then}", self.add_table());
-            if self.must_narrow() {
-                return self.refuse(&fault, &repair);
+            if let Some(change) = TableChange::find(self.facts, names) {
+                return Err(stop!(Exit::Slot, "{fault}").with_fix(". ", change.fix()));
             }
-            return Err(stop!(Exit::Slot, "{fault}: {repair}"));
+            let repair = then(
+                Fix::steps(FixId::AddTable)
+                    .sql(RunAs::TableOwner, self.add_table())
+                    .text(&format!("; {missed}")),
+            );
+            if self.must_narrow() {
+                return self.refuse(&fault, repair);
+            }
+            return Err(stop!(Exit::Slot, "{fault}").with_fix(": ", repair));
         }
         if found.kind == 'p' && !publication.via_root {
             return self.refuse(
-                &format!("table {outbox} is partitioned and publication {name} publishes its partitions under their own names"),
-                &format!("`{alter} SET (publish_via_partition_root = true)`{then}"),
+                &format!(
+                    "table {outbox} is partitioned and publication {name} publishes its \
+                     partitions under their own names"
+                ),
+                then(Fix::steps(FixId::PublishViaRoot).sql(
+                    RunAs::TableOwner,
+                    format!("{alter} SET (publish_via_partition_root = true)"),
+                )),
             );
         }
         if found.partition && publication.via_root && published.names_root {
             return Err(stop!(
                 Exit::Slot,
-                "table {outbox} is a partition and publication {name} publishes its rows under the \
-             partitioned table's name: set `outbox.table` to that table"
-            ));
+                "table {outbox} is a partition and publication {name} publishes its rows under \
+                 the partitioned table's name"
+            )
+            .with_fix(": ", "set `outbox.table` to that table"));
         }
         let left_out: Vec<_> = match &published.columns {
             Some(list) => self
@@ -221,7 +264,10 @@ impl Coverage<'_> {
             let lacks = left_out.join(", ");
             return self.refuse(
                 &format!("publication {name} has a column list on table {outbox} without {lacks}"),
-                &format!("`{}`{then}", self.add_table_again()),
+                then(
+                    Fix::steps(FixId::RemoveColumnList)
+                        .sql(RunAs::TableOwner, self.add_table_again()),
+                ),
             );
         }
         self.generated_are_published()
@@ -260,33 +306,52 @@ impl Coverage<'_> {
             let Some(filter) = filter else {
                 return Ok(());
             };
-            let repair = self.add_table_again();
+            let repair = Fix::steps(FixId::RemoveRowFilter)
+                .sql(RunAs::TableOwner, self.add_table_again())
+                .text(
+                    "; or, if only those rows are events, set `where` in its `[[outbox]]` to \
+                     the filter",
+                );
             return self.refuse(
                 &format!("publication {name} has the row filter {filter} on table {outbox}, so rows are left out silently"),
-                &format!("`{repair}`; or, if only those rows are events, set `where` in its `[[outbox]]` to the filter"),
+                repair,
             );
         };
         let schemas = self.published.fingerprint["schemas"].as_array();
         if self.publication.all_tables || schemas.is_some_and(|schemas| !schemas.is_empty()) {
             return Err(stop!(
                 Exit::Slot,
-                "publication {name} has all tables of the database or of a schema, so the server applies no row filter to table \
-                 {outbox}: set `postgres.publication` to a publication FOR TABLE {} WITH (publish = 'insert'), then run `walpost init`, \
-                 or `walpost recover` if the slot was initialised before",
-                with_filter(self.outbox)
+                "publication {name} has all tables of the database or of a schema, so the server \
+                 applies no row filter to table {outbox}"
+            )
+            .with_fix(
+                ": ",
+                &format!(
+                    "set `postgres.publication` to a publication FOR TABLE {} WITH (publish = \
+                     'insert'), then run `walpost init`, or `walpost recover` if the slot was \
+                     initialised before",
+                    with_filter(self.outbox)
+                ),
             ));
         }
         if *compared == Compared::Same {
             return Ok(());
         }
         let has = filter.map_or("no row filter".into(), |f| format!("the row filter {f}"));
-        let then = if facts.record.is_none() {
-            "`walpost init`"
+        let fix = Fix::steps(FixId::SetRowFilter)
+            .sql(RunAs::TableOwner, self.add_table_again())
+            .text(", then ");
+        let fix = if facts.record.is_none() {
+            fix.walpost("init")
         } else if has_kept_coverage(facts, names) {
-            "`walpost init --accept-publication`. The new filter applies to rows that are inserted after that transaction"
+            fix.walpost("init --accept-publication")
+                .text(". The new filter applies to rows that are inserted after that transaction")
         } else {
-            "`walpost recover`, because the publication was changed and may have left events out. If that change was meant, set \
-             `where` to its filter instead and run `walpost init --accept-publication`"
+            fix.walpost("recover").text(
+                ", because the publication was changed and may have left events out. If \
+                     that change was meant, set `where` to its filter instead and run `walpost \
+                     init --accept-publication`",
+            )
         };
         let unless = if Shard::is_in(condition) && facts.record.is_some() {
             ". Do not change `key` this way, as rows would belong to no shard meanwhile: see `walpost docs shards`"
@@ -295,7 +360,7 @@ impl Coverage<'_> {
         };
         self.refuse(
             &format!("publication {name} has {has} on table {outbox}, but the configuration says where ({condition})"),
-            &format!("`{}`, then {then}{unless}", self.add_table_again()),
+            fix.text(unless),
         )
     }
 
@@ -317,10 +382,13 @@ impl Coverage<'_> {
                  which would lose events"
             )
         };
-        Err(stop!(
-            Exit::Slot,
-            "publication {name} {cause}: set `postgres.publication` to a publication FOR TABLE {outbox}, or to a new name, then run \
-             `walpost init`, or `walpost recover` if the slot was initialised before"
+        Err(stop!(Exit::Slot, "publication {name} {cause}").with_fix(
+            ": ",
+            &format!(
+                "set `postgres.publication` to a publication FOR TABLE {outbox}, or to a new \
+                 name, then run `walpost init`, or `walpost recover` if the slot was initialised \
+                 before"
+            ),
         ))
     }
 
@@ -355,18 +423,34 @@ impl Coverage<'_> {
                 "s" if publication.generated || listed => {}
                 "s" if *version_num >= 180_000 => {
                     let (ours, quoted) = (self.name, ident(self.name));
+                    let fix = Fix::steps(FixId::PublishGeneratedColumns)
+                        .sql(
+                            RunAs::TableOwner,
+                            format!(
+                                "ALTER PUBLICATION {quoted} SET (publish_generated_columns = \
+                                 stored)"
+                            ),
+                        )
+                        .text("; rows that were written meanwhile lack it");
                     return self.refuse(
                         &format!("column {name} of table {outbox} is generated, and publication {ours} leaves such columns out"),
-                        &format!("`ALTER PUBLICATION {quoted} SET (publish_generated_columns = stored)`; rows that were written meanwhile lack it"),
+                        fix,
                     );
                 }
                 _ => {
                     return Err(stop!(
                         Exit::Slot,
-                        "column {name} of table {outbox} is mapped and generated, and this server does not publish such a column: \
-                     make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} DROP EXPRESSION` (stored ones only) and \
-                     let the application write it",
-                        ident(name)
+                        "column {name} of table {outbox} is mapped and generated, and this server \
+                         does not publish such a column"
+                    )
+                    .with_fix(
+                        ": ",
+                        &format!(
+                            "make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} \
+                             DROP EXPRESSION` (stored ones only) and let the application write \
+                             it",
+                            ident(name)
+                        ),
                     ));
                 }
             }
@@ -392,20 +476,28 @@ pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
     if let Some(name) = missing.iter().find(|name| is_malformed(name)) {
         return Err(stop!(
             Exit::Usage,
-            "table {outbox} has no column {name}, and that is no path: write `column->field->field`, without casts or parentheses"
+            "table {outbox} has no column {name}, and that is no path"
+        )
+        .with_fix(
+            ": ",
+            "write `column->field->field`, without casts or parentheses",
         ));
     }
-    let text = match missing.as_slice() {
+    let (text, fix) = match missing.as_slice() {
         [] => return Ok(()),
-        [one] => format!(
-            "table {outbox} has no column {one}, which is mapped: add it, or map another one in its `[[outbox]]`"
+        [one] => (
+            format!("table {outbox} has no column {one}, which is mapped"),
+            "add it, or map another one in its `[[outbox]]`",
         ),
-        more => format!(
-            "table {outbox} has no columns {}, which are mapped: add them, or map others in its `[[outbox]]`",
-            more.join(", ")
+        more => (
+            format!(
+                "table {outbox} has no columns {}, which are mapped",
+                more.join(", ")
+            ),
+            "add them, or map others in its `[[outbox]]`",
         ),
     };
-    Err(Stop::new(Exit::Usage, MissingTableOrColumn(text)))
+    Err(Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix))
 }
 
 /// The publication carries more than it must.
@@ -418,22 +510,7 @@ pub fn wider(publication: &Publication, names: &Names) -> Vec<String> {
              they are read and ignored"
         ));
     }
-    let more: Vec<_> = [
-        ("update", publication.update),
-        ("delete", publication.delete),
-        ("truncate", publication.truncate),
-    ]
-    .into_iter()
-    .filter_map(|(verb, on)| on.then_some(verb))
-    .collect();
-    if !more.is_empty() {
-        warnings.push(format!(
-            "publication {name} publishes {} too, which walpost ignores, and with update or delete a table without primary key refuses \
-             those: unless another program needs them, run `ALTER PUBLICATION {} SET (publish = 'insert')`",
-            more.join(", "),
-            ident(name)
-        ));
-    }
+
     warnings
 }
 

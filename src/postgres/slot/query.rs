@@ -12,10 +12,15 @@ use tokio_postgres::{
 use super::{
     condition,
     facts::{Names, SlotFacts, can_decode},
-    origin, position, publication, schema_version,
+    origin,
+    outboxes::{former_tables, table_change},
+    position, publication, schema_version,
     timeline::TIMELINE,
 };
-use crate::postgres::client::{error::unless_denied, quote::ident, sql::FromJson};
+use crate::{
+    base::fix::{Fix, FixId, RunAs},
+    postgres::client::{error::unless_denied, quote::ident, sql::FromJson},
+};
 
 /// [`facts`] for a command that ends when it may not look.
 pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::Result<SlotFacts> {
@@ -30,13 +35,22 @@ pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::
     let doing = format!("read the state of slot {}", names.slot);
     Err(unless_denied(error, &doing, || {
         if let Some(grant) = grant {
-            return format!("let a superuser run `{grant}` in this database");
+            return Fix::steps(FixId::GrantSystemFunctions)
+                .text("let a superuser run ")
+                .sql(RunAs::Superuser, grant)
+                .text(" in this database");
         }
         let role = ident(role);
-        format!(
-            "connect as the role that ran init, or let it run `GRANT USAGE ON SCHEMA walpost TO {role}; \
-             GRANT SELECT ON walpost.meta, walpost.slot, walpost.timeline, walpost.backfill TO {role}`"
-        )
+        Fix::steps(FixId::GrantStatus)
+            .text("connect as the role that ran init, or let it run ")
+            .sql(
+                RunAs::SchemaOwner,
+                format!(
+                    "GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT ON walpost.meta, \
+                     walpost.slot, walpost.timeline, walpost.backfill TO {role}"
+                ),
+            )
+            .text("; `walpost check` then prints what else a publisher needs")
     }))
 }
 
@@ -87,7 +101,12 @@ pub async fn facts_in(
     facts.is_changing = variant.is_changing;
     condition::compare_all(client, names, &mut facts).await?;
     origin::set_aside(&mut facts);
-    if variant.has_record && publication::covers(&facts, names).is_err() {
+    let former = former_tables(&facts, names);
+    if !former.is_empty() {
+        facts.former_in_publication =
+            table_change::query_listed(client, &names.publication, &former).await?;
+    }
+    if variant.has_record && (!former.is_empty() || publication::covers(&facts, names).is_err()) {
         facts.publication_readers = publication::readers(client, names).await?;
     }
     Ok(facts)

@@ -1,7 +1,10 @@
 //! The `walpost` schema: its version and the statements that bring it there.
 
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId},
+    },
     stop,
 };
 
@@ -79,18 +82,22 @@ pub fn check(found: i32, database: &str) -> Result<(), Stop> {
         return Ok(());
     }
     let what = if can_migrate(found) {
-        "run `walpost init`, which migrates it"
+        Fix::steps(FixId::Migrate)
+            .text("run ")
+            .walpost("init")
+            .text(", which migrates it")
     } else if found > VERSION {
-        "use a newer walpost"
+        "use a newer walpost".into()
     } else {
         "no release had that version; publish its dead letters with the build that made it, then `DROP SCHEMA walpost CASCADE` and \
-         `walpost init`, which keeps the slot"
+         `walpost init`, which keeps the slot".into()
     };
     Err(stop!(
         Exit::Usage,
-        "schema walpost in database {database} has {}, this walpost works with version {VERSION}: {what}",
+        "schema walpost in database {database} has {}, this walpost works with version {VERSION}",
         name(found)
-    ))
+    )
+    .with_fix(": ", what))
 }
 
 /// Returns the one transaction that brings schema `walpost` from a version (0: none) to the last one of

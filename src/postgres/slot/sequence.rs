@@ -8,6 +8,10 @@ use tokio_postgres::{Client, Error, error::SqlState};
 
 use super::position;
 use crate::{
+    base::{
+        fix::{Fix, FixId, ManualAction, RunAs},
+        problem::Problem,
+    },
     core::RESERVE,
     postgres::client::{
         error::explain,
@@ -36,15 +40,21 @@ pub async fn provide(client: &Client, new_slot: Option<&str>) -> anyhow::Result<
 }
 
 /// Returns a warning with its fix if `role`, the session's own, cannot use the sequence of `slot`.
-pub async fn warning(client: &Client, slot: &str, role: &str) -> Result<Option<String>, Error> {
+pub async fn warning(client: &Client, slot: &str, role: &str) -> Result<Option<Problem>, Error> {
     let name = position::sequence(slot);
     let text = format!("SELECT pg_catalog.has_sequence_privilege('{name}', 'UPDATE') FROM {name}");
-    let init = "run `walpost init` as the owner of schema walpost";
-    let grant = format!(
-        "let its owner run `GRANT SELECT, UPDATE ON {name} TO {}`",
-        ident(role)
-    );
-    let denied = ("is not granted to this role", grant.as_str());
+    let init = Fix::steps(FixId::CreateSequence)
+        .text("run ")
+        .walpost("init")
+        .text(" as the owner of schema walpost");
+    let role = ident(role);
+    let grant = Fix::steps(FixId::GrantSequence)
+        .text("let its owner run ")
+        .sql(
+            RunAs::SchemaOwner,
+            format!("GRANT SELECT, UPDATE ON {name} TO {role}"),
+        );
+    let denied = ("is not granted to this role", grant);
     let (cause, fix) = match client.query_typed(&text, &[]).await {
         Ok(rows) if rows.is_empty() => ("was damaged by a promotion, so pg_dump fails", init),
         Ok(rows) if rows[0].try_get(0)? => return Ok(None),
@@ -53,9 +63,11 @@ pub async fn warning(client: &Client, slot: &str, role: &str) -> Result<Option<S
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => ("is missing", init),
         Err(error) => return Err(error),
     };
-    Ok(Some(format!(
-        "sequence {name} {cause}. Without it, a move of slot {slot} by less than {} MiB after an unclean stop goes unnoticed: {fix}, \
-         then restart the publisher",
+    let cause = format!(
+        "sequence {name} {cause}. Without it, a move of slot {slot} by less than {} MiB after an \
+         unclean stop goes unnoticed",
         RESERVE >> 20
-    )))
+    );
+    let fix = fix.text(", then ").manual(ManualAction::RestartPublisher);
+    Ok(Some(Problem::new(cause, ": ", fix)))
 }

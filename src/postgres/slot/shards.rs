@@ -10,6 +10,7 @@ use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
+    base::fix::{Fix, FixId},
     config::Shard,
     core::wal::position::Lsn,
     postgres::{
@@ -252,25 +253,30 @@ impl Peers {
     }
 
     /// Returns what is wrong and the fix, if shards of our layout have no slot.
-    pub fn missing_shards(&self) -> Option<(String, String)> {
+    pub fn missing_shards(&self) -> Option<(String, Fix)> {
         let missing = self.missing();
         if let Some(shard) = missing.iter().find(|shard| self.recorded.contains(shard)) {
             let what = format!(
                 "the slot of shard {shard} was recorded before a table was replaced or added, so those rows are not published"
             );
-            return Some((what, format!("run `walpost status --shard {shard}`")));
+            return Some((
+                what,
+                Fix::from(&format!("run `walpost status --shard {shard}`")),
+            ));
         }
         let first = missing.first()?;
         let listed: Vec<_> = missing.iter().map(Shard::to_string).collect();
+        let run = Fix::steps(FixId::InitShard).text("run ");
         let mut fix = match (self.init_options(), self.published_since()) {
-            (Some(options), _) => format!("run `walpost init {options} --shard {first}`"),
-            (None, None) => format!("run `walpost init --shard {first}`"),
-            (None, Some(since)) => format!(
-                "run `walpost init --shard {first}` and `walpost recover --since {since} --shard {first}`"
-            ),
+            (Some(options), _) => run.walpost(&format!("init {options} --shard {first}")),
+            (None, None) => run.walpost(&format!("init --shard {first}")),
+            (None, Some(since)) => run
+                .walpost(&format!("init --shard {first}"))
+                .text(" and ")
+                .walpost(&format!("recover --since {since} --shard {first}")),
         };
         if missing.len() > 1 {
-            fix += ", and the same for the others";
+            fix = fix.text(", and the same for the others");
         }
         let what = format!(
             "no slot is recorded for shard {}, so those rows are not published",

@@ -35,7 +35,8 @@ pub fn is_table(found: &Table, outbox: &TableName) -> Result<(), Stop> {
 pub fn no_table(outbox: &TableName) -> Stop {
     stop!(
         Exit::Usage,
-        "{} is not a table, so it has no rows in the WAL: set `outbox.table`",
+        "{} is not a table, so it has no rows in the WAL",
         table(outbox)
     )
+    .with_fix(": ", "set `outbox.table`")
 }

@@ -20,7 +20,10 @@ use super::{
     tools::Tools,
 };
 use crate::{
-    base::finding::{Findings, Then},
+    base::{
+        finding::{Findings, Then},
+        fix::{Fix, FixId},
+    },
     config::{Config, RabbitMq},
     core::sink::{
         ClosureKind,
@@ -173,11 +176,11 @@ impl Routes<'_> {
             && let Some((kind, text)) = self.obstacle("", queue, true).await?
         {
             let fix = match kind {
-                ClosureKind::Denied => self.tools.permit(""),
-                _ => self.tools.declare_queue(queue),
+                ClosureKind::Denied => Fix::from(&format!("`{}`", self.tools.permit(""))),
+                _ => Fix::steps(FixId::DeclareQueue).command(self.tools.declare_queue(queue)),
             };
             let message = format!("queue {queue} (dead_letters.topic) takes no copies: {text}");
-            findings.fail("rabbitmq.queue", queue, message, &format!("`{fix}`"));
+            findings.fail("rabbitmq.queue", queue, message, fix);
         }
         Ok(())
     }
@@ -241,15 +244,18 @@ impl Routes<'_> {
             _ => "rabbitmq.exchange",
         };
         let message = format!("{route}: its events would wait: {text}");
-        let fix = if refuses_routing_key(&text) {
-            permit_keys
-        } else {
-            fix(kind)
+        let open = |id| Fix::steps(id).command(self.tools.open(topic, kind).unwrap_or_default());
+        // A command for permissions replaces the present ones, so the operator has to adapt it.
+        let fix = match kind {
+            _ if refuses_routing_key(&text) => Fix::from(&permit_keys),
+            ClosureKind::Missing => open(FixId::DeclareExchange),
+            ClosureKind::Unbound => open(FixId::DeclareQueue),
+            _ => Fix::from(&fix(kind)),
         };
         if is_certain {
-            findings.fail(id, topic, message, &fix);
+            findings.fail(id, topic, message, fix);
         } else {
-            findings.warn(id, topic, message, &fix);
+            findings.warn(id, topic, message, fix);
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use anyhow::anyhow;
 use tokio_postgres::Client;
 
 use crate::{
+    base::fix::Fix,
     core::{
         dead_letter::{messages::Owner, reread::WithDeadLetter},
         record::row::OutboxRow,
@@ -43,7 +44,9 @@ impl TableLetters {
         };
         load.await.map_err(|refused| match refused {
             Refused::Sql(error) => unless_denied(error, "read the dead letters", || {
-                format!("let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`")
+                Fix::from(&format!(
+                    "let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`"
+                ))
             }),
             Refused::Fenced => anyhow!("internal: reading letters needs no right to write them"),
         })

@@ -3,7 +3,10 @@
 use tokio_postgres::Client;
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     config::{Config, Outbox},
     postgres::{
         admin::privileges::{may_delete, unreadable_sequence},
@@ -36,8 +39,11 @@ impl Cleaned<'_> {
         } else {
             let message =
                 format!("table {name}: role {role} may not remove rows, so clean-up fails");
-            let fix = format!("`GRANT SELECT, DELETE ON {name} TO {role}`");
-            findings.fail(id, name, message, &fix);
+            let fix = Fix::steps(FixId::GrantCleanup).sql(
+                RunAs::TableOwner,
+                format!("GRANT SELECT, DELETE ON {name} TO {role}"),
+            );
+            findings.fail(id, name, message, fix);
         }
         if let Ok(Some(why)) = referring(client, name).await {
             findings.error("cleanup.foreign_key", name, &why);
@@ -47,18 +53,19 @@ impl Cleaned<'_> {
             let (message, fix) = match self.order {
                 Order::There => (
                     format!("table {name}: no B-tree index begins with {column}, so each pass of clean-up reads the whole table"),
-                    format!("`CREATE INDEX CONCURRENTLY ON {name} ({column})`"),
+                    Fix::steps(FixId::IndexOrderColumn).sql(RunAs::TableOwner, format!("CREATE INDEX CONCURRENTLY ON {name} ({column})")),
                 ),
                 _ => (
                     format!("table {name}: without order_by each pass of clean-up reads the whole table"),
                     "set `order_by` in its `[[outbox]]` to an indexed column that increases with each row".into(),
                 ),
             };
-            findings.warn("cleanup.index", name, message, &fix);
+            findings.warn("cleanup.index", name, message, fix);
         }
         if let Ok(Some(Advice { why, fix })) = vacuum::late(client, name).await {
             let message = format!("table {name}: {why}, and they take space until then");
-            findings.warn("cleanup.vacuum", name, message, &format!("`{fix}`"));
+            let fix = Fix::steps(FixId::TuneAutovacuum).sql(RunAs::TableOwner, fix);
+            findings.warn("cleanup.vacuum", name, message, fix);
         }
         let keep = config.keep(self.outbox);
         if keep > config.dead_letters.keep_resolved {
@@ -98,8 +105,11 @@ impl Cleaned<'_> {
             let message = format!(
                 "table {name}: role {role} may not read sequence {sequence}, so each rewrite of the table, as by pg_repack, starts `keep` again"
             );
-            let fix = format!("`GRANT SELECT ON SEQUENCE {sequence} TO {role}`");
-            findings.warn("cleanup.sequence", name, message, &fix);
+            let fix = Fix::steps(FixId::GrantCleanupSequence).sql(
+                RunAs::TableOwner,
+                format!("GRANT SELECT ON SEQUENCE {sequence} TO {role}"),
+            );
+            findings.warn("cleanup.sequence", name, message, fix);
         }
     }
 }

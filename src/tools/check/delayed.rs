@@ -4,7 +4,10 @@ use tokio_postgres::Client;
 
 use super::within;
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     config::{Delayed, Outbox},
     core::record::column_types::Form,
     postgres::{
@@ -29,7 +32,7 @@ pub async fn check(client: &Client, outbox: &Outbox, role: &str, findings: &mut 
     let name = &table(&delayed.table);
     let layout = within(Layout::query(client, &delayed)).await;
     let layout = layout.and_then(|layout| Ok(layout?));
-    let layout = layout.map_err(|error| format!("{error:#}"));
+
     let fits = |_: &Layout| format!("delayed table {name}: its columns fit the outbox");
     let Some(layout) = findings.judge("delayed.columns", name, layout, fits) else {
         return;
@@ -38,8 +41,11 @@ pub async fn check(client: &Client, outbox: &Outbox, role: &str, findings: &mut 
         let message = format!(
             "delayed table {name}: no index begins with due_at, so the whole table is read each second"
         );
-        let fix = format!("`CREATE INDEX CONCURRENTLY ON {name} (due_at, no)`");
-        findings.warn("delayed.index", name, message, &fix);
+        let fix = Fix::steps(FixId::IndexDelayed).sql(
+            RunAs::TableOwner,
+            format!("CREATE INDEX CONCURRENTLY ON {name} (due_at, no)"),
+        );
+        findings.warn("delayed.index", name, message, fix);
     }
     if layout.lacks_row_security {
         let (message, fix) = delayed::without_row_security(&delayed);
@@ -50,14 +56,17 @@ pub async fn check(client: &Client, outbox: &Outbox, role: &str, findings: &mut 
         let message = format!(
             "delayed table {name}: role {user} may not use sequence {sequence}, so no row can move"
         );
-        let fix = format!("`GRANT USAGE ON SEQUENCE {sequence} TO {user}`");
-        findings.fail("delayed.rights", name, message, &fix);
+        let fix = Fix::steps(FixId::GrantDelayedSequence).sql(
+            RunAs::TableOwner,
+            format!("GRANT USAGE ON SEQUENCE {sequence} TO {user}"),
+        );
+        findings.fail("delayed.rights", name, message, fix);
     }
     let rehearsed = within(async {
         let rehearsed = rehearse(client, &delayed, &layout).await;
         rehearsed.map_err(|error| delayed::explain_failure(error, &delayed, role))
     });
-    let rehearsed = rehearsed.await.map_err(|error| format!("{error:#}"));
+    let rehearsed = rehearsed.await;
     let may_move = |(): &()| format!("delayed table {name}: role {user} may move its rows");
     let judged = findings.judge("delayed.rights", name, rehearsed, may_move);
     if judged.is_some() {

@@ -4,7 +4,11 @@
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        command_line::shell_word,
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     config::{Config, holds_secret, is_local},
     os::env::Setting,
     postgres::{
@@ -29,12 +33,9 @@ pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &
         let name = file.display().to_string();
         let message =
             format!("file {name} holds a secret, and other users of this machine can read it");
-        findings.warn(
-            "config.file",
-            &name,
-            message,
-            &format!("`chmod 600 {name}`"),
-        );
+        let word = shell_word(&name);
+        let fix = Fix::steps(FixId::ProtectFile).command(format!("chmod 600 {word}"));
+        findings.warn("config.file", &name, message, fix);
     }
 }
 
@@ -93,17 +94,20 @@ pub fn messages(server_settings: &ServerSettings, info: &ConnInfo, findings: &mu
     roles.extend(server_settings.schema_owner.as_deref().map(ident));
     roles.dedup();
     let user = roles.join(", ");
-    let fix = format!(
-        "`REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; GRANT EXECUTE ON FUNCTION {functions} TO {user}` as a superuser. A managed \
-         server has none: there, grant CONNECT only to the roles that need it, and `REVOKE CONNECT ON DATABASE {} FROM PUBLIC`",
-        ident(&info.database)
-    );
-    findings.warn(
-        "postgres.messages",
-        "pg_logical_emit_message",
-        message,
-        &fix,
-    );
+    let database = ident(&info.database);
+    let fix = Fix::steps(FixId::RestrictMessages)
+        .sql(
+            RunAs::Superuser,
+            format!(
+                "REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; GRANT EXECUTE ON \
+                 FUNCTION {functions} TO {user}"
+            ),
+        )
+        .text(&format!(
+            " as a superuser. A managed server has none: there, grant CONNECT only to the roles \
+             that need it, and `REVOKE CONNECT ON DATABASE {database} FROM PUBLIC`"
+        ));
+    findings.warn("postgres.messages", "pg_logical_emit_message", message, fix);
 }
 
 #[cfg(test)]

@@ -6,7 +6,10 @@ use std::fmt::Write as _;
 use anstyle::{AnsiColor, Style};
 
 use crate::{
-    base::finding::{Finding, Level, Then},
+    base::{
+        finding::{Finding, Level, Then},
+        fix::{FixStep, RunAs},
+    },
     os::terminal::shown,
     sink::profile::Profile,
 };
@@ -46,8 +49,15 @@ impl Who {
         if ours.iter().any(|start| fix.starts_with(start)) {
             return Who::You;
         }
+        let first_step = finding.procedure.as_ref().and_then(|it| it.steps.first());
+        if let Some(FixStep::Sql {
+            role: RunAs::Superuser,
+            ..
+        }) = first_step
+        {
+            return Who::Superuser;
+        }
         match finding.id {
-            "table.rights" | "delayed.rights" if fix.contains("BYPASSRLS") => Who::Superuser,
             "postgres.connect" | "postgres.primary" => Who::You,
             "schema.rights"
             | "slot.timeline"

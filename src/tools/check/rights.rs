@@ -2,7 +2,10 @@
 //! request to each administrator is enough.
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     postgres::{
         admin::server_settings::{Owner, ServerSettings},
         client::quote::ident,
@@ -42,8 +45,11 @@ fn schema(server_settings: &ServerSettings, role: &str, findings: &mut Findings)
         Some(false) => {
             let message =
                 format!("schema walpost exists, and role {user} may not create tables in it");
-            let fix = format!("`ALTER SCHEMA walpost OWNER TO {user}`");
-            findings.fail(id, subject, message, &fix);
+            let fix = Fix::steps(FixId::TakeOverSchema).sql(
+                RunAs::Superuser,
+                format!("ALTER SCHEMA walpost OWNER TO {user}"),
+            );
+            findings.fail(id, subject, message, fix);
         }
         None if server_settings.creates => {
             let message = format!("schema walpost: role {user} may create it");
@@ -51,8 +57,11 @@ fn schema(server_settings: &ServerSettings, role: &str, findings: &mut Findings)
         }
         None => {
             let message = format!("role {user} may not create schema walpost");
-            let fix = format!("`CREATE SCHEMA walpost AUTHORIZATION {user}`");
-            findings.fail(id, subject, message, &fix);
+            let fix = Fix::steps(FixId::CreateSchema).sql(
+                RunAs::Superuser,
+                format!("CREATE SCHEMA walpost AUTHORIZATION {user}"),
+            );
+            findings.fail(id, subject, message, fix);
         }
     }
 }
@@ -88,10 +97,13 @@ fn publication(
                     "role {owner}, which owns {}, may not create a publication in database {database}",
                     names.listed()
                 );
-                let fix = format!(
-                    "`GRANT CREATE ON DATABASE {database} TO {owner}`; you can revoke it once the publication exists"
-                );
-                findings.fail("publication.rights", name, message, &fix);
+                let fix = Fix::steps(FixId::GrantCreatePublication)
+                    .sql(
+                        RunAs::DatabaseOwner,
+                        format!("GRANT CREATE ON DATABASE {database} TO {owner}"),
+                    )
+                    .text("; you can revoke it once the publication exists");
+                findings.fail("publication.rights", name, message, fix);
             }
             if is_ours {
                 return;
@@ -101,7 +113,7 @@ fn publication(
                 "publication.there",
                 name,
                 message,
-                &format!("`{statement}`"),
+                Fix::steps(FixId::CreatePublication).sql(RunAs::TableOwner, statement),
             );
         }
         _ => {
@@ -112,7 +124,7 @@ fn publication(
                 "publication.rights",
                 name,
                 message,
-                &format!("`{statement}`"),
+                Fix::steps(FixId::CreatePublication).sql(RunAs::Superuser, statement),
             );
         }
     }

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use hyper::Uri;
 
 use crate::{
-    base::finding::{Findings, split},
+    base::finding::Findings,
     config::{Config, is_local, mappings, schemas::Decode},
     core::record::{
         mapping::Mapping,
@@ -114,7 +114,7 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
                 rule.key,
                 source.register_command(&subject, *format)
             );
-            findings.fail("registry.subject", &subject, split(&failure.text).0, &fix);
+            findings.fail("registry.subject", &subject, &failure.problem.cause, &fix);
             continue;
         }
         let usable = findings.judge("registry.subject", &subject, found, |schema| {

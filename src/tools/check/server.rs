@@ -1,7 +1,10 @@
 //! The server: its version, and its settings that concern us.
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, ManualAction, RunAs},
+    },
     postgres::{
         admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM},
         client::error::ON_MANAGED,
@@ -54,22 +57,29 @@ fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut 
     if can_decode(level, facts.server.version_num) {
         findings.pass("postgres.wal_level", "wal_level", message);
     } else {
-        let fix = format!(
-            "`ALTER SYSTEM SET wal_level = 'logical'` (under Patroni: `patronictl edit-config`), then restart the server{ON_MANAGED}"
-        );
-        findings.fail("postgres.wal_level", "wal_level", message, &fix);
+        let fix = Fix::steps(FixId::SetWalLevel)
+            .sql(RunAs::Superuser, "ALTER SYSTEM SET wal_level = 'logical'")
+            .text(" (under Patroni: `patronictl edit-config`), then ")
+            .manual(ManualAction::RestartServer)
+            .text(ON_MANAGED);
+        findings.fail("postgres.wal_level", "wal_level", message, fix);
     }
     match server_settings.wal_sender_timeout {
         0 => {
             let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
-            let fix = format!(
-                "`ALTER SYSTEM SET wal_sender_timeout = '60s'`, then `SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}"
-            );
+            let fix = Fix::steps(FixId::SetWalSenderTimeout)
+                .sql(
+                    RunAs::Superuser,
+                    "ALTER SYSTEM SET wal_sender_timeout = '60s'",
+                )
+                .text(", then ")
+                .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
+                .text(&format!("; {WITHOUT_ALTER_SYSTEM}"));
             findings.warn(
                 "postgres.wal_sender_timeout",
                 "wal_sender_timeout",
                 message,
-                &fix,
+                fix,
             );
         }
         ms => {

@@ -3,7 +3,7 @@
 use tokio_postgres::Client;
 
 use crate::{
-    base::finding::Findings,
+    base::{finding::Findings, fix::Fix, problem::Problem},
     config::{Config, Shard},
     postgres::{
         client::quote::table,
@@ -14,18 +14,15 @@ use crate::{
     },
 };
 
-/// Warns of the shards of our number that have no slot.
-pub async fn warn_of_missing_shards(client: &Client, names: &Names, facts: &SlotFacts) {
+/// Finds the shards of our number that have no slot.
+pub async fn missing_shards(client: &Client, names: &Names, facts: &SlotFacts) -> Option<Problem> {
     let table = facts.oids().next();
     // After a table was replaced, the repair of our own slot comes first.
     let is_ours = |oid: u32| facts.record.as_ref().is_some_and(|it| it.has_table(oid));
-    let Some(table) = table.filter(|oid| own_shard(names).is_some() && is_ours(*oid)) else {
-        return;
-    };
+    let table = table.filter(|oid| own_shard(names).is_some() && is_ours(*oid))?;
     let peers = Peers::query(client, names, table).await;
-    if let Some((what, fix)) = peers.ok().and_then(|peers| peers.missing_shards()) {
-        tracing::warn!("{what}: {fix}");
-    }
+    let (what, fix) = peers.ok()?.missing_shards()?;
+    Some(Problem::new(what, ": ", fix))
 }
 
 /// Warns after `init` of what `check` would find.
@@ -92,7 +89,7 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    fn report(&mut self, id: &'static str, what: &str, fix: &str) {
+    fn report(&mut self, id: &'static str, what: &str, fix: impl Into<Fix>) {
         let message = format!("table {}: {what}", self.table);
         if self.is_initialised {
             self.findings.fail(id, self.table, message, fix);
@@ -119,7 +116,7 @@ impl Judge<'_> {
     fn shards(&mut self, own: Shard) {
         let (peers, before) = (self.peers, self.findings.found().len());
         if let Some((what, fix)) = peers.missing_shards() {
-            self.report("shard.missing", &what, &fix);
+            self.report("shard.missing", &what, fix);
         }
         let is_running = peers.siblings().any(|peer| peer.is_read);
         for shard in own.all() {

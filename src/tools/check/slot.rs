@@ -7,7 +7,10 @@ use tokio_postgres::Client;
 
 use super::{exposure, rights, server, wal, within};
 use crate::{
-    base::finding::{Findings, Then},
+    base::{
+        finding::{Findings, Then},
+        fix::{Fix, FixId, RunAs},
+    },
     postgres::{
         admin::{activity::has_publisher, server_settings::ServerSettings},
         client::{
@@ -36,7 +39,6 @@ pub async fn check(
     let mut facts = match query_facts(client, names, &info.user).await {
         Ok(facts) => facts,
         Err(error) => {
-            let error = format!("{error:#}");
             findings.error("postgres.rights", &names.slot, &error);
             return None;
         }
@@ -163,11 +165,15 @@ fn initialised(
                     "{schema}: role {role} may not read and write {}",
                     denied.join(", ")
                 );
-                let fix = format!(
-                    "`GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN \
-                     SCHEMA walpost TO {role}`"
+                let fix = Fix::steps(FixId::GrantSchema).sql(
+                    RunAs::SchemaOwner,
+                    format!(
+                        "GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT, INSERT, UPDATE, \
+                         DELETE ON ALL TABLES IN SCHEMA walpost TO {role}; GRANT EXECUTE ON ALL \
+                         FUNCTIONS IN SCHEMA walpost TO {role}"
+                    ),
                 );
-                findings.fail("schema.rights", schema, message, &fix);
+                findings.fail("schema.rights", schema, message, fix);
             }
         }
     }
@@ -332,24 +338,29 @@ fn publication(
         let message =
             format!("publication {name} is missing, and rows written without it are not streamed");
         let create = create_publication(names);
-        let fix = format!("`{create}`; then run `walpost recover`, which publishes those rows");
-        findings.fail(id, name, message, &fix);
+        let fix = Fix::steps(FixId::RecreatePublication)
+            .sql(RunAs::TableOwner, create)
+            .text("; then run ")
+            .walpost("recover")
+            .text(", which publishes those rows");
+        findings.fail(id, name, message, fix);
         return;
     };
     findings.pass(id, name, format!("publication {name}: exists"));
     let warnings = wider(publication, names);
     if warnings.is_empty() {
-        let message = format!("publication {name}: inserts only");
+        let has_more = publication.update || publication.delete || publication.truncate;
+        let what = if has_more {
+            "walpost ignores all but its inserts"
+        } else {
+            "inserts only"
+        };
+        let message = format!("publication {name}: {what}");
         findings.pass("publication.narrow", name, message);
     }
     for warning in warnings {
-        match warning.contains('`') {
-            true => findings.warning("publication.narrow", name, &warning),
-            false => {
-                let fix = "create one for the outbox tables only, and set `postgres.publication`";
-                findings.warn("publication.narrow", name, warning, fix);
-            }
-        }
+        let fix = "create one for the outbox tables only, and set `postgres.publication`";
+        findings.warn("publication.narrow", name, warning, fix);
     }
     if let Some(server_settings) = server_settings
         && !server_settings.keyless.is_empty()
@@ -358,10 +369,24 @@ fn publication(
             "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
             server_settings.keyless.join(", ")
         );
-        let fix = format!(
-            "`ALTER PUBLICATION {} SET (publish = 'insert')`, unless another program needs its updates or deletes",
-            ident(name)
-        );
-        findings.warn("publication.keyless", name, message, &fix);
+        findings.warn("publication.keyless", name, message, narrow(facts, names));
     }
+}
+
+/// Returns the fix that leaves only inserts in the publication. An initialised slot halts at that change.
+fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
+    let name = ident(&names.publication);
+    let fix = Fix::steps(FixId::NarrowPublication)
+        .sql(
+            RunAs::TableOwner,
+            format!("ALTER PUBLICATION {name} SET (publish = 'insert')"),
+        )
+        .text(", unless another program needs its updates or deletes");
+    // Accepting the publication would also accept an earlier change, which may have left rows out.
+    if health::health(facts, names).is_err() {
+        return health::after_repair(fix, facts);
+    }
+    fix.text(". Then run ")
+        .walpost("init --accept-publication")
+        .text(", and the same for any other slot that reads it")
 }

@@ -5,10 +5,16 @@ use indicatif::HumanCount;
 use jiff::SignedDuration;
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
     postgres::{
         admin::server_settings::WITHOUT_ALTER_SYSTEM,
-        slot::facts::{Names, OtherSlot, SlotFacts},
+        slot::{
+            facts::{Names, OtherSlot, SlotFacts},
+            health::drop_slot_sql,
+        },
     },
 };
 
@@ -29,11 +35,18 @@ fn limit(facts: &SlotFacts, findings: &mut Findings) {
     let (id, subject) = ("wal.limit", "max_slot_wal_keep_size");
     let Some(limit) = facts.server.slot_limit else {
         let message = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
-        let fix = format!(
-            "`ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'`, then `SELECT pg_reload_conf()`; {WITHOUT_ALTER_SYSTEM}. Beyond this size \
-             the slot is lost, and `walpost recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes"
-        );
-        findings.warn(id, subject, message, &fix);
+        let fix = Fix::steps(FixId::LimitWal)
+            .sql(
+                RunAs::Superuser,
+                "ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'",
+            )
+            .text(", then ")
+            .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
+            .text(&format!(
+                "; {WITHOUT_ALTER_SYSTEM}. Beyond this size the slot is lost, and `walpost \
+                 recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes"
+            ));
+        findings.warn(id, subject, message, fix);
         return;
     };
     let limit = ByteSize(limit);
@@ -63,10 +76,9 @@ fn others(facts: &SlotFacts, findings: &mut Findings) {
         let message = format!(
             "slot {name}: no process has read it{since}, and the server retains {size} of WAL for it (plugin {plugin})"
         );
-        let fix = format!(
-            "start its reader, or drop it: `SELECT pg_drop_replication_slot('{name}')`. Another walpost does not read its slot while it publishes rows of its table"
-        );
-        findings.warn(id, name, message, &fix);
+        let fix = drop_forgotten(name)
+            .text(". Another walpost does not read its slot while it publishes rows of its table");
+        findings.warn(id, name, message, fix);
     }
 }
 
@@ -90,12 +102,16 @@ fn catalogue(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
         );
         let fix = match name == names.slot {
             true => "`walpost status` says what the slot waits for".into(),
-            false => {
-                format!("start its reader, or drop it: `SELECT pg_drop_replication_slot('{name}')`")
-            }
+            false => drop_forgotten(name),
         };
-        findings.warn(id, name, message, &fix);
+        findings.warn(id, name, message, fix);
     }
+}
+
+fn drop_forgotten(slot: &str) -> Fix {
+    Fix::steps(FixId::DropForgottenSlot)
+        .text("start its reader, or drop it: ")
+        .sql(RunAs::Superuser, drop_slot_sql(slot))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use self::{converters::Converters, document::Section, keys::Keys};
 use crate::{
     base::{
         error::{Exit, Stop},
-        finding::{Finding, Level, split},
+        finding::{Finding, Level},
     },
     config::{self, Config},
     os::terminal::quantity,
@@ -73,8 +73,8 @@ fn translate(mut keys: Keys) -> Import {
     let mut config = String::from("# Written by `walpost import-debezium`.\n");
     config.extend(sections.iter().map(Section::text));
     if let Err(refusal) = verify(&config) {
-        let (message, fix) = split(&refusal.to_string());
-        keys.fail("import.config", "walpost.toml", &message, &fix);
+        let fix = "correct that key in the written configuration";
+        keys.fail("import.config", "walpost.toml", &refusal.to_string(), fix);
     }
     Import {
         config,

@@ -14,7 +14,10 @@ use super::{
     setup::{Setup, warn_all},
 };
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     config::Config,
     core::wal::position::Lsn,
     postgres::{
@@ -29,7 +32,7 @@ use crate::{
         slot::{
             bookkeeping,
             facts::{Names, SlotBookkeeping, SlotFacts},
-            health::ours,
+            health::{drop_slot_sql, ours},
             publication::{covers, wider},
             query::query_facts,
         },
@@ -300,9 +303,14 @@ impl<'a> TakeOver<'a> {
         }
         Err(stop!(
             Exit::Slot,
-            "slot {name} exists already, at {stands}, and is no copy of slot {slot} at {at}. If nothing needs it, drop it with `SELECT \
-             pg_drop_replication_slot({})`, then run this command again",
-            literal(name)
+            "slot {name} exists already, at {stands}, and is no copy of slot {slot} at {at}"
+        )
+        .with_fix(
+            ". ",
+            Fix::steps(FixId::DropBlockingSlot)
+                .text("If nothing needs it, drop it with ")
+                .sql(RunAs::Walpost, drop_slot_sql(name))
+                .text(", then run this command again"),
         )
         .into())
     }

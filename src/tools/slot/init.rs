@@ -8,7 +8,11 @@ use super::{
     setup::{Setup, possible, warn_all},
 };
 use crate::{
-    base::error::Stop,
+    base::{
+        error::Stop,
+        fix::{Fix, FixId, RunAs},
+        problem::{Problem, warn_of},
+    },
     config::{Config, Delayed, mappings},
     dead_letters::operator,
     postgres::{
@@ -49,6 +53,9 @@ pub struct Report {
     /// to a million; `null` when they were not looked at.
     pub left_out_rows: Option<i64>,
     pub gives_up: Vec<Cost>,
+    /// The warnings that have a fix.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
 }
 
 pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::Result<Report> {
@@ -98,8 +105,8 @@ impl Init<'_> {
             let take_over = TakeOver::new(setup, from);
             let Some(record) = &facts.record else {
                 take_over.run(self.config, &facts, &place).await?;
-                self.after_creation().await?;
                 return Ok(Report {
+                    problems: self.after_creation().await?,
                     changed: true,
                     ..Report::default()
                 });
@@ -160,12 +167,12 @@ impl Init<'_> {
             ..Report::default()
         };
         if is_created {
-            self.after_creation().await?;
+            report.problems = self.after_creation().await?;
             if setup.facts().await?.to_publish().is_none() {
-                report.left_out_rows = self.count_left_out().await?;
+                report.left_out_rows = self.count_left_out(&mut report.problems).await?;
             }
         } else if is_accepted && options.accept_publication {
-            self.report_accepted(facts).await?;
+            report.problems = self.report_accepted(facts).await?;
         } else if is_accepted || plan.steps.is_empty() {
             let also = if report.changed {
                 "nothing else"
@@ -203,7 +210,7 @@ impl Init<'_> {
         Ok(survey)
     }
 
-    async fn after_creation(&self) -> anyhow::Result<()> {
+    async fn after_creation(&self) -> anyhow::Result<Vec<Problem>> {
         if let Some(options) = self.options.of_beginning() {
             let slot = &self.setup.names().slot;
             bookkeeping::record_options(self.setup.client(), slot, &options).await?;
@@ -247,7 +254,7 @@ impl Init<'_> {
 
     /// Counts the rows from before the slot, which are not published. Only once the slot is made: rows were
     /// committed while the server waited to make it.
-    async fn count_left_out(&self) -> anyhow::Result<Option<i64>> {
+    async fn count_left_out(&self, problems: &mut Vec<Problem>) -> anyhow::Result<Option<i64>> {
         let mut total = None;
         let (client, names) = (self.setup.client(), self.setup.names());
         let facts = self.setup.facts().await?;
@@ -259,11 +266,15 @@ impl Init<'_> {
             let peers = peers.map(|(slots, found)| slots.of_table(found.oid));
             let is_published = peers.is_some_and(|peers| peers.strangers().any(|p| !p.is_lost));
             if !is_published && let Some(count @ 1..) = rows {
-                tracing::warn!(
-                    "{} holds {count}{} rows from before the slot, which are not published. Unless a relay still sends them, publish them with `walpost init --include-existing`",
+                let cause = format!(
+                    "{} holds {count}{} rows from before the slot, which are not published",
                     table(&outbox.table),
-                    or_more(count),
+                    or_more(count)
                 );
+                let fix = Fix::steps(FixId::PublishExistingRows)
+                    .text("Unless a relay still sends them, publish them with ")
+                    .walpost("init --include-existing");
+                problems.push(warn_of(Problem::new(cause, ". ", fix)));
             }
             total = total.max(rows.map(|rows| rows + total.unwrap_or(0)));
         }
@@ -271,19 +282,27 @@ impl Init<'_> {
     }
 
     /// Warns of dead letters of our group whose slot is gone. It may be this slot under a former name.
-    async fn warn_of_orphaned_letters(&self) -> anyhow::Result<()> {
+    async fn warn_of_orphaned_letters(&self) -> anyhow::Result<Vec<Problem>> {
         let known = install::slots_in_use(self.setup.client(), &self.setup.names().group).await?;
         let open = operator::open(self.setup.client()).await.map_err(explain)?;
         let open = open.into_iter().flatten();
+        let mut problems = Vec::new();
         for (slot, count) in open.filter(|(slot, _)| !known.contains(slot)) {
-            tracing::warn!(
-                "{count} open dead letters belong to slot {slot}, which no longer exists, so they are not published. To move them to this slot, \
-                 before `walpost run` starts: `UPDATE walpost.dead_letter SET slot = {} WHERE slot = {}`",
+            let cause = format!(
+                "{count} open dead letters belong to slot {slot}, which no longer exists, \
+                     so they are not published"
+            );
+            let update = format!(
+                "UPDATE walpost.dead_letter SET slot = {} WHERE slot = {}",
                 literal(&self.setup.names().slot),
                 literal(&slot)
             );
+            let fix = Fix::steps(FixId::MoveDeadLetters)
+                .text("To move them to this slot, before `walpost run` starts: ")
+                .sql(RunAs::Walpost, update);
+            problems.push(warn_of(Problem::new(cause, ". ", fix)));
         }
-        Ok(())
+        Ok(problems)
     }
 
     /// Makes the tables that are missing.
@@ -315,14 +334,15 @@ impl Init<'_> {
     }
 
     /// Warns of the rows that a new table had before it joined the publication. `facts`: from before.
-    async fn report_accepted(&self, facts: &SlotFacts) -> anyhow::Result<()> {
+    async fn report_accepted(&self, facts: &SlotFacts) -> anyhow::Result<Vec<Problem>> {
         let (client, names) = (self.setup.client(), self.setup.names());
         let publication = &names.publication;
         self.setup
             .say(&format!("accepted publication {publication} as it is now"))?;
         let (Some(record), Some(position)) = (&facts.record, facts.confirmed()) else {
-            return Ok(());
+            return Ok(Vec::new());
         };
+        let mut problems = Vec::new();
         let former = former_tables(facts, names);
         for (outbox, oid) in names.tables.iter().zip(facts.oids()) {
             if record.has_table(oid) {
@@ -332,18 +352,24 @@ impl Init<'_> {
                 continue;
             };
             let way = if former.iter().any(|table| outbox.table.is(&table.name)) {
-                format!(
-                    "To publish them, run `walpost drain` while the publisher runs, and then `walpost recover --since {position}`"
-                )
+                Fix::steps(FixId::PublishReplacedTable)
+                    .text("To publish them, run ")
+                    .walpost("drain")
+                    .text(" while the publisher runs, and then ")
+                    .walpost(&format!("recover --since {position}"))
             } else {
-                "`walpost init --include-existing` publishes the rows of all tables".into()
+                Fix::steps(FixId::PublishExistingRows)
+                    .walpost("init --include-existing")
+                    .text(" publishes the rows of all tables")
             };
-            tracing::warn!(
-                "{} holds {count}{} rows. Those that were committed before the publication had the table are not in the slot. {way}",
+            let cause = format!(
+                "{} holds {count}{} rows. Those that were committed before the publication had \
+                 the table are not in the slot",
                 table(&outbox.table),
-                or_more(count),
+                or_more(count)
             );
+            problems.push(warn_of(Problem::new(cause, ". ", way)));
         }
-        Ok(())
+        Ok(problems)
     }
 }

@@ -17,7 +17,11 @@ use serde_json::Value;
 
 pub use self::risks::Survey;
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, Procedure},
+        problem::Problem,
+    },
     core::wal::position::Lsn,
     postgres::slot::{backfill::Request, facts::SlotFacts},
     stop,
@@ -30,6 +34,9 @@ pub struct Cost {
     pub what: String,
     /// How to avoid it; `None`: it has happened already, or is what the operator asked for.
     pub instead: Option<String>,
+    /// The steps of a fix that `what` names.
+    #[serde(flatten)]
+    pub procedure: Option<Procedure>,
 }
 
 /// In the order in which they are said.
@@ -53,6 +60,15 @@ impl Cost {
             kind,
             what,
             instead,
+            procedure: None,
+        }
+    }
+
+    pub fn of_problem(kind: CostKind, problem: &Problem) -> Self {
+        let procedure = problem.fix.as_ref().and_then(Fix::procedure).cloned();
+        Cost {
+            procedure,
+            ..Cost::new(kind, problem.to_string())
         }
     }
 

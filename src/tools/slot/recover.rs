@@ -225,7 +225,8 @@ impl<'a> Recovery<'a, '_> {
         {
             for what in event_ids::reuse_warnings(setup.conninfo(), &mappings(self.config)?).await?
             {
-                plan.costs.insert(0, Cost::new(CostKind::Events, what));
+                plan.costs
+                    .insert(0, Cost::of_problem(CostKind::Events, &what));
             }
         }
         Ok(plan)

@@ -12,7 +12,11 @@ use super::{
     survey::Surveyor,
 };
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, ManualAction, RunAs},
+        problem::Problem,
+    },
     config::{Config, mappings},
     core::wal::position::Lsn,
     postgres::{
@@ -20,6 +24,7 @@ use crate::{
             activity::{blamed, blockers},
             create_slot::{Within, create_slot, make_failover},
             install::{self, Place},
+            schema_owner::SchemaOwner,
             server_settings::Session,
         },
         client::{
@@ -108,16 +113,48 @@ impl Setup {
     }
 
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
-        let mut facts = query_facts(&self.client, &self.names, &self.conninfo.user).await?;
+        let mut facts = self.facts_without_history().await?;
         History::default()
             .complete(&self.conninfo, &mut facts)
             .await?;
         Ok(facts)
     }
 
+    async fn facts_without_history(&self) -> anyhow::Result<SlotFacts> {
+        match query_facts(&self.client, &self.names, &self.conninfo.user).await {
+            Ok(facts) => Ok(facts),
+            Err(error) => Err(self.advise_ownership(error).await),
+        }
+    }
+
+    /// The grants that let a role read the facts do not let it change a slot, so this replaces that fix.
+    async fn advise_ownership(&self, error: anyhow::Error) -> anyhow::Error {
+        let Problem { cause, fix, .. } = Problem::of(&error);
+        if fix
+            .as_ref()
+            .and_then(Fix::procedure)
+            .is_none_or(|it| it.fix_id != FixId::GrantStatus)
+        {
+            return error;
+        }
+        match SchemaOwner::query(&self.client).await {
+            Ok(Some(owner)) if !owner.is_us => {
+                let fix = owner.fix(self.within.command, &self.conninfo.user);
+                stop!(
+                    Exit::Error,
+                    "{cause}; schema walpost belongs to role {}",
+                    owner.name
+                )
+                .with_fix(": ", fix)
+                .into()
+            }
+            _ => error,
+        }
+    }
+
     /// Moves the records of renamed tables to their new names, before a plan reads them.
     pub async fn follow_renames(&self) -> anyhow::Result<()> {
-        let facts = query_facts(&self.client, &self.names, &self.conninfo.user).await?;
+        let facts = self.facts_without_history().await?;
         renames::follow(&self.client, &renames::pending(&facts, &self.names)).await
     }
 
@@ -412,8 +449,17 @@ pub fn can_create_slot(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
     if !can_decode(&session.wal_level, facts.server.version_num) {
         return Err(stop!(
             Exit::Error,
-            "wal_level is {}, and logical decoding needs logical: as a superuser run `ALTER SYSTEM SET wal_level = 'logical'` (under Patroni: `patronictl edit-config`) and restart the server{ON_MANAGED}",
+            "wal_level is {}, and logical decoding needs logical",
             session.wal_level
+        )
+        .with_fix(
+            ": ",
+            Fix::steps(FixId::SetWalLevel)
+                .text("as a superuser run ")
+                .sql(RunAs::Superuser, "ALTER SYSTEM SET wal_level = 'logical'")
+                .text(" (under Patroni: `patronictl edit-config`) and ")
+                .manual(ManualAction::RestartServer)
+                .text(ON_MANAGED),
         ));
     }
     Ok(())

@@ -43,6 +43,7 @@ use crate::{
         slot::{
             bookkeeping,
             facts::{Names, SlotFacts},
+            health::old_database,
             lock,
             query::{query_facts, query_facts_at_rest},
         },
@@ -199,7 +200,15 @@ impl Uninstall {
         // Or it could drop the publication or the row of a slot that `init` creates meanwhile.
         let limit = format!("{LOCK_WITHIN:?}");
         lock::take_for_setup(&client, Instant::now() + LOCK_WITHIN, &limit).await?;
-        let facts = query_facts_at_rest(&client, &names, &info.user).await?;
+        let mut facts = query_facts_at_rest(&client, &names, &info.user).await?;
+        if let Some(theirs) = old_database(&facts) {
+            say(&format!(
+                "slot {} belongs to database {theirs}, and stays",
+                names.slot
+            ))?;
+            facts.slot = None;
+            facts.holder = None;
+        }
         planning::possible(&facts, &names, options)?;
         let session = Session {
             names,

@@ -390,10 +390,7 @@ fn what_is_wrong_with_slot_and_publication_is_named_with_what_mends_it() {
         .command(&["init", "--accept-publication"])
         .expect(0, &[]);
     let found = check(&walpost, 0);
-    let expected = told(&[
-        ("publication.narrow", "warn"),
-        ("publication.keyless", "warn"),
-    ]);
+    let expected = told(&[("publication.keyless", "warn")]);
     assert_eq!(wrong(&found), expected);
     assert!(message(&found, "publication.keyless", tag).contains("public.keyless"));
     sql.run(&format!("DROP PUBLICATION {tag}"));

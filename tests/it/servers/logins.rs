@@ -608,8 +608,9 @@ async fn refusals(server: &Server) {
         (
             &closed,
             format!(
-                "localhost:{port}: database closed, user walpost: permission denied for database \"closed\" \
-                (User does not have CONNECT privilege.) (42501); as its owner: GRANT CONNECT ON DATABASE closed TO walpost"
+                "localhost:{port}: database closed, user walpost: permission denied for \
+                 database \"closed\" (User does not have CONNECT privilege.) (42501); as its \
+                 owner: `GRANT CONNECT ON DATABASE closed TO walpost`"
             ),
         ),
     ];
@@ -645,7 +646,7 @@ async fn refusals(server: &Server) {
             assert_eq!(stop.exit, Exit::Error);
             assert!(
                 stop.to_string().contains(
-                    "(42501); as a superuser: ALTER ROLE plain_only REPLICATION; managed"
+                    "(42501); as a superuser: `ALTER ROLE plain_only REPLICATION`; managed"
                 ),
                 "{stop}"
             );

@@ -28,10 +28,13 @@ use std::{
 };
 
 use super::{MISMATCH, PENDING, rule::Rule};
-use crate::core::{
-    clock::{Now, TICK},
-    codec::{Encoder, Schema},
-    record::row::Unmappable,
+use crate::{
+    base::problem::{Problem, ToProblem},
+    core::{
+        clock::{Now, TICK},
+        codec::{Encoder, Schema},
+        record::row::Unmappable,
+    },
 };
 
 /// With more entries the one that was used longest ago is dropped.
@@ -115,6 +118,14 @@ pub struct Answer {
 pub struct Failure {
     pub kind: Kind,
     pub text: String,
+    /// The same as cause and fix.
+    pub problem: Box<Problem>,
+}
+
+impl ToProblem for Failure {
+    fn to_problem(&self) -> Problem {
+        (*self.problem).clone()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,8 +152,12 @@ impl Kind {
         }
     }
 
-    pub fn because(self, text: String) -> Failure {
-        Failure { kind: self, text }
+    pub fn because(self, problem: Problem) -> Failure {
+        Failure {
+            kind: self,
+            text: problem.to_string(),
+            problem: Box::new(problem),
+        }
     }
 }
 

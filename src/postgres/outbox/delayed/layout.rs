@@ -6,12 +6,13 @@ use super::missing;
 use crate::{
     base::{
         error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+        problem::Problem,
         table_name::TableName,
     },
     config::Delayed,
     core::record::path::column_of,
     postgres::client::quote::{self, ident, table},
-    stop,
 };
 
 /// The catalogue is searched by name, which needs no right on the schema. Views have no entry.
@@ -127,10 +128,13 @@ impl Layout {
         let layout = check_waiting(delayed, &waiting, &outbox)
             .and_then(|()| Layout::of(delayed, &waiting, &outbox));
         let name = table(&delayed.table);
-        Ok(layout.map_err(|why| stop!(Exit::Usage, "delayed table {name} {why}")))
+        Ok(layout.map_err(|mut why| {
+            why.cause = format!("delayed table {name} {}", why.cause);
+            Stop::new(Exit::Usage, why)
+        }))
     }
 
-    fn of(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<Layout, String> {
+    fn of(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<Layout, Problem> {
         let is_secured = |columns: &[Column]| columns.iter().any(|one| one.has_row_security);
         let mut layout = Layout {
             lacks_row_security: is_secured(outbox) && !is_secured(waiting),
@@ -145,7 +149,11 @@ impl Layout {
             let is_own = Delayed::OWN_COLUMNS.contains(&&*column.name);
             if delayed.time_columns.contains(&column.name) {
                 let now = time_of_move(column, is_order_by).ok_or_else(|| {
-                    format!("cannot write the time of a move to column {name} of {target}: take the time from a plain column of type timestamptz")
+                    Problem::new(
+                        format!("cannot write the time of a move to column {name} of {target}"),
+                        ": ",
+                        "take the time from a plain column of type timestamptz",
+                    )
                 })?;
                 layout.filled.push((name, now));
             } else if column.is_computed {
@@ -153,20 +161,26 @@ impl Layout {
             } else if !is_order_by && !is_own && named(waiting, &column.name).is_some() {
                 layout.filled.push((name.clone(), name));
             } else if !is_order_by && reads(delayed.payload.as_slice(), column) {
-                return Err(format!(
-                    "lacks column {name}, which gives the payload of {target}: add it, and fill it for the waiting rows in the same transaction"
+                return Err(Problem::new(
+                    format!("lacks column {name}, which gives the payload of {target}"),
+                    ": ",
+                    "add it, and fill it for the waiting rows in the same transaction",
                 ));
             } else if column.has_default {
                 let denied = column.denied_sequence.clone();
                 layout.denied_sequences.extend(denied);
             } else if is_order_by || (is_own && column.is_required) {
                 let role = if is_order_by { ", its order_by," } else { "" };
-                return Err(format!(
-                    "cannot fill column {name} of {target}{role} which has no default: set one with `ALTER TABLE {target} ALTER {name} SET DEFAULT …`"
+                return Err(Problem::new(
+                    format!("cannot fill column {name} of {target}{role} which has no default"),
+                    ": ",
+                    &format!("set one with `ALTER TABLE {target} ALTER {name} SET DEFAULT …`"),
                 ));
             } else if column.is_required {
-                return Err(format!(
-                    "lacks column {name}, which {target} requires: add it, or give the outbox's column a default"
+                return Err(Problem::new(
+                    format!("lacks column {name}, which {target} requires"),
+                    ": ",
+                    "add it, or give the outbox's column a default",
                 ));
             }
         }
@@ -175,7 +189,7 @@ impl Layout {
 }
 
 /// Checks that the delayed table has what the mover needs, and no value that a move would drop.
-fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<(), String> {
+fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Result<(), Problem> {
     let (source, target) = (table(&delayed.table), table(&delayed.outbox));
     let definitions = [
         "bigint GENERATED ALWAYS AS IDENTITY",
@@ -194,22 +208,32 @@ fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Re
     };
     for (name, definition) in Delayed::OWN_COLUMNS.into_iter().zip(definitions) {
         if !named(waiting, name).is_some_and(fits) {
-            return Err(format!(
-                "lacks a column that walpost needs: give it the column `{name} {definition}`"
+            return Err(Problem::new(
+                "lacks a column that walpost needs",
+                ": ",
+                &format!("give it the column `{name} {definition}`"),
             ));
         }
     }
     let id = column_of(&delayed.event_id, |name| named(outbox, name).is_some());
     if named(outbox, id).is_some_and(|column| column.is_computed) {
-        return Err(format!(
-            "cannot keep event ids, because {target} computes column {} at each insert: add a column of type uuid, and name it in `columns.event_id`",
-            ident(id)
+        return Err(Problem::new(
+            format!(
+                "cannot keep event ids, because {target} computes column {} at each insert",
+                ident(id)
+            ),
+            ": ",
+            "add a column of type uuid, and name it in `columns.event_id`",
         ));
     }
     if named(waiting, id).is_none() {
-        return Err(format!(
-            "lacks the event id: add column {} as {target} has it, or rename the one that has the ids",
-            ident(id)
+        return Err(Problem::new(
+            "lacks the event id",
+            ": ",
+            &format!(
+                "add column {} as {target} has it, or rename the one that has the ids",
+                ident(id)
+            ),
         ));
     }
     let is_renewed = |column: &Column| delayed.renewed_columns().any(|name| *name == column.name);
@@ -224,21 +248,31 @@ fn check_waiting(delayed: &Delayed, waiting: &[Column], outbox: &[Column]) -> Re
             continue;
         }
         let name = ident(&column.name);
-        let drop = format!("`ALTER TABLE {source} DROP {name}`");
+        let drop = format!("ALTER TABLE {source} DROP {name}");
         let rename = format!("`ALTER TABLE {source} RENAME {name} TO …`");
         let (why, fix) = match named(outbox, &column.name) {
             None if lacks_mapped || reads(&delayed.mapped, column) => (
                 "lacks",
-                format!("restore it there, or follow its new name with {rename}"),
+                Fix::from(&format!(
+                    "restore it there, or follow its new name with {rename}"
+                )),
             ),
-            None => ("lacks", format!("add it there, or run {rename} or {drop}")),
-            Some(there) if there.is_computed && !column.is_computed => {
-                ("computes itself", format!("run {drop}"))
-            }
+            None => (
+                "lacks",
+                Fix::from(&format!("add it there, or run {rename} or `{drop}`")),
+            ),
+            Some(there) if there.is_computed && !column.is_computed => (
+                "computes itself",
+                Fix::steps(FixId::DropDelayedColumn)
+                    .text("run ")
+                    .sql(RunAs::TableOwner, drop),
+            ),
             Some(_) => continue,
         };
-        return Err(format!(
-            "has column {name}, which {target} {why}, so its values would be lost: {fix}"
+        return Err(Problem::new(
+            format!("has column {name}, which {target} {why}, so its values would be lost"),
+            ": ",
+            fix,
         ));
     }
     Ok(())

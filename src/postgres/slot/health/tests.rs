@@ -140,15 +140,16 @@ fn what_is_lost_or_waiting_stops_with_its_repair() {
             "{pointer}: {:?} {stop}",
             stop.exit
         );
+        assert!(stop.problem().fix.is_some(), "{pointer}: {stop}");
     }
 }
 
 #[test]
 fn what_is_only_wider_or_near_warns() {
     assert!(with("/slot/active", json!(false)).unwrap().is_empty());
+    assert!(with("/publication/delete", json!(true)).unwrap().is_empty());
     for (pointer, value, words) in [
         ("/publication/all_tables", json!(true), "FOR ALL TABLES"),
-        ("/publication/delete", json!(true), "publishes delete too"),
         ("/slot/wal_status", json!("unreserved"), "about to be lost"),
         ("/is_changing", json!(true), "is being changed"),
     ] {

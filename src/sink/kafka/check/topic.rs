@@ -3,7 +3,10 @@
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    base::finding::Findings,
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId},
+    },
     core::sink::kafka::{TopicState, topic_settings::Window},
     kafka::{Found, Settings, Tools},
     sink::sample::Use,
@@ -33,12 +36,12 @@ impl Topic<'_> {
             TopicState::Denied => {
                 // Kafka doesn't say whether a topic exists that may not be described.
                 let message = format!("topic {name}: access denied, or it does not exist");
-                let fix = format!(
-                    "{}\n{}",
-                    self.tools.create_if_missing(name),
-                    self.tools.allow(name)
-                );
-                findings.fail("kafka.topic", name, message, &fix);
+                let fix = Fix::steps(FixId::AllowTopic)
+                    .line(self.tools.create_if_missing(name))
+                    .text("\n")
+                    .line(self.tools.allow(name))
+                    .runnable_if(self.tools.names_user());
+                findings.fail("kafka.topic", name, message, fix);
                 return;
             }
             TopicState::Missing | TopicState::Unasked | TopicState::Unsupported => {
@@ -57,11 +60,11 @@ impl Topic<'_> {
 
     fn missing(&self, findings: &mut Findings) {
         let (name, Use { waiting, .. }) = (self.name, self.seen);
-        let fix = format!("`{}`", self.tools.create(name));
+        let fix = Fix::steps(FixId::CreateTopic).command(self.tools.create(name));
         let does_not_exist = format!("topic {name} does not exist");
         if self.seen.is_guessed {
             let message = format!("{does_not_exist}, and rows that probably go there would wait");
-            findings.warn("kafka.topic", name, message, &fix);
+            findings.warn("kafka.topic", name, message, fix);
             return;
         }
         let message = match waiting {
@@ -69,7 +72,7 @@ impl Topic<'_> {
             1 => format!("{does_not_exist}: a row waits for it"),
             rows => format!("{does_not_exist}: {rows} rows wait for it"),
         };
-        findings.fail("kafka.topic", name, message, &fix);
+        findings.fail("kafka.topic", name, message, fix);
     }
 
     fn partition(&self, findings: &mut Findings) {
@@ -88,8 +91,10 @@ impl Topic<'_> {
             partitions.saturating_sub(1)
         );
         let more = self.tools.partitions(name, i64::from(*largest) + 1);
-        let fix = format!("`{more}`; or write smaller partition numbers");
-        findings.fail(id, name, message, &fix);
+        let fix = Fix::steps(FixId::AddPartitions)
+            .command(more)
+            .text("; or write smaller partition numbers");
+        findings.fail(id, name, message, fix);
     }
 
     /// The publisher waits for a partition that accepts no records.
@@ -132,9 +137,9 @@ impl Topic<'_> {
         let message = format!("{message}: a confirmed record may be lost with its broker");
         let fix = match replicas {
             0 | 1 => "give it 3 replicas (`kafka-reassign-partitions.sh`) and min.insync.replicas = 2, to survive the loss of a broker".into(),
-            _ => format!("`{}`", self.tools.set(name, "min.insync.replicas=2")),
+            _ => Fix::steps(FixId::RequireTwoReplicas).command(self.tools.set(name, "min.insync.replicas=2")),
         };
-        findings.warn("kafka.copies", name, message, &fix);
+        findings.warn("kafka.copies", name, message, fix);
     }
 
     fn keys(&self, settings: &Settings, findings: &mut Findings) {
@@ -149,16 +154,20 @@ impl Topic<'_> {
                     "topic {name}: it is compacted and rejects records without key, such as event {event}"
                 );
                 let delete = self.tools.set(name, "cleanup.policy=delete");
-                let fix = format!("`{delete}`; or give each row a key");
-                findings.fail("kafka.compaction", name, message, &fix);
+                let fix = Fix::steps(FixId::StopCompaction)
+                    .command(delete)
+                    .text("; or give each row a key");
+                findings.fail("kafka.compaction", name, message, fix);
             }
             None => {
                 let message = format!(
                     "topic {name}: it is compacted (cleanup.policy), so Kafka keeps only the last event of each key"
                 );
                 let delete = self.tools.set(name, "cleanup.policy=delete");
-                let fix = format!("`{delete}`; not needed if the last event of each key is enough");
-                findings.warn("kafka.compaction", name, message, &fix);
+                let fix = Fix::steps(FixId::StopCompaction)
+                    .command(delete)
+                    .text("; not needed if the last event of each key is enough");
+                findings.warn("kafka.compaction", name, message, fix);
             }
         }
     }
@@ -173,8 +182,10 @@ impl Topic<'_> {
                 "topic {name}: the broker replaces the records' timestamps with their arrival time (message.timestamp.type)"
             );
             let create_time = self.tools.set(name, "message.timestamp.type=CreateTime");
-            let fix = format!("`{create_time}`; this keeps the rows' times");
-            findings.warn("kafka.timestamps", name, message, &fix);
+            let fix = Fix::steps(FixId::KeepTimestamps)
+                .command(create_time)
+                .text("; this keeps the rows' times");
+            findings.warn("kafka.timestamps", name, message, fix);
             return;
         }
         let Some(oldest) = self.seen.oldest else {

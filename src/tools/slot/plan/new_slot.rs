@@ -6,16 +6,16 @@
 
 use super::{Step, held};
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, RunAs},
+    },
     core::wal::position::Lsn,
-    postgres::{
-        client::quote::literal,
-        slot::{
-            backfill::Request,
-            facts::{Names, Slot, SlotFacts},
-            health::{ours, without_two_phase},
-            publication::{covers, create_publication},
-        },
+    postgres::slot::{
+        backfill::Request,
+        facts::{Names, Slot, SlotFacts},
+        health::{drop_slot_sql, ours, without_two_phase},
+        publication::{covers, create_publication},
     },
     stop,
 };
@@ -58,9 +58,11 @@ fn adopt(slot: &Slot, facts: &SlotFacts, names: &Names) -> Result<Lsn, Stop> {
     let name = &names.slot;
     let or_take_over = |refusal: Stop| {
         if slot.database.as_ref() == Some(&facts.database) {
-            stop!(
-                refusal.exit,
-                "{refusal}. If walpost replaces that program, take over at its position: `walpost init --from-slot {name}`"
+            stop!(refusal.exit, "{refusal}").with_fix(
+                ". ",
+                Fix::steps(FixId::TakeOver)
+                    .text("If walpost replaces that program, take over at its position: ")
+                    .walpost(&format!("init --from-slot {name}")),
             )
         } else {
             refusal
@@ -72,23 +74,40 @@ fn adopt(slot: &Slot, facts: &SlotFacts, names: &Names) -> Result<Lsn, Stop> {
         return Err(or_take_over(held(name, facts)));
     }
     if facts.publication.is_none() {
+        let create = create_publication(names);
+        let fix = Fix::steps(FixId::ReplaceUnusableSlot)
+            .text("If no program reads the slot, drop it with ")
+            .sql(RunAs::Walpost, drop_slot_sql(name))
+            .text(", then ")
+            .walpost("init")
+            .text(&format!(
+                " again. Patroni creates a slot that is in its `slots:` setting again: there, \
+                 first run `{create}`, then drop the slot, and run `walpost init` when it is \
+                 back"
+            ));
         return Err(stop!(
             Exit::Slot,
-            "slot {name} exists but publication {} does not: rows written since the slot was created cannot be decoded. If no program reads the \
-             slot, drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again. Patroni creates a slot that is in its \
-             `slots:` setting again: there, first run `{}`, then drop the slot, and run `walpost init` when it is back",
-            names.publication,
-            literal(name),
-            create_publication(names),
-        ));
+            "slot {name} exists but publication {} does not: rows written since the slot was \
+             created cannot be decoded",
+            names.publication
+        )
+        .with_fix(". ", fix));
     }
     match (slot.confirmed_flush_lsn, slot.wal_status.as_deref()) {
         (Some(at), Some("reserved" | "extended" | "unreserved")) => Ok(at),
         (_, status) => Err(stop!(
             Exit::Slot,
-            "slot {name} cannot be read from (WAL {}): drop it with `SELECT pg_drop_replication_slot({})`, then `walpost init` again",
-            status.unwrap_or("not reserved"),
-            literal(name)
+            "slot {name} cannot be read from (WAL {})",
+            status.unwrap_or("not reserved")
+        )
+        .with_fix(
+            ": ",
+            Fix::steps(FixId::ReplaceUnusableSlot)
+                .text("drop it with ")
+                .sql(RunAs::Walpost, drop_slot_sql(name))
+                .text(", then ")
+                .walpost("init")
+                .text(" again"),
         )),
     }
 }

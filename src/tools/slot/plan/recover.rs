@@ -17,7 +17,10 @@ use crate::{
         condition::has_new_filters,
         facts::{Names, SlotFacts},
         group,
-        health::{health, initialised, ours, publication, tables, unfinished, unmoved},
+        health::{
+            health, initialised, not_in_old_database, ours, publication, tables, unfinished,
+            unmoved,
+        },
         horizon::Horizon,
         position::lost_position,
         publication::{covers, wider},
@@ -108,6 +111,7 @@ pub fn gap(facts: &SlotFacts, names: &Names) -> Result<Option<Gap>, Stop> {
         // Not even `init` was through.
         unfinished(record, &names.slot)?;
     }
+    not_in_old_database(facts, names)?;
     tables(facts, names)?;
     publication(facts, names)?;
     covers(facts, names)?;

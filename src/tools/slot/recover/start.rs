@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use crate::{
     base::{
         error::{Exit, Stop},
+        fix::{Fix, FixId},
         time::in_utc,
     },
     core::wal::position::Lsn,
@@ -166,44 +167,56 @@ async fn question(
     let all = count(readers, Since::ALL).await?;
     let (mut choices, mut fewest) = (Vec::new(), all);
     let of_all = match all {
-        1 => "`walpost recover --all` for the only row".into(),
-        all => format!("`walpost recover --all` for all {all} rows"),
+        1 => "the only row".to_owned(),
+        all => format!("all {all} rows"),
     };
     if let Some(safe) = safe {
         fewest = count(readers, Since::time(safe)).await?;
         let rows = quantity(fewest, "row");
-        choices.push(format!(
-            "`walpost recover --since {safe}` for {rows} (all that may be unpublished)"
+        choices.push((
+            format!("--since {safe}"),
+            format!("{rows} (all that may be unpublished)"),
         ));
     }
     // For the same rows `--all` is better, because clean-up may then remove them.
-    choices.insert(usize::from(fewest < all), of_all);
+    choices.insert(usize::from(fewest < all), ("--all".to_owned(), of_all));
     match time {
         Some(time) if has_times && Some(time) != safe => {
             let rows = quantity(count(readers, Since::time(time)).await?, "row");
-            choices.push(format!(
-                "`walpost recover --since {time}` for {rows} (enough if no row's time is earlier than its insert)"
+            choices.push((
+                format!("--since {time}"),
+                format!("{rows} (enough if no row's time is earlier than its insert)"),
             ));
         }
         None if has_times => {
-            choices.push("`walpost recover --since TIME` for the rows from that time on".into());
+            choices.push(("--since TIME".into(), "the rows from that time on".into()));
         }
         _ => {}
     }
     if let Some(position) = position {
-        choices.push(format!(
-            "`walpost recover --since {position}` for the old rows from there on too"
+        choices.push((
+            format!("--since {position}"),
+            "the old rows from there on too".into(),
         ));
     }
     if !has_times {
-        choices.push("`walpost recover --accept-gap` for none".into());
+        choices.push(("--accept-gap".into(), "none".into()));
+    }
+    // The first choice leaves no row out, so it is the step.
+    let (options, rows) = choices.remove(0);
+    let mut fix = Fix::steps(FixId::ChooseRows)
+        .text("Choose what to publish: ")
+        .walpost(&format!("recover {options}"))
+        .text(&format!(" for {rows}"));
+    for (options, rows) in choices {
+        fix = fix.text(&format!(", or `walpost recover {options}` for {rows}"));
     }
     Ok(stop!(
         Exit::Usage,
-        "cannot tell which rows slot {} has published. {cause}. Choose what to publish: {}. Nothing was changed",
-        setup.names().slot,
-        choices.join(", or ")
-    ))
+        "cannot tell which rows slot {} has published. {cause}",
+        setup.names().slot
+    )
+    .with_fix(". ", fix.text(". Nothing was changed")))
 }
 
 /// The rows of each table can be compared with this time.

@@ -1,0 +1,142 @@
+//! Tells a configuration that names other tables from a publication that somebody altered.
+
+use std::collections::HashMap;
+
+use tokio_postgres::{Client, Error, types::Type};
+
+use super::{FormerTable, former_tables, left_out};
+use crate::{
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId, ManualAction, RunAs},
+    },
+    postgres::{
+        client::quote::{ident, table},
+        slot::{
+            condition::with_filter,
+            facts::{Names, SlotFacts},
+            health::{OWN_SLOT, is_ready, is_same, of_tables},
+        },
+    },
+    stop,
+};
+
+/// The configuration adds or lacks tables, and the publication has covered the others without a break.
+pub struct TableChange {
+    added: Vec<String>,
+    removed: Option<String>,
+    /// They make the publication fit the configuration.
+    statements: Vec<String>,
+}
+
+/// Fails if there is such a change.
+pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let Some(change) = TableChange::find(facts, names) else {
+        return Ok(());
+    };
+    let mut parts = Vec::new();
+    if !change.added.is_empty() {
+        parts.push(format!("it adds {}", change.added.join(", ")));
+    }
+    if let Some(removed) = &change.removed {
+        parts.push(format!(
+            "the slot publishes {removed}, which this configuration lacks, so it would pass those \
+             events"
+        ));
+    }
+    let stop = stop!(
+        Exit::Slot,
+        "the configuration names other tables than slot {}: {}",
+        names.slot,
+        parts.join("; ")
+    );
+    Err(stop.with_fix(". ", change.fix()))
+}
+
+impl TableChange {
+    /// Returns `None` also if accepting the publication could hide missing rows, or if changing it would harm others.
+    pub fn find(facts: &SlotFacts, names: &Names) -> Option<TableChange> {
+        let publication = facts.publication.as_ref()?;
+        let prints = of_tables(facts.record.as_ref()?.publication.as_ref()?);
+        let by_table = prints.iter().map(|was| Some((was["table"].as_u64()?, was)));
+        let mut recorded: HashMap<_, _> = by_table.collect::<Option<_>>()?;
+        let mut added = Vec::new();
+        let mut uncovered = Vec::new();
+        for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+            let published = found.published.as_ref()?;
+            let today = &published.fingerprint;
+            match recorded.remove(&today["table"].as_u64()?) {
+                Some(was) if is_same(was, today) => continue,
+                None if today["publication"] == prints.first()?["publication"] => {}
+                _ => return None,
+            }
+            added.push(table(&outbox.table));
+            if !published.names_table && !published.names_root {
+                uncovered.push(outbox);
+            }
+        }
+        let former = former_tables(facts, names);
+        let dropped = &facts.former_in_publication;
+        let is_replaced = recorded.len() != former.len() || former.iter().any(|it| it.is_replaced);
+        let has_readers = !dropped.is_empty() && facts.publication_readers.is_some();
+        // With a row filter, the server would reject the application's updates and deletes.
+        let blocks_writes = (publication.update || publication.delete)
+            && uncovered.iter().any(|outbox| outbox.condition.is_some());
+        let is_unchanged = added.is_empty() && former.is_empty();
+        if !is_ready(facts) || is_unchanged || is_replaced || has_readers || blocks_writes {
+            return None;
+        }
+        let uncovered = Vec::from_iter(uncovered.into_iter().map(with_filter));
+        let alter = format!("ALTER PUBLICATION {}", ident(&names.publication));
+        let statements = [("ADD", &uncovered), ("DROP", dropped)]
+            .into_iter()
+            .filter(|(_, tables)| !tables.is_empty())
+            .map(|(verb, tables)| format!("{alter} {verb} TABLE {}", tables.join(", ")))
+            .collect();
+        Some(TableChange {
+            added,
+            removed: left_out(&former),
+            statements,
+        })
+    }
+
+    pub fn fix(&self) -> Fix {
+        let mut fix = Fix::steps(FixId::ChangeTables);
+        fix = match &self.removed {
+            Some(removed) => fix
+                .text(&format!("{OWN_SLOT}. To stop publishing {removed}, "))
+                .manual(ManualAction::DrainEarlierConfiguration)
+                .text(", "),
+            None => fix.text("To add tables, "),
+        };
+        fix = fix.manual(ManualAction::StopPublisher).text(", run ");
+        if !self.statements.is_empty() {
+            fix = fix
+                .sql(RunAs::TableOwner, self.statements.join("; "))
+                .text(" and ");
+        }
+        fix.walpost("init --accept-publication")
+            .text(", and ")
+            .manual(ManualAction::RestartPublisher)
+    }
+}
+
+/// Returns today's quoted names of the former tables that the publication lists.
+pub async fn query_listed(
+    client: &Client,
+    publication: &str,
+    former: &[FormerTable],
+) -> Result<Vec<String>, Error> {
+    let text = "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) AS name
+        FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
+          JOIN pg_catalog.pg_class c ON c.oid = r.prrelid
+          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE p.pubname = $1 AND c.oid = ANY ($2) ORDER BY name";
+    let oids = Vec::from_iter(former.iter().map(|table| table.oid));
+    let values = [
+        (&publication as _, Type::TEXT),
+        (&oids as _, Type::OID_ARRAY),
+    ];
+    let rows = client.query_typed(text, &values).await?;
+    rows.iter().map(|row| row.try_get("name")).collect()
+}
