@@ -248,7 +248,7 @@ fn broker(folder: &Path) -> Process {
     .expect("start Kafka")
 }
 
-fn java(folder: &Path) -> Command {
+pub fn java(folder: &Path) -> Command {
     let mut java = Command::new("java");
     let logging = format!(
         "-Dlog4j2.configurationFile={}",

@@ -2,6 +2,7 @@
 //! commands as they stand, in a shell that knows neither file nor shard, and compares what was
 //! committed with the topic.
 
+mod fixes;
 mod matrix;
 mod troubles;
 

@@ -21,7 +21,7 @@ fn change(site: &mut Site, statements: &str) {
     site.write();
 }
 
-fn alter(site: &Site, statements: &str) {
+pub fn alter(site: &Site, statements: &str) {
     let (role, tag) = (site.scene.server.publisher_name(), &site.scene.tag);
     let statements = statements.replace("NAME", tag);
     site.scene

@@ -1,0 +1,120 @@
+//! Kafka's topics and rights.
+
+use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path};
+
+use super::publications::running;
+use crate::{
+    harness::{kafka_server::java, until},
+    slot::advice::{
+        Site,
+        troubles::{alter, backlog},
+    },
+};
+
+/// Writes Kafka's scripts and an administrator's empty login into `folder`. Returns a `PATH` that has it.
+pub fn install_tools(folder: &Path) -> String {
+    let java = java(folder);
+    let options = Vec::from_iter(java.get_args().map(|word| format!("{word:?}"))).join(" ");
+    for (name, class) in [
+        ("kafka-topics.sh", "org.apache.kafka.tools.TopicCommand"),
+        ("kafka-acls.sh", "org.apache.kafka.tools.AclCommand"),
+        ("kafka-configs.sh", "org.apache.kafka.tools.ConfigCommand"),
+    ] {
+        let script = folder.join(name);
+        fs::write(
+            &script,
+            format!("#!/bin/sh\nexec java {options} {class} \"$@\"\n"),
+        )
+        .expect(name);
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).expect("chmod");
+    }
+
+    fs::write(folder.join("admin.properties"), "").expect("write the login");
+    format!("{}:{}", folder.display(), env::var("PATH").expect("a PATH"))
+}
+
+/// Appends lines to the section of the outbox.
+fn configure(site: &mut Site, lines: &str) {
+    let topic = site.scene.topic("order");
+    site.walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\n{lines}\n"
+    ));
+}
+
+pub fn add_consumer(site: &mut Site) {
+    alter(
+        site,
+        "CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE sql AS ''",
+    );
+    let lines = format!(
+        "[[consumer]]\nname = '{}'\ntopic = '{}'\nfrom = 'earliest'\nfunction = \
+         'public.on_event'",
+        site.scene.tag,
+        site.scene.topic("order")
+    );
+    configure(site, &lines);
+}
+
+fn start_and_write(site: &mut Site) {
+    site.walpost.init();
+    site.run = Some(site.scene.started(&site.walpost));
+    site.write();
+}
+
+pub fn no_topic(site: &mut Site) {
+    site.scene.kafka.delete(&site.scene.topics());
+    until("the topic is deleted", 60, || {
+        (!site.scene.kafka.exists(&site.scene.topic("order"))).then_some(())
+    });
+    start_and_write(site);
+}
+
+pub fn topic_denied(site: &mut Site) {
+    backlog(site);
+    site.walpost.log_in_as_alice();
+}
+
+pub fn too_few_partitions(site: &mut Site) {
+    alter(site, "ALTER TABLE outbox ADD part int DEFAULT 1");
+    configure(
+        site,
+        "additional = [{ column = 'part', placement = 'partition' }]",
+    );
+    site.walpost.init();
+    site.write();
+}
+
+pub fn compacted(site: &mut Site) {
+    site.scene
+        .kafka
+        .configure(&site.scene.topic("order"), &[("cleanup.policy", "compact")]);
+    running(site);
+}
+
+pub fn append_times(site: &mut Site) {
+    site.scene.kafka.configure(
+        &site.scene.topic("order"),
+        &[("message.timestamp.type", "LogAppendTime")],
+    );
+    running(site);
+}
+
+fn consume_as_alice(site: &mut Site) {
+    running(site);
+    site.scene.wait_confirmed(60);
+    add_consumer(site);
+    site.scene.kafka.allow("alice", &site.scene.topic("order"));
+    site.walpost.log_in_as_alice();
+}
+
+pub fn group_denied(site: &mut Site) {
+    consume_as_alice(site);
+    site.scene
+        .kafka
+        .allow_to_read("alice", &site.scene.topic("order"));
+}
+
+pub fn reading_denied(site: &mut Site) {
+    consume_as_alice(site);
+    site.scene.kafka.allow_to_join("alice", &site.scene.tag);
+}

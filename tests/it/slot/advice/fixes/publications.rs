@@ -1,0 +1,92 @@
+//! Publications that do not fit, mostly under a running publisher.
+
+use super::tables::partition;
+use crate::{
+    harness::until,
+    slot::advice::{
+        Do, Site,
+        troubles::{alter, backlog},
+    },
+};
+
+pub fn running(site: &mut Site) {
+    site.walpost.init();
+    site.take(&Do::Start);
+    site.write();
+}
+
+pub fn halt_by(site: &mut Site, statements: &str) {
+    running(site);
+    site.scene.wait_confirmed(60);
+    alter(site, statements);
+    site.write();
+    until("the publisher halts", 60, || {
+        (site.walpost.ready() == Some(503)).then_some(())
+    });
+    site.scene.wait_no_walsender();
+}
+
+pub fn altered(site: &mut Site) {
+    halt_by(
+        site,
+        "ALTER PUBLICATION NAME SET (publish = 'insert, update')",
+    );
+}
+
+pub fn missing(site: &mut Site) {
+    halt_by(site, "DROP PUBLICATION NAME");
+}
+
+pub fn without_the_table(site: &mut Site) {
+    halt_by(site, "ALTER PUBLICATION NAME DROP TABLE outbox");
+}
+
+pub fn without_inserts(site: &mut Site) {
+    halt_by(site, "ALTER PUBLICATION NAME SET (publish = 'update')");
+}
+
+pub fn by_partition(site: &mut Site) {
+    partition(site);
+    halt_by(
+        site,
+        "ALTER PUBLICATION NAME SET (publish_via_partition_root = false)",
+    );
+}
+
+pub fn with_a_column_list(site: &mut Site) {
+    halt_by(
+        site,
+        "ALTER PUBLICATION NAME SET TABLE outbox (seq, event_id)",
+    );
+}
+
+pub fn with_a_row_filter(site: &mut Site) {
+    halt_by(
+        site,
+        "ALTER PUBLICATION NAME SET TABLE outbox WHERE (aggregate_id = 'a')",
+    );
+}
+
+pub fn without_the_row_filter(site: &mut Site) {
+    backlog(site);
+    site.walpost.set("outbox.where", "event_type = 'T'");
+}
+
+pub fn without_generated_columns_on_every_version(site: &mut Site) {
+    alter(
+        site,
+        "ALTER TABLE outbox DROP schema_version, ADD schema_version int GENERATED ALWAYS AS (1) \
+         STORED; CREATE PUBLICATION NAME FOR TABLE outbox",
+    );
+}
+
+/// As Debezium creates it.
+pub fn with_updates_of_a_keyless_table(site: &mut Site) {
+    alter(
+        site,
+        "CREATE TABLE public.keyless (i int); CREATE PUBLICATION NAME FOR TABLE outbox, keyless",
+    );
+    let warnings = site.walpost.init().err;
+    assert!(!warnings.contains("ALTER PUBLICATION"), "{warnings}");
+    running(site);
+}
