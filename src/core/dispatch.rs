@@ -28,7 +28,10 @@ use crate::{
         dead_letter::{Context, DeadLetters, Dispatched, Hold, Stopped, row},
         lane::{Lane, LaneId, Lanes},
         ledger::{Ledger, Row, RowState, Seq},
-        record::{giant::Conversion, row::Unmappable},
+        record::{
+            giant::Conversion,
+            row::{Origin, Unmappable},
+        },
         settings::Settings,
         sink::{Backlog, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket},
         wal::position::PgTime,
@@ -368,11 +371,12 @@ impl Dispatcher {
         if waiting == 0 {
             return;
         }
+        let is_half_full =
+            2 * waiting >= self.in_flight_rows || 2 * cx.ledger.bytes() >= self.in_flight_bytes;
         // Before an undecodable transaction these rows block everything, and no stream lasts for
-        // `setup_retry_for`.
-        let is_overflowing = !has_stream
-            || 2 * waiting >= self.in_flight_rows
-            || 2 * cx.ledger.bytes() >= self.in_flight_bytes;
+        // `setup_retry_for`. A table fills any limit at once: making room would copy all its rows
+        // into dead letters.
+        let is_overflowing = !has_stream || (is_half_full && !is_reading_table(cx.ledger));
         schema_wait::give_up(cx, dead_letters, self.setup_retry_for, is_overflowing);
         let overdue = |lane: &Lane| {
             let waited = cx.now.since(lane.waiting_since()?.instant);
@@ -443,6 +447,13 @@ impl Backlog for Context<'_> {
     fn is_needed(&self, lane: LaneId) -> bool {
         self.lanes[lane].is_needed()
     }
+}
+
+/// Returns whether the open rows come from a backfill or a replay instead of the stream.
+fn is_reading_table(ledger: &Ledger) -> bool {
+    ledger
+        .oldest()
+        .is_some_and(|row| row.letter.is_none() && matches!(row.origin, Origin::Table(_)))
 }
 
 fn is_poisoned(dead_letters: &DeadLetters, seq: Seq) -> bool {

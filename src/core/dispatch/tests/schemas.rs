@@ -194,17 +194,31 @@ fn at_max_held_rows_rows_wait_in_the_slot_until_a_poll_finds_room() {
 
 #[test]
 fn a_backfill_waits_for_the_registry_as_long_as_for_a_missing_topic() {
-    let mut shop = Shop::new("hold-key", Some(Kind::Unavailable), 100);
-    let content = Content::Tuple {
-        shape: shop.run.shape.clone(),
-        tuple: tuple("t0", KEYS[0], "0").into(),
-    };
-    let (origin, commit) = (Origin::Table(Reread::Backfill), Lsn::new(1));
-    let position = Position { commit, ordinal: 0 };
-    let ledger = &mut shop.run.rows.ledger;
-    ledger.open(origin, position, PgTime::new(0), content);
-    shop.pass(SETUP_RETRY_FOR - 10);
-    assert!(shop.letters.is_empty());
-    shop.pass(20);
-    assert_eq!(shop.letters, ["0 schema_unavailable"]);
+    for (failure, topic, letter) in [
+        (
+            Some(Kind::Unavailable),
+            TopicState::Open,
+            "0 schema_unavailable",
+        ),
+        (None, TopicState::Missing, "0 UNKNOWN_TOPIC_OR_PARTITION"),
+    ] {
+        // The row fills the smaller limit.
+        for in_flight_rows in [8, 1] {
+            let mut shop = Shop::new("hold-key", failure, 100);
+            shop.run.dispatcher.in_flight_rows = in_flight_rows;
+            shop.run.world.borrow_mut().closed.insert(0, topic);
+            let content = Content::Tuple {
+                shape: shop.run.shape.clone(),
+                tuple: tuple("t0", KEYS[0], "0").into(),
+            };
+            let (origin, commit) = (Origin::Table(Reread::Backfill), Lsn::new(1));
+            let position = Position { commit, ordinal: 0 };
+            let ledger = &mut shop.run.rows.ledger;
+            ledger.open(origin, position, PgTime::new(0), content);
+            shop.pass(SETUP_RETRY_FOR - 10);
+            assert!(shop.letters.is_empty());
+            shop.pass(20);
+            assert_eq!(shop.letters, [letter]);
+        }
+    }
 }
