@@ -194,7 +194,7 @@ pub enum Command {
     Drain(Drain),
     /// List, show, replay, ignore or resend events that could not be published
     DeadLetters(Box<dead_letters::DeadLetters>),
-    /// Publish rows of an outbox table again, selected by time or by number
+    /// Publish rows of an outbox table again, selected by time, number, key or topic
     ///
     /// Reads the rows in the order of column order_by; their records have the header walpost_replay: replay.
     /// The publisher can run meanwhile. Dead letters, and rows whose key is held, are skipped.

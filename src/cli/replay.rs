@@ -9,7 +9,7 @@ use super::audit::Bounds;
 use crate::base::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
-#[command(group = ArgGroup::new("range").args(["key", "from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("range").args(["key", "topic", "from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
 pub struct Replay {
     /// The outbox table, as in the configuration [default: the only one]
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
@@ -18,6 +18,10 @@ pub struct Replay {
     /// Only the rows with this record key, all of them unless a range is given
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub key: Option<String>,
+
+    /// Only the rows that go to this topic: order 42 and payment 42 have the same key
+    #[arg(long, value_name = "NAME")]
+    pub topic: Option<String>,
 
     /// Rows of this time or later, by the column mapped as occurred_at: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
@@ -93,6 +97,7 @@ mod tests {
             "--table s.t --from 2h",
             "--since 2h --until 1h",
             "--key -7",
+            "--topic t",
             "--key k --from 2h",
             "--table s.t --to 2026-01-02 --json",
             "--table s.t --from-seq -5",

@@ -1,4 +1,4 @@
-//! `walpost replay`: rows of an outbox table once more, by time, number or key, while the publisher goes
+//! `walpost replay`: rows of an outbox table once more, by time, number, key or topic, while the publisher goes
 //! on. Takes no lock of the slot's and writes nothing to the database.
 
 mod compaction;
@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio_postgres::Client;
 use tracing::warn;
 
-use self::topics::{Topic, Topics};
+use self::topics::Topic;
 use crate::{
     base::error::{Exit, Stop},
     cli,
@@ -22,7 +22,7 @@ use crate::{
     },
     dead_letters::store::{self, Refused},
     os::{env::Env, shutdown::Shutdown, terminal::quantity},
-    pipeline::replay::{self, Failures, Filter, Filtered, Pace, Replay, Summary},
+    pipeline::replay::{self, Failures, Filter, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
@@ -105,7 +105,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         caught_up(&client, &names.slot).await?;
     }
     // Now letters tell of each of the rows that is not published.
-    let mut filter = load_filter(&client, &names.slot, outbox).await?;
+    let mut filter = load_filter(&client, &names.slot, outbox, options).await?;
     let mapping = &mappings[index].clone();
     let repeat = Repeat {
         config,
@@ -113,7 +113,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         mapping,
     };
     if !options.force {
-        compaction::check_range(&repeat, &asked, key, &mut filter).await?;
+        compaction::check_range(&repeat, &asked, options, &mut filter).await?;
     }
     let printer = Printer {
         out,
@@ -143,8 +143,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let check = async {
         // The first connection has been idle for as long as the replay took.
         let client = sql::connect(&info, APPLICATION).await?;
-        let mut filter = load_filter(&client, &names.slot, outbox).await?;
-        compaction::check_afterwards(&repeat, &replayed, key, &mut filter).await
+        let mut filter = load_filter(&client, &names.slot, outbox, options).await?;
+        compaction::check_afterwards(&repeat, &replayed, options, &mut filter).await
     };
     let checked = shutdown.until_requested(check).await;
     checked.ok_or_else(|| stop!(Exit::Grace, "interrupted after the last row"))??;
@@ -268,8 +268,13 @@ async fn caught_up(client: &Client, slot: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Rows that are a matter of the publisher's letters.
-async fn load_filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Result<Filter> {
+/// Returns the filter for `--topic` and for the publisher's dead letters.
+async fn load_filter(
+    client: &Client,
+    slot: &str,
+    outbox: &Outbox,
+    options: &cli::Replay,
+) -> anyhow::Result<Filter> {
     let owner = Owner {
         slot: slot.to_owned(),
         epoch: 0,
@@ -289,7 +294,7 @@ async fn load_filter(client: &Client, slot: &str, outbox: &Outbox) -> anyhow::Re
     let keys = loaded.keys.into_iter();
     let keys = keys.filter(|key| key.outbox == name && (holds || key.holds));
     let held: HashSet<_> = keys.map(|key| (key.topic, key.key)).collect();
-    Ok(Filter::new(held, loaded.with_letter))
+    Ok(Filter::new(options.topic.clone(), held, loaded.with_letter))
 }
 
 /// What `--json` prints.
@@ -301,8 +306,8 @@ struct Replayed<'a> {
     rows: u64,
     /// `null` of a dry run.
     published: Option<u64>,
-    /// Of a dry run: where the rows would go.
-    topics: Option<Vec<Topic>>,
+    /// Where the rows go that are not left out.
+    topics: Vec<Topic>,
     /// Left out: their keys are held.
     held: u64,
     /// Left out: dead letters themselves, open or ignored.
@@ -340,16 +345,14 @@ impl Printer<'_> {
         selection: Selection,
         mut filter: Filter,
     ) -> anyhow::Result<Exit> {
-        let mut topics = Topics::default();
         let shape = selection.reader().shape().clone();
         let mut rows = selection.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
-            if filter.apply(&shape, &tuple) == Filtered::Passes {
-                topics.count(&shape, &tuple);
-            }
+            filter.apply(&shape, &tuple);
         }
         let summary = Summary {
             filtered: filter.counts(),
+            topics: filter.into_topics(),
             published: 0,
             failures: Failures::default(),
         };
@@ -360,14 +363,12 @@ impl Printer<'_> {
             quantity(summary.filtered.rows, "row"),
             self.left_out(&summary)
         ))?;
-        let topics = topics.look_up(config).await;
-        for topic in &topics {
-            self.out.print_line(&topic.to_string())?;
-        }
+        let topics = Topic::look_up(config, &summary.topics).await;
+        self.print_topics(&summary, &topics)?;
         self.print_gaps(&summary)?;
         self.out.print_line("nothing was published")?;
         let exit = self.unless_key_is_held(&summary);
-        self.print("would_publish", &summary, None, Some(topics))?;
+        self.print("would_publish", &summary, None, topics)?;
         exit
     }
 
@@ -379,6 +380,8 @@ impl Printer<'_> {
             quantity(summary.filtered.rows, "row"),
             self.left_out(&summary)
         ))?;
+        let topics = Topic::list(&summary.topics);
+        self.print_topics(&summary, &topics)?;
         self.print_gaps(&summary)?;
         for Row {
             event_id,
@@ -394,7 +397,7 @@ impl Printer<'_> {
             ))?;
         }
         let exit = self.unless_key_is_held(&summary);
-        self.print("published", &summary, Some(summary.published), None)?;
+        self.print("published", &summary, Some(summary.published), topics)?;
         match summary.failures.rows {
             0 => exit,
             failed => Err(stop!(
@@ -432,8 +435,25 @@ impl Printer<'_> {
         .collect()
     }
 
+    fn print_topics(&self, summary: &Summary, topics: &[Topic]) -> anyhow::Result<()> {
+        for topic in topics {
+            self.out.print_line(&topic.to_string())?;
+        }
+        let listed: u64 = summary.topics.values().sum();
+        match summary.filtered.rows - summary.filtered.left_out() - listed {
+            0 => Ok(()),
+            rest => self.out.print_line(&format!(
+                "further topics, or none: {}",
+                quantity(rest, "row")
+            )),
+        }
+    }
+
     fn print_gaps(&self, summary: &Summary) -> anyhow::Result<()> {
         self.out.print_line(&match &self.gaps {
+            _ if summary.filtered.rows == 0 && summary.filtered.other_topics > 0 => {
+                "no selected row goes to this topic; --dry-run without --topic lists theirs".into()
+            }
             Err(_) if summary.filtered.rows == 0 && self.key.is_some() => {
                 "no selected row has this key; deleted rows cannot be counted".into()
             }
@@ -455,7 +475,7 @@ impl Printer<'_> {
         outcome: &str,
         summary: &Summary,
         published: Option<u64>,
-        topics: Option<Vec<Topic>>,
+        topics: Vec<Topic>,
     ) -> anyhow::Result<()> {
         let name = table(&self.outbox.table);
         self.out.object(&Replayed {

@@ -7,7 +7,7 @@ mod failures;
 mod filter;
 mod pace;
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use tokio::time::{Interval, interval};
 
@@ -53,6 +53,8 @@ pub struct Replay {
 #[derive(Debug)]
 pub struct Summary {
     pub filtered: Counts,
+    /// The number of rows that were not left out, by topic.
+    pub topics: BTreeMap<String, u64>,
     pub published: u64,
     pub failures: Failures,
 }
@@ -106,6 +108,7 @@ async fn publish(
     match result {
         Ok(()) => Ok(Summary {
             filtered: source.replay.filter.counts(),
+            topics: source.replay.filter.into_topics(),
             published,
             failures,
         }),
@@ -175,7 +178,8 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
             tokio::select! {
                 biased;
                 _ = self.ticks.tick() => {
-                    (self.on_tick)(self.replay.filter.counts().left_out());
+                    let counts = self.replay.filter.counts();
+                    (self.on_tick)(counts.left_out() + counts.other_topics);
                     // No other process competes for these rows, so ownership is never in doubt.
                     break Event::Locked(Instant::now());
                 }

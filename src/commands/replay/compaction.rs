@@ -4,6 +4,7 @@ use anyhow::Context as _;
 
 use crate::{
     base::{command_line::shell_word, error::Exit},
+    cli,
     os::terminal::quantity,
     pipeline::replay::{Filter, Filtered},
     postgres::outbox::around::Chosen,
@@ -15,7 +16,7 @@ use crate::{
 pub async fn check_range(
     repeat: &Repeat<'_>,
     asked: &Chosen,
-    key: Option<&str>,
+    options: &cli::Replay,
     filter: &mut Filter,
 ) -> anyhow::Result<()> {
     let found = set_back(repeat, asked, filter).await;
@@ -30,7 +31,7 @@ pub async fn check_range(
          Replay up to the newest row{}, or add --force",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, key, found.first_repeated)
+        advice(repeat, options, found.first_repeated)
     )
     .into())
 }
@@ -39,7 +40,7 @@ pub async fn check_range(
 pub async fn check_afterwards(
     repeat: &Repeat<'_>,
     replayed: &Chosen,
-    key: Option<&str>,
+    options: &cli::Replay,
     filter: &mut Filter,
 ) -> anyhow::Result<()> {
     let found = set_back(repeat, replayed, filter).await;
@@ -53,7 +54,7 @@ pub async fn check_afterwards(
          that ends the same way, stop the publisher for it",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, key, found.first_following)
+        advice(repeat, options, found.first_following)
     )
     .into())
 }
@@ -68,11 +69,14 @@ async fn set_back(
         .await
 }
 
-fn advice(repeat: &Repeat<'_>, key: Option<&str>, from: Option<i64>) -> String {
+fn advice(repeat: &Repeat<'_>, options: &cli::Replay, from: Option<i64>) -> String {
     let repair = Repair::of(repeat.config, repeat.mapping);
     // Without `=` a leading dash would begin a flag.
-    let key = key.map_or_else(String::new, |key| format!(" --key={}", shell_word(key)));
+    let flags: String = [("key", &options.key), ("topic", &options.topic)]
+        .into_iter()
+        .filter_map(|(flag, value)| Some(format!(" --{flag}={}", shell_word(value.as_ref()?))))
+        .collect();
     from.map_or_else(String::new, |from| {
-        format!(" with `{}{key}`", repair.replay_from(from))
+        format!(" with `{}{flags}`", repair.replay_from(from))
     })
 }

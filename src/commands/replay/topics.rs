@@ -1,4 +1,4 @@
-//! The topics that rows would go to, and whether they exist.
+//! The topics that rows go to, and whether they exist.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,15 @@ use tracing::warn;
 
 use crate::{
     config::Config,
-    core::{
-        record::{mapper::Mapper, relation::Shape, row::OutboxRow},
-        wal::pgoutput::Tuple,
-    },
     os::terminal::quantity,
     sink::{SinkIo, with_sink},
 };
-
-/// This many are named; names made of columns may be without number.
-const NAMED: usize = 100;
-
-#[derive(Default)]
-pub struct Topics {
-    rows: BTreeMap<String, u64>,
-    mapper: Mapper,
-}
 
 #[derive(Serialize)]
 pub struct Topic {
     topic: String,
     rows: u64,
-    /// `null`: the brokers did not answer.
+    /// `null`: the brokers did not answer, or were not asked.
     exists: Option<bool>,
     /// The command that creates it.
     #[serde(skip)]
@@ -38,23 +25,21 @@ pub struct Topic {
     is_created: bool,
 }
 
-impl Topics {
-    pub fn count(&mut self, shape: &Shape, tuple: &[u8]) {
-        let Ok(row) = OutboxRow::new(shape, Tuple::from_bytes(tuple)) else {
-            return;
+impl Topic {
+    /// Lists the topics without asking the brokers.
+    pub fn list(rows: &BTreeMap<String, u64>) -> Vec<Topic> {
+        let topic = |(topic, rows)| Topic {
+            topic,
+            rows,
+            exists: None,
+            create: None,
+            is_created: false,
         };
-        let Ok(topic) = self.mapper.topic(&row) else {
-            return;
-        };
-        if let Some(rows) = self.rows.get_mut(topic) {
-            *rows += 1;
-        } else if self.rows.len() < NAMED {
-            self.rows.insert(topic.to_owned(), 1);
-        }
+        rows.clone().into_iter().map(topic).collect()
     }
 
-    pub async fn look_up(self, config: &Config) -> Vec<Topic> {
-        let names = self.rows.keys().cloned().collect();
+    pub async fn look_up(config: &Config, rows: &BTreeMap<String, u64>) -> Vec<Topic> {
+        let names = rows.keys().cloned().collect();
         let missing = with_sink!(config, Io => Io::missing_destinations(config, names).await);
         if let Err(error) = &missing {
             warn!("whether the topics exist is not known: {error:#}");
@@ -76,7 +61,7 @@ impl Topics {
                 create,
             }
         };
-        self.rows.into_iter().map(topic).collect()
+        rows.clone().into_iter().map(topic).collect()
     }
 }
 

@@ -1,6 +1,6 @@
-//! Leaves out of a replay the rows whose delivery belongs to the publisher's dead letters.
+//! Leaves out of a replay the rows of other topics, and those whose delivery belongs to the publisher's dead letters.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use crate::core::{
     dead_letter::reread::WithDeadLetter,
@@ -8,19 +8,27 @@ use crate::core::{
     wal::pgoutput::Tuple,
 };
 
+/// Rows are counted for this many topics; names made of columns may be without number.
+const MAX_TOPICS: usize = 100;
+
 #[derive(Default)]
 pub struct Filter {
+    /// The only topic to replay.
+    topic: Option<String>,
     /// Topic and key of each held key of the table.
     held: HashSet<(String, Vec<u8>)>,
     /// Events whose dead letters are open or ignored.
     letters: WithDeadLetter,
     mapper: Mapper,
     counts: Counts,
+    /// The number of rows that passed, by topic.
+    topics: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filtered {
     Passes,
+    OtherTopic,
     /// The row's key is held, and the row must not overtake the key's dead letters.
     Held,
     /// The row has a dead letter itself.
@@ -30,7 +38,9 @@ pub enum Filtered {
 /// The rows that a filter has seen.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
+    /// Without those of other topics.
     pub rows: u64,
+    pub other_topics: u64,
     pub held: u64,
     pub dead_letters: u64,
 }
@@ -42,8 +52,13 @@ impl Counts {
 }
 
 impl Filter {
-    pub fn new(held: HashSet<(String, Vec<u8>)>, letters: WithDeadLetter) -> Filter {
+    pub fn new(
+        topic: Option<String>,
+        held: HashSet<(String, Vec<u8>)>,
+        letters: WithDeadLetter,
+    ) -> Filter {
         Filter {
+            topic,
             held,
             letters,
             ..Filter::default()
@@ -54,28 +69,46 @@ impl Filter {
         self.counts
     }
 
+    pub fn into_topics(self) -> BTreeMap<String, u64> {
+        self.topics
+    }
+
     /// Classifies a row and counts it.
     pub fn apply(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
-        let filtered = self.classify(shape, tuple);
-        self.counts.rows += 1;
+        let row = OutboxRow::new(shape, Tuple::from_bytes(tuple)).ok();
+        // An unreadable row passes, so that the replay reports its failure.
+        let filtered = row
+            .as_ref()
+            .map_or(Filtered::Passes, |row| self.classify_row(row));
+        self.counts.rows += u64::from(filtered != Filtered::OtherTopic);
         match filtered {
-            Filtered::Passes => {}
+            Filtered::Passes => row.iter().for_each(|row| self.count_topic(row)),
+            Filtered::OtherTopic => self.counts.other_topics += 1,
             Filtered::Held => self.counts.held += 1,
             Filtered::DeadLetter => self.counts.dead_letters += 1,
         }
         filtered
     }
 
-    fn classify(&mut self, shape: &Shape, tuple: &[u8]) -> Filtered {
-        if self.held.is_empty() && self.letters.is_empty() {
-            return Filtered::Passes;
+    fn count_topic(&mut self, row: &OutboxRow<'_>) {
+        let Ok(topic) = self.mapper.topic(row) else {
+            return;
+        };
+        if let Some(rows) = self.topics.get_mut(topic) {
+            *rows += 1;
+        } else if self.topics.len() < MAX_TOPICS {
+            self.topics.insert(topic.to_owned(), 1);
         }
-        OutboxRow::new(shape, Tuple::from_bytes(tuple))
-            .map_or(Filtered::Passes, |row| self.classify_row(&row))
     }
 
     /// Classifies a row without counting it.
     pub fn classify_row(&mut self, row: &OutboxRow<'_>) -> Filtered {
+        if self.topic.is_some() && self.mapper.topic(row).ok() != self.topic.as_deref() {
+            return Filtered::OtherTopic;
+        }
+        if self.held.is_empty() && self.letters.is_empty() {
+            return Filtered::Passes;
+        }
         let key = self.mapper.key(row).ok().flatten().map(<[u8]>::to_vec);
         if let Some(key) = key {
             let topic = self.mapper.topic(row).unwrap_or_default().to_owned();

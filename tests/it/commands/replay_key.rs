@@ -1,6 +1,6 @@
 //! `walpost replay --key`: the rows of one aggregate.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::{Scene, Walpost};
 
@@ -68,4 +68,40 @@ fn a_key_is_given_as_its_record_has_it_whatever_its_column_is() {
     walpost
         .command(&["replay", "--key", "a"])
         .expect(2, &["have no key"]);
+}
+
+#[test]
+fn a_topic_separates_aggregates_that_share_a_key() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.create_topic("payment", 1, &[("cleanup.policy", "compact")]);
+    let [order, payment] = ["order", "payment"].map(|kind| scene.topic(kind));
+    let _run = scene.started(&walpost);
+    let of_payment = [("aggregate_type", "'payment'"), ("aggregate_id", "'42'")];
+    scene.insert("42", 1);
+    scene.insert_row(&of_payment);
+    scene.insert_row(&of_payment);
+    scene.wait_confirmed(60);
+    // The range ends before the newest payment, which matters only for that topic.
+    walpost
+        .command(&["replay", "--topic", &payment, "--to-seq", "2"])
+        .expect(2, &[&format!("--topic={payment}`")]);
+    walpost
+        .command(&["replay", "--topic", &order, "--to-seq", "2"])
+        .expect(0, &["published 1 of 1", &format!("topic {order}: 1 row")]);
+
+    scene.insert_row(&[of_payment[0], of_payment[1], ("headers", "'[1]'")]);
+    scene.wait_confirmed(60);
+    let done = replay(&walpost, 0, &["--key", "42", "--topic", &order]);
+    assert_eq!(
+        done["topics"],
+        json!([{"topic": order, "rows": 1, "exists": null}])
+    );
+    walpost
+        .command(&["replay", "--topic", "misspelt"])
+        .expect(0, &["no selected row goes to this topic"]);
+    assert_eq!(
+        [order, payment].map(|topic| scene.kafka.read(&topic).len()),
+        [3, 2]
+    );
 }
