@@ -23,6 +23,7 @@ use super::{
     errors::no_producer,
     factory::{Client, Factory},
     log_line::{LogLine, failure, with_origin},
+    settings::STATISTICS,
 };
 use crate::{
     core::sink::kafka::{TopicState, partition_health::Health},
@@ -114,6 +115,7 @@ impl Cluster {
         let mut factory = factory.clone();
         // Looking must make nothing.
         factory.settings.set("allow.auto.create.topics", "false");
+        factory.settings.remove(STATISTICS);
         Ok(Cluster {
             producer: factory.create(Ear::default()).map_err(no_producer)?,
             admin: factory.create(DefaultClientContext).map_err(no_producer)?,

@@ -10,6 +10,9 @@ use crate::config::{
 /// A producer queue holds the headers too, which the ledger doesn't count.
 const HEADERS_PER_ROW: u64 = 1024;
 
+/// Only a client that reads its statistics may have this property: rdkafka logs those of any other.
+pub(super) const STATISTICS: &str = "statistics.interval.ms";
+
 /// librdkafka's own default.
 pub const DEFAULT_BATCH_SIZE: u32 = 1_000_000;
 
@@ -22,9 +25,8 @@ pub fn main_producer(
 ) -> ClientConfig {
     let mut settings = common(brokers, properties, client_id);
     // They show whether a quota holds the producer back.
-    if settings.get("statistics.interval.ms").is_none() {
-        settings.set("statistics.interval.ms", "5000");
-    }
+    let interval = properties.iter().rfind(|(name, _)| name == STATISTICS);
+    settings.set(STATISTICS, interval.map_or("5000", |(_, value)| value));
     let largest = settings
         .get("message.max.bytes")
         .and_then(|n| n.parse().ok());
@@ -122,14 +124,14 @@ pub fn member(brokers: &str, properties: &[(String, String)], group: &str) -> Cl
         .set("enable.auto.offset.store", "false")
         // A position that the topic doesn't have is a gap, which only an operator accepts.
         .set("auto.offset.reset", "error")
-        .set("statistics.interval.ms", "5000");
+        .set(STATISTICS, "5000");
     settings
 }
 
 /// The user's own. The wrapper would keep from us what `debug` asks the library to tell, and with a
 /// quiet log of ours also why connections end.
 fn pass_on(properties: &[(String, String)], settings: &mut ClientConfig) {
-    for (name, value) in properties {
+    for (name, value) in properties.iter().filter(|(name, _)| name != STATISTICS) {
         settings.set(name, value);
     }
     let debug = settings.get("debug");

@@ -1,6 +1,7 @@
 //! Kafka's part of `walpost check`: the brokers, and the topics that records go to.
 
 mod keys;
+mod new_copies;
 mod new_topics;
 mod topic;
 
@@ -119,6 +120,8 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
                 );
                 let fix = "for production, use 3 brokers, and topics with 3 replicas and min.insync.replicas = 2";
                 findings.warn("kafka.copies", brokers, message, fix);
+            } else {
+                new_copies::check(config, findings).await;
             }
             tools
         }

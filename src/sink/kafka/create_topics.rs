@@ -1,7 +1,8 @@
 //! Creates missing topics, off the loop. The sink's own lookups show which are missing, and find them once they exist.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -9,6 +10,7 @@ use rdkafka::{
     admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult},
     client::DefaultClientContext,
     error::KafkaError,
+    metadata::Metadata,
     types::RDKafkaErrorCode as Code,
 };
 use tokio::{runtime::Handle, task::JoinSet};
@@ -24,7 +26,7 @@ use crate::{
             creation::{Creation, Creations, Verdict, missing},
         },
     },
-    kafka::{Client, code_name},
+    kafka::{Client, absent_brokers, code_name},
     os::shutdown::Vital,
 };
 
@@ -33,6 +35,13 @@ pub type Admin = Client<AdminClient<DefaultClientContext>>;
 /// How long the controller may take, and how long its answer is awaited.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(8);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the log waits for the metadata of a new topic, and how often that is fetched.
+const DESCRIBE_WITHIN: Duration = Duration::from_secs(3);
+const DESCRIBE_INTERVAL: Duration = Duration::from_millis(200);
+
+const DELETED: &str = "the topic was deleted, and creating it again restores neither its records nor its own settings: \
+    review its settings, find the missing events with `walpost audit`, and publish them with `walpost replay`";
 
 /// Asks for the broker's default number of partitions or replicas.
 const BROKERS_DEFAULT: i32 = -1;
@@ -74,6 +83,8 @@ pub struct TopicCreator {
     creations: Creations,
     /// The topics in question that events wait for, by the index of their lane.
     awaited: HashMap<usize, Box<str>>,
+    /// The indexes of the lanes whose topics were seen to exist, until their deletion is logged.
+    existing: HashSet<usize>,
     attempts: JoinSet<Vec<(String, Creation)>>,
 }
 
@@ -83,6 +94,7 @@ impl TopicCreator {
             creations: Creations::new(rules.limit),
             rules,
             awaited: HashMap::new(),
+            existing: HashSet::new(),
             attempts: JoinSet::new(),
         }
     }
@@ -109,10 +121,16 @@ impl TopicCreator {
         }
         let mut topics = Vec::new();
         for (lane, slot) in answers {
+            if slot.as_ref().is_some_and(|answer| answer.partitions > 0) {
+                self.existing.insert(lane.index());
+            }
             if let Some(topic) = self.awaited.remove(&lane.index())
                 && let Some(answer) = slot
                 && answer.state == TopicState::Missing
             {
+                if self.existing.remove(&lane.index()) {
+                    warn!(%topic, "{DELETED}");
+                }
                 match self.creations.on_missing(now, &topic, &mut topics) {
                     Verdict::Withheld => *slot = None,
                     Verdict::Missing(why) => answer.not_created = why,
@@ -143,15 +161,20 @@ pub fn request(
     topics: Vec<String>,
     mode: Mode,
 ) -> Vec<(String, Creation)> {
-    let codes = admin.and_then(|admin| send(&admin, rules, &topics, mode));
-    let codes = codes.inspect_err(|error| debug!("no answer to CreateTopics: {error:#}"));
+    let sent = admin.and_then(|admin| {
+        let codes = send(&admin, rules, &topics, mode)?;
+        if mode == Mode::Create {
+            let created = codes.iter().filter(|(_, code)| **code == Code::NoError);
+            log_created(&admin, created.map(|(topic, _)| topic.as_str()).collect());
+        }
+        Ok(codes)
+    });
+    let codes = sent.inspect_err(|error| debug!("no answer to CreateTopics: {error:#}"));
     let (codes, mut unexplained) = (codes.unwrap_or_default(), None);
     let judge = |topic: String| {
         let code = codes.get(&topic).copied().unwrap_or(Code::RequestTimedOut);
         let creation = creation(code);
-        if creation == Creation::Created && mode == Mode::Create {
-            info!(%topic, "topic created");
-        } else if creation == Creation::Refused(&OTHER) {
+        if creation == Creation::Refused(&OTHER) {
             unexplained = Some((topic.clone(), code_name(code)));
         }
         (topic, creation)
@@ -161,6 +184,36 @@ pub fn request(
         warn!(%topic, code, "Kafka refuses to create the topic");
     }
     creations
+}
+
+/// Logs new topics as the metadata describes them, because the cluster decides what the rules omit. Blocks.
+fn log_created(admin: &Admin, mut topics: Vec<&str>) {
+    let began = Instant::now();
+    while !topics.is_empty() && began.elapsed() < DESCRIBE_WITHIN {
+        thread::sleep(DESCRIBE_INTERVAL);
+        if let Ok(metadata) = admin.inner().fetch_metadata(None, DESCRIBE_WITHIN) {
+            topics.retain(|topic| log_described(&metadata, topic).is_none());
+        }
+    }
+    for topic in topics {
+        info!(%topic, "topic created");
+    }
+}
+
+/// Returns `None` if the metadata does not have the topic yet.
+fn log_described(metadata: &Metadata, topic: &str) -> Option<()> {
+    let found = metadata.topics().iter().find(|it| it.name() == topic)?;
+    let partitions = found.partitions().len();
+    let replicas = found.partitions().first()?.replicas().len();
+    info!(%topic, partitions, replicas, "topic created");
+    if replicas == 1 && metadata.brokers().len() + absent_brokers(metadata).len() > 1 {
+        warn!(
+            %topic,
+            "the new topic has one replica, so a confirmed record may be lost with its broker: \
+             add replicas with kafka-reassign-partitions.sh, and set kafka.create_topics.replicas"
+        );
+    }
+    Some(())
 }
 
 fn send(

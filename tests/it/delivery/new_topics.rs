@@ -37,6 +37,8 @@ fn topics_are_created_with_their_settings_up_to_the_limit() {
     let mut run = scene.started(&walpost);
     scene.wait_confirmed(60);
     assert_eq!(scene.kafka.read(&first).len(), 1);
+    run.wait_says("partitions=3 replicas=1", 60);
+    assert!(!run.says("was deleted"));
     walpost
         .command(&all)
         .expect(0, &["with 3 partitions", "it is compacted"]);
@@ -80,4 +82,34 @@ fn a_refusal_names_its_cause() {
     walpost
         .command(&["run"])
         .expect(2, &["remove that property"]);
+}
+
+#[test]
+fn a_deleted_topic_is_created_again_with_a_warning() {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = creating(&scene, &[("PARTITIONS", "1")]);
+    walpost.set("kafka.properties.topic.metadata.propagation.max.ms", "100");
+    let mut run = scene.started(&walpost);
+    insert(&scene, "order");
+    scene.wait_confirmed(60);
+    let topic = scene.topic("order");
+    scene.kafka.delete(&scene.topics());
+    until("the topic is gone", 60, || {
+        (!scene.kafka.exists(&topic)).then_some(())
+    });
+    insert(&scene, "order");
+    run.wait_says("the topic was deleted", 90);
+    scene.wait_confirmed(60);
+    assert_eq!(scene.kafka.read(&topic).len(), 1);
+}
+
+#[test]
+fn check_prints_no_statistics_of_the_client_library() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    insert(&scene, "order");
+    walpost.set("kafka.properties.statistics.interval.ms", "10");
+    let log = walpost.command(&["check"]).expect(0, &[]).err;
+    assert!(!log.contains("Statistics {"), "{log}");
 }
