@@ -26,7 +26,7 @@ use crate::{
 /// Runs the pipeline until a signal or a fatal error.
 pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Result<()> {
     let config = Arc::new(config);
-    let exporter = spans::start(&config, env)?;
+    let exporter = spans::start(&config, env);
     let pipeline = Pipeline::new(config.clone(), env)?;
     let handle = pipeline.handle();
     let info = handle.operator.info().clone();
@@ -50,7 +50,7 @@ pub async fn consume(
     names: &[String],
     accept_gap: bool,
 ) -> anyhow::Result<()> {
-    let exporter = spans::start(config, env)?;
+    let exporter = spans::start(config, env);
     let launcher = Launcher::new(config, env, names, accept_gap)?;
     let roster = launcher.roster();
     let info = launcher.info().clone();

@@ -26,8 +26,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::variables::{Batching, Settings};
-use crate::{config::Config, core::record::span::Span, os::env::Env};
+use self::variables::{BadVariable, Batching, Settings};
+use crate::{base::finding::Findings, config::Config, core::record::span::Span, os::env::Env};
 
 /// How long a process that ends waits for its last spans.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
@@ -73,7 +73,13 @@ impl Queue {
     fn push(&self, span: Span) {
         let mut spans = self.lock();
         if spans.len() >= self.batching.queue_size {
-            self.counters.queue_full.inc();
+            if self.counters.queue_full.inc() == 0 {
+                warn!(
+                    "spans are lost, because {} already wait for the collector; walpost_spans_lost_total counts them. \
+                     If the collector is healthy, raise OTEL_BSP_MAX_QUEUE_SIZE",
+                    spans.len()
+                );
+            }
             return;
         }
         spans.push_back(span);
@@ -130,16 +136,35 @@ impl Exporter {
     }
 }
 
-/// Starts the export, if `tracing.enabled` asks for it. Fails at a bad variable, but not at an outage.
-pub fn start(config: &Config, env: &Env) -> anyhow::Result<Exporter> {
+/// Starts the export, if `tracing.enabled` asks for it. A failure is logged, and costs only the spans.
+pub fn start(config: &Config, env: &Env) -> Exporter {
     if !config.tracing.enabled {
-        return Ok(Exporter(None));
+        return Exporter(None);
     }
-    if let Some(variable) = variables::turned_off_by(env)? {
+    if let Some(variable) = variables::turned_off_by(env) {
         info!("no spans are exported, because of {variable}");
-        return Ok(Exporter(None));
+        return Exporter(None);
     }
-    spawn(config, Settings::read(env)?).map(|task| Exporter(Some(task)))
+    let (settings, bad) = Settings::read(env, config.delivery.in_flight_rows);
+    for BadVariable { name, effect, fix } in bad {
+        warn!("{name} {effect}: {fix}");
+    }
+    Exporter(settings.and_then(|settings| {
+        let task = spawn(config, settings);
+        task.inspect_err(|error| warn!("no spans are exported: {error:#}"))
+            .ok()
+    }))
+}
+
+/// Reports the variables that [`start`] would warn of.
+pub fn check(config: &Config, env: &Env, findings: &mut Findings) {
+    if !config.tracing.enabled || variables::turned_off_by(env).is_some() {
+        return;
+    }
+    let (_, bad) = Settings::read(env, config.delivery.in_flight_rows);
+    for BadVariable { name, effect, fix } in bad {
+        findings.warn("config.tracing", &name, format!("{name} {effect}"), fix);
+    }
 }
 
 #[cfg(feature = "opentelemetry")]

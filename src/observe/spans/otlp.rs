@@ -19,7 +19,7 @@ use opentelemetry_otlp::{WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::{
     Resource,
-    resource::{EnvResourceDetector, TelemetryResourceDetector},
+    resource::TelemetryResourceDetector,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
 use prost::Message as _;
@@ -49,7 +49,6 @@ pub(super) struct Otlp {
 }
 
 impl Otlp {
-    /// The crates read the headers and the resource's attributes from the environment themselves.
     pub fn new(settings: &Settings, is_rabbitmq: bool) -> anyhow::Result<Otlp> {
         let transport = Arc::new(Transport {
             client: Client::new(settings.ca_file.clone()),
@@ -60,12 +59,15 @@ impl Otlp {
             .with_shared_http_client(transport.clone())
             .with_endpoint(settings.endpoint.to_string())
             .with_timeout(settings.timeout)
+            .with_protocol(opentelemetry_otlp::Protocol::HttpBinary)
+            .with_headers(settings.headers.clone())
             .build()?;
+        let attributes = settings.attributes.iter().cloned();
         let mut resource = Resource::builder_empty()
             .with_service_name("walpost")
             .with_attribute(KeyValue::new("service.version", VERSION))
             .with_detector(Box::new(TelemetryResourceDetector))
-            .with_detector(Box::new(EnvResourceDetector::new()));
+            .with_attributes(attributes.map(|(key, value)| KeyValue::new(key, value)));
         if let Some(name) = &settings.service_name {
             resource = resource.with_service_name(name.clone());
         }

@@ -3,6 +3,7 @@
 use crate::{
     base::{error::Stop, finding::Findings},
     config::Config,
+    observe::spans,
     os::env::{Env, Setting},
     postgres::client::conninfo::ConnInfo,
 };
@@ -27,5 +28,6 @@ pub fn report(
         let message = format!("connection parameter {} = {setting}", setting.key);
         findings.pass("config.connection", &setting.key, message);
     }
+    spans::check(config, env, findings);
     Ok(())
 }
