@@ -26,7 +26,7 @@ pub mod span;
 pub mod stored;
 pub mod today;
 pub(crate) mod topic_template;
-mod tracing_context;
+pub(crate) mod tracing_context;
 
 #[cfg(test)]
 pub mod tests;

@@ -13,12 +13,19 @@ const SAMPLE_ROWS: u32 = 1000;
 /// Texts are compared by this many characters, so that a long one is not read whole.
 const COMPARED_CHARACTERS: u32 = 200;
 
+/// The values that stand for none, as an SQL list. Migrations fill a new uuid column with zeros.
+const BLANKS: &str = "('', '00000000-0000-0000-0000-000000000000')";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Contents {
     /// The number of different values, without NULL. Only texts and integers are compared; other columns have 0 or 1.
     pub values: i64,
-    /// The only value is the empty text.
+    /// Every value is the empty text or a uuid of zeros.
     pub is_blank: bool,
+    /// Some row has NULL or such a value.
+    pub has_gaps: bool,
+    /// More rows have a value than there are different ones.
+    pub has_repeats: bool,
     /// How many seconds the latest time lies in the future, or 0. A time without a zone counts as UTC.
     pub seconds_ahead: f64,
 }
@@ -45,11 +52,15 @@ pub async fn sample<'c>(
     for row in rows.map_err(explain)? {
         let values: Vec<i64> = row.try_get("values")?;
         let blanks: Vec<bool> = row.try_get("blanks")?;
+        let gaps: Vec<bool> = row.try_get("gaps")?;
+        let filled: Vec<i64> = row.try_get("filled")?;
         let ahead: Vec<f64> = row.try_get("ahead")?;
         for (index, (name, _)) in columns.iter().enumerate() {
             let column = Contents {
                 values: values[index],
                 is_blank: blanks[index],
+                has_gaps: gaps[index],
+                has_repeats: filled[index] > values[index],
                 seconds_ahead: ahead[index],
             };
             contents.insert((*name).to_owned(), column);
@@ -61,6 +72,8 @@ pub async fn sample<'c>(
 /// Returns a query with one array for each field of [`Contents`].
 fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     let (mut values, mut blanks, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gaps = Vec::new();
+    let mut filled = Vec::new();
     for (name, form) in columns {
         let column = ident(name);
         let compared = match form {
@@ -70,7 +83,13 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
             _ => format!("CASE WHEN {column} IS NOT NULL THEN 'set' END"),
         };
         values.push(format!("pg_catalog.count(DISTINCT {compared})"));
-        blanks.push(format!("(pg_catalog.max({compared}) = '') IS TRUE"));
+        blanks.push(format!(
+            "pg_catalog.bool_and({compared} IN {BLANKS}) IS TRUE"
+        ));
+        gaps.push(format!(
+            "pg_catalog.bool_or(({compared} IN {BLANKS}) IS NOT FALSE)"
+        ));
+        filled.push(format!("pg_catalog.count({column})"));
         ahead.push(match form {
             Form::Time | Form::LocalTime => format!(
                 "greatest(0, extract(epoch FROM pg_catalog.max({column}) FILTER (WHERE pg_catalog.isfinite({column})))
@@ -85,10 +104,12 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
         Order::None | Order::There => String::new(),
     };
     format!(
-        "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}]::float8[] AS ahead
+        "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}] AS gaps, ARRAY[{}] AS filled, ARRAY[{}]::float8[] AS ahead
          FROM (SELECT {} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}) AS sample HAVING pg_catalog.count(*) > 0",
         values.join(", "),
         blanks.join(", "),
+        gaps.join(", "),
+        filled.join(", "),
         ahead.join(", "),
         names.join(", "),
         reader.table().source(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{keys::Keys, paths::Paths};
+use super::{keys::Keys, paths::Paths, table::traces::BadContexts};
 use crate::core::{
     record::{
         event_time::other_unit,
@@ -34,6 +34,7 @@ pub struct Outcome {
     pub unit: Option<(&'static str, String)>,
     pub paths: Paths,
     pub keys: Keys,
+    pub contexts: BadContexts,
     /// About rows that are published with their schemas all the same.
     pub warnings: Vec<Warning>,
 }
@@ -72,6 +73,7 @@ impl Trial {
         self.outcome.rows += 1;
         if let Ok(row) = &row {
             self.outcome.paths.add(row);
+            self.outcome.contexts.add(row);
         }
         let nowhere = Position {
             commit: Lsn::ZERO,

@@ -2,6 +2,7 @@
 //! become.
 
 mod event_ids;
+pub(super) mod traces;
 
 use std::{sync::Arc, time::Duration};
 
@@ -220,6 +221,7 @@ impl One<'_> {
         self.order(&reader, may_read, findings).await;
         self.types(&reader, findings).await;
         self.messages(findings);
+        traces::check_unmapped(&reader, findings).await;
         event_ids::warn_if_absent(self.mapping, findings);
         let uniqueness = self.event_ids(&reader, may_read, findings).await;
         if self.config.cleanup.mode == Mode::Delete {
@@ -486,6 +488,7 @@ impl One<'_> {
             schemas::without_rows(name, self.mapping, findings);
         }
         tried.paths.judge(name, self.mapping, findings);
+        tried.contexts.judge(name, self.mapping, findings);
         tried.keys.judge(name, self.mapping, findings);
         for warning in &tried.warnings {
             schemas::warn_once(name, warning, findings);

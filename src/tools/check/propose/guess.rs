@@ -15,6 +15,9 @@ use crate::{
 /// Names of a column that holds the topic's name.
 const TOPIC_NAMES: [&str; 4] = ["topic", "topicname", "kafkatopic", "destination"];
 
+/// Names of a column that the application fills with the record's key.
+const KEY_NAMES: [&str; 4] = ["partitionkey", "messagekey", "recordkey", "key"];
+
 /// Parts of the names of times that a relay or a scheduler sets, which are not the event's.
 const OTHER_TIMES: [&str; 14] = [
     "publish", "process", "sent", "deliver", "dispatch", "complet", "updat", "modif", "delet",
@@ -202,6 +205,8 @@ const CLOCK_AHEAD: f64 = 300.0;
 enum Evidence {
     /// They fit, or there are none.
     Fits,
+    /// Some of them have no id, or no key.
+    Partial,
     /// The key is the same in all of them.
     Constant,
     /// None has a value, but later rows may.
@@ -221,10 +226,13 @@ fn evidence(role: Role, column: &Described, table: &Table) -> Evidence {
     let is_unfilled = contents.values == 0 || contents.is_blank;
     match role {
         Role::EventId if is_unfilled => Evidence::Against,
+        // Consumers would drop events as duplicates. Long texts of a unique column only begin alike.
+        Role::EventId if contents.has_repeats && !column.is_unique => Evidence::Against,
         Role::AggregateId if contents.is_blank => Evidence::Against,
         Role::AggregateId if contents.values == 1 => Evidence::Constant,
         Role::OccurredAt if contents.seconds_ahead > ahead => Evidence::Against,
         _ if is_unfilled => Evidence::Unfilled,
+        Role::EventId | Role::AggregateId if contents.has_gaps => Evidence::Partial,
         _ => Evidence::Fits,
     }
 }
@@ -259,6 +267,13 @@ impl<'a> Guess<'a> {
         // What fits stays, and a role that is switched off stays so.
         for (role, written) in Role::ALL.into_iter().zip(written) {
             guess.roles[role as usize] = written.as_deref().filter(|name| table.has(name));
+        }
+        // A column that only has the default's name may be unfit as the id or the key.
+        for role in [Role::EventId, Role::AggregateId] {
+            let column = table.columns.iter().find(|c| c.name == role.name());
+            if column.is_some_and(|column| evidence(role, column, table) == Evidence::Against) {
+                guess.roles[role as usize].take_if(|name| *name == role.name());
+            }
         }
         let wanted = Role::ALL.into_iter().zip(written);
         let wanted: Vec<_> = wanted
@@ -312,6 +327,25 @@ impl<'a> Guess<'a> {
         }
     }
 
+    /// Returns a column that all sampled rows fill with their key, beside the aggregate's id. A
+    /// unique one identifies a request, and would order nothing.
+    fn filled_key(&self) -> Option<&'a Described> {
+        let role = Role::AggregateId;
+        let aggregate_id = self.roles[role as usize]?;
+        let is_chosen = !self.is_guessed[role as usize] && aggregate_id != role.name();
+        if is_chosen || plain(aggregate_id).ends_with("key") {
+            return None;
+        }
+        let is_filled = |column: &Described| {
+            self.table.contents.contains_key(&column.name)
+                && evidence(role, column, self.table) == Evidence::Fits
+        };
+        KEY_NAMES.iter().find_map(|name| {
+            self.free(role)
+                .find(|column| spelling(column) == *name && !column.is_unique && is_filled(column))
+        })
+    }
+
     fn fill(&mut self, role: Role, find: impl Fn(&Self) -> Option<&'a Described>) {
         if self.roles[role as usize].is_none() {
             self.roles[role as usize] = find(self).map(|column| column.name.as_str());
@@ -346,6 +380,9 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
             (None, None) => topic_of(&outbox.table),
         };
         let _ = writeln!(toml, "topic = {}{GUESSED}", text(&topic));
+    }
+    if let Some(column) = guess.filled_key().filter(|_| !is_kept("key =")) {
+        let _ = writeln!(toml, "key = {}{GUESSED}", text(&column.name));
     }
     let mut has_key = is_kept("key =") || column_of(Role::AggregateId).is_some();
     let mut objects = [Role::Headers, Role::Payload]
@@ -484,6 +521,7 @@ mod tests {
                 values,
                 is_blank,
                 seconds_ahead,
+                ..Contents::default()
             };
             table.contents.insert(name.into(), contents);
         }

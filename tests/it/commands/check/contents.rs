@@ -42,3 +42,77 @@ fn an_unfilled_key_a_future_time_and_unsent_columns_are_named() {
         assert!(message.contains(words), "{message}");
     }
 }
+
+#[test]
+fn columns_of_zeros_are_proposed_neither_as_the_id_nor_as_the_key() {
+    const ZEROS: &str = "uuid DEFAULT '00000000-0000-0000-0000-000000000000'";
+    let scene = Scene::new();
+    let role = scene.server.publisher_name();
+    let mut walpost = scene.walpost();
+    for (table, event_id, aggregate_id, key) in [
+        ("a", "eventid", "aggregateid", "\naggregate_id = \"key\""),
+        ("b", "event_id", "aggregate_id", "\nkey = \"key\""),
+    ] {
+        scene.sql.run(&format!(
+            "SET ROLE {role};
+             CREATE TABLE {table} (id uuid PRIMARY KEY, key text, payload jsonb, {event_id} {ZEROS}, {aggregate_id} {ZEROS});
+             INSERT INTO {table} SELECT gen_random_uuid(), i, '1', gen_random_uuid(), gen_random_uuid() FROM generate_series(1, 2) i;
+             INSERT INTO {table} SELECT gen_random_uuid(), i, '1' FROM generate_series(1, 2) i;
+             RESET ROLE"
+        ));
+        let found = check(
+            walpost.outbox(format!("[[outbox]]\ntable = '{table}'\n")),
+            3,
+        );
+        let block = fix(&found, "table.columns");
+        assert!(
+            block.contains("event_id = \"id\"") && block.contains(key),
+            "{block}"
+        );
+    }
+}
+
+#[test]
+fn a_trace_context_that_is_not_passed_on_is_named_with_the_line_that_passes_it() {
+    const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    const MAPPED: &str = "tracing_column = 'tracingspancontext'";
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene
+        .sql
+        .run("ALTER TABLE outbox ADD tracingspancontext text");
+    let topic = scene.topic("order");
+    let outbox = |line: &str| format!("[[outbox]]\ntable = 'outbox'\ntopic = '{topic}'\n{line}\n");
+    for (line, context) in [
+        ("", format!("'#date\ntraceparent={PARENT}'")),
+        (MAPPED, format!("'{PARENT}'")),
+        (MAPPED, format!("'{{\"traceparent\": \"{PARENT}\"}}'")),
+    ] {
+        scene.sql.run("DELETE FROM outbox");
+        scene.insert_row(&[("tracingspancontext", &context)]);
+        let found = check(walpost.outbox(outbox(line)), 0);
+        let advised = fix(&found, "table.tracing")
+            .split('`')
+            .nth(1)
+            .expect("a line");
+        let found = check(walpost.outbox(outbox(advised)), 0);
+        assert!(
+            found.iter().all(|one| one["id"] != "table.tracing"),
+            "{advised}"
+        );
+        let preview = walpost.command(&["preview", "--from-table"]);
+        preview.expect(0, &["\"traceparent\"", &format!("\"{PARENT}\"")]);
+    }
+}
+
+#[cfg(feature = "opentelemetry")]
+#[test]
+fn a_tracing_variable_that_cannot_be_used_is_a_warning_of_check_and_run() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    let variable = "OTEL_EXPORTER_OTLP_PROTOCOL";
+    walpost.environment("WALPOST_TRACING__ENABLED", "true");
+    let found = check(walpost.environment(variable, "grpc"), 0);
+    let mut run = scene.started(&walpost);
+    run.wait_says(message(&found, "config.tracing", variable), 60);
+}
