@@ -115,7 +115,8 @@ fn no_file() -> Stop {
     let folder = std::env::current_dir().unwrap_or_default();
     stop!(
         Exit::Usage,
-        "no configuration file: there is no {}. `walpost --config FILE` reads another one",
+        "no configuration file: there is no {}. `walpost --config FILE` reads another one. \
+         To begin, write these two lines into it, with the name of your table:\n[[outbox]]\ntable = \"public.outbox\"",
         folder.join(DEFAULT_FILE).display()
     )
 }
@@ -225,6 +226,7 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
         else {
             let place = source.place(span.map_or(0, |span| span.start));
             let hint = part_of_url(&path, message)
+                .or_else(|| misplaced(&path, message))
                 .or_else(|| nearest(message).map(|name| format!("; did you mean `{name}`?")))
                 .unwrap_or_default();
             return Err(stop!(
@@ -311,6 +313,24 @@ fn part_of_url(path: &[String], message: &str) -> Option<String> {
     let parts = ["vhost", "virtual_host", "host", "port", "user", "username"];
     (path.first()? == "rabbitmq" && parts.contains(&key))
         .then(|| "; it is a part of `url`: amqp://user:password@host:port/vhost".to_owned())
+}
+
+/// Returns the hint for a key of a section that stands below the header of one of its subsections.
+fn misplaced(path: &[String], message: &str) -> Option<String> {
+    let key = message.strip_prefix("unknown field `")?.split('`').next()?;
+    let (section, header, inner) = match path {
+        [list, _, inner, _] if LISTS.contains(&list.as_str()) => {
+            (list, format!("[[{list}]]"), inner)
+        }
+        [table, inner, _] if SECTIONS.contains(&table.as_str()) => {
+            (table, format!("[{table}]"), inner)
+        }
+        _ => return None,
+    };
+    // Serde lists a section's keys only when it refuses one.
+    let refusal = toml::from_str::<Config>(&format!("{header}\n_ = 0")).err()?;
+    let belongs = candidates(refusal.message()).any(|known| known == key);
+    belongs.then(|| format!("; `{key}` belongs to `{header}`: move it above `[{section}.{inner}]`"))
 }
 
 /// The known name nearest to the unknown one that serde's message begins with.

@@ -682,6 +682,7 @@ fn files_that_cannot_be_read_are_named() {
         looked_for.display()
     );
     assert!(error.starts_with(&text), "{error}");
+    assert!(error.ends_with(OUTBOX.trim_end()), "{error}");
     let env = [("WALPOST_OUTBOX__0__TABLE", "outbox")]
         .into_iter()
         .collect();
@@ -875,5 +876,19 @@ fn a_login_has_one_source_and_the_arguments_of_a_command_are_not_shown() {
             error.contains(cause) && !error.contains("hunter2"),
             "{error}"
         );
+    }
+}
+
+#[test]
+fn a_key_below_a_subsection_is_sent_to_its_section() {
+    for (header, line, is_misplaced) in [
+        ("[outbox.columns]", "format = 'envelope'", true),
+        ("[outbox.columns]", "expand_json = true", true),
+        ("[outbox.columns]", "paylod = 'body'", false),
+        ("[kafka.create_topics]", "brokers = 'b:1'", true),
+    ] {
+        let error = parse(&format!("{OUTBOX}{header}\n{line}"), &[]).unwrap_err();
+        let hint = format!("move it above `{header}`");
+        assert_eq!(error.ends_with(&hint), is_misplaced, "{error}");
     }
 }

@@ -257,7 +257,12 @@ fn judge_behavior(name: &str, keys: &mut Keys) -> bool {
             "walpost keeps dead letters in PostgreSQL; `dead_letters.topic` copies them to a topic",
         ),
         ("sink.type", "kafka") => keys.mapped(name, "[kafka]"),
-        ("sink.type", _) => keys.fail("import.sink", name, "walpost publishes only to Kafka", "keep Debezium Server for this sink"),
+        ("sink.type", _) => keys.fail(
+            "import.sink",
+            name,
+            "is not translated: import-debezium translates only the sink for Kafka",
+            "for RabbitMQ, write [rabbitmq] by hand (`walpost docs rabbitmq`); for any other sink, keep Debezium Server",
+        ),
         ("converters" | "post.processors", _) if !word.is_empty() => {
             keys.warn("import.types", name, "names Java classes that can change columns, and walpost cannot load them", SHADOW);
         }
