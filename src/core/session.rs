@@ -65,6 +65,11 @@ use crate::{
 /// slow check alone should not cost them.
 const WITHDRAW_AFTER: Duration = Duration::from_secs(2);
 
+/// Ends a stream although nothing has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("backfill requested: rows of a table come before the stream")]
+pub struct BackfillRequested;
+
 /// The facts with which a stream starts, or a table that is read instead.
 pub struct Start {
     /// The slot's position.
@@ -387,9 +392,7 @@ impl Session {
         }
         // A stop ends cleanly, and leaves the request to the next publisher.
         if found.has_backfill && !self.is_stopping() {
-            return Err(Failure::Passing(anyhow!(
-                "rows of a table were requested, which come before the stream"
-            )));
+            return Err(Failure::Passing(BackfillRequested.into()));
         }
         self.state.on_checked(now.instant, found.reader.is_some());
         // A change of the publication that is committed but not visible yet may have left out rows

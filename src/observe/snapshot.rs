@@ -190,11 +190,11 @@ impl State {
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Sets the role, and the reason why this process does not publish.
+    /// Sets the role, and the reason why this process does not publish. Standing by is no error.
     pub fn set_role(&self, role: Role, trouble: Option<String>) {
         let mut state = self.lock();
         state.role = role;
-        if let Some(trouble) = &trouble {
+        if let Some(trouble) = trouble.as_ref().filter(|_| role != Role::Standby) {
             state.last_error = Some((trouble.clone(), Timestamp::now()));
         }
         state.trouble = trouble;
@@ -314,14 +314,22 @@ impl Snapshot {
         if let Some(progress) = self.table_progress() {
             let has_rows = self.stream.as_ref().is_some_and(|s| s.in_flight_rows > 0);
             let standstill = || self.standstill(not_ready_after).filter(|_| has_rows);
-            return Some(match self.obstacle().or_else(standstill) {
+            return Some(match self.obstacle(|_| true).or_else(standstill) {
                 Some(obstacle) => format!("{progress}; {obstacle}"),
                 None => progress,
             });
         }
-        let Some(stream) = &self.stream else {
+        if self.stream.is_none() {
             return Some("no replication stream".into());
-        };
+        }
+        self.overdue_check()
+            .or_else(|| self.obstacle(|_| true))
+            .or_else(|| self.standstill(not_ready_after))
+    }
+
+    /// Describes the wait for a check of the slot, without which nothing is sent.
+    fn overdue_check(&self) -> Option<String> {
+        let stream = self.stream.as_ref()?;
         let unchecked = stream.checked.elapsed();
         if unchecked >= CHECK_LIMIT {
             return Some(format!(
@@ -336,16 +344,17 @@ impl Snapshot {
                 suspended.as_secs()
             ));
         }
-        self.obstacle().or_else(|| self.standstill(not_ready_after))
+        None
     }
 
     /// Returns what keeps rows from the sink, whether they come from the stream or from a table.
-    fn obstacle(&self) -> Option<String> {
+    /// `is_relevant` selects among the topics that events wait for.
+    fn obstacle(&self, is_relevant: fn(&WaitingTopic) -> bool) -> Option<String> {
         let stream = self.stream.as_ref()?;
         if let Some(trouble) = &stream.dead_letter_error {
             return Some(trouble.clone());
         }
-        if !stream.waiting_topics.is_empty() {
+        if stream.waiting_topics.iter().any(is_relevant) {
             let waiting: Vec<_> = stream
                 .waiting_topics
                 .iter()
@@ -388,13 +397,18 @@ impl Snapshot {
         if stands < limit {
             return None;
         }
-        let what = match (&stream.waits, stream.in_flight_rows) {
-            (Some(row), count) => match &stream.cause {
+        // These causes stop the oldest row before it reaches its partition.
+        let obstacle = (self.trouble.clone())
+            .or_else(|| self.overdue_check())
+            .or_else(|| self.obstacle(|topic| topic.holds_slot));
+        let what = match (obstacle, &stream.waits, stream.in_flight_rows) {
+            (Some(obstacle), ..) => obstacle,
+            (None, Some(row), count) => match &stream.cause {
                 Some(cause) => format!("{row}; {cause}; in flight: {}", row_count(count)),
                 None => format!("{row}; in flight: {}", row_count(count)),
             },
-            (None, count @ 1..) => format!("in flight: {}", row_count(count)),
-            (None, 0) => self.table_progress().unwrap_or_else(|| {
+            (None, None, count @ 1..) => format!("in flight: {}", row_count(count)),
+            (None, None, 0) => self.table_progress().unwrap_or_else(|| {
                 let passed = self.behind.passed();
                 let end = self
                     .slot

@@ -43,7 +43,7 @@ use crate::{
         error::{Exit, Failure, Stop},
     },
     config::Config,
-    core::{Start, record::relation::Mapping, wal::position::Lsn},
+    core::{Start, record::relation::Mapping, session::BackfillRequested, wal::position::Lsn},
     observe::{metrics::Metrics, snapshot::Role},
     os::{
         retry::{Attempted, Retried, keep_trying},
@@ -56,6 +56,9 @@ use crate::{
 
 /// An attempt that lasted this long counts as a success, so the next pause is short again.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
+
+/// The time that the server gets to release the locks of a closed stream, so that the next attempt does not stand by for them.
+const LOCK_RELEASE: Duration = Duration::from_millis(200);
 
 pub struct Publisher<Io: SinkIo> {
     config: Arc<Config>,
@@ -264,10 +267,15 @@ impl<Io: SinkIo> Retried for Publisher<Io> {
             pauses.reset();
             self.halts.reset_backoff();
         }
-        let Err(Failure::Stop(stop)) = ended else {
-            return ended;
-        };
-        self.on_stop(stop).await?;
+        match ended {
+            Err(Failure::Stop(stop)) => self.on_stop(stop).await?,
+            Err(Failure::Passing(reason)) if reason.is::<BackfillRequested>() => {
+                info!("{reason}");
+                self.slot.state().set_role(Role::None, None);
+                tokio::time::sleep(LOCK_RELEASE).await;
+            }
+            ended => return ended,
+        }
         Ok(ControlFlow::Continue(()))
     }
 

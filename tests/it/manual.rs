@@ -2,6 +2,7 @@
 
 pub mod alerts;
 pub mod examples;
+mod incidents;
 mod tenants;
 mod testing;
 mod tutorial;

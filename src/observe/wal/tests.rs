@@ -163,3 +163,34 @@ fn one_line_is_logged_when_danger_begins_and_one_when_it_is_over() {
         [(0, Change::Begins("soon".into())), (229, Change::Ends)]
     );
 }
+
+#[test]
+fn the_log_gives_a_standstill_the_reason_that_ready_gives() {
+    let causes: [fn(&mut Snapshot, &mut Streaming); 4] = [
+        |now, _| now.trouble = Some("slot check: too many connections".into()),
+        |now, _| now.sink_error = Some("cannot be reached".into()),
+        |_, stream| stream.dead_letter_error = Some("the disk is full".into()),
+        |_, stream| {
+            stream.waiting_topics = vec![WaitingTopic {
+                topic: "a".into(),
+                reason: "the topic does not exist".into(),
+                rows: 1,
+                since: jiff::Timestamp::UNIX_EPOCH,
+                holds_slot: true,
+            }];
+        },
+    ];
+    for cause in causes {
+        let mut now = state(900, 890, Value::Null).lock().clone();
+        let mut stream = now.stream.take().expect("a stream");
+        stream.waits = Some("event 1 waits for partition 1".into());
+        cause(&mut now, &mut stream);
+        now.stream = Some(stream);
+        let reason = now.not_ready(Duration::ZERO).expect("a reason");
+        let logged = now.standstill(Duration::ZERO).expect("a standstill");
+        assert!(
+            logged.ends_with(&reason) && !logged.contains("partition"),
+            "{logged}"
+        );
+    }
+}

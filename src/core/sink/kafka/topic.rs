@@ -131,6 +131,8 @@ pub struct Topic {
     refused_at: Option<Instant>,
     closed_since: Option<Instant>,
     not_created: Option<&'static Closure>,
+    /// The state in the newest metadata. It does not close an open topic, but explains its stall.
+    answered: TopicState,
     /// When the last request for metadata ended, with or without an answer.
     asked_at: Option<Instant>,
     /// When metadata last gave the number of partitions.
@@ -154,6 +156,7 @@ impl Topic {
             refused_at: None,
             closed_since: None,
             not_created: None,
+            answered: TopicState::Unasked,
             asked_at: None,
             counted_at: None,
             partitions: Partitions::default(),
@@ -239,6 +242,7 @@ impl Topic {
             return false;
         };
         self.not_created = answer.not_created;
+        self.answered = answer.state;
         if answer.partitions > 0 {
             let count = if self.has_records() {
                 self.partitions.count()
@@ -540,13 +544,14 @@ impl Topic {
     pub fn stall(&self, now: Instant) -> Option<Stall> {
         let stall = self.stalled_partition(now)?;
         let health = stall.health.filter(|_| self.counted_at > Some(stall.since));
-        let reason = health.map(|health| {
-            let reason = health.reason(self.settings.min_in_sync());
-            format!(
-                "partition {} of topic {}: {reason}",
-                stall.partition, self.name
-            )
-        });
+        let name = &self.name;
+        let reason = match self.answered.lane_state() {
+            LaneState::Closed(closure) => Some(format!("topic {name}: {}", closure.text)),
+            _ => health.map(|health| {
+                let reason = health.reason(self.settings.min_in_sync());
+                format!("partition {} of topic {name}: {reason}", stall.partition)
+            }),
+        };
         let since = stall.since;
         Some(Stall { since, reason })
     }
@@ -580,6 +585,27 @@ mod tests {
         assert_eq!(topic.require_partition(at(9000), 2), Err(unknown));
         topic.on_metadata(at(9001), Some(Answer::new(TopicState::Open, 3)));
         assert_eq!(topic.require_partition(at(9001), 2), Ok(()));
+    }
+
+    #[test]
+    fn metadata_that_lacks_an_open_topic_explains_its_stall() {
+        let start = Instant::now();
+        let later = start + STALLED_AFTER;
+        let mut topic = Topic::new("t");
+        topic.on_metadata(start, Some(Answer::new(TopicState::Open, 1)));
+        topic.on_accepted(start, 0, Seq(0));
+        for (state, partitions, reason) in [
+            (
+                TopicState::Missing,
+                0,
+                Some("topic t: the topic does not exist"),
+            ),
+            (TopicState::Open, 1, None),
+        ] {
+            topic.on_metadata(later, Some(Answer::new(state, partitions)));
+            assert!(topic.is_open());
+            assert_eq!(topic.stall(later).unwrap().reason.as_deref(), reason);
+        }
     }
 
     #[test]
