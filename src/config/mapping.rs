@@ -15,7 +15,7 @@ use crate::{
         cloudevents::RESERVED,
         mapping::{
             Additional, Encoding, Format, Mapping, OCCURRED_AT, PAYLOAD_BASE64, Placement, Preset,
-            Role, TRACE_ID,
+            Role, SINCE_LAYOUTS, TRACE_ID,
         },
         own_messages::is_reserved,
         path::Path,
@@ -45,6 +45,7 @@ pub fn mappings(config: &Config) -> Result<Vec<Arc<Mapping>>, Stop> {
         mapping(outbox, index).map(|mut mapping| {
             mapping.names_content_type = config.rabbitmq.is_some();
             mapping.fingerprint ^= i64::from(mapping.names_content_type);
+            mapping.content_fingerprint ^= i64::from(mapping.names_content_type);
             Arc::new(mapping)
         })
     };
@@ -68,8 +69,9 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         last_step: Path::parse(&one.column).map(|path| path.last_step().to_owned()),
         ..one.clone()
     };
-    let mapping = Mapping {
-        fingerprint: fingerprint(outbox),
+    let mut mapping = Mapping {
+        fingerprint: fingerprint(outbox) ^ SINCE_LAYOUTS,
+        content_fingerprint: 0,
         table: outbox.table.clone(),
         preset: outbox.preset,
         condition: outbox.row_filter(),
@@ -109,6 +111,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         schemas: schemas::rules(outbox, &path)?,
     };
     check(&mapping, outbox, &path)?;
+    mapping.content_fingerprint = content_fingerprint(&mapping);
     Ok(mapping)
 }
 
@@ -118,6 +121,53 @@ fn fingerprint(outbox: &Outbox) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(format!("{outbox:?}").as_bytes());
     hasher.finish().cast_signed()
+}
+
+/// Hashes the settings that give a record's value, headers, time and partition. The result must
+/// outlast an upgrade: a record without its whole row cannot be made again.
+fn content_fingerprint(mapping: &Mapping) -> i64 {
+    // All fields are named, so that a new one needs a decision.
+    let Mapping {
+        fingerprint: _,
+        content_fingerprint: _,
+        table: _,
+        condition: _,
+        table_condition: _,
+        route: _,
+        key: _,
+        key_encoding: _,
+        on_poison: _,
+        order_by: _,
+        messages: _,
+        message_prefixes: _,
+        names_content_type: _,
+        preset,
+        roles,
+        timestamp,
+        tracing,
+        format,
+        value_encoding,
+        schema_name,
+        column_text,
+        decode_base64,
+        tombstone_on_empty,
+        expand_json,
+        drop_nulls,
+        drop_empty_arrays,
+        source,
+        additional,
+        schemas,
+    } = mapping;
+    let source = mapping.is_cloudevents().then(|| source.parts());
+    let schema_name = schema_name.as_ref().map(Template::parts);
+    let has_schemas = schemas.is_some();
+    let text = format!(
+        "{preset:?} {roles:?} {timestamp:?} {tracing:?} {format:?} {value_encoding:?} {schema_name:?} {column_text:?} {decode_base64} \
+         {tombstone_on_empty} {expand_json} {drop_nulls} {drop_empty_arrays} {source:?} {additional:?} {has_schemas}"
+    );
+    // FNV-1a: the standard library's hasher may change with the compiler.
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, step).cast_signed()
 }
 
 /// Refuses keys that would have no effect, or that the format has no place for.

@@ -110,6 +110,8 @@ pub struct DeadLetter {
 pub struct Giant {
     /// In bytes: what it had there.
     weight: usize,
+    /// The indexes of those columns.
+    pub cut: Vec<usize>,
     /// `None`: the conversion is running, and the row has no record yet.
     pub converted: Option<Converted>,
 }
@@ -178,6 +180,7 @@ fn take_giant(row: &mut Row) -> Option<Box<Conversion>> {
     let conversion = Conversion::take(shape, tuple, GIANT, read)?;
     row.giant = Some(Box::new(Giant {
         weight: before - tuple.len(),
+        cut: conversion.cut().to_vec(),
         converted: None,
     }));
     Some(Box::new(conversion))

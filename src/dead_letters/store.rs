@@ -7,6 +7,7 @@ mod find;
 mod giant;
 mod load;
 mod poll;
+mod regroup;
 mod remap;
 mod take;
 mod write;
@@ -59,7 +60,8 @@ const BY_POSITION: &str = "d.life, d.position_lsn, d.position_ordinal";
 /// A payload that is too large to come with its row is left out; its length tells.
 const COLUMNS: &str = "d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::text, d.position_ordinal, d.event_id,
     (extract(epoch FROM d.committed_at) * 1000000)::bigint - 946684800000000, d.attempts, d.error_class, d.headers, d.record_ms,
-    CASE WHEN pg_catalog.octet_length(d.payload) <= 16777216 THEN d.payload END, d.raw, d.partition, pg_catalog.octet_length(d.payload)";
+    CASE WHEN pg_catalog.octet_length(d.payload) <= 16777216 THEN d.payload END, d.raw, d.partition, pg_catalog.octet_length(d.payload),
+    CASE WHEN d.raw IS NOT NULL THEN d.source_row END AS source_of_raw, CASE WHEN d.mapped_by IS NULL THEN d.source_row ->> 'obstacle' END AS obstacle";
 
 /// About how many bytes a letter takes in memory.
 const SIZE: &str = "(coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)

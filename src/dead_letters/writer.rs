@@ -338,7 +338,7 @@ impl Task {
             store::load_page(client, owner, &self.sources, &mut loading).await?;
         } else {
             remapping
-                .next_page(client, owner, relations, self.ascii, moved)
+                .next_page(client, owner, &self.sources, relations, self.ascii, moved)
                 .await?;
         }
         if loading.is_done() {

@@ -10,6 +10,7 @@ pub mod operator;
 mod policies;
 mod races;
 mod rejected;
+mod released;
 mod remapped;
 mod servers;
 mod states;

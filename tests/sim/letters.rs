@@ -14,7 +14,7 @@ use walpost::core::{
             Body, Class, DeadLetter, DeadLetterCounts, Fate, HeldKey, KeyTake, Loaded, Noted,
             OpenOfKey, Poll, Polled, Take, Taken, Wanted, Write,
         },
-        remap::{Remapped, remap},
+        remap::remap,
         reread::{Cause, Known, Left, RANK, Rank},
         rule::{Candidate, first_status},
         state::{Change, Status},
@@ -45,7 +45,7 @@ pub struct Stored {
     /// Shared with the standby's copy.
     stored: Option<Rc<StoredRecord>>,
     raw: Option<Rc<Raw>>,
-    source: Option<Rc<SourceRow>>,
+    source: Rc<SourceRow>,
     committed_at: PgTime,
 }
 
@@ -255,7 +255,12 @@ impl Letters {
                         retry_at: new_letter.retry_after.map(|after| clock + after),
                         stored: new_letter.stored.clone().map(Rc::new),
                         raw: new_letter.raw.clone().map(Rc::new),
-                        source: new_letter.source.clone().map(Rc::new),
+                        source: Rc::new(
+                            new_letter
+                                .source
+                                .clone()
+                                .expect("each dead letter has a shape"),
+                        ),
                         committed_at: new_letter.committed_at,
                     },
                 );
@@ -306,10 +311,9 @@ impl Letters {
         let open = self.rows.iter().filter(|(_, it)| it.status.is_open());
         for (id, stored) in open.rev().take(3) {
             let (before, mut after) = (self.letter(*id), self.letter(*id));
-            let source = stored.source.as_deref().cloned();
-            let whole = source.clone().filter(|source| !source.is_partial);
-            let remapped = remap(relations, &mut after, source, |_| TEXT);
-            assert_eq!(remapped, whole.map_or(Remapped::Address, Remapped::Record));
+            let mut source = SourceRow::clone(&stored.source);
+            let remapped = remap(relations, &mut after, &mut source, None);
+            assert!(remapped.follows && !remapped.is_rewritten, "{source:?}");
             assert_eq!(
                 (after.topic, after.key, after.body),
                 (before.topic, before.key, before.body)
@@ -364,10 +368,9 @@ impl Letters {
         let body = match (&letter.stored, &letter.raw) {
             (Some(stored), _) => Body::StoredRecord(StoredRecord::clone(stored)),
             (None, Some(raw)) => {
-                let (names, tuple) = Raw::clone(raw).into_tuple().expect("a row as it was kept");
+                let row = letter.source.row(Raw::clone(raw), false);
                 Body::Row {
-                    columns: names.into_iter().map(|name| (name, TEXT)).collect(),
-                    tuple,
+                    row: row.expect("a row as it was kept"),
                     origin: Origin::DeadLetter,
                 }
             }

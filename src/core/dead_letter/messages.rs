@@ -15,7 +15,7 @@ use crate::core::{
     record::{
         relation::Relations,
         row::{Origin, Reread},
-        stored::{LogPosition, Raw, SourceRow, StoredRecord},
+        stored::{KeptRow, LogPosition, Raw, SourceRow, StoredRecord},
     },
     wal::position::{Lsn, PgTime, Position},
 };
@@ -100,13 +100,13 @@ pub struct OwnDeadLetters {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
     StoredRecord(StoredRecord),
-    /// Columns with their types' OIDs, and the row in the tuple format of the stream: mapped again
-    /// by today's configuration.
+    /// Each attempt maps it, by the present configuration.
     Row {
-        columns: Vec<(String, u32)>,
-        tuple: Vec<u8>,
+        row: KeptRow,
         origin: Origin,
     },
+    /// Why its record cannot follow the present mapping.
+    Stranded(String),
     /// Why it cannot be sent at all.
     Broken(String),
 }
@@ -116,8 +116,8 @@ impl Body {
     pub fn weight(&self) -> u64 {
         match self {
             Body::StoredRecord(stored) => stored.weight() as u64,
-            Body::Row { tuple, .. } => tuple.len() as u64,
-            Body::Broken(_) => 0,
+            Body::Row { row, .. } => row.tuple.len() as u64,
+            Body::Stranded(_) | Body::Broken(_) => 0,
         }
     }
 }
@@ -156,7 +156,7 @@ pub struct NewDeadLetter {
     /// `None` if the row cannot be mapped; then `raw` has its columns.
     pub stored: Option<StoredRecord>,
     pub raw: Option<Raw>,
-    /// The row that `stored` was made of.
+    /// The row's shape, and the values that `stored` was made of.
     pub source: Option<SourceRow>,
     /// The fingerprint of the table's mapping.
     pub mapped_by: Option<i64>,

@@ -28,7 +28,7 @@ use crate::{
             hold_key::{HoldKey, Release},
             relation::Relations,
             row::Origin,
-            stored::{LogPosition, StoredRecord},
+            stored::{LogPosition, RESEND, StoredRecord},
         },
         sink::{Fault, LaneState},
     },
@@ -401,7 +401,7 @@ impl Redelivery {
         release: Option<Release>,
     ) -> Result<(), (Seq, Fault)> {
         let lane = cx.lanes.id(&letter.topic);
-        let (origin, content) = content(relations, &letter.outbox, letter.body);
+        let (origin, content) = content(relations, &letter.outbox, &letter.topic, letter.body);
         let (content, broken) = match content {
             Ok(content) => (content, None),
             Err(fault) => (empty_content(), Some(fault)),
@@ -519,13 +519,17 @@ fn first_undispatched(ledger: &Ledger, dispatched: Dispatched) -> Option<&Row> {
 }
 
 /// Returns what a dead letter's record is made of, or why it has none.
-fn content(relations: &Relations, outbox: &str, body: Body) -> (Origin, Result<Content, Fault>) {
+fn content(
+    relations: &Relations,
+    outbox: &str,
+    topic: &str,
+    body: Body,
+) -> (Origin, Result<Content, Fault>) {
     let broken = |text: String| Fault::event("letter_broken", text);
     match body {
         Body::StoredRecord(stored) if !may_choose(relations, outbox, &stored.topic) => {
             let text = format!(
-                "the configuration sends no event of {outbox} to topic {}, and the dead letter lacks the columns for the present \
-                 topic: publish its row with `walpost dead-letters resend`, then ignore it; or configure that topic again",
+                "the configuration sends no event of {outbox} to topic {}: {RESEND}; or configure that topic again",
                 stored.topic
             );
             (
@@ -541,12 +545,17 @@ fn content(relations: &Relations, outbox: &str, body: Body) -> (Origin, Result<C
             let content = Content::StoredRecord(Box::new(stored));
             (Origin::DeadLetter, Ok(content))
         }
-        Body::Row {
-            columns,
-            tuple,
-            origin,
-        } => {
-            let (shape, tuple) = (relations.shape_of_stored(outbox, &columns), tuple.into());
+        Body::Stranded(text) => {
+            let code = if may_choose(relations, outbox, topic) {
+                "column_missing"
+            } else {
+                "topic_not_configured"
+            };
+            (Origin::DeadLetter, Err(Fault::event(code, text)))
+        }
+        Body::Row { row, origin } => {
+            let shape = relations.shape_of_stored(outbox, &row);
+            let tuple = row.tuple.into();
             let content = shape.map(|shape| Content::Tuple { shape, tuple });
             let unknown = || format!("{outbox} is not an outbox table of this publisher");
             (origin, content.ok_or_else(unknown).map_err(broken))

@@ -3,24 +3,26 @@
 //! The configuration changes only with a start, so this runs before the held keys are loaded. The
 //! table then has the present topics and keys, and new rows wait behind the right dead letters.
 //!
-//! | the dead letter has | what follows the mapping |
-//! |---|---|
-//! | a row and no record | topic and key; each attempt maps the rest |
-//! | a record and its row | everything |
-//! | a record, and a row that lacks a mapped column or a giant value | topic and key, if the row has their columns |
-//! | only a record, as earlier versions stored it | the topic, if it is constant or headers have its columns |
+//! What is sent for a dead letter is the record that the stream would make of its row. A stored
+//! record is that record, with the present topic and key, if no other setting has changed. Otherwise
+//! it is made again. If the stored row suffices for neither, the dead letter is *stranded*: it keeps
+//! its content and its place among the dead letters of its former key, and each attempt fails.
+//! Every start tries again.
 //!
-//! A record whose topic cannot follow is sent only if the configuration [`may_choose`] that topic.
+//! A record of version 0.1 has neither its row nor its settings. It is sent unchanged unless its
+//! topic [shows a change](is_misrouted).
+
+use bytes::Bytes;
 
 use super::messages::{Body, DeadLetter};
 use crate::core::{
     record::{
+        GIANT, REWORKED,
         mapper::Mapper,
-        mapping::{ColumnText, Mapping},
-        path::column_of,
+        mapping::{ColumnText, Mapping, SINCE_LAYOUTS},
         relation::{Relations, Shape},
         row::{Origin, OutboxRow, Reread},
-        stored::{Header, Raw, SourceRow, StoredRecord, reread_of},
+        stored::{Header, KeptRow, RESEND, SourceRow, StoredRecord, reread_of},
         topic_template::is_valid_topic,
     },
     wal::{
@@ -29,79 +31,209 @@ use crate::core::{
     },
 };
 
-/// The type of a stored column that its table no longer has.
-pub const GONE: u32 = u32::MAX;
-
-/// What has to be stored after [`remap`], besides topic and key.
-#[derive(Debug, PartialEq)]
-pub enum Remapped {
-    Address,
-    /// The body is a new record, made of this row.
-    Record(SourceRow),
-    /// The body is this row now, because it cannot be mapped or has a schema. With the reason why it
-    /// was read from its table.
-    Row(Raw, Option<Reread>),
+/// What [`remap`] has done, besides changing topic, key and source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Remapped {
+    /// The body is another one.
+    pub is_rewritten: bool,
+    /// The dead letter is known to follow the mapping, so only its present key decides its order.
+    pub follows: bool,
 }
 
-/// Gives a dead letter the topic, key and body of the present mapping. `source`: the row of its
-/// record. `type_of` returns the OID of a column's type.
+/// Topic and key of a row, as a new dead letter would have them.
+struct Address {
+    topic: String,
+    key: Option<Vec<u8>>,
+    /// Neither has failed for the row's values.
+    is_valid: bool,
+}
+
+impl Address {
+    /// Returns `None` if the row lacks one of their columns.
+    fn of(shape: &Shape, row: &KeptRow) -> Option<Self> {
+        if shape.lacks_place() {
+            return None;
+        }
+        let row = OutboxRow::new(shape, Tuple::from_bytes(&row.tuple)).ok()?;
+        let mut mapper = Mapper::default();
+        let topic = mapper.topic(&row).map(str::to_owned);
+        let key = mapper.key(&row).map(|key| key.map(<[u8]>::to_vec));
+        Some(Address {
+            is_valid: topic.is_ok() && key.is_ok(),
+            topic: topic.unwrap_or_default(),
+            key: key.unwrap_or_default(),
+        })
+    }
+
+    /// Moves the dead letter here, and returns whether the address is valid.
+    fn assign(self, letter: &mut DeadLetter) -> bool {
+        if let Body::StoredRecord(record) = &mut letter.body {
+            record.topic.clone_from(&self.topic);
+            record.key.clone_from(&self.key);
+        }
+        letter.topic = self.topic;
+        letter.key = self.key;
+        self.is_valid
+    }
+}
+
+/// Gives a dead letter the topic, key and body of the present mapping, or gives its `source` an
+/// obstacle. `mapped_by`: the fingerprint that is stored with it.
 pub fn remap(
     relations: &Relations,
     letter: &mut DeadLetter,
-    source: Option<SourceRow>,
-    type_of: impl Fn(&str) -> u32,
+    source: &mut SourceRow,
+    mapped_by: Option<i64>,
 ) -> Remapped {
-    let DeadLetter {
-        outbox, topic, key, ..
-    } = letter;
-    let record = match &mut letter.body {
+    let result = follow(relations, letter, source, mapped_by);
+    source.set_obstacle(result.as_ref().err().cloned());
+    result.unwrap_or_default()
+}
+
+fn follow(
+    relations: &Relations,
+    letter: &mut DeadLetter,
+    source: &mut SourceRow,
+    mapped_by: Option<i64>,
+) -> Result<Remapped, String> {
+    let Some(mapping) = relations.mapping_of(&letter.outbox) else {
+        return Ok(Remapped::default());
+    };
+    let outbox = letter.outbox.clone();
+    let shape_of = |row: &KeptRow| {
+        relations
+            .shape_of_stored(&outbox, row)
+            .expect("its table is configured")
+    };
+    let keep_body = |follows| {
+        Ok(Remapped {
+            is_rewritten: false,
+            follows,
+        })
+    };
+    let record = match &letter.body {
         Body::StoredRecord(record) => record,
-        Body::Row { columns, tuple, .. } => {
-            if let Some(shape) = relations.shape_of_stored(outbox, columns) {
-                readdress(&shape, tuple, shape.fault.is_none(), topic, key);
-            }
-            return Remapped::Address;
+        Body::Row { row, .. } => {
+            let shape = shape_of(row);
+            source.list_unmapped(&shape, row);
+            let has_address = Address::of(&shape, row).is_some_and(|it| it.assign(letter));
+            return require_columns(&shape).and(keep_body(has_address));
         }
-        Body::Broken(_) => return Remapped::Address,
+        Body::Stranded(text) | Body::Broken(text) => return Err(text.clone()),
     };
-    let mapping = relations.mapping_of(outbox);
-    if let Some(known) = mapping.and_then(|mapping| topic_by_headers(mapping, &record.headers)) {
-        *topic = known;
+    if !source.has_values() && source.made_by().is_none() {
+        if is_misrouted(mapping, &record.topic, &record.headers) {
+            let topic = &record.topic;
+            return Err(format!(
+                "the mapping no longer sends it to topic {topic}, and its row was not stored: {RESEND}; or configure that topic again"
+            ));
+        }
+        return keep_body(false);
     }
-    let whole = source.and_then(|source| {
-        let is_partial = source.is_partial;
-        let (names, tuple) = source.into_tuple(record).ok()?;
-        let columns: Vec<_> = names
-            .iter()
-            .map(|name| (name.clone(), type_of(name)))
-            .collect();
-        let shape = relations.shape_of_stored(outbox, &columns)?;
-        // A column that looks new may be a renamed one, whose value the record has.
-        let may_be_renamed = !shape.added.is_empty() && columns.iter().any(|(_, oid)| *oid == GONE);
-        let is_whole = !is_partial && !may_be_renamed && shape.fault.is_none();
-        readdress(&shape, &tuple, is_whole, topic, key);
-        is_whole.then_some((shape, columns, tuple))
-    });
-    let Some((shape, columns, tuple)) = whole else {
-        (record.topic, record.key) = (topic.clone(), key.clone());
-        return Remapped::Address;
-    };
     let reread = reread_of(&record.headers);
-    if let Some(record) = record_of(letter, &shape, &tuple, reread) {
-        let source = SourceRow::of(&shape, &tuple, &record, false);
-        letter.body = Body::StoredRecord(record);
-        return Remapped::Record(source);
-    }
-    let (raw, origin) = (
-        Raw::of(&shape, &tuple.clone().into()),
-        origin(letter, reread),
-    );
-    letter.body = Body::Row {
-        columns,
-        tuple,
-        origin,
+    source.learn_types(record);
+    // No topic or key is made of so long a value, and a copy may not fit into memory.
+    let is_long = record
+        .payload
+        .as_ref()
+        .is_some_and(|it| it.len() > REWORKED);
+    let value = if is_long {
+        Some(Bytes::new())
+    } else {
+        record.payload.clone()
     };
-    Remapped::Row(raw, reread)
+    let mut row = source.row_of_record(value, reread.is_some())?;
+    let shape = shape_of(&row);
+    source.list_unmapped(&shape, &row);
+    if is_unchanged_since_0_2(mapping, &row, source, mapped_by) {
+        source.set_made_by(mapping);
+        return keep_body(true);
+    }
+    let follows = Address::of(&shape, &row).is_some_and(|it| it.assign(letter));
+    if follows && source.made_by() == Some(mapping.content_fingerprint) {
+        return keep_body(true);
+    }
+    require_columns(&shape)?;
+    // A giant row is stored as a row, because its new record may not have all of it.
+    let is_small = !is_long && row.tuple.len() <= GIANT;
+    if is_small && let Some(record) = record_of(letter, &shape, &row.tuple, reread) {
+        source.keep_values(&shape, &row.names, &row.tuple, &[], &record);
+        letter.body = Body::StoredRecord(record);
+    } else {
+        if is_long && let Body::StoredRecord(record) = &mut letter.body {
+            row = source.row_of_record(record.payload.take(), reread.is_some())?;
+        }
+        source.drop_values();
+        let origin = origin(letter, reread);
+        letter.body = Body::Row { row, origin };
+    }
+    Ok(Remapped {
+        is_rewritten: true,
+        follows,
+    })
+}
+
+fn require_columns(shape: &Shape) -> Result<(), String> {
+    shape
+        .fault
+        .as_ref()
+        .map_or(Ok(()), |fault| Err(fault.text.clone()))
+}
+
+/// Returns whether version 0.2.0 has made the record with the present settings. It also gave their
+/// fingerprint to records whose rows lack a mapped column.
+fn is_unchanged_since_0_2(
+    mapping: &Mapping,
+    row: &KeptRow,
+    source: &SourceRow,
+    mapped_by: Option<i64>,
+) -> bool {
+    let has = |name: &str| row.names.iter().any(|stored| stored == name);
+    mapped_by == Some(mapping.fingerprint ^ SINCE_LAYOUTS)
+        && source.made_by().is_none()
+        && source.obstacle().is_none()
+        && (source.is_partial() || mapping.lacking(has).next().is_none())
+}
+
+/// Uses the row that a stranded dead letter's event has in its table now.
+///
+/// If too little was stored, and that row gives the stored value and headers, then only topic or key
+/// have changed, and the record follows. Otherwise the dead letter stays stranded. It then holds the
+/// key that a resend would publish it under, so that new events wait for it.
+pub fn remap_by_table(
+    relations: &Relations,
+    letter: &mut DeadLetter,
+    source: &mut SourceRow,
+    row: &KeptRow,
+) -> Remapped {
+    let Some(shape) = relations.shape_of_stored(&letter.outbox, row) else {
+        return Remapped::default();
+    };
+    let Some(address) = Address::of(&shape, row).filter(|it| it.is_valid) else {
+        return Remapped::default();
+    };
+    if let Body::StoredRecord(stored) = &letter.body
+        && !source.is_whole()
+        && let Some(record) = record_of(letter, &shape, &row.tuple, reread_of(&stored.headers))
+        && record.payload == stored.payload
+        && record.headers == stored.headers
+    {
+        *source = SourceRow::of(&shape);
+        source.keep_values(&shape, &row.names, &row.tuple, &[], &record);
+        // The publication may keep those columns from walpost.
+        source.drop_unmapped();
+        letter.body = Body::StoredRecord(record);
+        return Remapped {
+            is_rewritten: true,
+            follows: address.assign(letter),
+        };
+    }
+    // Without a row it could not return to its former address. Without a key it would hold nothing.
+    let has_row = source.has_values() || matches!(letter.body, Body::Row { .. });
+    if has_row && address.key.is_some() {
+        address.assign(letter);
+    }
+    Remapped::default()
 }
 
 /// Returns the origin with which a dead letter's row is mapped for an attempt.
@@ -139,30 +271,14 @@ fn record_of(
     Some(record)
 }
 
-/// Sets topic and key to those of the row. Unless the row `is_whole`, only those whose columns it has.
-fn readdress(
-    shape: &Shape,
-    tuple: &[u8],
-    is_whole: bool,
-    topic: &mut String,
-    key: &mut Option<Vec<u8>>,
-) {
-    let Ok(row) = OutboxRow::new(shape, Tuple::from_bytes(tuple)) else {
-        return;
-    };
-    let is_column = |name: &str| shape.columns.iter().any(|column| column == name);
-    let has = |name: &str| is_whole || is_column(column_of(name, is_column));
-    let mut mapper = Mapper::default();
-    if shape.mapping.route.template.columns().all(has) {
-        mapper.topic(&row).unwrap_or_default().clone_into(topic);
-    }
-    if shape.mapping.key.as_deref().is_none_or(has) {
-        *key = mapper.key(&row).ok().flatten().map(<[u8]>::to_vec);
-    }
+/// Returns whether the mapping is known to give a record with these headers another topic.
+pub fn is_misrouted(mapping: &Mapping, topic: &str, headers: &[Header]) -> bool {
+    !mapping.route.may_choose(topic)
+        || topic_by_headers(mapping, headers).is_some_and(|present| present != topic)
 }
 
 /// Returns a record's present topic, if the headers of roles have all the columns that it depends on.
-pub fn topic_by_headers(mapping: &Mapping, headers: &[Header]) -> Option<String> {
+fn topic_by_headers(mapping: &Mapping, headers: &[Header]) -> Option<String> {
     let value = |column: &str| {
         let mut roles = mapping.headers().iter();
         let (_, name) = roles.find(|(role, _)| mapping.column(*role) == Some(column))?;

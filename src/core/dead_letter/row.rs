@@ -194,8 +194,11 @@ impl StoredRow {
     pub fn into_new_letter(self, row: &Row, place: LogPosition) -> Box<NewDeadLetter> {
         let (mut source, mut mapped_by) = (None, None);
         if let Content::Tuple { shape, tuple } = &row.content {
-            let of = |record| SourceRow::of(shape, tuple, record, row.giant.is_some());
-            source = self.record.as_ref().map(of);
+            let source = source.insert(SourceRow::of(shape));
+            if let Some(record) = &self.record {
+                let cut = row.giant.as_ref().map_or(&[][..], |giant| &giant.cut);
+                source.keep_values(shape, &shape.columns, tuple, cut, record);
+            }
             mapped_by = Some(shape.mapping.fingerprint);
         }
         Box::new(NewDeadLetter {
@@ -244,5 +247,5 @@ fn raw(row: &Row) -> Option<Raw> {
         Some(Converted::Unmappable(whole, _)) => whole.clone(),
         Some(_) => unreachable!("the conversion has mapped this row"),
     };
-    Some(Raw::of(shape, &whole))
+    Some(Raw::of(&shape.columns, &whole))
 }

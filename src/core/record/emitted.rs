@@ -269,9 +269,14 @@ fn names(mapping: &Mapping, mark: &str) -> Vec<String> {
     [mark].into_iter().chain(roles).map(str::to_owned).collect()
 }
 
+/// Returns whether these are the columns of a message.
+pub(super) fn is_message(names: &[String]) -> bool {
+    let marks = [JSON_MARK, BYTES_MARK, CUT_MARK, CONTENT];
+    names.iter().any(|name| marks.contains(&name.as_str()))
+}
+
 /// The shape of a message that was kept as columns; `None`: these are the columns of a row.
-pub fn stored(mapping: &Arc<Mapping>, columns: &[(String, u32)]) -> Option<Shape> {
-    let names: Vec<_> = columns.iter().map(|(name, _)| name.clone()).collect();
+pub fn stored(mapping: &Arc<Mapping>, names: &[String]) -> Option<Shape> {
     let has = |mark: &str| names.iter().any(|name| name == mark);
     if has(CONTENT) {
         let text = "its message was not written by walpost.emit";
@@ -279,14 +284,14 @@ pub fn stored(mapping: &Arc<Mapping>, columns: &[(String, u32)]) -> Option<Shape
         return Some(Shape::unmappable(mapping, CONTENT, fault));
     }
     if has(CUT_MARK) {
-        return Some(cut_shape(mapping, &names));
+        return Some(cut_shape(mapping, names));
     }
     let payload = match (has(JSON_MARK), has(BYTES_MARK)) {
         (true, _) => JSONB,
         (_, true) => BYTES,
         _ => return None,
     };
-    Some(shape(mapping, &names, payload))
+    Some(shape(mapping, names, payload))
 }
 
 /// Of a message whose payload was not read.

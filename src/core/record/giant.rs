@@ -36,6 +36,7 @@ pub struct Conversion {
     tuple: Vec<u8>,
     /// Empty if the payload stays in its row.
     payload: Range<usize>,
+    cut: Vec<usize>,
     /// What the mapper needs beside the columns.
     read: (Origin, Position, PgTime),
 }
@@ -60,6 +61,7 @@ impl Conversion {
         read: (Origin, Position, PgTime),
     ) -> Option<Conversion> {
         let (mut rest, mut payload, mut end) = (Vec::new(), 0..0, 0);
+        let mut cut = Vec::new();
         for (index, value) in Tuple::from_bytes(tuple).values().enumerate() {
             let is_reworked = shape.reworks(index);
             let is_payload = !is_reworked
@@ -77,6 +79,7 @@ impl Conversion {
                 let start = text.as_ptr().addr() - tuple.as_ptr().addr();
                 rest.extend(&tuple[end..start - VALUE_HEAD]);
                 rest.push(b'n');
+                cut.push(index);
                 end = start + text.len();
                 if is_payload {
                     payload = start..end;
@@ -91,8 +94,14 @@ impl Conversion {
             shape: shape.clone(),
             tuple: std::mem::replace(tuple, rest.into()).into(),
             payload,
+            cut,
             read,
         })
+    }
+
+    /// Returns the indexes of the columns that were taken out.
+    pub fn cut(&self) -> &[usize] {
+        &self.cut
     }
 
     /// May take seconds.

@@ -206,11 +206,17 @@ pub enum OnPoison {
     Stop,
 }
 
+/// The bit in which [`Mapping::fingerprint`] differs from that of version 0.2.0, so that a start reads
+/// the dead letters of that version once.
+pub const SINCE_LAYOUTS: i64 = 2;
+
 /// One configured table.
 #[derive(Debug)]
 pub struct Mapping {
     /// A hash of the table's settings. A dead letter with another one is mapped again.
     pub fingerprint: i64,
+    /// A hash of the settings that give all of a record but its topic and key.
+    pub content_fingerprint: i64,
     pub table: TableName,
     pub preset: Preset,
     /// A SQL condition that the rows which are this publisher's events meet; `None`: all are.
@@ -318,6 +324,11 @@ impl Mapping {
                     .filter(|a| a.missing == Missing::Error)
                     .map(|a| a.column.as_str()),
             )
+    }
+
+    /// Returns the columns and paths of topic and key.
+    pub fn address_columns(&self) -> impl Iterator<Item = &str> {
+        self.route.template.columns().chain(self.key.as_deref())
     }
 
     /// The columns behind those that a table lacks.

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    sync::Arc,
+    sync::{Arc, Once},
 };
 
 use tracing::warn;
@@ -16,6 +16,7 @@ use super::{
     own_messages,
     path::{Path, column_of},
     row::Unmappable,
+    stored::KeptRow,
     today::{Added, Today},
 };
 pub use crate::core::record::column_types::{Form, Types};
@@ -49,6 +50,10 @@ pub struct Shape {
     pub mapping: Arc<Mapping>,
     /// The names of all columns, by their place in the tuple.
     pub columns: Vec<String>,
+    /// Their types. A domain is replaced by its base type, whose OID outlasts a dump.
+    pub(super) types: Vec<u32>,
+    /// 0 unless the row is one of the stream.
+    pub(super) table_oid: u32,
     roles: [Option<Field>; Role::ALL.len()],
     pub topic: Vec<Slot>,
     pub source: Vec<Slot>,
@@ -91,7 +96,7 @@ impl Shape {
     }
 
     /// `added`: columns that the table got since.
-    fn with(
+    pub(super) fn with(
         relation: &Relation,
         added: Vec<Added>,
         declared: &[Declared],
@@ -159,6 +164,8 @@ impl Shape {
         Shape {
             schema_fields: schema_fields.collect(),
             columns: relation.columns.iter().map(|c| c.name.clone()).collect(),
+            types: relation.columns.iter().map(|c| types.base(c.type_oid)).collect(),
+            table_oid: relation.id,
             roles: Role::ALL.map(|role| field(mapping.column(role)?)),
             topic: slots(&mapping.route.template),
             source: slots(&mapping.source),
@@ -205,7 +212,8 @@ impl Shape {
         }
     }
 
-    fn lacks_place(&self) -> bool {
+    /// Returns whether a column of the topic or the key is missing.
+    pub fn lacks_place(&self) -> bool {
         (self.mapping.key.is_some() && self.key.is_none())
             || self.topic.len() < self.mapping.route.template.parts().len()
     }
@@ -340,6 +348,8 @@ pub struct Relations {
     known: BTreeMap<u32, Table>,
     /// The table that was described last, by its OID, and whether it is ours.
     described: Option<(u32, bool)>,
+    /// Limits the warning about the unknown values of dead letters.
+    warned: Once,
 }
 
 impl Relations {
@@ -364,6 +374,7 @@ impl Relations {
             looked_for: HashSet::new(),
             known: BTreeMap::new(),
             described: None,
+            warned: Once::new(),
         }
     }
 
@@ -446,33 +457,20 @@ impl Relations {
         by_oid.or_else(|| self.ours.iter().find(|ours| named(&ours.mapping)))
     }
 
-    /// The shape of a row that was kept, of the outbox table with this name, by its columns' names
-    /// and types; `None`: no such table is configured.
-    pub fn shape_of_stored(&self, outbox: &str, columns: &[(String, u32)]) -> Option<Arc<Shape>> {
+    /// Returns the shape of a dead letter's row, or `None` if its table is not configured.
+    pub fn shape_of_stored(&self, outbox: &str, row: &KeptRow) -> Option<Arc<Shape>> {
         let mut ours = self.ours.iter();
         let Ours { mapping, today } = ours.find(|ours| ours.mapping.table.is(outbox))?;
-        if let Some(shape) = emitted::stored(mapping, columns) {
-            return Some(Arc::new(shape));
+        let (shape, unknown) = row.shape(mapping, today, &self.types);
+        if let Some(column) = unknown.first() {
+            self.warned.call_once(|| {
+                warn!(
+                    "dead letters of table {outbox} were written without column {column}: \
+                     they are published as if it were NULL"
+                );
+            });
         }
-        let column = |(name, type_oid): &(String, u32)| Column {
-            name: name.clone(),
-            type_oid: *type_oid,
-        };
-        let relation = Relation {
-            id: 0,
-            namespace: mapping.table.schema.clone(),
-            name: mapping.table.name.clone(),
-            columns: columns.iter().map(column).collect(),
-        };
-        let mut added = today.added(&relation);
-        today.stand_in(mapping, &relation, &mut added);
-        Some(Arc::new(Shape::with(
-            &relation,
-            added,
-            &today.declared,
-            mapping,
-            &self.types,
-        )))
+        Some(Arc::new(shape))
     }
 
     /// Tables whose dead letters hold no keys.

@@ -1,19 +1,24 @@
 //! What a dead letter holds: a record as it is to be sent and the row that it was made of, or only
 //! the row if no record could be made.
 
+mod kept_row;
+mod source_row;
+
 use std::ops::Range;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+pub use self::{
+    kept_row::{KeptRow, RESEND},
+    source_row::SourceRow,
+};
 use crate::core::{
     record::{
         headers::Headers,
         mapper::Record,
-        mapping::{Role, WAL_POSITION, WALPOST_REPLAY, WALPOST_TIME},
-        relation::Shape,
+        mapping::{WAL_POSITION, WALPOST_REPLAY, WALPOST_TIME},
         row::Reread,
     },
     wal::{
@@ -168,7 +173,7 @@ pub struct Raw {
 }
 
 impl Raw {
-    pub fn of(shape: &Shape, tuple: &Bytes) -> Raw {
+    pub fn of(names: &[String], tuple: &Bytes) -> Raw {
         let mut long = None;
         let text = |value: Column<'_>| match value {
             Column::Text(text) if text.len() > LONG => {
@@ -181,7 +186,7 @@ impl Raw {
             Column::Null | Column::Unchanged => Value::Null,
             Column::Binary(bytes) => json!({ "base64": STANDARD.encode(bytes) }),
         };
-        let columns = shape.columns.iter().cloned();
+        let columns = names.iter().cloned();
         let values = Tuple::from_bytes(tuple).values();
         let mut columns: Map<_, _> = columns.zip(values.map(text)).collect();
         for value in columns.values_mut().filter(|value| value.get(AT).is_some()) {
@@ -245,60 +250,6 @@ impl Raw {
             names.extend(apart.into_iter().map(|(.., name)| name));
         }
         Ok((names, tuple))
-    }
-}
-
-/// The row that a stored record was made of, as column `source_row` has it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceRow {
-    /// As in [`Raw`]. A payload that is the record's value is stored only there.
-    columns: Map<String, Value>,
-    /// Giant values are left out, and so are NULLs, which may stand for them.
-    pub is_partial: bool,
-}
-
-impl SourceRow {
-    /// `is_cut`: giant values were taken out of the tuple.
-    pub fn of(shape: &Shape, tuple: &[u8], record: &StoredRecord, is_cut: bool) -> Self {
-        let (mut columns, mut is_partial) = (Map::new(), is_cut);
-        let payload = shape.mapping.column(Role::Payload);
-        for (name, value) in shape.columns.iter().zip(Tuple::from_bytes(tuple).values()) {
-            let value = match value {
-                Column::Null | Column::Unchanged if is_cut => continue,
-                Column::Null | Column::Unchanged => Value::Null,
-                Column::Text(text) | Column::Binary(text) => {
-                    if text.len() > LONG {
-                        is_partial = true;
-                        continue;
-                    }
-                    if payload == Some(name.as_str()) && record.payload.as_deref() == Some(text) {
-                        json!({ IN_PAYLOAD: text.len() })
-                    } else {
-                        text_to_json(text)
-                    }
-                }
-            };
-            columns.insert(name.clone(), value);
-        }
-        SourceRow {
-            columns,
-            is_partial,
-        }
-    }
-
-    /// Returns about how many bytes it has.
-    pub fn weight(&self) -> usize {
-        self.columns
-            .values()
-            .filter_map(Value::as_str)
-            .map(str::len)
-            .sum()
-    }
-
-    /// Returns the names of its columns, and their values in the tuple format of the stream.
-    pub fn into_tuple(self, record: &StoredRecord) -> Result<(Vec<String>, Vec<u8>), String> {
-        let (columns, long) = (self.columns.into(), record.payload.clone());
-        Raw { columns, long }.into_tuple()
     }
 }
 
@@ -387,7 +338,7 @@ mod tests {
         let [a, b, c] = ["a", "bb", "cd"].map(|text| text.repeat(LONG + 1));
         for (topic, key) in [("a", None), (&*a, Some("k")), (&*a, Some(&*b))] {
             let tuple = crate::core::dispatch::tests::tuple(topic, key, &c);
-            let raw = Raw::of(&shape, &tuple.clone().into());
+            let raw = Raw::of(&shape.columns, &tuple.clone().into());
             assert!(raw.columns.to_string().len() < 1000);
             let edited = Raw {
                 long: Some("short".into()),

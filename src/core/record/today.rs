@@ -31,6 +31,8 @@ pub struct Today {
     pub as_of: Lsn,
     /// In the order in which they were added, dropped ones included. None: nothing is known of them.
     pub columns: Vec<ColumnToday>,
+    /// Also those that were dropped before the slot's position, which a dead letter may have.
+    pub all_columns: Vec<ColumnToday>,
     /// Of those that exist.
     pub declared: Vec<Declared>,
 }
@@ -59,6 +61,7 @@ impl Default for Today {
             oid: 0,
             as_of: Lsn::ZERO,
             columns: Vec::new(),
+            all_columns: Vec::new(),
             declared: Vec::new(),
         }
     }
@@ -82,6 +85,20 @@ impl Today {
         }
         let last = candidates.iter().flatten().max();
         self.added_from(last.map_or(0, |last| last + 1), relation)
+    }
+
+    /// The same for a version that may be older than the slot's position. Without the columns that
+    /// were dropped in between, a new column would be taken for a renamed one.
+    pub fn complete_stored(&self, relation: &mut Relation) -> Vec<Added> {
+        if self.columns.is_empty() || self.columns.len() == self.all_columns.len() {
+            return self.complete(relation);
+        }
+        let columns = self.all_columns.clone();
+        Today {
+            columns,
+            ..Today::default()
+        }
+        .complete(relation)
     }
 
     /// Returns the columns that this older version lacks, whose own may be in any order.
@@ -126,6 +143,15 @@ impl Today {
     /// Returns whether the catalogue was read, and that before this commit.
     pub fn is_older_than(&self, commit: Lsn) -> bool {
         Lsn::ZERO < self.as_of && self.as_of < commit
+    }
+
+    /// Returns the type of a column that exists.
+    pub fn type_of(&self, name: &str) -> Option<u32> {
+        let found = self
+            .all_columns
+            .iter()
+            .find(|column| column.name.as_deref() == Some(name));
+        found.map(|column| column.type_oid)
     }
 
     fn has(&self, name: &str) -> bool {
@@ -198,8 +224,7 @@ fn contains(columns: &[Column], name: &str) -> bool {
 /// them: a migration usually fills such a column by an UPDATE, which a waiting event does not get.
 fn essential_columns(mapping: &Mapping) -> impl Iterator<Item = &str> {
     let roles = [Role::Payload, Role::EventId].map(|role| mapping.column(role));
-    let single = roles.into_iter().flatten().chain(mapping.key.as_deref());
-    single.chain(mapping.route.template.columns())
+    roles.into_iter().flatten().chain(mapping.address_columns())
 }
 
 /// Returns the other columns and paths that become more than a header or the time.

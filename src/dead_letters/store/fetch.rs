@@ -1,18 +1,16 @@
 //! Letters with their bytes, to be sent.
 
-use std::collections::HashMap;
-
 use serde_json::Value;
-use tokio_postgres::{Client, GenericClient, Row, types::Type};
+use tokio_postgres::{Client, GenericClient, Row};
 
 use super::{BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, begin, giant, place};
 use crate::{
     core::{
         dead_letter::{
             messages::{Body, DeadLetter, Owner},
-            remap::{GONE, origin},
+            remap::origin,
         },
-        record::stored::{Raw, StoredRecord, headers_from_json, reread_of},
+        record::stored::{Raw, SourceRow, StoredRecord, headers_from_json, reread_of},
         wal::position::PgTime,
     },
     postgres::slot::letter_status::{REPLAYING, statement},
@@ -57,9 +55,12 @@ pub(super) async fn letters(
     moved: &Moved,
 ) -> Result<Vec<DeadLetter>, tokio_postgres::Error> {
     let mut letters = Vec::with_capacity(rows.len());
-    let mut types = ColumnTypes::default();
     for row in rows {
-        letters.push(letter(client, row, &mut types, moved).await?);
+        let mut letter = letter(client, row, moved).await?;
+        if let (Body::StoredRecord(_), Some(obstacle)) = (&letter.body, row.try_get("obstacle")?) {
+            letter.body = Body::Stranded(obstacle);
+        }
+        letters.push(letter);
     }
     Ok(letters)
 }
@@ -67,7 +68,6 @@ pub(super) async fn letters(
 pub(super) async fn letter(
     client: &impl GenericClient,
     row: &Row,
-    types: &mut ColumnTypes,
     moved: &Moved,
 ) -> Result<DeadLetter, tokio_postgres::Error> {
     let class: Option<&str> = row.try_get(10)?;
@@ -85,7 +85,7 @@ pub(super) async fn letter(
         resend: class == Some("resend"),
         body: Body::Broken("the dead letter has neither a record nor a row".into()),
     };
-    letter.body = body(client, &letter, row, types, moved).await?;
+    letter.body = body(client, &letter, row, moved).await?;
     Ok(letter)
 }
 
@@ -93,7 +93,6 @@ pub(super) async fn body(
     client: &impl GenericClient,
     letter: &DeadLetter,
     row: &Row,
-    types: &mut ColumnTypes,
     moved: &Moved,
 ) -> Result<Body, tokio_postgres::Error> {
     let mut payload: Option<Vec<u8>> = row.try_get(13)?;
@@ -110,17 +109,15 @@ pub(super) async fn body(
     let headers: Option<Value> = row.try_get(11)?;
     if let Some(columns) = row.try_get(14)? {
         let reread = headers.and_then(|json| reread_of(&headers_from_json(&json).ok()?));
-        types.read(client, &letter.outbox).await?;
-        let typed = |name: &String| (name.clone(), types.oid(&letter.outbox, name));
+        let source = source_row(row, "source_of_raw")?;
         let raw = Raw {
             columns,
             long: payload,
         };
-        return Ok(match raw.into_tuple() {
+        return Ok(match source.row(raw, reread.is_some()) {
             Err(text) => Body::Broken(text),
-            Ok((names, tuple)) => Body::Row {
-                columns: names.iter().map(typed).collect(),
-                tuple,
+            Ok(row) => Body::Row {
+                row,
                 origin: origin(letter, reread),
             },
         });
@@ -144,29 +141,10 @@ pub(super) async fn body(
     })
 }
 
-/// The types of each table's columns, read once for a batch. With schemas every held event is stored as a row.
-#[derive(Default)]
-pub(super) struct ColumnTypes(HashMap<String, HashMap<String, u32>>);
-
-impl ColumnTypes {
-    pub(super) async fn read(
-        &mut self,
-        client: &impl GenericClient,
-        outbox: &str,
-    ) -> Result<(), tokio_postgres::Error> {
-        if !self.0.contains_key(outbox) {
-            let text = "SELECT a.attname::text, a.atttypid FROM pg_catalog.pg_attribute a
-                  JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                WHERE n.nspname || '.' || c.relname = $1 AND a.attnum > 0 AND NOT a.attisdropped";
-            let rows = client.query_typed(text, &[(&outbox, Type::TEXT)]).await?;
-            let columns = rows.iter().map(|row| (row.get(0), row.get(1)));
-            self.0.insert(outbox.to_owned(), columns.collect());
-        }
-        Ok(())
-    }
-
-    /// Returns the present type of a column of a table that was read.
-    pub(super) fn oid(&self, outbox: &str, column: &str) -> u32 {
-        self.0[outbox].get(column).copied().unwrap_or(GONE)
-    }
+/// Reads a copy of column `source_row`. Version 0.1 stored none.
+pub(super) fn source_row(row: &Row, column: &str) -> Result<SourceRow, tokio_postgres::Error> {
+    let json: Option<Value> = row.try_get(column)?;
+    Ok(json
+        .and_then(|json| serde_json::from_value(json).ok())
+        .unwrap_or_default())
 }

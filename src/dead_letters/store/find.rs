@@ -1,12 +1,11 @@
 //! The bytes of an event that operators ask for, from older letters or the outbox tables.
 
-use tokio_postgres::{Client, Error, error::SqlState};
+use tokio_postgres::{Client, Error, Row, error::SqlState};
 
 use super::{
     COLUMNS, Moved, Refused,
-    fetch::{ColumnTypes, body},
+    fetch::{body, source_row},
     reason,
-    remap::remap_row,
 };
 use crate::{
     base::table_name::TableName,
@@ -14,12 +13,13 @@ use crate::{
     core::{
         dead_letter::{
             messages::{Body, DeadLetter},
-            remap::may_choose,
+            remap::{may_choose, remap},
         },
         record::{
             path::Path,
             relation::Relations,
             row::{Origin, Reread},
+            stored::KeptRow,
         },
         wal::position::PgTime,
     },
@@ -86,10 +86,11 @@ pub async fn find_event(
             continue;
         };
         let is_asked = letter.outbox.is_empty() || letter.outbox == source.outbox;
-        // A row that no record could be made of may be better in the table by now. A record for a topic
-        // that is no longer configured needs its row too.
+        // A row that no record could be made of may be better in the table by now. A record that cannot
+        // follow the mapping needs its row too.
         let needs_row = |f: &Found| {
-            matches!(f.body, Body::Row { .. }) || !may_choose(relations, &f.outbox, &f.topic)
+            matches!(f.body, Body::Row { .. } | Body::Stranded(_))
+                || !may_choose(relations, &f.outbox, &f.topic)
         };
         let is_known = found
             .iter()
@@ -118,7 +119,10 @@ pub async fn find_event(
     }
     if found.len() > 1 {
         letter.body = Body::Broken(ambiguous(letter, &found));
-    } else if let Some(found) = found.pop() {
+    } else if let Some(mut found) = found.pop() {
+        if let Body::Stranded(no_row) = found.body {
+            found.body = Body::Broken(trouble.unwrap_or(no_row));
+        }
         (letter.outbox, letter.topic) = (found.outbox, found.topic);
         (letter.key, letter.body, letter.failed) = (found.key, found.body, found.failed);
     } else {
@@ -128,7 +132,7 @@ pub async fn find_event(
 }
 
 /// The table cannot be read or is searched for too long. Everything else passes.
-fn is_of_table(error: &Error) -> bool {
+pub(super) fn is_of_table(error: &Error) -> bool {
     let is_canceled = error.code() == Some(&SqlState::QUERY_CANCELED);
     is_canceled || is_of_class(error, "42") || is_of_class(error, "22")
 }
@@ -193,25 +197,25 @@ async fn in_letters(
 ) -> Result<Vec<Found>, Refused> {
     // By the event's id whatever is known of the table: in the order of ids it could read all letters.
     let text = format!(
-        "SELECT {COLUMNS}, d.source_row, d.mapped_by FROM (SELECT DISTINCT ON (e.outbox) * FROM (SELECT * FROM walpost.dead_letter WHERE event_id = $1 OFFSET 0) e
+        "SELECT {COLUMNS}, d.source_row, d.mapped_by, (SELECT from_table FROM walpost.dead_letter WHERE id = $3) IS TRUE AS from_table
+         FROM (SELECT DISTINCT ON (e.outbox) * FROM (SELECT * FROM walpost.dead_letter WHERE event_id = $1 OFFSET 0) e
            WHERE e.slot = $4 AND e.id < $3 AND $2 IN ('', e.outbox) AND (e.headers IS NOT NULL OR e.raw IS NOT NULL)
            ORDER BY e.outbox, e.id DESC) d"
     );
     let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
         &[&asked.event_id, &asked.outbox, &asked.id, &slot];
-    let (mut found, mut types) = (Vec::new(), ColumnTypes::default());
+    let mut found = Vec::new();
     for row in client.query(&text, values).await? {
         let mut letter = asked.clone();
         (letter.outbox, letter.topic) = (row.try_get(1)?, row.try_get(2)?);
         letter.key = row.try_get(3)?;
         let committed_at: Option<i64> = row.try_get(8)?;
         letter.committed_at = committed_at.map_or(asked.committed_at, PgTime::new);
-        letter.body = body(client, &letter, &row, &mut types, moved).await?;
-        let present = relations
-            .mapping_of(&letter.outbox)
-            .map(|it| it.fingerprint);
-        if present != row.try_get::<_, Option<i64>>("mapped_by")? {
-            remap_row(client, relations, &mut letter, &row, &mut types).await?;
+        if row.try_get("from_table")? {
+            letter.body = Body::Stranded(format!("its row is not in table {}", letter.outbox));
+        } else {
+            letter.body = body(client, &letter, &row, moved).await?;
+            follow_mapping(relations, &mut letter, &row)?;
         }
         found.push(Found {
             body: letter.body,
@@ -224,8 +228,29 @@ async fn in_letters(
     Ok(found)
 }
 
+/// Maps a dead letter again, unless it has the present mapping. Closed ones are not mapped at a start.
+fn follow_mapping(relations: &Relations, letter: &mut DeadLetter, row: &Row) -> Result<(), Error> {
+    let mapped_by: Option<i64> = row.try_get("mapped_by")?;
+    if relations
+        .mapping_of(&letter.outbox)
+        .map(|it| it.fingerprint)
+        == mapped_by
+    {
+        return Ok(());
+    }
+    let mut source = source_row(row, "source_row")?;
+    remap(relations, letter, &mut source, mapped_by);
+    if source.obstacle().is_some() && matches!(letter.body, Body::StoredRecord(_)) {
+        letter.body = Body::Stranded(format!(
+            "its dead letter cannot follow the present mapping, and its row is not in table {}: use the earlier mapping for it",
+            letter.outbox
+        ));
+    }
+    Ok(())
+}
+
 /// The event's row.
-async fn in_table(
+pub(super) async fn in_table(
     client: &Client,
     source: &Source,
     id_column: &str,
@@ -274,8 +299,7 @@ async fn row_of(
     let tuple = Rows::of(client, &select).await?.tuple().await;
     match tuple.map_err(anyhow::Error::downcast) {
         Ok(tuple) => Ok(tuple.map(|tuple| Body::Row {
-            columns,
-            tuple,
+            row: KeptRow::of_table(columns, tuple),
             origin: Origin::Table(Reread::Resend),
         })),
         Err(Ok(error)) => Err(error),

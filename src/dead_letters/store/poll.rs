@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{try_join, try_join5};
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
-use super::{BY_POSITION, Commit, Refused, Values, begin, place};
+use super::{BY_POSITION, Commit, Refused, Values, begin, place, regroup::awaited};
 use crate::{
     core::dead_letter::{
         messages::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
@@ -132,7 +132,8 @@ async fn read_first_held(client: &Client, slot: &str, poll: &Poll) -> Result<Vec
              WHERE slot = $1 AND {from} AND key IS NOT NULL AND position_lsn IS NOT NULL AND ($2::text IS NULL OR outbox = $2)) k,
            LATERAL (SELECT * FROM walpost.dead_letter d WHERE d.slot = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(k.key) AND d.key = k.key
              AND d.topic = k.topic AND ($2::text IS NULL OR d.outbox = $2) AND (d.outbox = k.alone OR k.alone IS NULL AND d.outbox <> ALL ($3)) AND {OPEN} AND d.position_lsn IS NOT NULL ORDER BY {BY_POSITION} LIMIT 1) f
-         WHERE f.{from}",
+         WHERE f.{from} AND {awaited} IS NULL",
+        awaited = awaited("f"),
         from = allows(Change::Release)
     );
     let values: Values = &[

@@ -1,27 +1,46 @@
 //! Rewrites the open dead letters that another configuration has stored, a page at a time. A start
 //! that is interrupted leaves the rest to the next one.
 
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::Value;
-use tokio_postgres::{Client, Error, GenericClient, Row, Transaction, types::Type};
-use tracing::info;
+use tokio_postgres::{
+    Client, Error, Row, Statement, Transaction,
+    types::{ToSql, Type},
+};
+use tracing::{debug, info, warn};
 
 use super::{
-    BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin,
-    fetch::{ColumnTypes, letter},
+    COLUMNS, Commit, Moved, Refused, SIZE, STATEMENT_TIMEOUT, Source, Values, begin,
+    fetch::{letter, source_row},
+    find::{in_table, is_of_table},
+    giant, reason,
+    regroup::{Regrouping, awaited},
     write::JsonColumns,
 };
 use crate::{
     core::{
         dead_letter::{
             messages::{Body, DeadLetter, Owner},
-            remap::{Remapped, remap, topic_by_headers},
+            remap::{Remapped, is_misrouted, remap, remap_by_table},
             state::Change,
         },
-        record::{relation::Relations, stored::headers_from_json},
+        record::{
+            REWORKED,
+            relation::Relations,
+            row::Origin,
+            stored::{KeptRow, Raw, SourceRow, headers_from_json},
+        },
     },
     postgres::slot::letter_status::{HELD, OPEN, statement, target},
 };
+
+/// The time for reading the rows of stranded dead letters: for one of them or a page, and for a start.
+/// Without an index on the event id each one scans its table.
+const LOOKUP: Duration = Duration::from_secs(3);
+const ALL_LOOKUPS: Duration = Duration::from_secs(20);
 
 /// The most dead letters and bytes of one transaction. A larger dead letter goes alone.
 const PAGE: usize = 500;
@@ -33,15 +52,26 @@ const IS_STALE: &str = "slot = $1 AND position_lsn IS NOT NULL AND outbox = ANY 
 
 const HAS_ROW: &str = "(raw IS NOT NULL OR source_row IS NOT NULL)";
 
+/// A dead letter that was mapped again.
+struct Changed {
+    letter: DeadLetter,
+    source: SourceRow,
+    remapped: Remapped,
+}
+
 /// The progress of one pass over the dead letters.
 #[derive(Debug)]
 pub struct Remapping {
     tables: Vec<String>,
     fingerprints: Vec<i64>,
-    /// Topics whose records get another one by their headers. Other records without a row are not read.
+    /// Topics that the mapping no longer gives their records. Other records without a row are not read.
     moving: Vec<String>,
     /// The id after which the next page begins; `None` at the end.
     after: Option<i64>,
+    /// Follows the last page.
+    regrouping: Option<Regrouping>,
+    lookup_time: Duration,
+    stranded: u64,
 }
 
 impl Remapping {
@@ -72,8 +102,7 @@ impl Remapping {
                 let headers: Option<Value> = row.try_get("headers")?;
                 let headers = headers_from_json(&headers.unwrap_or_default()).unwrap_or_default();
                 let mapping = relations.mapping_of(row.try_get("outbox")?);
-                let present = mapping.and_then(|mapping| topic_by_headers(mapping, &headers));
-                if present.is_none_or(|present| present == topic) {
+                if !mapping.is_some_and(|mapping| is_misrouted(mapping, &topic, &headers)) {
                     continue;
                 }
                 moving.push(topic);
@@ -91,11 +120,14 @@ impl Remapping {
             fingerprints,
             moving,
             after: (letters > 0).then_some(0),
+            regrouping: (letters > 0).then(Regrouping::default),
+            lookup_time: Duration::ZERO,
+            stranded: 0,
         })
     }
 
     pub fn is_done(&self) -> bool {
-        self.after.is_none()
+        self.regrouping.as_ref().is_none_or(Regrouping::is_done)
     }
 
     /// Rewrites the next page. `ascii`: the database may have no character for what records say.
@@ -103,14 +135,72 @@ impl Remapping {
         &mut self,
         client: &mut Client,
         owner: &Owner,
+        sources: &[Source],
         relations: &Relations,
         ascii: bool,
         moved: &Moved,
     ) -> Result<(), Refused> {
+        if let (None, Some(regrouping)) = (self.after, &mut self.regrouping) {
+            return regrouping.next_page(client, owner).await;
+        }
+        let lookups_end = self.lookup_time + LOOKUP;
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        for row in self.read_page(client, owner, moved).await? {
+            let mut letter = letter(&*client, &row, moved).await?;
+            let mut source = source_row(&row, "source_row")?;
+            let mut remapped = remap(
+                relations,
+                &mut letter,
+                &mut source,
+                row.try_get("mapped_by")?,
+            );
+            if source.obstacle().is_some()
+                && let Some(row) = self.look_up(client, sources, &letter).await?
+            {
+                remapped = remap_by_table(relations, &mut letter, &mut source, &row);
+            }
+            self.stranded += u64::from(source.obstacle().is_some());
+            bytes += letter.body.weight() + source.weight() as u64;
+            page.push(Changed {
+                letter,
+                source,
+                remapped,
+            });
+            if self.lookup_time > lookups_end {
+                break;
+            }
+        }
+        self.after = page.last().map(|changed| changed.letter.id);
+        if page.is_empty() && self.stranded > 0 {
+            warn!(
+                letters = self.stranded,
+                "dead letters cannot follow the present mapping, and the events behind them keep waiting: resend each one, then ignore it"
+            );
+        }
+        let transaction = begin(client, owner, Commit::Local).await?;
+        moved.allow(&transaction, bytes).await?;
+        let statement = transaction
+            .prepare_typed(readdress(), &[Type::INT8, Type::TEXT, Type::BYTEA])
+            .await?;
+        let mut updates = Vec::new();
+        for changed in page {
+            updates.push(update(&transaction, &statement, relations, changed, ascii));
+        }
+        try_join_all(updates).await?;
+        Ok(transaction.commit().await?)
+    }
+
+    async fn read_page(
+        &self,
+        client: &mut Client,
+        owner: &Owner,
+        moved: &Moved,
+    ) -> Result<Vec<Row>, Refused> {
         let transaction = begin(client, owner, Commit::Local).await?;
         moved.allow(&transaction, 4 * PAGE_BYTES as u64).await?;
         let text = statement!(
-            "SELECT {COLUMNS}, d.source_row FROM walpost.dead_letter d WHERE id = ANY (ARRAY(
+            "SELECT {COLUMNS}, d.source_row, d.mapped_by FROM walpost.dead_letter d WHERE id = ANY (ARRAY(
                SELECT id FROM (SELECT id, pg_catalog.sum(bytes) OVER (ORDER BY id) - bytes AS before FROM (
                  SELECT id, {SIZE} + coalesce(pg_catalog.length(source_row::text), 0) AS bytes FROM (
                    SELECT * FROM walpost.dead_letter
@@ -124,113 +214,129 @@ impl Remapping {
             (&self.moving, Type::TEXT_ARRAY),
             (&self.after, Type::INT8),
         ];
-        let (mut types, mut page, mut regrouped) = (ColumnTypes::default(), Vec::new(), Vec::new());
-        let mut last = None;
-        for row in transaction.query_typed(text, values).await? {
-            let mut letter = letter(&transaction, &row, &mut types, moved).await?;
-            last = Some(letter.id);
-            // It may be readable at the next start.
-            if matches!(letter.body, Body::Broken(_)) {
-                continue;
-            }
-            let (topic, key) = (letter.topic.clone(), letter.key.clone());
-            let remapped =
-                remap_row(&transaction, relations, &mut letter, &row, &mut types).await?;
-            if letter.topic != topic || letter.key != key {
-                regrouped.push(letter.id);
-            }
-            page.push((letter, remapped));
-        }
-        let mut updates = Vec::new();
-        for (letter, remapped) in &page {
-            updates.push(update(&transaction, relations, letter, remapped, ascii));
-        }
-        try_join_all(updates).await?;
-        regroup(&transaction, &regrouped).await?;
+        let rows = transaction.query_typed(text, values).await?;
         transaction.commit().await?;
-        self.after = last;
-        Ok(())
+        Ok(rows)
+    }
+
+    /// Returns the event's row, if its table has it and there is time and memory to read it.
+    async fn look_up(
+        &mut self,
+        client: &Client,
+        sources: &[Source],
+        letter: &DeadLetter,
+    ) -> Result<Option<KeptRow>, Error> {
+        let source = sources.iter().find(|source| source.outbox == letter.outbox);
+        let id_column = source.and_then(|source| source.event_id.as_ref());
+        let (Some(source), Some(id_column), Some(event)) = (source, id_column, &letter.event_id)
+        else {
+            return Ok(None);
+        };
+        let may_be_huge =
+            matches!(letter.body, Body::Broken(_)) || letter.body.weight() > REWORKED as u64;
+        if may_be_huge || self.lookup_time > ALL_LOOKUPS {
+            return Ok(None);
+        }
+        let began = Instant::now();
+        let limit = |time: Duration| format!("SET statement_timeout = {}", time.as_millis());
+        client.batch_execute(&limit(LOOKUP)).await?;
+        let found = in_table(client, source, id_column, event).await;
+        client.batch_execute(&limit(STATEMENT_TIMEOUT)).await?;
+        self.lookup_time += began.elapsed();
+        match found {
+            Ok(Some(Body::Row { row, .. })) => Ok(Some(row)),
+            Ok(_) => Ok(None),
+            Err(error) if is_of_table(&error) => {
+                debug!(
+                    id = letter.id,
+                    "cannot read the row of a dead letter: {}",
+                    reason(&error)
+                );
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 
-/// Maps a dead letter again. `row` has its column `source_row`.
-pub(super) async fn remap_row(
-    client: &impl GenericClient,
-    relations: &Relations,
-    letter: &mut DeadLetter,
-    row: &Row,
-    types: &mut ColumnTypes,
-) -> Result<Remapped, Error> {
-    let source: Option<Value> = row.try_get("source_row")?;
-    let source = source.and_then(|json| serde_json::from_value(json).ok());
-    let outbox = letter.outbox.clone();
-    types.read(client, &outbox).await?;
-    Ok(remap(relations, letter, source, |name| {
-        types.oid(&outbox, name)
-    }))
+/// The former address stays while it orders the dead letter. A held row that has lost its key is
+/// released, because nothing else would release it.
+fn readdress() -> &'static str {
+    statement!(
+        "UPDATE walpost.dead_letter d SET topic = $2, key = $3, mapped_by = $4, source_row = $5,
+           (former_topic, former_key) = (SELECT CASE WHEN stays THEN d.former_topic ELSE d.topic END, CASE WHEN stays THEN d.former_key ELSE d.key END
+             FROM (SELECT d.former_key IS NOT NULL AND (d.mapped_by IS NULL OR {awaited} IS NOT NULL) AS stays OFFSET 0) s),
+           status = CASE WHEN $3 IS NULL AND {HELD} THEN {to} ELSE status END,
+           held_behind = CASE WHEN $3 IS NOT NULL THEN held_behind END
+         WHERE id = $1",
+        awaited = awaited("d"),
+        to = target(Change::Release)
+    )
 }
 
 async fn update(
     transaction: &Transaction<'_>,
+    readdress: &Statement,
     relations: &Relations,
-    letter: &DeadLetter,
-    remapped: &Remapped,
+    changed: Changed,
     ascii: bool,
-) -> Result<u64, Error> {
-    const ADDRESS: &str = "UPDATE walpost.dead_letter SET topic = $2, key = $3, mapped_by = $4";
-    let mapped_by = relations
+) -> Result<(), Error> {
+    let Changed {
+        letter,
+        source,
+        remapped,
+    } = changed;
+    let mapping = relations
         .mapping_of(&letter.outbox)
-        .map(|it| it.fingerprint);
-    let address: Values = &[
-        (&letter.id, Type::INT8),
-        (&letter.topic, Type::TEXT),
-        (&letter.key, Type::BYTEA),
-        (&mapped_by, Type::INT8),
-    ];
-    let (json, record, payload) = match (remapped, &letter.body) {
-        (Remapped::Record(source), Body::StoredRecord(record)) => (
-            JsonColumns::of_record(record, Some(source), ascii),
-            Some(record),
-            &record.payload,
-        ),
-        (Remapped::Row(raw, reread), _) => (
-            JsonColumns::of_row(Some(raw), *reread, ascii),
-            None,
-            &raw.long,
-        ),
-        _ => {
-            let text = statement!("{ADDRESS} WHERE id = $1");
-            return transaction.execute_typed(text, address).await;
-        }
-    };
-    let text = statement!(
-        "{ADDRESS}, headers = $5, raw = $6, source_row = $7, payload = $8, record_ms = $9, partition = $10 WHERE id = $1"
-    );
-    let content: Values = &[
-        (&json.headers, Type::JSONB),
-        (&json.raw, Type::JSONB),
-        (&json.source_row, Type::JSONB),
-        (&payload.as_deref(), Type::BYTEA),
-        (&record.map(|record| record.timestamp), Type::INT8),
-        (&record.and_then(|record| record.partition), Type::INT4),
-    ];
-    transaction
-        .execute_typed(text, &[address, content].concat())
-        .await
+        .filter(|_| remapped.follows);
+    let mapped_by = mapping.map(|it| it.fingerprint);
+    let source = (source != SourceRow::default()).then(|| source.to_json(ascii));
+    let values: &[&(dyn ToSql + Sync)] =
+        &[&letter.id, &letter.topic, &letter.key, &mapped_by, &source];
+    transaction.execute(readdress, values).await?;
+    if remapped.is_rewritten {
+        write_body(transaction, letter.id, letter.body, ascii).await?;
+    }
+    Ok(())
 }
 
-/// Puts held rows behind the first dead letter of their new key. One that has lost its key is
-/// released, because nothing else would.
-async fn regroup(transaction: &Transaction<'_>, ids: &[i64]) -> Result<u64, Error> {
-    let text = statement!(
-        "UPDATE walpost.dead_letter h SET status = CASE WHEN key IS NULL THEN {to} ELSE status END,
-           held_behind = nullif((SELECT d.id FROM walpost.dead_letter d
-             WHERE d.slot = h.slot AND pg_catalog.sha256(d.key) = pg_catalog.sha256(h.key) AND d.key = h.key AND d.topic = h.topic AND d.{OPEN}
-             ORDER BY {BY_POSITION} LIMIT 1), h.id)
-         WHERE h.id = ANY ($1) AND h.{HELD}",
-        to = target(Change::Release)
-    );
-    transaction
-        .execute_typed(text, &[(&ids, Type::INT8_ARRAY)])
-        .await
+async fn write_body(
+    transaction: &Transaction<'_>,
+    id: i64,
+    body: Body,
+    ascii: bool,
+) -> Result<(), Error> {
+    let (json, payload, timestamp, partition) = match body {
+        Body::StoredRecord(record) => (
+            JsonColumns::of_record(&record, ascii),
+            record.payload,
+            Some(record.timestamp),
+            record.partition,
+        ),
+        Body::Row { row, origin } => {
+            let raw = Raw::of(&row.names, &Bytes::from(row.tuple));
+            let reread = match origin {
+                Origin::TableDeadLetter(reread) => Some(reread),
+                _ => None,
+            };
+            (
+                JsonColumns::of_row(Some(&raw), reread, ascii),
+                raw.long,
+                None,
+                None,
+            )
+        }
+        Body::Stranded(_) | Body::Broken(_) => return Ok(()),
+    };
+    let text = "UPDATE walpost.dead_letter SET headers = $2, raw = $3, payload = $4, record_ms = $5, partition = $6 WHERE id = $1";
+    let values: Values = &[
+        (&id, Type::INT8),
+        (&json.headers, Type::JSONB),
+        (&json.raw, Type::JSONB),
+        (&giant::beside(payload.as_deref()), Type::BYTEA),
+        (&timestamp, Type::INT8),
+        (&partition, Type::INT4),
+    ];
+    transaction.execute_typed(text, values).await?;
+    giant::add(transaction, id, payload.as_deref()).await
 }

@@ -6,6 +6,7 @@ use tokio_postgres::{Client, Error, Transaction, types::Type};
 
 use super::{
     BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin, fetch::letters, place,
+    regroup::awaited,
 };
 use crate::{
     core::dead_letter::{
@@ -73,8 +74,10 @@ async fn lock_open(
                ORDER BY {BY_POSITION} LIMIT $8) d
              ORDER BY {BY_POSITION} LIMIT k.max_rows) o
            LEFT JOIN LATERAL (
-             SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed, {SIZE} AS bytes
-             FROM walpost.dead_letter d WHERE d.id = o.id FOR UPDATE SKIP LOCKED) l ON true"
+             SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed, {SIZE} AS bytes,
+               {awaited} IS NOT NULL AS waits
+             FROM walpost.dead_letter d WHERE d.id = o.id FOR UPDATE SKIP LOCKED) l ON true",
+        awaited = awaited("d")
     );
     let topics: Vec<_> = take.keys.iter().map(|key| &key.topic).collect();
     let keys: Vec<_> = take.keys.iter().map(|key| &key.key).collect();
@@ -103,7 +106,12 @@ async fn lock_open(
             open.first.push(Candidate {
                 id: row.try_get("id")?,
                 place,
-                status,
+                // It waits for an operator, as the one before it does.
+                status: if row.try_get("waits")? {
+                    Status::Dead
+                } else {
+                    status
+                },
                 failed: row.try_get("failed")?,
                 bytes: row.try_get::<_, i64>("bytes")?.cast_unsigned(),
             });

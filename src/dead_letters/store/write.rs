@@ -3,7 +3,7 @@
 use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
 use futures_util::future::try_join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio_postgres::{
     Client, Row, Statement, Transaction,
     error::SqlState,
@@ -21,8 +21,7 @@ use crate::{
         record::{
             row::Reread,
             stored::{
-                LogPosition, Raw, SourceRow, StoredRecord, as_ascii, headers_of_reread,
-                headers_to_json,
+                LogPosition, Raw, StoredRecord, as_ascii, headers_of_reread, headers_to_json,
             },
         },
         wal::position::Lsn,
@@ -162,10 +161,17 @@ fn resolved(write: &Write) -> Option<i64> {
     }
 }
 
+/// Also deletes the values of unmapped columns. Column `payload` has the giant values of `raw`.
 fn resolve() -> &'static str {
     statement!(
-        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1
+        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1,
+          former_topic = NULL, former_key = NULL,
+          raw = CASE WHEN raw IS NOT NULL AND source_row ? 'unmapped' THEN raw - {unmapped} ELSE raw END,
+          payload = CASE WHEN raw IS NULL OR payload IS NULL OR (raw - {unmapped}) @? '$.*.in_payload' THEN payload END,
+          source_row = CASE WHEN source_row ?& ARRAY['columns', 'unmapped']
+            THEN pg_catalog.jsonb_set(source_row, ARRAY['columns'], (source_row -> 'columns') - {unmapped}) ELSE source_row END
         WHERE id = ANY ($1) AND {from}",
+        unmapped = "ARRAY(SELECT pg_catalog.jsonb_array_elements_text(source_row -> 'unmapped'))",
         to = target(Change::Resolve),
         from = allows(Change::Resolve)
     )
@@ -241,19 +247,17 @@ fn plain(text: &str, ascii: bool) -> Cow<'_, str> {
     plain.into()
 }
 
-/// The columns of type jsonb.
+/// The content that is stored as jsonb.
 pub(super) struct JsonColumns {
     pub headers: Option<Value>,
     pub raw: Option<Value>,
-    pub source_row: Option<Value>,
 }
 
 impl JsonColumns {
-    pub fn of_record(record: &StoredRecord, source: Option<&SourceRow>, ascii: bool) -> Self {
+    pub fn of_record(record: &StoredRecord, ascii: bool) -> Self {
         JsonColumns {
             headers: Some(storable(headers_to_json(&record.headers), ascii)),
             raw: None,
-            source_row: source.map(|source| storable(json!(source), ascii)),
         }
     }
 
@@ -261,7 +265,6 @@ impl JsonColumns {
         JsonColumns {
             headers: reread.map(|reread| headers_to_json(&headers_of_reread(reread))),
             raw: raw.map(|raw| storable(raw.columns.clone(), ascii)),
-            source_row: None,
         }
     }
 }
@@ -280,7 +283,7 @@ async fn write_new(
     let (generation, commit, ordinal) = parts(&new_letter.place);
     let stored = new_letter.stored.as_ref();
     let json = match stored {
-        Some(record) => JsonColumns::of_record(record, new_letter.source.as_ref(), ascii),
+        Some(record) => JsonColumns::of_record(record, ascii),
         None => JsonColumns::of_row(new_letter.raw.as_ref(), new_letter.reread, ascii),
     };
     let event_id = new_letter.event_id.as_deref().map(|id| plain(id, ascii));
@@ -315,7 +318,10 @@ async fn write_new(
         &behind.as_ref().map(|behind| behind.1.as_str()),
         &behind.as_ref().map(|behind| behind.2),
         &new_letter.order_by,
-        &json.source_row,
+        &new_letter
+            .source
+            .as_ref()
+            .map(|source| source.to_json(ascii)),
         &new_letter.mapped_by,
     ];
     let noted = noted(transaction.query_opt(statement, values).await?)?;

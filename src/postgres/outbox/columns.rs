@@ -32,7 +32,7 @@ const DECLARED: &str = "pg_catalog.json_build_object('name', a.attname, 'not_nul
     'labels', (SELECT pg_catalog.string_agg(e.enumlabel::text, ',' ORDER BY e.enumsortorder) FROM pg_catalog.pg_enum e
       WHERE e.enumtypid = a.atttypid HAVING pg_catalog.sum(pg_catalog.octet_length(e.enumlabel::text) + 1) < 12000))::text";
 
-/// Dropped columns too, where rows of the stream may still have them, and generated ones only if they are published; partitions know
+/// Dropped columns too, with whether no row of the stream can still have them, and generated ones only if they are published; partitions know
 /// what older rows have, and a partitioned table itself doesn't.
 pub fn query(facts: &SlotFacts) -> String {
     let publication = facts.publication.as_ref();
@@ -51,10 +51,10 @@ pub fn query(facts: &SlotFacts) -> String {
            SELECT DISTINCT ON (b.top, p.attname) b.top, p.attname, (p.attmissingval::text::text[])[1] AS value
            FROM below b JOIN pg_catalog.pg_attribute p ON p.attrelid = b.oid WHERE p.atthasmissing)
          SELECT a.attrelid::bigint, CASE WHEN NOT a.attisdropped THEN a.attname END, a.atttypid::bigint,
-           m.value, m.value IS NOT NULL OR NOT (a.attnotnull OR a.atthasdef), CASE WHEN NOT a.attisdropped THEN {DECLARED} END
+           m.value, m.value IS NOT NULL OR NOT (a.attnotnull OR a.atthasdef), CASE WHEN NOT a.attisdropped THEN {DECLARED} END,
+           (a.attisdropped AND {long_dropped}) IS NOT FALSE
          FROM pg_catalog.pg_attribute a LEFT JOIN missing m ON m.top = a.attrelid AND m.attname = a.attname
          WHERE a.attrelid IN (SELECT top FROM below) AND a.attnum > 0 AND a.attgenerated IN ('', {generated})
-           AND NOT (a.attisdropped AND {long_dropped})
          ORDER BY a.attnum",
         oids.join(",")
     )
@@ -74,16 +74,20 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
         let has_list = published.is_some_and(|published| published.columns.is_some());
         let declared = of_it.clone().filter_map(|row| text(row, 5));
         let declared = declared.filter_map(|json| serde_json::from_str(&json).ok());
-        let columns = of_it.map(|row| ColumnToday {
+        let column = |row: &&TextRow| ColumnToday {
             name: text(row, 1),
             type_oid: text(row, 2).and_then(|oid| oid.parse().ok()).unwrap_or(0),
             before: (text(row, 4).as_deref() == Some("t"))
                 .then(|| text(row, 3).map(String::into_bytes)),
-        });
+        };
+        let of_stream = of_it
+            .clone()
+            .filter(|row| !has_list && text(row, 6).as_deref() != Some("t"));
         Some(Today {
             oid,
             as_of: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
-            columns: columns.filter(|_| !has_list).collect(),
+            columns: of_stream.map(column).collect(),
+            all_columns: of_it.map(column).collect(),
             declared: declared.collect(),
         })
     };

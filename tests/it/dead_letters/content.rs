@@ -13,7 +13,7 @@ type Content = (
 );
 
 /// What the record says, but for its replay.
-fn content(record: &Record) -> Content {
+pub(super) fn content(record: &Record) -> Content {
     let mut headers = record.headers.clone();
     headers.retain(|(name, _)| {
         name != "walpost_replay" && name != "wal_position" && name != "event_id"

@@ -1,6 +1,6 @@
 //! Letters of `walpost.resend`. They have no position, and hold no key.
 
-use walpost::core::record::{mapping::Role, row::Reread};
+use walpost::core::record::{mapping::Role, row::Reread, stored::KeptRow};
 
 use super::*;
 
@@ -25,8 +25,10 @@ impl Resend {
 
     pub(super) fn letter(&self, id: i64) -> Option<DeadLetter> {
         let row = |tuple| Body::Row {
-            columns: Role::ALL.map(|role| (role.name().into(), TEXT)).into(),
-            tuple,
+            row: KeptRow::of_table(
+                Role::ALL.map(|role| (role.name().into(), TEXT)).into(),
+                tuple,
+            ),
             origin: Origin::Table(Reread::Resend),
         };
         (self.status == Status::Replaying).then(|| DeadLetter {

@@ -151,8 +151,7 @@ fn one_that_was_cut_keeps_its_place_and_never_becomes_a_record() {
     assert_eq!(mapper.topic(&row).unwrap(), "outbox.event.order");
     assert_eq!(row.event_id(), Some(&b"e-1"[..]));
     // As its letter gives it back: a record without its payload would delete what its key has.
-    let columns: Vec<_> = cut.columns.iter().map(|name| (name.clone(), 25)).collect();
-    let stored = emitted::stored(&mapping, &columns).unwrap();
+    let stored = emitted::stored(&mapping, &cut.columns).unwrap();
     for shape in [&cut, &stored] {
         let error = tell(shape, &tuple, Origin::Stream).unwrap_err();
         assert_eq!(error.code, "message_too_long");

@@ -10,7 +10,11 @@ use crate::core::record::{
 const CATALOGUE_READ_AT: Lsn = Lsn::new(100);
 
 /// `today`: the table's columns with their defaults. One named `-` was dropped.
-fn relations(config: &str, today: &[Cell<'_>]) -> Relations {
+pub(super) fn relations(config: &str, today: &[Cell<'_>]) -> Relations {
+    with_table(config, table(today))
+}
+
+pub(super) fn table(today: &[Cell<'_>]) -> Today {
     let column = |(name, type_oid, default): &Cell<'_>| ColumnToday {
         name: (*name != "-").then(|| (*name).into()),
         type_oid: *type_oid,
@@ -20,18 +24,22 @@ fn relations(config: &str, today: &[Cell<'_>]) -> Relations {
         name: (*name).into(),
         ..Declared::default()
     };
-    let today = Today {
+    Today {
         oid: 1,
         as_of: CATALOGUE_READ_AT,
         columns: today.iter().map(column).collect(),
+        all_columns: today.iter().map(column).collect(),
         declared: today.iter().map(declared).collect(),
-    };
+    }
+}
+
+pub(super) fn with_table(config: &str, today: Today) -> Relations {
     let mut relations = Relations::new(vec![mapping(&format!("table = 'outbox'\n{config}"))]);
     relations.restart(vec![today], Types::default());
     relations
 }
 
-fn relation(cells: &[Cell<'_>]) -> Relation {
+pub(super) fn relation(cells: &[Cell<'_>]) -> Relation {
     let column = |(name, type_oid, _): &Cell<'_>| Column {
         name: (*name).into(),
         type_oid: *type_oid,

@@ -1,111 +1,269 @@
-//! What a dead letter's record becomes with another mapping.
+//! A dead letter is sent as the stream would send its row, or not at all.
 
-use super::*;
+use proptest::{prelude::*, sample::select};
+
+use super::{
+    migrations::{relation, relations, table, with_table},
+    *,
+};
 use crate::core::{
     dead_letter::{
         messages::{Body, DeadLetter},
-        remap::{GONE, remap},
+        remap::remap,
     },
-    record::stored::SourceRow,
+    record::{
+        GIANT,
+        emitted::Messages,
+        giant::Conversion,
+        stored::{Raw, SourceRow},
+    },
 };
+
+const ADDRESSES: &[&str] = &[
+    "",
+    "topic = 'x.{event_type}'",
+    "key = 'seq'",
+    "key = 'payload->k'",
+    "topic = '{new}'",
+];
+
+const CONTENTS: &[&str] = &[
+    "",
+    "format = 'envelope'",
+    "format = 'cloudevents'",
+    "json_nulls = 'drop'",
+    "columns.payload = 'note'",
+    "additional = [{ column = 'note', placement = 'header', missing = 'ignore' }]",
+    "additional = [{ column = 'new', placement = 'header' }]",
+    "columns.event_type = 'new'",
+    "columns.payload = 'new'",
+];
+
+/// What happens to the table while the dead letter is open. Each change leaves a column `new`.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    Add,
+    Rename(&'static str),
+    RetypePayload(u32),
+    ReplaceNote,
+}
+
+const CHANGES: &[Change] = &[
+    Change::Add,
+    Change::Rename("event_type"),
+    Change::Rename("payload"),
+    Change::Rename("note"),
+    Change::RetypePayload(BYTEA),
+    Change::RetypePayload(JSONB),
+    Change::ReplaceNote,
+];
+
+fn changed<'a>(cells: &[Cell<'a>], change: Change) -> Vec<Cell<'a>> {
+    let column = |&(name, type_oid, _): &Cell<'a>| match change {
+        Change::Rename(old) if name == old => ("new", type_oid, None),
+        Change::RetypePayload(new) if name == "payload" => (name, new, None),
+        Change::ReplaceNote if name == "note" => ("-", 0, None),
+        _ => (name, type_oid, None),
+    };
+    let added = (!matches!(change, Change::Rename(_))).then_some(("new", TEXT, Some("default")));
+    cells.iter().map(column).chain(added).collect()
+}
 
 fn outbox(config: &str) -> Arc<Mapping> {
     mapping(&format!("table = \"outbox\"\n{config}"))
 }
 
-fn stored(config: &str, cells: &[Cell<'_>], origin: Origin) -> (StoredRecord, SourceRow) {
-    let (shape, tuple) = (shape(&outbox(config), cells), tuple(cells));
-    let row = OutboxRow::new(&shape, Tuple::from_bytes(&tuple)).unwrap();
-    let record = StoredRecord::of(
-        &Mapper::default()
-            .record(&row, origin, AT, COMMITTED)
-            .unwrap(),
-    );
-    let source = SourceRow::of(&shape, &tuple, &record, false);
-    (record, source)
+fn record(shape: &Shape, tuple: &[u8], origin: Origin) -> Result<StoredRecord, Unmappable> {
+    let row = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
+    Ok(StoredRecord::of(
+        &Mapper::default().record(&row, origin, AT, COMMITTED)?,
+    ))
 }
 
-fn remapped(config: &str, cells: &[Cell<'_>], (record, source): (StoredRecord, SourceRow)) -> Body {
-    let mut letter = DeadLetter {
+/// Returns a new dead letter. A table with a schema stores only rows.
+fn store(
+    shape: &Arc<Shape>,
+    tuple: &[u8],
+    origin: Origin,
+    as_row: bool,
+) -> (DeadLetter, SourceRow) {
+    let mut source = SourceRow::of(shape);
+    let body = if let (Ok(record), false) = (record(shape, tuple, origin), as_row) {
+        let mut rest = tuple.into();
+        let giant = Conversion::take(shape, &mut rest, GIANT, (origin, AT, COMMITTED));
+        let cut = giant.as_ref().map_or(&[][..], Conversion::cut);
+        source.keep_values(shape, &shape.columns, &rest, cut, &record);
+        Body::StoredRecord(record)
+    } else {
+        let row = source
+            .row(Raw::of(&shape.columns, &tuple.to_vec().into()), false)
+            .unwrap();
+        Body::Row { row, origin }
+    };
+    let letter = DeadLetter {
         id: 1,
         outbox: "public.outbox".into(),
-        topic: record.topic.clone(),
-        key: record.key.clone(),
+        topic: String::new(),
+        key: None,
         place: None,
         event_id: None,
         committed_at: COMMITTED,
         attempts: 0,
         failed: true,
         resend: false,
-        body: Body::StoredRecord(record),
+        body,
     };
-    let type_of = |name: &str| {
-        cells
-            .iter()
-            .find(|cell| cell.0 == name)
-            .map_or(GONE, |cell| cell.1)
-    };
-    remap(
-        &Relations::new(vec![outbox(config)]),
-        &mut letter,
-        Some(source),
-        type_of,
-    );
-    letter.body
+    (letter, source)
 }
 
-#[test]
-fn it_is_the_record_that_the_row_would_have_had() {
-    let configs = [
-        "",
-        "format = 'envelope'",
-        "format = 'cloudevents'\ntopic = 'x.{event_type}'\nkey = 'seq'",
-    ];
-    for (type_oid, payload) in [
-        (JSONB, Some("{}")),
-        (TEXT, Some("")),
-        (TEXT, None),
-        (BYTEA, Some("\\x00ff")),
-    ] {
-        let cells = row(&[
-            ("payload", type_oid, payload),
-            ("occurred_at", TIMESTAMPTZ, None),
-        ]);
-        let rereads = [Reread::Backfill, Reread::Recover, Reread::RecoverChosen];
-        for origin in rereads
-            .map(Origin::Table)
-            .into_iter()
-            .chain([Origin::Stream])
-        {
-            for (then, now) in configs
-                .iter()
-                .flat_map(|then| configs.map(|now| (then, now)))
-            {
-                let expected = Body::StoredRecord(stored(now, &cells, origin).0);
-                assert_eq!(
-                    remapped(now, &cells, stored(then, &cells, origin)),
-                    expected
-                );
-            }
+/// Returns what an attempt sends after a start with these relations.
+fn sent(
+    relations: &Relations,
+    letter: &mut DeadLetter,
+    source: &mut SourceRow,
+    origin: Origin,
+) -> Result<StoredRecord, String> {
+    *source = serde_json::from_value(source.to_json(true)).unwrap();
+    let remapped = remap(relations, letter, source, None);
+    if let Some(obstacle) = source.obstacle() {
+        assert!(
+            obstacle.contains("resend") && !remapped.follows && !remapped.is_rewritten,
+            "{obstacle}"
+        );
+        return Err(obstacle.into());
+    }
+    let sent = match &letter.body {
+        Body::StoredRecord(record) => record.clone(),
+        Body::Row { row, .. } => {
+            let shape = relations.shape_of_stored(&letter.outbox, row).unwrap();
+            record(&shape, &row.tuple, origin).map_err(|why| why.text)?
+        }
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(
+        (&letter.topic, &letter.key),
+        (&sent.topic, &sent.key),
+        "it holds another key"
+    );
+    Ok(sent)
+}
+
+fn configs(
+    addresses: usize,
+    contents: usize,
+) -> impl Strategy<Value = (&'static str, &'static str)> {
+    (
+        select(&ADDRESSES[..addresses]),
+        select(&CONTENTS[..contents]),
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(600))]
+
+    #[test]
+    fn what_is_sent_is_what_the_stream_sends(
+        type_oid in select(&[JSONB, TEXT, BYTEA][..]),
+        padding in prop_oneof![2 => Just(None), 15 => Just(Some(2)), 1 => Just(Some(GIANT))],
+        origin in select(&[Origin::Stream, Origin::Table(Reread::Backfill), Origin::Table(Reread::Recover)][..]),
+        as_row in prop::bool::weighted(0.2),
+        change in select(CHANGES),
+        then in configs(4, 6),
+        now in configs(ADDRESSES.len(), CONTENTS.len()),
+    ) {
+        let payload = padding.map(|length| match type_oid {
+            BYTEA => format!("\\x00{}", "f".repeat(length)),
+            _ => format!(r#"{{"k": "é", "n": null, "p": "{}"}}"#, "x".repeat(length)),
+        });
+        let cells = row(&[("payload", type_oid, payload.as_deref()), ("note", TEXT, Some("private"))]);
+        let tuple = tuple(&cells);
+        let first = format!("{}\n{}", then.0, then.1);
+        let first_shape = shape(&outbox(&first), &cells);
+        let (mut letter, mut source) = store(&first_shape, &tuple, origin, as_row);
+
+        let today = changed(&cells, change);
+        let mut second = format!("{}\n{}", now.0, now.1);
+        if let Change::Rename(old @ ("event_type" | "payload")) = change {
+            let content = if now.1.starts_with("columns") { "" } else { now.1 };
+            second = format!("{}\n{content}\ncolumns.{old} = 'new'", now.0.replace(old, "new"));
+        }
+        let mut stream = relations(&second, &today);
+        prop_assert!(stream.learn(&relation(&cells), Lsn::ZERO));
+        let Some(Table::Ours(streamed)) = stream.table(1) else { panic!("not our table") };
+        // A publisher does not start with a column that its table lacks.
+        let exists = |name: &str| today.iter().any(|cell| cell.0 == name);
+        prop_assume!(streamed.mapping.all_columns().all(|name| exists(name) || name.contains("->")));
+        let expected = record(streamed, &tuple, origin).ok();
+
+        // The slot has passed the change, so the stream knows no dropped column any more.
+        let mut later = table(&today);
+        later.columns.retain(|column| column.name.is_some());
+        let found = sent(&with_table(&second, later), &mut letter, &mut source, origin);
+        let is_value = ["", CONTENTS[2], CONTENTS[5]].contains(&then.1);
+        let is_whole = as_row || padding != Some(GIANT) || is_value;
+        if is_whole || found.is_ok() {
+            prop_assert!(found.as_ref().ok() == expected.as_ref(), "{:?}", found.err());
+        }
+        if is_whole || source.obstacle().is_some() {
+            let back = sent(&relations(&first, &cells), &mut letter, &mut source, origin);
+            prop_assert!(back.ok() == record(&first_shape, &tuple, origin).ok(), "the first mapping gives another record");
         }
     }
 }
 
 #[test]
-fn a_giant_or_renamed_payload_stays_while_topic_and_key_follow() {
-    let giant = "x".repeat(crate::core::record::GIANT + 1);
-    for (payload, more) in [(&*giant, ""), ("x", "columns = { payload = 'body' }")] {
-        let cells = row(&[("payload", TEXT, Some(payload))]);
-        let then = stored("", &cells, Origin::Stream);
-        let (topic, key) = ("x.1".into(), Some("Placed".into()));
-        let expected = Body::StoredRecord(StoredRecord {
-            topic,
-            key,
-            ..then.0.clone()
-        });
-        let now = format!("topic = 'x.{{seq}}'\nkey = 'event_type'\n{more}");
-        assert!(remapped(&now, &cells, then) == expected, "{more}");
-    }
+fn a_record_without_its_giant_payload_takes_only_a_new_address() {
+    let giant = "x".repeat(GIANT + 1);
+    let cells = row(&[("payload", TEXT, Some(&giant))]);
+    let shape = shape(&outbox("format = 'envelope'"), &cells);
+    let (mut letter, mut source) = store(&shape, &tuple(&cells), Origin::Stream, false);
+    let mut topic = |config| {
+        sent(
+            &relations(config, &cells),
+            &mut letter,
+            &mut source,
+            Origin::Stream,
+        )
+        .map(|it| it.topic)
+    };
+    assert!(topic("topic = 'x'").is_err());
+    assert_eq!(
+        topic("topic = 'y'\nformat = 'envelope'\non_poison = 'skip'").unwrap(),
+        "y"
+    );
+}
+
+#[test]
+fn a_message_follows_a_role_to_another_column() {
+    let content = b"{\"v\":1,\"aggregate_type\":\"a\",\"event_type\":\"Paid\"}\n{}";
+    let message = |config| Messages::new(&outbox(config)).row(content, content.len());
+    let (shape, tuple) = message("");
+    let (mut letter, mut source) = store(&shape, &tuple, Origin::Stream, false);
+    let now = "columns.event_type = 'kind'\nformat = 'envelope'";
+    let found = sent(
+        &relations(now, &[]),
+        &mut letter,
+        &mut source,
+        Origin::Stream,
+    );
+    let (shape, tuple) = message(now);
+    assert_eq!(
+        found.unwrap(),
+        record(&shape, &tuple, Origin::Stream).unwrap()
+    );
+}
+
+/// Dead letters store it, so another value strands the giant ones at an upgrade.
+#[test]
+fn the_fingerprint_of_a_content_never_changes() {
+    let config = format!(
+        "format = 'cloudevents'\ncloudevents_source = '/s'\n{}",
+        CONTENTS[5]
+    );
+    assert_eq!(
+        outbox(&config).content_fingerprint,
+        -921_730_841_505_232_068
+    );
 }
 
 #[test]

@@ -1,0 +1,91 @@
+//! Dead letters that released binaries wrote. In each dump, a missing topic has stopped events 1 and 2
+//! of key `a`, and the giant event 3 of key `b`. Event 4 has invalid headers, and so is stored as a row.
+
+use super::{letters, patient, remapped::repair, seqs};
+use crate::harness::{Scene, Walpost};
+
+const V0_2_0: &str = include_str!("../../golden/dead_letters/6cdd051.sql");
+const DUMPS: [&str; 1] = [V0_2_0];
+
+/// Starts with the dump's mapping and this change, and publishes all four events to topic `order`.
+/// The dump's topic is `then`. Returns how many events needed a resend.
+fn publish(dump: &str, then: &str, change: impl Fn(&Scene, &mut Walpost)) -> usize {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[("max.message.bytes", "2000000")]);
+    scene.create_table("bytea");
+    let dump = dump
+        .replace("dumped_topic", &scene.topic(then))
+        .replace("dumped_slot", &scene.tag);
+    let (rows, dead_letters) = dump.split_once("\n\n").expect("two tables");
+    scene.sql.run(rows);
+    let mut walpost = patient(&scene);
+    walpost
+        .set("outbox.topic", "{aggregate_type}")
+        .set("kafka.properties.message.max.bytes", 2_000_000);
+    walpost.init();
+    scene.sql.run(dead_letters);
+    // Their positions are those of another server.
+    scene.sql.run(
+        "UPDATE walpost.slot SET life = 2; UPDATE outbox SET headers = NULL;
+         UPDATE walpost.dead_letter SET next_retry_at = NULL, raw = jsonb_set(raw, '{headers}', 'null');
+         ALTER TABLE walpost.dead_letter ALTER id RESTART 10",
+    );
+    assert_eq!(letters(&scene).len(), 4);
+    change(&scene, &mut walpost);
+    let mut run = scene.started(&walpost);
+    let resent = repair(&scene);
+    assert_eq!(
+        ["a", "b", "c"].map(|key| seqs(&scene, key)).concat(),
+        [1, 2, 3, 4]
+    );
+    run.stop(0);
+    resent
+}
+
+#[test]
+fn with_the_same_mapping_they_need_no_row() {
+    for dump in DUMPS {
+        assert_eq!(
+            publish(dump, "order", |scene, _| scene
+                .sql
+                .run("DELETE FROM outbox")),
+            0
+        );
+    }
+}
+
+#[test]
+fn they_take_a_corrected_topic() {
+    for dump in DUMPS {
+        let correct = |scene: &Scene, walpost: &mut Walpost| {
+            walpost.set("outbox.topic", scene.topic("order"));
+        };
+        assert_eq!(publish(dump, "ordr", correct), 0);
+    }
+}
+
+#[test]
+fn a_new_topic_gets_no_payload_of_the_old_mapping() {
+    for dump in DUMPS {
+        let change = |scene: &Scene, walpost: &mut Walpost| {
+            scene.sql.run("ALTER TABLE outbox ADD shown jsonb; UPDATE outbox SET shown = jsonb_build_object('seq', seq)");
+            walpost.outbox(format!(
+                "[[outbox]]\ntable = 'public.outbox'\ntopic = '{}'\ncolumns.payload = 'shown'",
+                scene.topic("order")
+            ));
+        };
+        assert_eq!(publish(dump, "private", change), 4);
+    }
+}
+
+#[test]
+fn a_retyped_payload_is_not_sent_in_hexadecimal() {
+    let change = |scene: &Scene, walpost: &mut Walpost| {
+        scene
+            .sql
+            .run("ALTER TABLE outbox ALTER payload TYPE text USING convert_from(payload, 'UTF8')");
+        walpost.set("outbox.tombstone_on_empty", true);
+    };
+    // Only a record shows that its payload was a bytea.
+    assert_eq!(publish(V0_2_0, "order", change), 1);
+}
