@@ -50,7 +50,8 @@ pub enum Verb {
     /// Publish events again, from their dead letter or from the outbox table
     ///
     /// Each creates a new dead letter; to retry an open one, use `replay`. An event that is held or being
-    /// published is refused. A stored record is sent as it is, and otherwise the row as it is now.
+    /// published is refused. A stored record is sent if there is one, and otherwise the row as it is now.
+    /// After you have corrected the row, add --from-table.
     ///
     /// Exits with 1 if an event was refused, was not found, or failed.
     Resend(Resend),
@@ -146,6 +147,10 @@ pub struct Resend {
     /// Outbox table of the event, with its schema, if several tables have an event with this id
     #[arg(long, value_name = "TABLE", requires = "event_id")]
     pub table: Option<String>,
+
+    /// Publish the row as it is in the outbox table now, even if a dead letter has its record
+    #[arg(long)]
+    pub from_table: bool,
 
     /// Publish the event even if its key has a later one in a compacted topic
     #[arg(long)]

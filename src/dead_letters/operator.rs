@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
-pub use act::{Actor, Outcome, Refusal, Verb, act, act_for};
+pub use act::{Actor, Outcome, Refusal, Verb, act, act_for, resend_from_table};
 pub use batch::{Acted, BatchVerb, Batches};
 pub use book::Book;
 pub use count::{

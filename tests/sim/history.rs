@@ -219,6 +219,9 @@ pub struct Setup {
     /// How many producers Kafka's sink may add to its first.
     #[serde(default)]
     pub more_producers: usize,
+    /// Some starts find dead letters that cannot follow the mapping.
+    #[serde(default)]
+    pub strands_letters: bool,
 }
 
 impl Setup {
@@ -239,6 +242,7 @@ impl Setup {
             has_few_bytes: dice.one_in(5),
             routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
             more_producers: dice.pick(&[0, 1, 3]),
+            strands_letters: dice.one_in(4),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The table of dead letters, as the statements of `src/dead_letters/store` read and write it.
 
 mod resend;
+mod stranded;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -349,7 +350,7 @@ impl Letters {
         let release = |(letters, mut taken): (&[Candidate], Taken)| {
             for letter in letters {
                 self.change(letter.id, Change::Release);
-                taken.letters.push(self.letter(letter.id));
+                taken.letters.push(self.to_send(letter.id));
             }
             taken
         };
@@ -360,6 +361,9 @@ impl Letters {
         let letter = self.rows.get_mut(&id).expect("a letter");
         if letter.status.apply(change) {
             letter.retry_at = None;
+        }
+        if change == Change::Replay {
+            self.restore_mapping(id);
         }
     }
 
@@ -414,7 +418,7 @@ impl Letters {
             bytes += self.size(letter.id);
             is_first || bytes <= max_bytes
         };
-        let letters = found.into_iter().map(|id| self.letter(id));
+        let letters = found.into_iter().map(|id| self.to_send(id));
         letters.chain(resends).take_while(fits).collect()
     }
 

@@ -517,6 +517,9 @@ impl Process {
                     let _ = carry_out(outside, &owner, &mut request);
                 }
                 self.reply = None;
+                if outside.setup.strands_letters {
+                    outside.postgres.disk.letters.strand_one(outside.dice);
+                }
                 if self.begin_table(outside) {
                     return true;
                 }

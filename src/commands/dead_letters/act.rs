@@ -26,7 +26,7 @@ use crate::{
     core::dead_letter::state::Change,
     dead_letters::operator::{
         Acted, BatchVerb, Batches, Book, Candidate, Outcome, Reach, Refusal, Verb, act,
-        count_undecided, held_behind, one,
+        count_undecided, held_behind, one, resend_from_table,
     },
     os::terminal::quantity,
     stop,
@@ -204,6 +204,10 @@ pub(super) async fn resend(
 ) -> anyhow::Result<Exit> {
     let mut report = Report::new(options.json);
     let mut created = Vec::new();
+    if options.from_table {
+        let set = resend_from_table(&operator.client).await;
+        set.map_err(|error| operator.trouble(error))?;
+    }
     let resend = async |event_id: &str, outbox: &str, id, report: &mut Report| {
         if !options.force
             && let Some(why) = resend_refusal(config, &operator.info, event_id, outbox).await

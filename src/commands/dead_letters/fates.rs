@@ -133,7 +133,7 @@ fn report_fate(
             format!("pending; {text}. It is published as soon as that is over")
         }
         ("pending" | "dead", ..) => {
-            report.refused(Some(id), failure(&letter));
+            report.refused(Some(id), failure(book, &letter));
             return Ok(());
         }
         _ => return report.done(id, letter.status),
@@ -142,7 +142,7 @@ fn report_fate(
 }
 
 /// Says why a dead letter was not published, and what to do next.
-fn failure(letter: &Fared) -> String {
+fn failure(book: &Book, letter: &Fared) -> String {
     let id = letter.id;
     let text = letter.error_text.as_deref();
     let text = text.unwrap_or("for an unknown reason");
@@ -151,7 +151,7 @@ fn failure(letter: &Fared) -> String {
     if letter.is_resend {
         format!(
             "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `{replay}`, or \
-             withdraw it with `{ignore} --reason mistake`"
+             withdraw it with `{ignore} --reason mistake`. If you have corrected the row in its table, resend it with --from-table"
         )
     } else if letter.is_mismatch {
         format!(
@@ -162,6 +162,11 @@ fn failure(letter: &Fared) -> String {
         format!(
             "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
              `{resend}`, then `{ignore} --reason resent`. Otherwise see `walpost docs dead-letters`"
+        )
+    } else if book.consumer().is_none() {
+        format!(
+            "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`. To publish the row \
+             as it is in its table now, run `{resend} --from-table`, then `{ignore} --reason resent`"
         )
     } else {
         format!(

@@ -112,6 +112,11 @@ pub async fn act(client: &Client, book: &Book, verb: Verb<'_>) -> Result<Outcome
     }
 }
 
+/// Makes this session's resends publish the rows in the outbox tables, and no stored copy.
+pub async fn resend_from_table(client: &Client) -> Result<(), Error> {
+    client.batch_execute("SET walpost.from_table = on").await
+}
+
 /// The origin of a request over HTTP, for the audit log.
 #[derive(Clone, Debug)]
 pub struct Actor {

@@ -268,6 +268,27 @@ fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
     run.stop(0);
 }
 
+#[test]
+fn a_shortened_row_is_published_in_the_place_of_its_refused_record() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let verb = |arguments: &[&str]| walpost.command(&[&["dead-letters"], arguments].concat());
+    large(&scene, "K");
+    scene.insert("K", 1);
+    wait_statuses(&scene, &["pending", "held"]);
+    scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
+    verb(&["replay", "1"]).expect(1, &["--from-table"]);
+    verb(&["resend", "1"]).expect(1, &["--from-table"]);
+    verb(&["resend", "1", "--from-table"]).expect(0, &[": published"]);
+    verb(&["ignore", "1", "--reason", "resent"]).expect(0, &[]);
+    scene.wait_records(2);
+    assert_eq!(super::seqs(&scene, "K"), [1, 2]);
+    scene.sql.run("DELETE FROM outbox");
+    verb(&["resend", "2", "--from-table"]).expect(1, &["its row is not in table public.outbox"]);
+    run.stop(0);
+}
+
 #[track_caller]
 fn resent(scene: &Scene, event: &str) -> Record {
     let found = |records: Vec<Record>| {
