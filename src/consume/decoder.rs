@@ -8,10 +8,7 @@ use crate::{
     config::{self, Config, schemas::Decode},
     core::{
         codec::{TypeNames, schema_id},
-        dead_letter::{
-            messages::Fault,
-            privacy::{UNDECODABLE, with_summary},
-        },
+        dead_letter::{messages::Fault, privacy::UNDECODABLE},
         record::schemas::cache::{Failure, Kind},
     },
     registry::Source,
@@ -116,11 +113,11 @@ impl Decoder {
         } else {
             ("value", &self.value_subject)
         };
-        let fault = |text| Some((Err(Fault::event(UNDECODABLE, text)), TypeNames::default()));
+        let refuse = |fault| Some((Err(fault), TypeNames::default()));
         let schema = match self.source.by_id(id, subject.as_ref()).await {
             Ok(schema) => schema,
             Err(failure) if failure.kind == Kind::Unavailable => return Err(failure),
-            Err(Failure { text, .. }) => return Ok(fault(text)),
+            Err(Failure { text, .. }) => return Ok(refuse(Fault::event(UNDECODABLE, text))),
         };
         let mut json = Vec::new();
         let decoded = if is_key {
@@ -134,7 +131,11 @@ impl Decoder {
             Err(why) => {
                 let what = format!("the {part} does not fit the schema with id {id}");
                 let summary = format!("{what}: {}", why.summary());
-                fault(with_summary(&format!("{what}: {why}"), &summary))
+                refuse(Fault::quoting(
+                    UNDECODABLE,
+                    format!("{what}: {why}"),
+                    summary,
+                ))
             }
         })
     }

@@ -32,10 +32,7 @@ use super::{
 use crate::{
     base::problem::Problem,
     config,
-    core::dead_letter::{
-        messages::{Class, Fault},
-        privacy::with_summary,
-    },
+    core::dead_letter::{messages::Fault, privacy::summary_of_code},
     net::http_client::Client,
     os::shutdown::until,
 };
@@ -156,7 +153,8 @@ impl Receiver {
         };
         let (began, span) = (Instant::now(), begin_span());
         let asked = self.ask(record, &target, span.as_ref());
-        let unanswered = |code, text| Outcome::Answered(Answer::Passing(fault(code, text)), None);
+        let unanswered =
+            |code, text| Outcome::Answered(Answer::Passing(Fault::event(code, text)), None);
         let outcome = match timeout(self.timeout, asked).await {
             Ok(Ok(response)) => {
                 let outcome = response.outcome(&self.done_statuses);
@@ -188,10 +186,10 @@ impl Receiver {
         let count = record.headers.len();
         if count > MOST_HEADERS {
             let text = format!("{count} headers, more than a request can have");
-            return Err(fault("too_many_headers", text));
+            return Err(Fault::event("too_many_headers", text));
         }
         let target = self.target.of(record);
-        target.map_err(|text| fault("bad_url_value", text))
+        target.map_err(|text| Fault::event("bad_url_value", text))
     }
 
     /// Waits for the configured rate and for the receiver's. The first wait has no timeout, which
@@ -265,28 +263,17 @@ impl Response {
             None => self.text.trim().to_owned(),
         };
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
-        let (mut text, code) = (text.collect::<String>(), self.status.as_str());
-        if self.status.is_redirection() {
+        let text: String = text.collect();
+        let code = self.status.as_str();
+        let summary = if !self.status.is_redirection() {
+            summary_of_code(code)
+        } else if self.leads_to_same_path {
+            text.clone()
+        } else {
             // Any other location may be made of the event.
-            let other = "a redirect, which is not followed: correct consumer.url";
-            text = with_summary(
-                &text,
-                if self.leads_to_same_path {
-                    &text
-                } else {
-                    other
-                },
-            );
-        }
-        Fault::event(code, text)
-    }
-}
-
-fn fault(code: &str, text: String) -> Fault {
-    Fault {
-        class: Class::Event,
-        code: code.into(),
-        text,
+            "a redirect, which is not followed: correct consumer.url".into()
+        };
+        Fault::quoting(code, text, summary)
     }
 }
 

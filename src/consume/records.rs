@@ -29,7 +29,7 @@ use super::{
 use crate::{
     base::error::{Exit, Stop},
     core::{
-        dead_letter::messages::{Class, Fault},
+        dead_letter::messages::Fault,
         record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
     },
     kafka::reader::headers_of,
@@ -248,13 +248,10 @@ fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
     let number = version.read(&record).and_then(|text| text.parse().ok());
     record.version = number;
     if number.is_none() && !cannot_have(&record, version) {
-        record.fault = Some(Fault {
-            class: Class::Event,
-            code: "no_version".into(),
-            text: format!(
-                "{version} is missing, or no integer of 64 bits; consumer.version names it"
-            ),
-        });
+        record.fault = Some(Fault::event(
+            "no_version",
+            format!("{version} is missing, or no integer of 64 bits; consumer.version names it"),
+        ));
     }
     record
 }
@@ -279,13 +276,12 @@ fn no_event_id(id: &Attribute) -> Fault {
     } else {
         "header"
     };
-    Fault {
-        class: Class::Event,
-        code: "no_event_id".into(),
-        text: format!(
+    Fault::event(
+        "no_event_id",
+        format!(
             "{id} is missing, or no text of 1 to {LONGEST_ID} bytes; consumer.event_id names the {kind}"
         ),
-    }
+    )
 }
 
 /// The stop for an error after which the client is of no use.

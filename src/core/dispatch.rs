@@ -574,11 +574,10 @@ pub fn give_up(
         };
         let rows = cx.lanes[lane].waiting().len();
         let have = if rows == 1 { "row has" } else { "rows have" };
-        fault.text = format!(
-            "{}; {rows} {have} waited for it for {} s (at most delivery.setup_retry_for){fix}",
-            fault.text,
+        fault = fault.followed_by(&format!(
+            "; {rows} {have} waited for it for {} s (at most delivery.setup_retry_for){fix}",
             waited.as_secs(),
-        );
+        ));
     }
     let mut room = dead_letters.room(cx.lanes, lane);
     let fits = |_| {

@@ -237,8 +237,7 @@ impl Closure {
     pub fn fault(&self) -> Fault {
         Fault {
             class: Class::Setup,
-            code: self.code.into(),
-            text: self.text.into(),
+            ..Fault::event(self.code, self.text.into())
         }
     }
 }
@@ -260,23 +259,40 @@ pub struct Fault {
     pub class: Class,
     /// Stored with dead letters, and a label of metrics.
     pub code: String,
+    /// Private, because it may quote the event.
     pub text: String,
+    /// What may be logged, and served without the token.
+    pub summary: String,
 }
 
 impl Fault {
+    /// Returns a fault whose text has nothing of the event, and so is its own summary.
     pub fn event(code: impl Into<String>, text: String) -> Self {
+        Fault::quoting(code, text.clone(), text)
+    }
+
+    /// Returns a fault whose text may quote the event.
+    pub fn quoting(code: impl Into<String>, text: String, summary: String) -> Self {
         Fault {
             class: Class::Event,
             code: code.into(),
             text,
+            summary,
         }
+    }
+
+    /// Appends words that have nothing of the event.
+    #[must_use]
+    pub fn followed_by(mut self, words: &str) -> Self {
+        self.text.push_str(words);
+        self.summary.push_str(words);
+        self
     }
 
     pub fn transient(code: impl Into<String>, text: String) -> Self {
         Fault {
             class: Class::Transient,
-            code: code.into(),
-            text,
+            ..Fault::event(code, text)
         }
     }
 }

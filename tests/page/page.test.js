@@ -156,7 +156,8 @@ test("hostile text stays text, and all views are accessible in both themes and o
   const id = await scene.letterOf(await scene.insert("small", `key${HOSTILE}`, { isLarge: true, headers: { [HOSTILE]: `header${HOSTILE}` } }));
   await scene.letterOf(await scene.insert(HOSTILE, "invalid-topic"));
   // No broker has such a topic or error, but a handler's error or another writer of the table may.
-  await scene.sql(`UPDATE walpost.dead_letter SET topic = ${literal(`topic${HOSTILE}`)}, error_text = ${literal(`error${HOSTILE}`)} WHERE id = ${id}`);
+  await scene.sql(`UPDATE walpost.dead_letter SET topic = ${literal(`topic${HOSTILE}`)}, error_text = ${literal(`error${HOSTILE}`)},
+    error_summary = ${literal(`error${HOSTILE}`)} WHERE id = ${id}`);
   const tab = await Tab.open(browser, publisher.url, { token });
   for (const part of ["key", "topic", "error"]) await tab.shows("#letters-table", part + HOSTILE);
   for (const theme of ["light", "dark"]) {

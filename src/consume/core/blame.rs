@@ -256,7 +256,6 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
-    use crate::core::dead_letter::messages::Class;
 
     const LIMIT: Duration = Duration::from_secs(3600);
 
@@ -305,11 +304,7 @@ mod tests {
     fn a_missing_table_blames_one_event_per_limit_and_a_lock_three() {
         let start = Instant::now();
         let is_blamed = |health: &mut Health, code: &str, after| {
-            let fault = Fault {
-                class: Class::Event,
-                code: code.into(),
-                text: String::new(),
-            };
+            let fault = Fault::event(code, String::new());
             let mut suspect = None;
             for _ in 0..5 {
                 health.begin();

@@ -753,14 +753,9 @@ impl Busy {
 mod tests {
     use super::*;
     use crate::consume::core::Token;
-    use crate::core::dead_letter::messages::Class;
 
     fn fault(code: &str) -> Fault {
-        Fault {
-            class: Class::Event,
-            code: code.into(),
-            text: String::new(),
-        }
+        Fault::event(code, String::new())
     }
 
     /// The seconds after which 409 makes a dead letter, if the first call gets `first`.

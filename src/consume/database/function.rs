@@ -21,10 +21,7 @@ use crate::{
     },
     core::{
         codec::schema_id,
-        dead_letter::{
-            messages::Fault,
-            privacy::{public, public_text, with_summary},
-        },
+        dead_letter::{messages::Fault, privacy::public},
         record::stored::headers_to_json,
     },
     postgres::client::error::without_data,
@@ -97,7 +94,8 @@ pub(super) async fn call(
         } else {
             format!("{what}: {}{advice}", public(fault))
         };
-        fault.text = with_summary(&format!("{what}: {}", fault.text), &summary);
+        fault.text = format!("{what}: {}", fault.text);
+        fault.summary = summary;
     }
     link.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
         .await?;
@@ -153,11 +151,7 @@ fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     if let Some(detail) = db.detail() {
         text = format!("{text}: {detail}");
     }
-    let summary = without_data(db);
-    if summary != public_text(code.code(), &text) {
-        text = with_summary(&text, &summary);
-    }
-    let fault = Fault::event(code.code(), text);
+    let fault = Fault::quoting(code.code(), text, without_data(db));
     Ok(match is_passing(code) {
         true => Answer::Passing(fault),
         false => Answer::Refused(fault),

@@ -44,6 +44,7 @@ pub(super) fn insert(
     let class = fault.as_ref().map(|fault| fault.class.name());
     let code = fault.as_ref().map(|fault| &fault.code);
     let text = fault.as_ref().map(|fault| &fault.text);
+    let summary = fault.as_ref().map(|fault| &fault.summary);
     let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
     let status = letter.status().name();
     let version = match letter.cause {
@@ -72,6 +73,7 @@ pub(super) fn insert(
             (&record.scope, Type::TEXT),
             (&shared_id, Type::TEXT),
             (&version, Type::INT8),
+            (&summary, Type::TEXT),
         ],
     )
 }
@@ -125,6 +127,7 @@ pub(super) fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost
         "version_stale",
         "it was not applied, because its key already had a higher version".to_owned(),
     );
+    let mut summaries = Vec::new();
     for (id, end) in ends {
         let (fault, pause, version) = match end {
             DeadLetterEnd::Resolved => (None, None, None),
@@ -145,8 +148,9 @@ pub(super) fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost
         classes.push(fault.map(|fault| fault.class.name()));
         codes.push(fault.map(|fault| &fault.code));
         texts.push(fault.map(|fault| &fault.text));
+        summaries.push(fault.map(|fault| &fault.summary));
     }
-    let values: [Typed<'_>; 7] = [
+    let values: [Typed<'_>; 8] = [
         (&ids, Type::INT8_ARRAY),
         (&statuses, Type::TEXT_ARRAY),
         (&pauses, Type::FLOAT8_ARRAY),
@@ -154,6 +158,7 @@ pub(super) fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost
         (&classes, Type::TEXT_ARRAY),
         (&codes, Type::TEXT_ARRAY),
         (&texts, Type::TEXT_ARRAY),
+        (&summaries, Type::TEXT_ARRAY),
     ];
     link.defer(statements::end_letters(), &values)?;
     link.defer(statements::RELEASE, &values[..1])

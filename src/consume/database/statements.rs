@@ -133,12 +133,12 @@ pub fn insert_letter() -> &'static str {
     statement!(
         r#"INSERT INTO walpost.consumer_dead_letter
           (consumer, event_id, event_type, partition, "offset", key, headers, value, record_at, status, replaying_since, held_behind,
-           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, scope, shared_id, version)
+           error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, scope, shared_id, version, error_summary)
         SELECT $1, $2, $3, $4, $5, $6, $7, $8, pg_catalog.to_timestamp($9 / 1000.0),
           CASE WHEN NOT $10 THEN $15 WHEN first.id IS NULL THEN {released} ELSE {held} END, pg_catalog.clock_timestamp(),
           CASE WHEN $10 THEN first.id END,
           $11, $12, $13, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END, CASE WHEN NOT $10 THEN pg_catalog.clock_timestamp() END,
-          pg_catalog.clock_timestamp() + $14 * interval '1 second', $16, $17, $18
+          pg_catalog.clock_timestamp() + $14 * interval '1 second', $16, $17, $18, $19
         FROM (SELECT (SELECT id FROM walpost.consumer_dead_letter
           WHERE consumer = $1 AND pg_catalog.sha256(key) = pg_catalog.sha256($6) AND key = $6 AND coalesce(scope = $16, true)
             AND {OPEN} AND {NO_GAP} ORDER BY id LIMIT 1 FOR SHARE) AS id) AS first
@@ -207,10 +207,10 @@ pub fn followers() -> &'static str {
 pub fn end_letters() -> &'static str {
     statement!(
         "UPDATE walpost.consumer_dead_letter d
-        SET (status, next_retry_at, attempts, version, error_class, error_code, error_text, first_failed_at, last_failed_at) = (
+        SET (status, next_retry_at, attempts, version, error_class, error_code, error_text, error_summary, first_failed_at, last_failed_at) = (
             SELECT ($2)[n], pg_catalog.clock_timestamp() + ($3)[n] * interval '1 second',
               d.attempts + (failed_at IS NOT NULL AND ($4)[n] IS NULL)::integer, coalesce(($4)[n], d.version),
-              coalesce(($5)[n], d.error_class), coalesce(($6)[n], d.error_code), coalesce(($7)[n], d.error_text),
+              coalesce(($5)[n], d.error_class), coalesce(($6)[n], d.error_code), coalesce(($7)[n], d.error_text), coalesce(($8)[n], d.error_summary),
               coalesce(d.first_failed_at, failed_at), coalesce(failed_at, d.last_failed_at)
             FROM pg_catalog.array_position($1, d.id) AS n,
               LATERAL (SELECT CASE WHEN ($2)[n] <> {resolved} THEN pg_catalog.clock_timestamp() END AS failed_at) AS f),

@@ -157,17 +157,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::core::{
-        sink::Class,
-        wal::position::{Lsn, Position},
-    };
+    use crate::core::wal::position::{Lsn, Position};
 
     fn fault() -> Fault {
-        Fault {
-            class: Class::Event,
-            code: "MESSAGE_SIZE_TOO_LARGE".into(),
-            text: "too large for the topic's max.message.bytes of 20000".into(),
-        }
+        Fault::event(
+            "MESSAGE_SIZE_TOO_LARGE",
+            "too large for the topic's max.message.bytes of 20000".into(),
+        )
     }
 
     fn noted() -> Noted {

@@ -96,7 +96,7 @@ impl FailedRow {
         };
         let trouble = cx.mapper.schemas().trouble();
         if let Some((reason, _)) = trouble.filter(|_| fault.code == MISMATCH) {
-            fault.text = format!("{}. That schema may be outdated: {reason}", fault.text);
+            fault = fault.followed_by(&format!(". That schema may be outdated: {reason}"));
         }
         dead_letters.on_refused(cx, seq, fault, None).into()
     }

@@ -470,7 +470,10 @@ impl Mapper {
             "{:?} is not a valid topic name: use {TOPIC_NAMES}",
             self.topic
         );
-        Err(Unmappable::new("topic_invalid", text))
+        Err(Unmappable {
+            summary: Some("what the row gives is not a valid topic name".into()),
+            ..Unmappable::new("topic_invalid", text)
+        })
     }
 
     /// Rows since the last call whose time lay ahead of their commit, and the table of one of them.

@@ -31,6 +31,8 @@ pub struct DeadLetter {
     pub error_class: Option<String>,
     pub error_code: Option<String>,
     pub error_text: Option<String>,
+    /// Replaces `error_text` for a client without the token.
+    pub error_summary: Option<String>,
     pub attempts: i32,
     pub first_failed_at: Option<Timestamp>,
     pub last_failed_at: Option<Timestamp>,
@@ -67,7 +69,7 @@ pub(super) fn columns(book: &Book, with_content: bool) -> String {
     };
     const LETTER: &str = "SELECT l.id, l.slot, l.outbox, l.event_id, l.position_lsn,
         l.position_ordinal, l.committed_at, l.topic, l.partition, l.record_ms, l.status, l.error_class, l.error_code, l.error_text,
-        l.attempts, l.first_failed_at, l.last_failed_at, l.next_retry_at, l.held_behind, l.acted_by, l.acted_at, l.life";
+        l.error_summary, l.attempts, l.first_failed_at, l.last_failed_at, l.next_retry_at, l.held_behind, l.acted_by, l.acted_at, l.life";
     let content = match with_content {
         true => ", l.key, l.headers::json, l.payload, l.raw::json",
         false => "",

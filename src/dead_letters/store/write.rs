@@ -199,14 +199,14 @@ fn insert_new() -> &'static str {
     statement!(
         "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
               headers, record_ms, payload, raw, status, error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, order_by,
-              source_row, mapped_by, held_behind)
+              source_row, mapped_by, error_summary, held_behind)
             SELECT $1, $2, $3, $4, $5::text::pg_catalog.pg_lsn, $6, '2000-01-01 00:00:00+00'::timestamptz + $7::bigint * interval '1 microsecond', $8, $9, $10,
-              $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23, $24::jsonb, $25,
+              $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23, $24::jsonb, $25, $26,
               (SELECT c.id FROM walpost.dead_letter c
                WHERE c.slot = $1 AND c.life = $20 AND c.position_lsn = $21::text::pg_catalog.pg_lsn AND c.position_ordinal = $22)
             FROM (SELECT CASE WHEN $16::text IS NOT NULL THEN pg_catalog.clock_timestamp() END AS at) f
             ON CONFLICT (slot, life, position_lsn, position_ordinal) DO UPDATE SET status = excluded.status, error_class = excluded.error_class,
-              error_code = excluded.error_code, error_text = excluded.error_text, attempts = 0,
+              error_code = excluded.error_code, error_text = excluded.error_text, error_summary = excluded.error_summary, attempts = 0,
               first_failed_at = coalesce(d.first_failed_at, excluded.first_failed_at), last_failed_at = excluded.last_failed_at,
               next_retry_at = excluded.next_retry_at, held_behind = excluded.held_behind,
               topic = excluded.topic, partition = excluded.partition, key = excluded.key, headers = excluded.headers, record_ms = excluded.record_ms,
@@ -323,6 +323,7 @@ async fn write_new(
             .as_ref()
             .map(|source| source.to_json(ascii)),
         &new_letter.mapped_by,
+        &fault.map(|fault| plain(&fault.summary, ascii)),
     ];
     let noted = noted(transaction.query_opt(statement, values).await?)?;
     if let Some(noted) = &noted {
@@ -338,7 +339,7 @@ async fn write_failure(
 ) -> Result<Option<Noted>, tokio_postgres::Error> {
     let text = statement!(
         "UPDATE walpost.dead_letter d SET status = $2, attempts = attempts + $8,
-          error_class = CASE WHEN position_lsn IS NULL THEN 'resend' ELSE $3 END, error_code = $4, error_text = $5,
+          error_class = CASE WHEN position_lsn IS NULL THEN 'resend' ELSE $3 END, error_code = $4, error_text = $5, error_summary = $9,
           first_failed_at = coalesce(first_failed_at, f.at), last_failed_at = f.at,
           next_retry_at = f.at + $6::float8 * interval '1 second', held_behind = NULL
         FROM (SELECT pg_catalog.clock_timestamp() AS at) f
@@ -358,6 +359,7 @@ async fn write_failure(
         (&retry_after, Type::FLOAT8),
         (&failure.attempts, Type::INT4),
         (&i32::from(failure.spends), Type::INT4),
+        (&plain(&fault.summary, ascii), Type::TEXT),
     ];
     let changed = noted(transaction.query_typed_opt(text, values).await?)?;
     if changed.is_some() && failure.holds {

@@ -58,7 +58,10 @@ impl FailureLog {
         };
         let event_id = letter.event_id.as_deref().unwrap_or("without an id");
         let (topic, code) = (&letter.topic, &fault.code);
-        warn!(event_id, topic, code, "row not published: {}", fault.text);
+        warn!(
+            event_id,
+            topic, code, "row not published: {}", fault.summary
+        );
         let mut failures = self.lock();
         failures.rows += 1;
         if failures.first.len() < MAX_LISTED {

@@ -21,7 +21,7 @@ use super::{Client, guard::Forbidden, probes::Probed};
 use crate::{
     base::time::{TimeRange, parse_time},
     config::Config,
-    core::dead_letter::{privacy::public_text, state::Status},
+    core::dead_letter::{privacy::summary_of_code, state::Status},
     dead_letters::{
         operator::{
             Book, Listed, Outcome, Refusal, Selection, Verb, act_for, content_bytes, one, page,
@@ -234,7 +234,8 @@ pub fn has_token(
 pub fn hide_quotes(listed: &mut Listed) {
     let code = listed.letter.error_code.as_deref().unwrap_or_default();
     if let Some(text) = &mut listed.letter.error_text {
-        *text = public_text(code, text).into_owned();
+        let summary = listed.letter.error_summary.clone();
+        *text = summary.unwrap_or_else(|| summary_of_code(code));
     }
 }
 

@@ -151,9 +151,9 @@ fn misfits_of_a_publisher_and_dead_letters_without_a_summary() {
     }
     scene.insert_row(&[("aggregate_type", &format!("'{MARKER}!'"))]);
     let run = start(&mut walpost, "run");
-    let as_released = "UPDATE walpost.dead_letter SET error_text = split_part(error_text, ' | ', 1) WHERE id = 3 RETURNING 1";
+    let as_released = "UPDATE walpost.dead_letter SET error_summary = NULL, error_code = 'unheard_of' WHERE id = 3 RETURNING 1";
     until("a third dead letter", 60, || scene.sql.value(as_released));
-    let shown = ["$.prices.*: expected", "does not fit its schema"];
+    let shown = ["$.prices.*: expected", "error unheard_of;"];
     assert_private(&scene, &walpost, run, 4, &shown);
 }
 

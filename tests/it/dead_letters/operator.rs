@@ -59,6 +59,7 @@ fn letter(scene: &Scene, status: &str, event: &str, columns: &[(&str, &str)]) ->
         ("error_class", "'event'".into()),
         ("error_code", "'MSG_SIZE_TOO_LARGE'".into()),
         ("error_text", "'too large'".into()),
+        ("error_summary", "'too large'".into()),
         ("first_failed_at", "'2026-01-02 03:04:06+00'".into()),
         ("life", "1".into()),
     ];

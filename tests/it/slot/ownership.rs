@@ -7,7 +7,7 @@ use walpost::{
     config::Config,
     core::{
         SlotNews,
-        dead_letter::messages::{Body, Class, Failure, Fault, KeyTake, Owner, Tables, Take, Write},
+        dead_letter::messages::{Body, Failure, Fault, KeyTake, Owner, Tables, Take, Write},
         ledger::{ConfirmedLsn, Ledger},
         record::relation::Relations,
         record::stored::LogPosition,
@@ -127,11 +127,7 @@ fn failure(id: i64, holds: bool) -> Write {
         id,
         attempts: 0,
         spends: true,
-        fault: Fault {
-            class: Class::Event,
-            code: "X".into(),
-            text: "too large".into(),
-        },
+        fault: Fault::event("X", "too large".into()),
         retry_after: None,
         holds,
     }))

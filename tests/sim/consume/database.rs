@@ -13,11 +13,7 @@ use walpost::{
         Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
         Owned, Record, Session, Token, VersionGaps, Versions, decision::Wait,
     },
-    core::dead_letter::{
-        messages::{Class, Fault},
-        rule,
-        state::Change,
-    },
+    core::dead_letter::{messages::Fault, rule, state::Change},
 };
 
 use super::{
@@ -194,11 +190,7 @@ impl World {
     }
 
     pub fn outcome(&mut self, event: usize) -> Answer {
-        let fault = || Fault {
-            class: Class::Event,
-            code: "P0001".into(),
-            text: String::new(),
-        };
+        let fault = || Fault::event("P0001", String::new());
         let it = &self.events[event];
         let (kind, is_mended) = (it.kind, it.is_mended);
         let is_silent = kind == Kind::Flaky && !is_mended && self.dice.below(5) < 3;

@@ -18,7 +18,7 @@ use walpost::{
         },
         progress::{Progress, Source},
     },
-    core::dead_letter::messages::{Class, Fault},
+    core::dead_letter::messages::Fault,
 };
 
 const OWNED: Owned = Owned {
@@ -95,11 +95,7 @@ impl Bench {
 
     fn answer(&self, record: &Record) -> Answer {
         match record.offset < self.fails_below || (self.is_broken)(record.offset) {
-            true => Answer::Passing(Fault {
-                class: Class::Event,
-                code: "timeout".into(),
-                text: String::new(),
-            }),
+            true => Answer::Passing(Fault::event("timeout", String::new())),
             false => Answer::Done,
         }
     }
@@ -182,11 +178,7 @@ impl Session for Bench {
         if let Some(code) = self.lacks
             && records.iter().any(|record| record.offset % 2 == 0)
         {
-            return Ok(Answer::Passing(Fault {
-                class: Class::Event,
-                code: code.into(),
-                text: String::new(),
-            }));
+            return Ok(Answer::Passing(Fault::event(code, String::new())));
         }
         if let Some(at) = records.iter().position(|it| (self.is_broken)(it.offset)) {
             self.pass(self.each * (at as u32 + 1));

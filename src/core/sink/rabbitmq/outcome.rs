@@ -92,8 +92,10 @@ impl Outcome {
                 PRECONDITION_FAILED => {
                     let is_size = text.contains("message size");
                     let code = if is_size { TOO_LARGE } else { self.code() };
-                    let text = format!("RabbitMQ refuses the message: {text}");
-                    return Verdict::Refuse(Fault::event(code, text));
+                    let what = "RabbitMQ refuses the message";
+                    let text = format!("{what}: {text}");
+                    let summary = if is_size { text.clone() } else { what.into() };
+                    return Verdict::Refuse(Fault::quoting(code, text, summary));
                 }
                 _ => return Verdict::Retry,
             },
@@ -107,6 +109,8 @@ impl Outcome {
         Verdict::Refuse(Fault {
             class: Class::Setup,
             code: closure.code.into(),
+            // A route may be made of the key or a header.
+            summary: closure.text.into(),
             text: format!(
                 "{}: exchange {exchange:?}, routing key {routing_key:?}",
                 closure.text
