@@ -27,11 +27,11 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
             around::Chosen,
+            order_by,
             ranges::Start,
             reader::Reader,
             selection::Selection,
             sequence_gaps::{self, SequenceGaps},
-            table::Order,
         },
         slot::{
             catch_up::{self, Lagging},
@@ -72,12 +72,8 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let mappings = mappings(&free)?;
     let outbox = &config.outbox[index];
     let reader = Reader::open(&info, &mappings[index], APPLICATION).await?;
-    if reader.order() != Order::Indexed {
-        warn!(
-            "{} has no B-tree index that begins with its order_by column {}: the whole table is read for every few thousand rows",
-            table(&outbox.table),
-            outbox.order_by
-        );
+    for warning in order_by::warnings(&reader).await? {
+        warn!("{warning}");
     }
     let mut selection = Selection::all(reader);
     selection.reader().begin().await?;

@@ -10,6 +10,7 @@ pub enum FixId {
     Init,
     TakeOver,
 
+    AddOrderColumn,
     IndexOrderColumn,
     AdvanceSequence,
     Recover,

@@ -1,12 +1,16 @@
 //! Whether the column `order_by` tells the order of a table's events.
 
+pub mod fixes;
 mod sample;
 
 use jiff::Timestamp;
 
 use self::sample::{Row, Sample};
 use crate::{
-    base::error::Exit,
+    base::{
+        error::{Exit, Stop},
+        problem::Problem,
+    },
     core::record::column_types::{INT2, INT4, INT8, TIMESTAMP, TIMESTAMPTZ},
     postgres::{
         client::{error::explain, quote::ident},
@@ -32,9 +36,41 @@ const SAMPLE_ROWS: usize = 1000;
 
 const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
 
+/// Refuses a column as [`doubt`] does, and returns all warnings about reading the table by it.
+pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Vec<String>> {
+    Ok(with_missing_index(reader, doubt(reader, may_read).await?))
+}
+
+/// Like [`check`], for a command that accepts any column: a refusal becomes a warning.
+pub async fn warnings(reader: &Reader) -> anyhow::Result<Vec<String>> {
+    let doubt = match doubt(reader, true).await {
+        Err(refusal) if refusal.is::<Stop>() => Some(format!("{CONSEQUENCE}: {refusal}")),
+        doubt => doubt?,
+    };
+    Ok(with_missing_index(reader, doubt))
+}
+
+fn with_missing_index(reader: &Reader, doubt: Option<String>) -> Vec<String> {
+    let fix = || fixes::add_index(reader.table());
+    let index = missing_index(reader).map(|cause| Problem::new(cause, "; ", fix()).to_string());
+    doubt.into_iter().chain(index).collect()
+}
+
+/// Returns the warning about a column without a usable index.
+pub fn missing_index(reader: &Reader) -> Option<String> {
+    (reader.order() == Order::There).then(|| {
+        format!(
+            "{} has no B-tree index that begins with its order_by column {} and has all rows: \
+             a backfill or replay reads the whole table for every few thousand rows",
+            reader.table().quoted(),
+            reader.order_by().name
+        )
+    })
+}
+
 /// Refuses a column whose order is not that of the events, and returns a warning about a doubtful
 /// one. Unless the role `may_read` the rows, it judges by the catalogue alone.
-pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<String>> {
+pub async fn doubt(reader: &Reader, may_read: bool) -> anyhow::Result<Option<String>> {
     let (name, column) = (reader.table().quoted(), &reader.order_by().name);
     let sample = if may_read {
         take_sample(reader, &reader.order_by().quoted()).await?
@@ -44,9 +80,12 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
     if sample.has_random_uuids(Timestamp::now()) {
         return Err(stop!(
             Exit::Usage,
-            "column {column} of {name} holds random uuids, so it does not tell the order of the events: set `outbox.order_by` to a \
-             column that rises with each row, such as an identity. Without one (`order_by = \"\"`) rows are only streamed, and a lost \
-             slot loses events"
+            "column {column} of {name} holds random uuids, so it does not tell the order of the events"
+        )
+        .with_fix(
+            ": ",
+            "set `outbox.order_by` to a column that rises with each row, such as an identity. \
+             Without one (`order_by = \"\"`) rows are only streamed, and a lost slot loses events",
         )
         .into());
     }
@@ -70,8 +109,11 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
         )
     } else if sample.is_disordered() {
         format!("does not rise in the order in which they were written: {CONSEQUENCE}")
+    } else if may_read && has_nulls(reader).await? {
+        format!("is NULL in some of them, which sort last: {CONSEQUENCE}")
     } else if !reader.order_by().is_unique {
-        "is not unique: rows with the same value are published in the order of the primary key"
+        "is not unique: rows with equal values, such as the times of one transaction, \
+         can be published out of order when they are read from the table"
             .into()
     } else {
         return Ok(None);
@@ -96,6 +138,25 @@ pub(super) async fn random_key(reader: &Reader) -> anyhow::Result<Option<String>
 /// Whether the type of the column can hold uuids. Only then can its values be a reason to refuse it.
 pub fn may_hold_uuids(reader: &Reader) -> bool {
     MAY_HOLD_UUIDS.contains(&reader.order_by().type_oid)
+}
+
+/// Without an index it looks only at the first rows, which a column that was added later leaves empty.
+async fn has_nulls(reader: &Reader) -> anyhow::Result<bool> {
+    if !reader.order_by().is_nullable {
+        return Ok(false);
+    }
+    let order = match reader.order() {
+        Order::Indexed => "ORDER BY 1 DESC",
+        Order::None | Order::There => "",
+    };
+    let text = format!(
+        "SELECT pg_catalog.count(n) < pg_catalog.count(*) AS has_nulls
+         FROM (SELECT {} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}) r (n)",
+        reader.order_by().quoted(),
+        reader.table().source(),
+        reader.table().events("true"),
+    );
+    Ok(reader.read_one(&text).await?.try_get("has_nulls")?)
 }
 
 fn has_collation(reader: &Reader) -> bool {

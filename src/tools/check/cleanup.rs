@@ -17,7 +17,8 @@ use crate::{
                 referring,
                 vacuum::{self, Advice},
             },
-            table::Order,
+            order_by::fixes::add_index,
+            table::{Order, OutboxTable},
         },
     },
 };
@@ -25,7 +26,7 @@ use crate::{
 pub struct Cleaned<'a> {
     pub name: &'a str,
     pub outbox: &'a Outbox,
-    pub order: Order,
+    pub table: &'a OutboxTable,
     pub role: &'a str,
 }
 
@@ -48,12 +49,12 @@ impl Cleaned<'_> {
         if let Ok(Some(why)) = referring(client, name).await {
             findings.error("cleanup.foreign_key", name, &why);
         }
-        if self.order != Order::Indexed {
+        if self.table.order_by.order != Order::Indexed {
             let column = ident(&self.outbox.order_by);
-            let (message, fix) = match self.order {
+            let (message, fix) = match self.table.order_by.order {
                 Order::There => (
                     format!("table {name}: no B-tree index begins with {column}, so each pass of clean-up reads the whole table"),
-                    Fix::steps(FixId::IndexOrderColumn).sql(RunAs::TableOwner, format!("CREATE INDEX CONCURRENTLY ON {name} ({column})")),
+                    add_index(self.table),
                 ),
                 _ => (
                     format!("table {name}: without order_by each pass of clean-up reads the whole table"),
@@ -98,7 +99,7 @@ impl Cleaned<'_> {
     /// Marks record the sequence's value, which gives the age of rows after a rewrite.
     async fn check_sequence(&self, client: &Client, findings: &mut Findings) {
         let (name, column) = (self.name, &self.outbox.order_by);
-        if self.order != Order::None
+        if self.table.order_by.order != Order::None
             && let Ok(Some(sequence)) = unreadable_sequence(client, name, column).await
         {
             let role = ident(self.role);

@@ -69,7 +69,7 @@ impl Who {
             | "publication.rights" => Who::Superuser,
             "table.published" | "table.types" | "table.rights" | "cleanup.rights"
             | "cleanup.index" | "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
-            "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
+            "table.index" | "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
             "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
             id if sink.administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,

@@ -20,6 +20,8 @@ use crate::{
     base::{
         error::Stop,
         finding::{Findings, split},
+        fix::Fix,
+        problem::Problem,
     },
     config::{Config, Mode, Outbox, mappings},
     core::{
@@ -228,7 +230,7 @@ impl One<'_> {
             let cleaned = cleanup::Cleaned {
                 name,
                 outbox: self.outbox,
-                order: reader.order(),
+                table: reader.table(),
                 role: &self.info.user,
             };
             cleaned.check(self.client, self.config, findings).await;
@@ -362,12 +364,16 @@ impl One<'_> {
             "table.order_by",
             "set `order_by` in its `[[outbox]]` to a column that increases with each row, such as an identity column",
         );
+        let add_column = async {
+            let statements = within(order_by::fixes::add_column(reader, may_read)).await;
+            statements.ok().flatten().unwrap_or_else(|| Fix::from(fix))
+        };
         match reader.order() {
             Order::None if column.is_empty() => {
                 let message = format!(
                     "table {name}: no order_by, which `walpost init --include-existing` and `walpost recover` need"
                 );
-                findings.warn(id, name, message, fix);
+                findings.warn(id, name, message, add_column.await);
             }
             Order::None => {
                 let message = match Path::parse(column) {
@@ -379,15 +385,25 @@ impl One<'_> {
                 findings.fail(id, name, message, fix);
             }
             Order::There | Order::Indexed => {
-                match within(order_by::check(reader, may_read)).await {
+                match within(order_by::doubt(reader, may_read)).await {
                     Ok(None) => {
                         let message = format!("table {name}: column {column} orders its rows");
                         findings.pass(id, name, message);
                     }
+                    Ok(Some(doubt)) if reader.table().time(column).is_ok() => {
+                        findings.warn(id, name, doubt, add_column.await);
+                    }
                     Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
-                    Err(error) => findings.fail(id, name, split(&format!("{error:#}")).0, fix),
+                    Err(refusal) if refusal.is::<Stop>() => {
+                        findings.fail(id, name, Problem::of(&refusal).cause, add_column.await);
+                    }
+                    Err(error) => findings.fail(id, name, Problem::of(&error).cause, fix),
                 }
             }
+        }
+        if let Some(message) = order_by::missing_index(reader) {
+            let fix = order_by::fixes::add_index(reader.table());
+            findings.warn("table.index", name, message, fix);
         }
     }
 

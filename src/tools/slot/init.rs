@@ -60,6 +60,7 @@ pub struct Report {
 
 pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::Result<Report> {
     setup.lock().await?;
+    setup.follow_renames().await?;
     let init = Init {
         setup,
         config,

@@ -60,6 +60,7 @@ fixes! {
         SetLogged: "status" tables::unlogged, "init" tables::unlogged_before_init;
         DetachForeignPartition: "status" tables::foreign_partition;
         Disinherit: "status" tables::inherited;
+        AddOrderColumn: "check" tables::only_a_time_to_order_by;
         IndexOrderColumn: "check" tables::order_without_index;
         TuneAutovacuum: "check" tables::vacuumed_late;
         IndexDelayed: "check" tables::delayed_without_index;

@@ -116,6 +116,12 @@ pub fn delayed_with_a_computed_column(site: &mut Site) {
     );
 }
 
+pub fn only_a_time_to_order_by(site: &mut Site) {
+    alter(site, "ALTER TABLE outbox DROP seq");
+    site.walpost.set("outbox.order_by", "occurred_at");
+    running(site);
+}
+
 pub fn order_without_index(site: &mut Site) {
     site.walpost.set("cleanup.mode", "delete");
     alter(site, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
