@@ -181,22 +181,3 @@ impl Findings {
         }
     }
 }
-
-/// An error's text in two: what is wrong, and what to do, which is the part with the first command
-/// or key in back-quotes, or else the last one.
-pub fn split(text: &str) -> (String, String) {
-    const MARKS: [&str; 3] = [": ", "; ", ". "];
-    let last_mark = |part: &str| {
-        let marks = MARKS.iter().filter_map(|mark| part.rfind(mark));
-        marks.max().map(|at| at + 2)
-    };
-    let quotes = text.match_indices('`').step_by(2).map(|(at, _)| at);
-    let mut parts = quotes.map(|at| &text[..at]).chain([text]);
-    match parts.find_map(last_mark) {
-        Some(at) => {
-            let message = text[..at].trim_end().trim_end_matches([':', ';', '.']);
-            (message.into(), text[at..].into())
-        }
-        None => (text.into(), text.into()),
-    }
-}

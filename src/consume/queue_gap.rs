@@ -6,7 +6,7 @@ use tokio_postgres::{Client, types::Type};
 use tracing::warn;
 
 use crate::{
-    base::{command_line, error::Exit},
+    base::{command_line, error::Exit, problem::Problem},
     consume::consumer::Consumer,
     postgres::client::error::explain,
     stop,
@@ -15,7 +15,7 @@ use crate::{
 /// RabbitMQ has said that the queue does not exist, or has ended a subscription because of that.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct QueueDeleted(pub String);
+pub struct QueueDeleted(pub Problem);
 
 /// A queue that was never read may just not be created yet.
 const RECORD: &str = "UPDATE walpost.consumer_position SET has_gap = true

@@ -18,9 +18,9 @@ use tokio::time::timeout;
 
 pub use self::{arguments::arguments, reader::read};
 use super::{Depth, Queue};
-use crate::consume::queue_gap::QueueDeleted;
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::sink::rabbitmq::connect::{Client, connect, describe, reply_code};
+use crate::{base::problem::Problem, consume::queue_gap::QueueDeleted};
 
 /// How long the broker may take to answer a request.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -105,15 +105,16 @@ async fn ask<T>(
 }
 
 fn explain(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+    let cause = format!("queue {}: {}", queue.name, describe(error));
     let fix = match reply_code(error) {
-        Some(NOT_FOUND) => "; create and bind it as `walpost docs consume-rabbitmq` shows",
-        Some(ACCESS_REFUSED) => "; give this user the permission `read` on it",
-        _ => "",
+        Some(NOT_FOUND) => "create and bind it as `walpost docs consume-rabbitmq` shows",
+        Some(ACCESS_REFUSED) => "give this user the permission `read` on it",
+        _ => return anyhow!(cause),
     };
-    let text = format!("queue {}: {}{fix}", queue.name, describe(error));
+    let problem = Problem::new(cause, "; ", fix);
     // A queue whose node is down has the same code, and other words.
-    if reply_code(error) == Some(NOT_FOUND) && text.contains("no queue '") {
-        return QueueDeleted(text).into();
+    if reply_code(error) == Some(NOT_FOUND) && problem.cause.contains("no queue '") {
+        return QueueDeleted(problem).into();
     }
-    anyhow!(text)
+    problem.into()
 }

@@ -1,14 +1,17 @@
 //! A queue's part of `walpost check`. It takes no message, because returning one counts as a delivery.
 
 use super::{Arguments, Depth, IS_STREAM, Queue, STORE_AFTER_RETURNS, arguments, depth, is_stream};
-use crate::base::finding::Findings;
+use crate::{
+    base::{finding::Findings, problem::Problem},
+    consume::queue_gap::QueueDeleted,
+};
 
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
 
 /// `name`: of the consumer.
 pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
-    let found = depth(queue).await;
+    let found = depth(queue).await.map_err(problem);
     let well = |depth: &Option<Depth>| match depth {
         Some(depth) => format!("{what} has {} messages ready", depth.ready),
         None => format!("{what}: RabbitMQ accepts the login"),
@@ -16,7 +19,7 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     let Some(depth) = findings.judge("consumer.queue", name, found, well) else {
         return;
     };
-    let probed = is_stream(queue).await;
+    let probed = is_stream(queue).await.map_err(problem);
     let may_read = |_: &bool| format!("{what} may be read");
     match findings.judge("consumer.queue_read", name, probed, may_read) {
         None => return,
@@ -92,4 +95,11 @@ fn judge(name: &str, what: &str, arguments: &Arguments, findings: &mut Findings)
         ),
     };
     findings.warn("consumer.queue_limit", name, message, fix);
+}
+
+fn problem(error: anyhow::Error) -> Problem {
+    match error.downcast() {
+        Ok(QueueDeleted(problem)) => problem,
+        Err(error) => Problem::of(&error),
+    }
 }

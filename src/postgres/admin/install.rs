@@ -87,7 +87,10 @@ pub async fn create_table(
                 .text("let its owner create it, or ")
                 .sql(
                     RunAs::TableOwner,
-                    format!("GRANT CREATE ON SCHEMA {schema} TO {role}"),
+                    format!(
+                        "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT CREATE ON SCHEMA \
+                         {schema} TO {role}"
+                    ),
                 )
         }),
     })

@@ -113,7 +113,10 @@ pub async fn create(client: &Client, delayed: &Delayed, role: &str) -> anyhow::R
                     )
                     .sql(
                         RunAs::TableOwner,
-                        format!("GRANT CREATE ON SCHEMA {schema} TO {role}"),
+                        format!(
+                            "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT CREATE ON SCHEMA \
+                             {schema} TO {role}"
+                        ),
                     )
             }),
         })?;

@@ -209,7 +209,12 @@ pub fn old_database(facts: &SlotFacts) -> Option<&str> {
 
 /// Names the fixes for a restore and for a copy, because nothing shows which of them this database is.
 pub fn not_in_old_database(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let Some(theirs) = old_database(facts) else {
+    // Beside a record that was made here, the slot is a stranger's that has taken the name.
+    let is_native = facts
+        .record
+        .as_ref()
+        .is_some_and(|it| it.database_oid.is_some() && !it.is_foreign);
+    let Some(theirs) = old_database(facts).filter(|_| !is_native) else {
         return Ok(());
     };
     let slot = &names.slot;

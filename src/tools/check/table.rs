@@ -17,12 +17,7 @@ use super::{
     within,
 };
 use crate::{
-    base::{
-        error::Stop,
-        finding::{Findings, split},
-        fix::Fix,
-        problem::Problem,
-    },
+    base::{error::Stop, finding::Findings, fix::Fix, problem::Problem},
     config::{Config, Mode, Outbox, mappings},
     core::{
         record::{
@@ -84,7 +79,7 @@ pub async fn check(
             mapping,
             info,
             client,
-            is_new: is_to_be_made(facts),
+            is_new: is_to_be_made(facts) || is_unrecorded(facts, outbox, found),
         };
         if one.is_there(names_of, found, findings).await
             && one.condition(facts, names_of, found, findings).await
@@ -108,6 +103,15 @@ pub async fn check(
     Ok(())
 }
 
+/// A table that took the name of a recorded one has that one's mapping, so it does not count.
+fn is_unrecorded(facts: &SlotFacts, outbox: &Outbox, found: &TableFacts) -> bool {
+    let Some((record, found)) = facts.record.as_ref().zip(found.table.as_ref()) else {
+        return false;
+    };
+    let mut recorded = record.outboxes.iter().flatten();
+    !record.has_table(found.oid) && !recorded.any(|(_, name)| outbox.table.is(name))
+}
+
 /// One configured table.
 struct One<'a> {
     name: String,
@@ -116,7 +120,7 @@ struct One<'a> {
     mapping: &'a Arc<Mapping>,
     info: &'a ConnInfo,
     client: &'a Client,
-    /// `walpost init` comes next.
+    /// The slot has never published the table.
     is_new: bool,
 }
 
@@ -272,9 +276,9 @@ impl One<'_> {
             }
             Err(error) => {
                 // `run` doesn't read the table.
-                let (message, fix) = split(&format!("{error:#}"));
-                let message = format!("{message}. Rows and topics were not checked");
-                findings.warn(id, name, message, &fix);
+                let mut problem = Problem::of(&error);
+                problem.cause += ". Rows and topics were not checked";
+                findings.warning(id, name, &problem);
                 false
             }
         }
@@ -314,7 +318,7 @@ impl One<'_> {
             let columns = columns.unwrap_or_default().into_iter();
             let columns: Vec<String> = columns.map(|column| column.name).collect();
             if let Some(fix) = schemas::misspelt(self.mapping, &columns) {
-                return findings.fail(id, name, split(&error.to_string()).0, &fix);
+                return findings.fail(id, name, error.problem().cause, &fix);
             }
         }
         // A proposal would drop what was meant as a path.
@@ -325,7 +329,7 @@ impl One<'_> {
         };
         match proposal {
             Some(proposal) => {
-                let (message, _) = split(&error.to_string());
+                let message = error.problem().cause;
                 findings.fail(id, name, message, &proposal.fix);
                 let rows = proposal.has_rows.into();
                 self.topics(&proposal.mapping, may_read, rows, sample).await;

@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 use super::{ask, count, explain, message::record, reader::store};
 use crate::{
+    base::problem::Problem,
     consume::{
         queue::{PARTITION, Queue, Reading, admission::Admission},
         queue_gap::QueueDeleted,
@@ -231,7 +232,9 @@ impl Pump {
             Ok(_) if may_have_timed_out => anyhow!(
                 "{why}, after its consumer_timeout or because the queue was deleted; in that case send its events again with `walpost replay`"
             ),
-            Ok(_) if self.channel.status().connected() => QueueDeleted(why).into(),
+            Ok(_) if self.channel.status().connected() => {
+                QueueDeleted(Problem::without_fix(why)).into()
+            }
             _ => anyhow!(why),
         }
     }

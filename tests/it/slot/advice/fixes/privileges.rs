@@ -106,6 +106,7 @@ pub fn restored_without_owners(site: &mut Site) {
 
 pub fn schema_of_another_role(site: &mut Site) {
     *site = Site::on(Some(Cluster::start("")));
+    run(site, &["CREATE PUBLICATION NAME FOR TABLE outbox"]);
     backlog(site);
     run(site, &["REASSIGN OWNED BY OURS TO pg_monitor"]);
 }
