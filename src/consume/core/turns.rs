@@ -25,6 +25,10 @@ use crate::{base::backoff::Backoff, core::Random};
 /// of one cause tend to be adjacent.
 const REVERSE_AFTER: Duration = Duration::from_secs(3);
 
+/// Fewer failures say little about their neighbours. Reversing has a price: dead letters that first
+/// fail after the last success look like an outage.
+const REVERSE_AFTER_FAILURES: u32 = 3;
+
 #[derive(Debug)]
 pub(super) struct Turns {
     /// By the dead letter's id.
@@ -35,7 +39,8 @@ pub(super) struct Turns {
     probe_pauses: Backoff,
     order: IdOrder,
     reversed_at: Option<Instant>,
-    failing_since: Option<Instant>,
+    /// When the present run of failures began, and their number.
+    failures: Option<(Instant, u32)>,
     random: Random,
 }
 
@@ -63,7 +68,7 @@ impl Turns {
             probe_pauses: Backoff::new(PAUSE.0, PAUSE.1),
             order: IdOrder::OldestFirst,
             reversed_at: None,
-            failing_since: None,
+            failures: None,
             random: Random::new(seed),
         }
     }
@@ -174,18 +179,20 @@ impl Turns {
         if Some(began) < self.reversed_at {
             return;
         }
-        if now >= *self.failing_since.get_or_insert(began) + REVERSE_AFTER {
+        let (since, count) = self.failures.get_or_insert((began, 0));
+        *count += 1;
+        if now >= *since + REVERSE_AFTER && *count >= REVERSE_AFTER_FAILURES {
             self.order = match self.order {
                 IdOrder::OldestFirst => IdOrder::NewestFirst,
                 IdOrder::NewestFirst => IdOrder::OldestFirst,
             };
             self.reversed_at = Some(now);
-            self.failing_since = None;
+            self.failures = None;
         }
     }
 
     pub fn record_success(&mut self, id: i64, health: &mut Health) {
-        self.failing_since = None;
+        self.failures = None;
         self.probe_pauses.reset();
         if let Some(retry) = self.suspects.remove(&id)
             && !retry.is_excused
@@ -205,6 +212,6 @@ impl Turns {
     pub fn none_is_due(&mut self, running: &[i64]) {
         self.suspects.retain(|id, _| running.contains(id));
         self.order = IdOrder::OldestFirst;
-        self.failing_since = None;
+        self.failures = None;
     }
 }

@@ -87,6 +87,10 @@ fn repaired_dead_letters_take_at_most_three_times_as_long_beside_failing_ones() 
             let took = repaired(&mut replay);
             assert!(took <= 3 * alone, "{took:?}, and alone {alone:?}");
             replay.run(HOUR / 60, |bench| bench.due.is_empty());
+            // An outage may have begun during the last requests, until one more succeeds.
+            assert!(replay.bench.due.len() < 16, "{:?}", replay.bench.due);
+            replay.bench.due.push(2011);
+            replay.run(HOUR / 60, |bench| bench.due.is_empty());
             assert_eq!(replay.bench.due.len(), 0, "the others use up a retry");
         }
     }
