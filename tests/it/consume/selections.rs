@@ -168,7 +168,7 @@ fn undoing_an_ignore_restores_the_wait_for_a_version() {
     let mut run = shop.consume();
     shop.wait_letters(&["4 pending", "3 pending"]);
     let verb = |line| shop.walpost.command(&words(line));
-    verb("ignore --all --reason mistake").expect(0, &["replay 1 2`"]);
+    verb("ignore --all --reason mistake").expect(0, &["replay 1 2 --config"]);
     verb("replay 1 2").expect(0, &["2 dead letters: 2 pending"]);
     send("2");
     shop.wait_effects(&["1", "2", "3", "4"]);
