@@ -10,20 +10,18 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Layout {
-    OneSlot,
     TwoGroups,
     TwoShards,
     /// The application also calls `walpost.emit`, and deletes some rows at once.
     WithoutRows,
-    /// A sequence fills the event id.
+    /// One slot, and a sequence fills the event id.
     SerialIds,
     /// As an ORM has it: a random primary key, `now()` as the order, and two events of a key in a transaction.
     EqualTimes,
 }
 
 impl Layout {
-    pub const ALL: [Layout; 6] = [
-        Self::OneSlot,
+    pub const ALL: [Layout; 5] = [
         Self::TwoGroups,
         Self::TwoShards,
         Self::WithoutRows,
