@@ -310,10 +310,11 @@ fn a_locked_table_ends_the_first_init_after_its_timeout() {
 fn a_publisher_that_is_killed_between_two_ranges_goes_on_with_the_second() {
     let ties = "ALTER TABLE public.outbox ALTER occurred_at SET DEFAULT '2026-01-02'";
     let no_key = format!("{ties}, DROP CONSTRAINT outbox_pkey");
-    for (order_by, change) in [
-        ("seq", ties),
-        ("occurred_at", ties),
-        ("occurred_at", &no_key),
+    for (order_by, change, goes_on_at) in [
+        ("seq", ties, 101),
+        ("occurred_at", ties, 101),
+        // Rows may have moved, and nothing else tells which ones of this time were read.
+        ("occurred_at", &no_key, 1),
     ] {
         let scene = Scene::new();
         scene.create_table("jsonb");
@@ -336,7 +337,7 @@ fn a_publisher_that_is_killed_between_two_ranges_goes_on_with_the_second() {
         scene.create_topic("late", 1, &[]);
         let _run = scene.started(&walpost);
         scene.judge(121);
-        let once_more = 101..=120;
+        let once_more = goes_on_at..=120;
         let wanted: Vec<u64> = (1..=120).chain(once_more).collect();
         assert_eq!(seqs(&scene, "a"), wanted, "{order_by}: {change}");
     }
@@ -418,7 +419,8 @@ fn rows_without_a_value_of_order_by_come_behind_all_slices() {
          FROM generate_series(1, 21005) n",
     );
     walpost.set("outbox.order_by", "aggregate_version");
-    for (year, rows) in [(2000, 21005), (2001, 9), (2002, 3)] {
+    // Two of the three rows without a value are from before the later times.
+    for (year, rows) in [(2000, 21005), (2001, 7), (2002, 1)] {
         let since = format!("{year}-06-01T00:00:00Z");
         walpost
             .command(&["recover", "--dry-run", "--since", &since])
