@@ -5,7 +5,8 @@ use super::{letters, patient, remapped::repair, seqs};
 use crate::harness::{Scene, Walpost};
 
 const V0_2_0: &str = include_str!("../../golden/dead_letters/6cdd051.sql");
-const DUMPS: [&str; 1] = [V0_2_0];
+const BD20322: &str = include_str!("../../golden/dead_letters/bd20322.sql");
+const DUMPS: [&str; 2] = [BD20322, V0_2_0];
 
 /// Starts with the dump's mapping and this change, and publishes all four events to topic `order`.
 /// The dump's topic is `then`. Returns how many events needed a resend.
@@ -68,7 +69,7 @@ fn they_take_a_corrected_topic() {
 fn a_new_topic_gets_no_payload_of_the_old_mapping() {
     for dump in DUMPS {
         let change = |scene: &Scene, walpost: &mut Walpost| {
-            scene.sql.run("ALTER TABLE outbox ADD shown jsonb; UPDATE outbox SET shown = jsonb_build_object('seq', seq)");
+            scene.sql.run("ALTER TABLE outbox ADD shown jsonb; UPDATE outbox SET shown = jsonb_build_object('seq', seq, 'public', true)");
             walpost.outbox(format!(
                 "[[outbox]]\ntable = 'public.outbox'\ntopic = '{}'\ncolumns.payload = 'shown'",
                 scene.topic("order")
@@ -88,4 +89,20 @@ fn a_retyped_payload_is_not_sent_in_hexadecimal() {
     };
     // Only a record shows that its payload was a bytea.
     assert_eq!(publish(V0_2_0, "order", change), 1);
+}
+
+#[test]
+fn an_operator_sets_the_topic_of_records_that_have_no_row_anywhere() {
+    let change = |scene: &Scene, walpost: &mut Walpost| {
+        let topic = scene.topic("order");
+        walpost.set("outbox.topic", topic.as_str());
+        scene.sql.run("DELETE FROM outbox");
+        let mut run = scene.started(walpost);
+        run.wait_says("cannot follow the present mapping", 60);
+        run.stop(0);
+        scene
+            .sql
+            .run(&format!("UPDATE walpost.dead_letter SET topic = '{topic}'"));
+    };
+    assert_eq!(publish(BD20322, "ordr", change), 0);
 }
