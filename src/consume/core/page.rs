@@ -21,6 +21,7 @@ pub(super) struct LetterPage {
     versions: Versions,
     gaps: VersionGaps,
     batch: Batch<'static>,
+    successful_calls: usize,
 }
 
 impl LetterPage {
@@ -50,6 +51,7 @@ impl LetterPage {
             versions,
             gaps,
             batch: Batch::default(),
+            successful_calls: 0,
         })
     }
 
@@ -79,11 +81,16 @@ impl LetterPage {
 
     /// Resolves the first `count` letters, whose call has succeeded.
     pub fn apply(&mut self, count: usize) {
+        self.successful_calls += 1;
         for (_, letter) in self.waiting.drain(..count) {
             self.versions.raise(&letter.record);
             self.batch.apply(&letter.record);
             self.ended.push((letter, DeadLetterEnd::Resolved));
         }
+    }
+
+    pub fn successful_calls(&self) -> usize {
+        self.successful_calls
     }
 
     pub fn is_finished(&self) -> bool {

@@ -391,7 +391,8 @@ impl Lane {
     ) -> Result<Step, S::Lost> {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
-        for _ in 0..SINGLY {
+        // A failed call leaves no savepoint, and it shrinks the page or the next call.
+        while page.successful_calls() < SINGLY {
             if !self.call_letters(session, &mut page, &now).await? || now() > deadline {
                 break;
             }

@@ -101,7 +101,8 @@ fn older_dead_letters_that_time_out_delay_repaired_ones_by_few_timeouts() {
     for mut replay in Replay::with_each_handler(400, |_| false) {
         replay.bench.fails_below = 200;
         let took = replay.run(HOUR, |bench| bench.resolved >= 200);
-        assert!(took < 4 * super::TIMEOUT, "{took:?}");
+        // Three reverse the order, and a function's last transaction may reach a fourth.
+        assert!(took < 5 * super::TIMEOUT, "{took:?}");
     }
 }
 
