@@ -47,6 +47,8 @@ pub enum Then {
     Init,
     /// The slot is that of a connector which walpost replaces.
     TakeOver,
+    /// The slot is idle and has no record, so it may be that of a stopped connector.
+    InitOrTakeOver,
     Run,
     /// A publisher is at work.
     Nothing,

@@ -26,10 +26,11 @@ pub enum RunAs {
     Walpost,
 }
 
-/// A step whose command depends on the deployment.
+/// A step whose command depends on the deployment, or that needs a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ManualAction {
+    ConfirmOldDatabaseRetired,
     DrainEarlierConfiguration,
     StopPublisher,
     RestartPublisher,
@@ -107,6 +108,9 @@ impl Fix {
 
     pub fn manual(self, action: ManualAction) -> Fix {
         let text = match action {
+            ManualAction::ConfirmOldDatabaseRetired => {
+                "confirm that the old database is out of use and drained"
+            }
             ManualAction::DrainEarlierConfiguration => {
                 "drain the slot with the earlier configuration"
             }

@@ -226,7 +226,10 @@ impl Seen {
             let idle = ", and no publisher reads the slot";
             return if self.is_idle() { idle } else { "" }.into();
         };
-        let rows = format!(", {} rows are in flight", self.rows());
+        let rows = match self.rows() {
+            1 => ", 1 row is in flight".to_owned(),
+            rows => format!(", {rows} rows are in flight"),
+        };
         match &publisher.last_error {
             Some(error) => format!("{rows}; last error of the publisher: {error}"),
             None => rows,

@@ -7,7 +7,12 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::{
-    base::{command_line::complete, error::Exit, problem::Problem, time::TimeRange},
+    base::{
+        command_line::{complete, complete_in_json},
+        error::Exit,
+        problem::Problem,
+        time::TimeRange,
+    },
     os::terminal::shown,
     stop,
     tools::slot::Say,
@@ -55,9 +60,10 @@ impl Out {
     /// With `--json`, prints an error whose fix has steps. It takes the place of the command's object.
     pub fn print_steps(self, error: &anyhow::Error) {
         let problem = Problem::of(error);
-        if problem.has_steps() {
+        if self.json && problem.has_steps() {
+            let json = serde_json::json!({"problems": [problem]}).to_string();
             // The command ends with the first error.
-            let _ = self.object(&serde_json::json!({"problems": [problem]}));
+            let _ = print(&complete_in_json(&json));
         }
     }
 

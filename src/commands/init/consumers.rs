@@ -60,7 +60,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
         role: &info.user,
         database: &info.database,
     };
-    let made = make_schema(&client, version, &place).await?;
+    let made = make_schema(&client, version, &place, "walpost init").await?;
     match &made {
         Some(made) => out.print_line(made)?,
         None => out.print_line("schema walpost is ready; nothing was changed")?,

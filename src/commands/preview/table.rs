@@ -52,7 +52,12 @@ pub async fn from_table(
         let reader = Reader::describe(info, mapping, APPLICATION).await?;
         reader.may_read(&info.user).await?;
         let name = table(&mapping.table);
-        if reader.order() != Order::Indexed {
+        let column = &reader.order_by().name;
+        if reader.order() == Order::None && !column.is_empty() {
+            warn!(
+                "{name} has no column {column} (order_by), so these are any rows, not the newest"
+            );
+        } else if reader.order() != Order::Indexed {
             warn!(
                 "no B-tree index of {name} begins with its order_by column, so these are any rows, not the newest"
             );

@@ -143,6 +143,7 @@ pub async fn make_schema(
     client: &Client,
     recorded: Option<i32>,
     place: &Place<'_>,
+    command: &str,
 ) -> anyhow::Result<Option<String>> {
     let owner = SchemaOwner::query(client).await?;
     let exists = owner.is_some();
@@ -153,9 +154,7 @@ pub async fn make_schema(
             "schema walpost belongs to role {}, which could have this role run its code",
             owner.name
         );
-        return Err(stop
-            .with_fix(": ", owner.fix("walpost init", place.role))
-            .into());
+        return Err(stop.with_fix(": ", owner.fix(command, place.role)).into());
     }
     let from = match recorded {
         Some(version) => version,

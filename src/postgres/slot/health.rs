@@ -71,7 +71,7 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
             Exit::Slot,
             "slot {slot} was never initialised in database {database}"
         )
-        .with_fix(": ", Fix::init()));
+        .with_fix(": ", init_fix(facts, slot)));
     };
     group::check(facts, names)?;
     unfinished(record, slot)?;
@@ -93,6 +93,17 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
         .with_fix(". ", recover())),
         _ => Ok(record),
     }
+}
+
+/// Returns the fix for a slot without a record. If the slot exists, it may be a connector's.
+fn init_fix(facts: &SlotFacts, slot: &str) -> Fix {
+    let database = facts.slot.as_ref().and_then(|it| it.database.as_ref());
+    if database != Some(&facts.database) {
+        return Fix::init();
+    }
+    Fix::init().text(&format!(
+        ", or `walpost init --from-slot {slot}` to replace a connector and keep a rollback slot"
+    ))
 }
 
 /// Returns finding and fix if the configuration names no shard, and its slot exists only as shards.
@@ -221,6 +232,8 @@ pub fn not_in_old_database(facts: &SlotFacts, names: &Names) -> Result<(), Stop>
     let database = &facts.database;
     let fix = Fix::steps(FixId::DropSlotOfOldDatabase)
         .text(&format!("If {database} replaces {theirs}, "))
+        .manual(ManualAction::ConfirmOldDatabaseRetired)
+        .text(", ")
         .manual(ManualAction::StopPublisher)
         .text(", drop the old slot with ")
         .sql(RunAs::Walpost, drop_slot_sql(slot))

@@ -185,7 +185,10 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         );
     }
     // Later on an empty table is one whose rows are deleted once they are published.
-    let is_new = matches!(findings.then(), Then::Init | Then::TakeOver);
+    let is_new = matches!(
+        findings.then(),
+        Then::Init | Then::TakeOver | Then::InitOrTakeOver
+    );
     let is_new = is_new && config.kafka.create_topics.is_none();
     for Unknown { table, topic, rows } in sample.unknown().iter().filter(|_| is_new) {
         let message = format!(

@@ -41,7 +41,7 @@ const DESCRIBE_WITHIN: Duration = Duration::from_secs(3);
 const DESCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 
 const DELETED: &str = "the topic was deleted, and creating it again restores neither its records nor its own settings: \
-    review its settings, find the missing events with `walpost audit`, and publish them with `walpost replay`";
+    review its settings, find the missing events with `walpost audit`, and publish them with";
 
 /// Asks for the broker's default number of partitions or replicas.
 const BROKERS_DEFAULT: i32 = -1;
@@ -129,7 +129,7 @@ impl TopicCreator {
                 && answer.state == TopicState::Missing
             {
                 if self.existing.remove(&lane.index()) {
-                    warn!(%topic, "{DELETED}");
+                    warn!(%topic, "{DELETED} `walpost replay --topic {topic}`");
                 }
                 match self.creations.on_missing(now, &topic, &mut topics) {
                     Verdict::Withheld => *slot = None,

@@ -230,7 +230,10 @@ impl Routes<'_> {
                 };
                 let message = format!("{route}: {waiting} {wait}, as no queue is bound for it");
                 findings.fail("rabbitmq.binding", topic, message, &bind);
-            } else if matches!(findings.then(), Then::Init | Then::TakeOver) {
+            } else if matches!(
+                findings.then(),
+                Then::Init | Then::TakeOver | Then::InitOrTakeOver
+            ) {
                 let message = format!(
                     "{route}: its events wait unless a queue is bound for it, which AMQP cannot show"
                 );

@@ -90,6 +90,8 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
     let wrong = |who: Who| {
         let mut wrong: Vec<_> = of(Level::Fail).chain(of(Level::Warn)).collect();
         wrong.retain(|one| Who::of(one, sink) == who);
+        // Two checks can fail for one cause.
+        wrong.dedup_by(|a, b| a.message == b.message && a.fix == b.fix);
         wrong
     };
     let mut groups = Who::ALL.map(|who| (who, wrong(who)));
@@ -108,7 +110,10 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
         }
         text.push('\n');
     }
-    let count = |level, one: &str, more: &str| match of(level).count() {
+    let listed = groups.iter().flat_map(|(_, wrong)| wrong.iter().copied());
+    let levels: Vec<Level> = listed.chain(of(Level::Pass)).map(|one| one.level).collect();
+    let total = |level: Level| levels.iter().filter(|one| **one == level).count();
+    let count = |level, one: &str, more: &str| match total(level) {
         0 => None,
         1 => Some(format!("1 {one}")),
         count => Some(format!("{count} {more}")),
@@ -123,7 +128,7 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
         text,
         "{}{folded}. {}",
         sums.join(", "),
-        next(is_sound, then)
+        next(is_sound, then, found)
     );
     text
 }
@@ -138,19 +143,26 @@ pub fn lines(found: &[Finding]) -> String {
     text
 }
 
-fn next(is_sound: bool, then: Then) -> &'static str {
-    match (is_sound, then) {
+fn next(is_sound: bool, then: Then, found: &[Finding]) -> String {
+    let initialised = found.iter().find(|one| one.id == "slot.initialised");
+    let slot = initialised.map_or("SLOT", |one| one.subject.as_str());
+    let take_over = format!("`walpost init --from-slot {slot}`; see `walpost docs move`");
+    let line = match (is_sound, then) {
         (false, Then::Init) => "Next: repair the failures, then `walpost check && walpost init`",
         (false, _) => "Next: repair the failures, then `walpost check` again",
         (true, Then::Init) => "Next: `walpost init`",
         (true, Then::TakeOver) => {
-            "Next: `walpost shadow`, then `walpost init --from-slot`; see `walpost docs move`"
+            return format!("Next: `walpost shadow`, then {take_over}");
+        }
+        (true, Then::InitOrTakeOver) => {
+            return format!("Next: `walpost init`, or to replace a connector {take_over}");
         }
         (true, Then::Run) => "Next: `walpost run`; `walpost preview` shows what it will send",
         (true, Then::Consume) => "Next: `walpost consume`",
         (true, Then::Nothing) => "A publisher is running",
         (true, Then::Unknown) => "Next: `walpost check` on the primary",
-    }
+    };
+    line.to_owned()
 }
 
 fn put(text: &mut String, indent: &str, finding: &Finding) {
@@ -223,6 +235,12 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_grouped_by_who_repairs_it_and_the_last_line_tells_what_is_next() {
+        let mut connector = crate::base::finding::Findings::default();
+        connector.take_over("slot.initialised", "debezium", String::new());
+        for then in [Then::TakeOver, Then::InitOrTakeOver] {
+            let line = super::next(true, then, connector.found());
+            assert!(line.contains("--from-slot debezium`"), "{line}");
+        }
         let found = [
             finding("config.value", Level::Pass, "postgres.slot = \"a\"", ""),
             finding(

@@ -185,8 +185,10 @@ fn initialised(
             findings.fail("slot.initialised", &names.slot, message, &fix);
             return;
         }
+        let is_idle_stranger =
+            facts.record.is_none() && facts.slot.is_some() && !is_connectors(facts);
         let message = match facts.record {
-            None if facts.slot.is_some() && !is_connectors(facts) => format!(
+            None if is_idle_stranger => format!(
                 "slot {0} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {0}` also keeps a \
                  copy for going back",
                 names.slot
@@ -197,6 +199,9 @@ fn initialised(
         match is_connectors(facts) {
             true => findings.take_over("slot.initialised", &names.slot, message),
             false => findings.init("slot.initialised", &names.slot, message),
+        }
+        if is_idle_stranger {
+            findings.set_then(Then::InitOrTakeOver);
         }
         return;
     }

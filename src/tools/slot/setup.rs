@@ -224,7 +224,13 @@ impl Setup {
 
     /// Creates or migrates schema `walpost`. Returns whether that changed anything.
     pub async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
-        let made = install::make_schema(&self.client, facts.schema_version, place).await?;
+        let made = install::make_schema(
+            &self.client,
+            facts.schema_version,
+            place,
+            self.within.command,
+        )
+        .await?;
         match &made {
             Some(made) => self.say(made)?,
             None => sequence::provide(&self.client, None).await?,

@@ -100,6 +100,7 @@ fn a_deleted_topic_is_created_again_with_a_warning() {
     });
     insert(&scene, "order");
     run.wait_says("the topic was deleted", 90);
+    run.wait_says("`walpost replay --topic ", 60);
     scene.wait_confirmed(60);
     assert_eq!(scene.kafka.read(&topic).len(), 1);
 }

@@ -67,6 +67,7 @@ pub async fn add_column(reader: &Reader, may_read: bool) -> anyhow::Result<Optio
         .sql(RunAs::TableOwner, statements)
         .text(&format!(
             ". That updates each row, and locks the table against reads and writes until it ends. \
+             The owner needs the CREATE privilege on the table's schema. \
              Then drain a running publisher, and set `order_by = \"{n}\"`"
         ));
     Ok(Some(fix))

@@ -130,6 +130,8 @@ fn role_name(site: &Site, role: RunAs) -> String {
 
 fn act(site: &mut Site, action: ManualAction) {
     match action {
+        // The dump has all events of the old database.
+        ManualAction::ConfirmOldDatabaseRetired => {}
         // The running publisher still has that configuration.
         ManualAction::DrainEarlierConfiguration => site.scene.wait_confirmed(60),
         ManualAction::StopPublisher if site.run.is_none() => {}

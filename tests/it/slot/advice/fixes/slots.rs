@@ -102,6 +102,13 @@ pub fn restored_beside_the_original(site: &mut Site) {
     server.load("copy", &dump);
     let mut copy = site.walpost.twin();
     copy.set("postgres.url", server.url("copy"));
+    let said = copy.command(&["recover", "--json"]);
+    for part in [
+        r#""steps":[{"action":"confirm_old_database_retired"}"#,
+        "`walpost uninstall --config ",
+    ] {
+        assert!(said.out.contains(part), "{}", said.out);
+    }
     copy.command(&["uninstall", "--yes"])
         .expect(0, &["belongs to database original, and stays"]);
     copy.command(&["status"]).expect(4, &["never initialised"]);
