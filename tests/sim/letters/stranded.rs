@@ -12,7 +12,7 @@ use super::*;
 
 /// The mapping of the rows, and one whose payload they lack.
 static MAPPINGS: LazyLock<[Arc<Mapping>; 2]> = LazyLock::new(|| {
-    ["payload", "added"].map(|payload| {
+    ["payload", "never_stored"].map(|payload| {
         let text = format!(
             "table = '{OUTBOX}'\ntopic = '{{aggregate_type}}'\ncolumns.payload = '{payload}'"
         );
