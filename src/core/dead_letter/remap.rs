@@ -218,10 +218,9 @@ pub fn remap_by_table(
         && record.payload == stored.payload
         && record.headers == stored.headers
     {
-        *source = SourceRow::of(&shape);
+        let earlier = std::mem::replace(source, SourceRow::of(&shape));
         source.keep_values(&shape, &row.names, &row.tuple, &[], &record);
-        // The publication may keep those columns from walpost.
-        source.drop_unmapped();
+        source.drop_new_unmapped(&earlier);
         letter.body = Body::StoredRecord(record);
         return Remapped {
             is_rewritten: true,

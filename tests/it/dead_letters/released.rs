@@ -80,6 +80,19 @@ fn a_new_topic_gets_no_payload_of_the_old_mapping() {
 }
 
 #[test]
+fn unmapped_columns_outlast_a_comparison_with_the_table() {
+    let change = |scene: &Scene, walpost: &mut Walpost| {
+        scene.sql.run("ALTER TABLE outbox RENAME payload TO body");
+        let columns = "columns.payload = 'body'";
+        walpost.outbox(format!("[[outbox]]\ntable = 'public.outbox'\ntopic = '{{aggregate_type}}'\norder_by = 'occurred_at'\n{columns}"));
+        scene.started(walpost).stop(0);
+        let kept = "SELECT count(*) FROM walpost.dead_letter WHERE source_row -> 'columns' ?& '{body, seq}'";
+        assert_eq!(scene.sql.number(kept), 2);
+    };
+    assert_eq!(publish(V0_2_0, "order", change), 1);
+}
+
+#[test]
 fn a_retyped_payload_is_not_sent_in_hexadecimal() {
     let change = |scene: &Scene, walpost: &mut Walpost| {
         scene

@@ -21,7 +21,7 @@ use crate::core::{
 };
 
 /// The way out for a dead letter that cannot follow the mapping.
-pub const RESEND: &str = "publish its row with `walpost dead-letters resend`, then ignore it";
+pub const RESEND: &str = "publish its row with `walpost dead-letters resend ID`, then ignore it";
 
 /// The name that a column gets if no mapping may read it.
 const HIDDEN: &str = "";
@@ -127,9 +127,14 @@ impl KeptRow {
             types,
         );
         if let Some(column) = lacking {
+            // Version 0.2.0 left out the NULLs of a giant row, so the column may not be the cause.
+            let cause = if self.is_partial && self.layout.columns.is_empty() {
+                "only a part of its row".to_owned()
+            } else {
+                format!("no column {column} that the mapping can read")
+            };
             let text = format!(
-                "the dead letter has no column {column} that the mapping can read: {RESEND}; or map the earlier column \
-                 until such events are published"
+                "the dead letter has {cause}: {RESEND}; or map the earlier column until such events are published"
             );
             shape.fault = Some(Unmappable::new("column_missing", text));
         }

@@ -108,9 +108,13 @@ impl SourceRow {
         self.unmapped = unmapped(shape, &row.names);
     }
 
-    pub fn drop_unmapped(&mut self) {
-        self.is_partial |= !self.unmapped.is_empty();
-        self.columns.retain(|name, _| !self.unmapped.contains(name));
+    /// Drops the unmapped values that `earlier` lacks: the publication may keep them from walpost.
+    pub fn drop_new_unmapped(&mut self, earlier: &SourceRow) {
+        let before = self.columns.len();
+        self.columns.retain(|name, value| {
+            !self.unmapped.contains(name) || earlier.columns.get(name) == Some(&*value)
+        });
+        self.is_partial |= self.columns.len() < before;
     }
 
     /// Adds the types that a record of version 0.2.0 proves: only a bytea's text is decoded.
