@@ -23,10 +23,10 @@ use crate::{
     },
     config::Config,
     consume::{core::VersionGaps, subscription::Subscription},
-    core::dead_letter::state::Change,
+    core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
         Acted, BatchVerb, Batches, Book, Candidate, Outcome, Reach, Refusal, Verb, act,
-        count_undecided, held_behind, one, resend_from_table,
+        count_undecided, held_behind, one, resend_from_table, resends,
     },
     os::terminal::quantity,
     stop,
@@ -58,13 +58,15 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
                 report.refused(Some(letter.id), refusal.text);
             }
             Outcome::Done { id, status } if status == "pending" => {
-                let text = "pending; it waits for the earlier versions of its key again. Another replay accepts the gap";
+                let text = "pending; it waits for the earlier versions of its key again, and another replay accepts the gap. \
+                    If its key has passed it meanwhile, it becomes version_late instead";
                 report.add(id, status, text)?;
             }
             _ => replayed.push(letter.id),
         }
     }
-    report_fates(operator, replayed, &behind, &mut report).await?;
+    report_fates(operator, replayed.clone(), &behind, &mut report).await?;
+    advise_closing(operator, &replayed).await?;
     report.end()
 }
 
@@ -141,6 +143,7 @@ pub(super) async fn ignore(
     if !never_failed.is_empty() {
         out.print_line(&advise_undo(&operator.book, &never_failed))?;
     }
+    warn_of_open_resends(operator, &ids).await?;
     if is_any_ignored && holds_gaps(config, &operator.book) {
         out.print_line(
             "an ignored version does not count as applied, so its key still waits for it (version_gap). \
@@ -228,24 +231,53 @@ pub(super) async fn resend(
             report.refused(Some(id), error);
             continue;
         };
-        let (outbox, status) = (&found.letter.outbox, found.letter.status.as_str());
-        let copy = resend(event_id, outbox, Some(id), &mut report).await?;
-        if copy.is_some() && matches!(status, "pending" | "dead") {
-            tracing::warn!(
-                "dead letter {id} stays {status}, because resend publishes a copy. Once that is published, close it with `{}`. To retry \
-                 the dead letter itself, use `{}`",
-                walpost(&format!("dead-letters ignore {id} --reason resent")),
-                walpost(&format!("dead-letters replay {id}"))
-            );
-        }
+        let copy = resend(event_id, &found.letter.outbox, Some(id), &mut report).await?;
         created.extend(copy);
     }
     if let Some(event_id) = &options.event_id {
         let outbox = options.table.as_deref().unwrap_or_default();
         created.extend(resend(event_id, outbox, None, &mut report).await?);
     }
-    report_fates(operator, created, &HashMap::new(), &mut report).await?;
+    report_fates(operator, created.clone(), &HashMap::new(), &mut report).await?;
+    advise_closing(operator, &created).await?;
     report.end()
+}
+
+/// Names the dead letters that still hold their keys after these requests, unless a request has failed.
+async fn advise_closing(operator: &Operator, requests: &[i64]) -> anyhow::Result<()> {
+    let found = resends(&operator.client, &operator.book, requests).await;
+    for resend in found.map_err(|error| operator.trouble(error))? {
+        let has_failed = matches!(resend.request_status, Status::Dead | Status::Ignored);
+        if has_failed
+            || !resend.original_status.allows(Change::Replay)
+            || !requests.contains(&resend.request)
+        {
+            continue;
+        }
+        let id = resend.original;
+        tracing::warn!(
+            "dead letter {id} stays {}, because resend publishes a copy. Once that is published, close it with `{}`. To retry \
+             the dead letter itself, use `{}`",
+            resend.original_status.name(),
+            walpost(&format!("dead-letters ignore {id} --reason resent")),
+            walpost(&format!("dead-letters replay {id}"))
+        );
+    }
+    Ok(())
+}
+
+async fn warn_of_open_resends(operator: &Operator, ignored: &[i64]) -> anyhow::Result<()> {
+    let found = resends(&operator.client, &operator.book, ignored).await;
+    for resend in found.map_err(|error| operator.trouble(error))? {
+        if resend.original_status == Status::Ignored && resend.request_status.is_open() {
+            tracing::warn!(
+                "the resend of dead letter {} is not published yet, so later events of its key can pass it: see `{}`",
+                resend.original,
+                walpost(&format!("dead-letters show {}", resend.request))
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns the dead letter that the publisher is to send, or reports the refusal under `id`.

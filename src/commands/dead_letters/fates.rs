@@ -170,7 +170,7 @@ fn failure(book: &Book, letter: &Fared) -> String {
         )
     } else {
         format!(
-            "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`"
+            "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs consume-failures`"
         )
     }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::book::Book;
+use crate::core::dead_letter::state::Status;
 use crate::postgres::slot::{
     letter_status::{HELD, PENDING, REPLAYING},
     lock,
@@ -54,6 +55,38 @@ pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fare
         })
     });
     fared.collect()
+}
+
+/// A request to resend an event, and the event's own dead letter.
+#[derive(Clone, Copy, Debug)]
+pub struct Resend {
+    pub request: i64,
+    pub request_status: Status,
+    pub original: i64,
+    pub original_status: Status,
+}
+
+/// Returns the resends in which one of these dead letters is the request or the original.
+pub async fn resends(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Resend>, Error> {
+    if book.consumer().is_some() {
+        return Ok(Vec::new());
+    }
+    let text = "SELECT r.id AS request, r.status AS request_status, o.id AS original, o.status AS original_status
+        FROM walpost.dead_letter r, LATERAL (SELECT id, status, slot, outbox, position_lsn FROM walpost.dead_letter WHERE event_id = r.event_id OFFSET 0) o
+        WHERE r.slot = $1 AND r.life IS NULL AND r.error_class = 'resend' AND o.slot = r.slot AND r.outbox IN ('', o.outbox)
+          AND o.position_lsn IS NOT NULL AND (r.id = ANY ($2) OR o.id = ANY ($2)) ORDER BY r.id, o.id";
+    let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
+        &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let mut resends = Vec::new();
+    for row in client.query_typed(text, values).await? {
+        resends.push(Resend {
+            request: row.try_get("request")?,
+            request_status: row.try_get("request_status")?,
+            original: row.try_get("original")?,
+            original_status: row.try_get("original_status")?,
+        });
+    }
+    Ok(resends)
 }
 
 /// How many events wait behind each of these letters.

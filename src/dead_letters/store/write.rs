@@ -162,15 +162,22 @@ fn resolved(write: &Write) -> Option<i64> {
 }
 
 /// Also deletes the values of unmapped columns. Column `payload` has the giant values of `raw`.
+/// Failed resends of the event are closed, because a later replay would put it behind newer events.
 fn resolve() -> &'static str {
     statement!(
-        "UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1,
+        "WITH sent AS (UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1,
           former_topic = NULL, former_key = NULL,
           raw = CASE WHEN raw IS NOT NULL AND source_row ? 'unmapped' THEN raw - {unmapped} ELSE raw END,
           payload = CASE WHEN raw IS NULL OR payload IS NULL OR (raw - {unmapped}) @? '$.*.in_payload' THEN payload END,
           source_row = CASE WHEN source_row ?& ARRAY['columns', 'unmapped']
             THEN pg_catalog.jsonb_set(source_row, ARRAY['columns'], (source_row -> 'columns') - {unmapped}) ELSE source_row END
-        WHERE id = ANY ($1) AND {from}",
+        WHERE id = ANY ($1) AND {from} RETURNING slot, outbox, event_id, error_class)
+        UPDATE walpost.dead_letter SET status = {ignored}, next_retry_at = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
+        WHERE id = ANY (ARRAY(SELECT r.id FROM sent, LATERAL (
+          SELECT id FROM walpost.dead_letter WHERE event_id = sent.event_id AND (slot = sent.slot AND error_class = 'resend' AND {failed}
+            AND (outbox = sent.outbox OR '' IN (outbox, sent.outbox))) IS TRUE FOR UPDATE SKIP LOCKED) r WHERE sent.error_class IS NOT NULL))",
+        ignored = target(Change::Ignore),
+        failed = allows(Change::Replay),
         unmapped = "ARRAY(SELECT pg_catalog.jsonb_array_elements_text(source_row -> 'unmapped'))",
         to = target(Change::Resolve),
         from = allows(Change::Resolve)

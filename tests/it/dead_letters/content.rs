@@ -280,13 +280,18 @@ fn a_shortened_row_is_published_in_the_place_of_its_refused_record() {
     scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
     verb(&["replay", "1"]).expect(1, &["--from-table"]);
     verb(&["resend", "1"]).expect(1, &["--from-table"]);
-    verb(&["resend", "1", "--from-table"]).expect(0, &[": published"]);
+    verb(&["resend", "3", "--from-table"]).expect(0, &[": published", "ignore 1 "]);
+    wait_statuses(&scene, &["pending", "held", "ignored", "resolved"]);
     verb(&["ignore", "1", "--reason", "resent"]).expect(0, &[]);
     scene.wait_records(2);
     assert_eq!(super::seqs(&scene, "K"), [1, 2]);
     scene.sql.run("DELETE FROM outbox");
     verb(&["resend", "2", "--from-table"]).expect(1, &["its row is not in table public.outbox"]);
+    large(&scene, "L");
+    scene.wait_confirmed(60);
     run.stop(0);
+    verb(&["resend", "6"]).expect(0, &[]);
+    verb(&["ignore", "6", "--reason", "early"]).expect(0, &["is not published yet"]);
 }
 
 #[track_caller]
