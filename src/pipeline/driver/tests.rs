@@ -300,7 +300,9 @@ fn told(state: &State) -> (Option<String>, Option<f64>) {
     let now = state.lock();
     let reason = now.not_ready(limit);
     let status = PublisherPart::of(&now, Some(1), limit);
-    assert_eq!(status.not_ready, reason);
+    // A reason has the elapsed seconds, which may rise between two calls.
+    let reasons = [reason.clone(), now.not_ready(limit)];
+    assert!(reasons.contains(&status.not_ready), "{reasons:?}");
     assert_eq!(
         status.oldest_unpublished_seconds.is_some(),
         seconds.is_some()

@@ -144,7 +144,7 @@ pub async fn reuse_warnings(
                 RunAs::TableOwner,
                 format!("SELECT setval({name}, {last} + {jump})"),
             )
-            .text(". Add more if it may have gone back further");
+            .text(". Add more if it may have gone back further. Events that already have such an id must be inserted again");
         warnings.push(Problem::new(cause, ". ", fix));
     }
     Ok(warnings)

@@ -113,7 +113,8 @@ pub async fn doubt(reader: &Reader, may_read: bool) -> anyhow::Result<Option<Str
         format!("is NULL in some of them, which sort last: {CONSEQUENCE}")
     } else if !reader.order_by().is_unique {
         "is not unique: rows with equal values, such as the times of one transaction, \
-         can be published out of order when they are read from the table"
+         can be published out of order when they are read from the table, and so can those of \
+         overlapping transactions"
             .into()
     } else {
         return Ok(None);

@@ -5,14 +5,18 @@
 //! application may insert a low number late), so the caller asks the operator and skips nothing.
 
 use jiff::SignedDuration;
+use tokio_postgres::error::SqlState;
 
 use crate::postgres::{
-    client::{error::explain, quote::literal},
+    client::{
+        error::explain,
+        quote::{ident, literal},
+    },
     outbox::{
         column::{self, Sequence},
         old_rows,
         reader::Reader,
-        sequence_gaps::{OF_COLUMN, removed_to},
+        sequence_gaps::removed_to,
     },
     slot::horizon::{self, Horizon},
 };
@@ -49,13 +53,19 @@ pub async fn is_rewritten(
     let sequence = column::facts(reader, &reader.order_by().name)
         .await?
         .sequence;
-    if let Some(above) = left_out_up_to(reader, slot, writer).await?
-        && !above
-            .parse()
-            .is_ok_and(|above| has_restarted(sequence.as_ref(), above))
-        && is_at_most(reader, &row, &above).await?
-    {
-        return Ok(true);
+    if let Some((column, above)) = left_out_up_to(reader, slot, writer).await? {
+        let is_void = column == reader.order_by().name
+            && above
+                .parse()
+                .is_ok_and(|above| has_restarted(sequence.as_ref(), above));
+        let is_left_out = format!(
+            "{row} AND ({} > {}) IS NOT TRUE",
+            ident(&column),
+            literal(&above)
+        );
+        if !is_void && exists(reader, &is_left_out).await? {
+            return Ok(true);
+        }
     }
     let Some(earlier) = horizon::written_before(reader.client(), writer.cast_unsigned()).await?
     else {
@@ -71,33 +81,41 @@ pub async fn is_rewritten(
     }
 }
 
-/// Returns the highest `order_by` from before the slot, if it was noted before this transaction.
+/// Returns the column that was `order_by` and its highest value from before the slot, if that was
+/// noted before this transaction. Filling a new `order_by` is a usual cause of rewritten rows.
 async fn left_out_up_to(
     reader: &Reader,
     slot: &str,
     writer: i64,
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<(String, String)>> {
     let text = format!(
-        "SELECT above FROM walpost.covered c WHERE outbox = $1 AND {OF_COLUMN} AND slot = $3 AND above <> '' AND {} < {writer}",
+        "SELECT coalesce(order_by, $2) AS name, above FROM walpost.covered
+         WHERE outbox = $1 AND slot = $3 AND above <> '' AND {} < {writer}",
         horizon::writer("xmin")
     );
     let rows = old_rows::query(reader, slot, &text).await?;
-    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+    rows.first()
+        .map(|row| Ok((row.try_get("name")?, row.try_get("above")?)))
+        .transpose()
 }
 
 pub(super) async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyhow::Result<bool> {
-    let (n, source, bound) = (
-        reader.order_by().quoted(),
-        reader.table().source(),
-        literal(bound),
+    let n = reader.order_by().quoted();
+    exists(reader, &format!("{row} AND {n} <= {}", literal(bound))).await
+}
+
+async fn exists(reader: &Reader, row: &str) -> anyhow::Result<bool> {
+    let text = format!(
+        "SELECT FROM {} WHERE {row} LIMIT 1",
+        reader.table().source()
     );
-    let text = format!("SELECT FROM {source} WHERE {row} AND {n} <= {bound} LIMIT 1");
     reader.begin().await?;
     let rows = reader.client().query_typed(&text, &[]).await;
     reader.end().await?;
     match rows {
         // A data exception: the bound was noted for another column, of another type.
         Err(error) if error.code().is_some_and(|c| c.code().starts_with("22")) => Ok(false),
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_COLUMN) => Ok(false),
         rows => Ok(!rows.map_err(explain)?.is_empty()),
     }
 }

@@ -173,9 +173,16 @@ async fn question(
     if let Some(safe) = safe {
         fewest = count(readers, Since::time(safe)).await?;
         let rows = quantity(fewest, "row");
+        // Only its time then tells a row from those that `init` left out.
+        let is_by_time = |it: &Reader| it.table().time(&it.order_by().name).is_ok();
+        let unless = if readers.iter().any(is_by_time) {
+            ", unless a new row has an earlier time than that"
+        } else {
+            ""
+        };
         choices.push((
             format!("--since {safe}"),
-            format!("{rows} (all that may be unpublished)"),
+            format!("{rows} (all that may be unpublished{unless})"),
         ));
     }
     // For the same rows `--all` is better, because clean-up may then remove them.

@@ -108,3 +108,19 @@ fn a_small_gap_costs_one_pass_over_the_table() {
     });
     assert!(read < i64::from(ROWS) * 5 / 4, "{read} rows were read");
 }
+
+#[test]
+fn recover_asks_before_it_publishes_old_rows_that_were_numbered_for_a_new_order_by() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    insert_many(&scene, 2, "1 hour");
+    let mut walpost = scene.walpost();
+    walpost.set("outbox.order_by", "occurred_at");
+    walpost.init();
+    scene.drop_slot();
+    scene.sql.run("UPDATE outbox SET aggregate_version = seq");
+    let words = ["Old rows of", "unless a new row has an earlier time"];
+    walpost.command(&["recover"]).expect(2, &words);
+    walpost.set("outbox.order_by", "aggregate_version");
+    walpost.command(&["recover"]).expect(2, &words[..1]);
+}
