@@ -84,18 +84,13 @@ pub(super) async fn call(
             (record.value.as_deref()).is_some_and(|value| value.starts_with(b"\xef\xbb\xbf"));
         let advice = if record.value.as_deref().and_then(schema_id).is_some() {
             "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`"
+        } else if has_bom {
+            "; it begins with a byte order mark (BOM), which its producer must leave out"
         } else {
             ""
         };
-        let summary = if has_bom {
-            format!(
-                "{what}: it begins with a byte order mark (BOM), which its producer must leave out"
-            )
-        } else {
-            format!("{what}: {}{advice}", public(fault))
-        };
-        fault.text = format!("{what}: {}", fault.text);
-        fault.summary = summary;
+        fault.summary = format!("{what}: {}{advice}", public(fault));
+        fault.text = format!("{what}: {}{advice}", fault.text);
     }
     link.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
         .await?;

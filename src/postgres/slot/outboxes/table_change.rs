@@ -115,9 +115,14 @@ impl TableChange {
                 .sql(RunAs::TableOwner, self.statements.join("; "))
                 .text(" and ");
         }
-        fix.walpost("init --accept-publication")
+        fix = fix
+            .walpost("init --accept-publication")
             .text(", and ")
-            .manual(ManualAction::RestartPublisher)
+            .manual(ManualAction::RestartPublisher);
+        if self.added.is_empty() {
+            return fix;
+        }
+        fix.text(". To publish the rows that a new table already has, run `walpost recover` in place of that command")
     }
 }
 
