@@ -424,7 +424,7 @@ fn rows_without_a_value_of_order_by_come_behind_all_slices() {
         let since = format!("{year}-06-01T00:00:00Z");
         walpost
             .command(&["recover", "--dry-run", "--since", &since])
-            .expect(0, &[&format!("publish {rows} rows")]);
+            .expect(0, &[&format!("publish {rows} row")]);
     }
 }
 
