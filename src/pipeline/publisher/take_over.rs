@@ -45,7 +45,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A rename rewrites each dead letter of its table, and an operator may have one locked.
-const RENAME_TIMEOUT: Duration = Duration::from_mins(10);
+const RENAME_TIMEOUT: Duration = Duration::from_secs(600);
 const RENAME_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replication connection to the server that the side connection has checked.
