@@ -20,9 +20,8 @@ fn of_a_publication_of_everything_only_the_outbox_inserts_arrive_on_every_versio
     scene.publisher_setting("logical_decoding_work_mem", "'64kB'");
     scene.create_topic("order", 1, &[]);
     let walpost = scene.walpost();
-    walpost
-        .command(&["init"])
-        .expect(0, &["more than inserts|update"]);
+    let said = walpost.command(&["init"]).expect(0, &[]).err;
+    assert!(!said.contains("ALTER PUBLICATION"), "{said}");
     let mut run = scene.started(&walpost);
     let mut ids = vec![scene.insert("a", 1).remove(0)];
 

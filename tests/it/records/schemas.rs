@@ -196,7 +196,7 @@ fn a_registry_that_is_down_holds_up_only_the_topic_that_needs_it() {
     shop.wait_status("/waiting_topics/0/reason", "correct `registry.url`");
     shop.wait_status("/schema_errors/0", "cannot read registry");
     assert_eq!(shop.walpost.metric("walpost_schema_errors", ""), Some(1.0));
-    run.wait_says("waits for its schema: cannot read registry", 30);
+    run.wait_says(".invoice: cannot read registry", 30);
     shop.registry.set_down(false);
     let expected = [encoded(invoice, &[2]), encoded(invoice, &[3])];
     assert_eq!(shop.values("invoice", 2), expected);
