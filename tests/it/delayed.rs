@@ -112,10 +112,12 @@ fn events_go_out_in_the_order_of_their_times_unless_they_are_cancelled_on_every_
     ));
     assert_eq!(arrived(&scene, 8)[7], later);
     let in_time = format!(
-        "SELECT count(*) FROM public.outbox WHERE event_id = '{later}' AND occurred_at >= '{}'",
+        "SELECT occurred_at >= '{}' FROM public.outbox WHERE event_id = '{later}'",
         due_at.expect("a time")
     );
-    assert_eq!(scene.sql.number(&in_time), 1);
+    // The slot has a commit before other sessions see it.
+    let is_in_time = until("the row is visible", 60, || scene.sql.value(&in_time));
+    assert_eq!(is_in_time, "t");
     walpost.command(&["find", &later]).expect(0, &["published"]);
     run.stop(0);
     let stays = ["holds 1 delayed events; it stays"];

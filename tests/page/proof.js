@@ -114,9 +114,9 @@ test(`${letters} dead letters in 500 topics are quick, and a tab costs little`, 
   await publisher.stop();
   // Copies of a real one: so many failures at once would stop the publisher.
   await scene.sql(`INSERT INTO walpost.dead_letter (slot, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, key, headers, payload,
-      status, error_class, error_code, error_text, error_summary, attempts, first_failed_at, last_failed_at, life)
+      status, error_class, error_code, error_text, error_summary, attempts, first_failed_at, last_failed_at, life, mapped_by)
     SELECT slot, outbox, gen_random_uuid(), position_lsn, 1000 + n, committed_at, topic || n % 500, ('order-' || n)::bytea, headers, substr(payload, 1, 300),
-      'dead', error_class, error_code, error_text, error_summary, attempts, first_failed_at, last_failed_at - random() * interval '1 day', life
+      'dead', error_class, error_code, error_text, error_summary, attempts, first_failed_at, last_failed_at - random() * interval '1 day', life, mapped_by
     FROM walpost.dead_letter, generate_series(1, ${letters}) n WHERE id = ${real}; ANALYZE walpost.dead_letter`);
   publisher = await scene.publisher();
   await publisher.start("run");

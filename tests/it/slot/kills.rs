@@ -15,6 +15,7 @@ const INIT: &[&str] = &[
     "CREATE TABLE public.outbox",
     "CREATE PUBLICATION",
     "CREATE SCHEMA walpost",
+    "SET confirmed_lsn = w.lsn",
     "DELETE FROM walpost.mark WHERE xmin",
     "SET turn = $2",
     "INTO walpost.slot AS s (slot, state, life",
@@ -41,6 +42,7 @@ const DROP: &str = "pg_drop_replication_slot";
 const SEQUENCE: &str = "CREATE UNLOGGED SEQUENCE";
 
 const RECOVER: &[&str] = &[
+    "SET confirmed_lsn = w.lsn",
     "DELETE FROM walpost.mark WHERE xmin",
     "SET turn = $2",
     "INTO walpost.slot AS s (slot, state, life",
