@@ -565,23 +565,20 @@ impl<P: Enqueue> KafkaSink<P> {
         self.make_producer(Source::Main);
     }
 
-    /// Replaces the main producer by a larger pool, if records wait for their turn. All topics wait
-    /// for a replacement, so none begins while a broker may not answer.
-    fn grow_pool(&mut self, now: Instant) {
+    /// Replaces the main producer by a pool of a better size. All topics wait for a replacement, so
+    /// none begins while a broker may not answer.
+    fn resize_pool(&mut self, now: Instant) {
         let is_well = self.is_ready() && self.health.trouble().is_none();
-        let partitions = || {
-            let is_stalled = |topic: &Topic| topic.stall(now).is_some();
-            if !is_well || self.topics.iter().any(is_stalled) {
-                return 0;
-            }
-            pool::most_of_one_leader(self.topics.iter().flat_map(Topic::leaders))
-        };
-        if let Some(waited) = self.pool_size.grow(now, partitions) {
-            info!(
-                producers = self.pool_size.get(),
-                mean_wait_ms = waited.as_millis(),
+        let may_replace = || is_well && self.topics.iter().all(|topic| topic.stall(now).is_none());
+        let partitions = || pool::most_of_one_leader(self.topics.iter().flat_map(Topic::leaders));
+        if let Some(waited) = self.pool_size.adjust(now, partitions, may_replace) {
+            let producers = self.pool_size.get();
+            let change = if producers == 1 {
+                "the brokers are busy; returning to one producer"
+            } else {
                 "records wait for the brokers; dividing the partitions among several producers"
-            );
+            };
+            info!(producers, mean_wait_ms = waited.as_millis(), "{change}");
             self.producers.retire_main();
         }
     }
@@ -754,7 +751,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             // The topic that refused larger batches may take them by now.
             self.batch_size.reset();
         }
-        self.grow_pool(now.instant);
+        self.resize_pool(now.instant);
         if self.producers.purge_again(now.instant) {
             let mut is_overdue = false;
             for topic in &mut self.topics {

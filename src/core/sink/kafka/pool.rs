@@ -5,11 +5,14 @@
 //! wait for their turn. Each further producer brings a connection to each broker, so a pool needs no
 //! more members than one broker leads partitions.
 //!
+//! A wait cannot tell distance from load. Beside a busy broker each member only queues requests that
+//! later records cannot join, so a pool that is slower than one producer would be is given up.
+//!
 //! # Invariants
 //!
 //! - A partition keeps its producer for the life of the pool, so Kafka keeps its order.
-//! - A pool fails as a whole, and grows only by being replaced. So a partition changes its producer
-//!   only while nothing is in flight.
+//! - A pool fails as a whole, and is resized only by being replaced. So a partition changes its
+//!   producer only while nothing is in flight.
 
 use std::{
     collections::HashMap,
@@ -19,7 +22,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{Enqueue, Fatal, error_code::Code};
-use crate::core::{ledger::Seq, record::mapper::Record};
+use crate::{
+    base::backoff::Backoff,
+    core::{ledger::Seq, record::mapper::Record},
+};
 
 pub struct Pool<P>(Vec<P>);
 
@@ -105,6 +111,18 @@ const LONG_ROUND: Duration = Duration::from_millis(20);
 /// The same during a backlog. Its batches grow while they wait, so a shorter round costs nothing.
 const LONG_ROUND_OF_BACKLOG: Duration = Duration::from_millis(250);
 
+/// The requests that a producer builds ahead for a broker: five in flight, and the next one.
+const REQUESTS_AHEAD: usize = 6;
+
+/// A change needs so many periods in a row. One slow period may be a connection being made, and two
+/// or three a broker's pause.
+const PERIODS_TO_GROW: u32 = 2;
+const PERIODS_TO_SHRINK: u32 = 4;
+
+/// The pause before a pool that was given up is tried again. It doubles each time.
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+const LONGEST_PAUSE: Duration = Duration::from_secs(900);
+
 /// The waits of the records that were acknowledged in one period.
 #[derive(Clone, Copy, Default)]
 struct Waits {
@@ -113,12 +131,25 @@ struct Waits {
     has_backlog: bool,
 }
 
+fn times(request: Duration, count: usize) -> Duration {
+    request.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+}
+
 impl Waits {
+    fn mean(&self) -> Duration {
+        self.total / self.records
+    }
+
+    /// Returns whether records waited longer than they would in a single producer. The large
+    /// batches of a backlog take long in any case.
+    fn exceed_one_producer(&self, request: Duration, partitions: usize) -> bool {
+        !self.has_backlog && self.mean() > times(request, partitions + REQUESTS_AHEAD).max(SLOW)
+    }
+
     /// Returns whether records waited for the requests of a leader's other `partitions`. `request`:
     /// the time that one takes if the broker is idle.
     fn are_for_turns(&self, request: Duration, partitions: usize) -> bool {
-        let round = request.saturating_mul(u32::try_from(partitions).unwrap_or(u32::MAX));
-        let mean = self.total / self.records;
+        let (round, mean) = (times(request, partitions), self.mean());
         let long_round = if self.has_backlog {
             LONG_ROUND_OF_BACKLOG
         } else {
@@ -132,7 +163,7 @@ impl Waits {
     }
 }
 
-/// How many producers the next pool has. It begins with one, and never shrinks.
+/// How many producers the next pool has. It begins with one.
 pub struct PoolSize {
     size: usize,
     most: usize,
@@ -140,8 +171,11 @@ pub struct PoolSize {
     /// Of all records so far. That of one period would rise with the brokers' load.
     shortest_wait: Duration,
     period_began: Instant,
-    /// Of the last period that had records. One slow period may be a connection being made.
-    was_slow: bool,
+    /// How many periods in a row called for more producers, and for fewer. Idle ones do not count.
+    slow_periods: u32,
+    crowded_periods: u32,
+    may_grow_from: Instant,
+    pause: Backoff,
 }
 
 impl PoolSize {
@@ -152,7 +186,10 @@ impl PoolSize {
             waits: Waits::default(),
             shortest_wait: Duration::MAX,
             period_began: now,
-            was_slow: false,
+            slow_periods: 0,
+            crowded_periods: 0,
+            may_grow_from: now,
+            pause: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
         }
     }
 
@@ -171,25 +208,41 @@ impl PoolSize {
         self.waits.has_backlog = true;
     }
 
-    /// Ends a period if that is due. Returns the records' mean wait if the size has risen.
+    /// Ends a period if that is due. Returns the records' mean wait if the size has changed.
     /// `partitions` counts those of one leader that take records now.
-    pub fn grow(&mut self, now: Instant, partitions: impl FnOnce() -> usize) -> Option<Duration> {
+    pub fn adjust(
+        &mut self,
+        now: Instant,
+        partitions: impl FnOnce() -> usize,
+        may_replace: impl FnOnce() -> bool,
+    ) -> Option<Duration> {
         if now.duration_since(self.period_began) < PERIOD {
             return None;
         }
         self.period_began = now;
         let waits = std::mem::take(&mut self.waits);
-        if waits.records == 0 || self.size == self.most {
+        if waits.records == 0 || self.most == 1 || now < self.may_grow_from {
             return None;
         }
-        let partitions = partitions();
-        let is_slow = partitions > self.size && waits.are_for_turns(self.shortest_wait, partitions);
-        let is_due = is_slow && self.was_slow;
-        self.was_slow = is_slow && !is_due;
-        is_due.then(|| {
-            self.size = partitions.min(self.most);
-            waits.total / waits.records
-        })
+        let (request, partitions, may_replace) = (self.shortest_wait, partitions(), may_replace());
+        let useful = partitions.min(self.most);
+        let is_slow = may_replace && useful > self.size && waits.are_for_turns(request, partitions);
+        let is_crowded = self.size > 1 && waits.exceed_one_producer(request, partitions);
+        let in_a_row = |periods: u32, holds| if holds { periods.saturating_add(1) } else { 0 };
+        self.slow_periods = in_a_row(self.slow_periods, is_slow);
+        self.crowded_periods = in_a_row(self.crowded_periods, is_crowded);
+        if self.slow_periods >= PERIODS_TO_GROW {
+            self.size = useful;
+        } else if self.crowded_periods >= PERIODS_TO_SHRINK && may_replace {
+            self.size = 1;
+            self.may_grow_from = now + self.pause.longest();
+            // The brokers may have moved further away, which would look like load for ever.
+            self.shortest_wait = Duration::MAX;
+        } else {
+            return None;
+        }
+        (self.slow_periods, self.crowded_periods) = (0, 0);
+        Some(waits.mean())
     }
 }
 
@@ -212,7 +265,7 @@ mod tests {
                 size.on_delivered(Duration::from_micros(if n == 0 { shortest } else { usual }));
             }
             now += PERIOD;
-            size.grow(now, || partitions);
+            size.adjust(now, || partitions, || true);
         }
         size.get()
     }
@@ -237,6 +290,24 @@ mod tests {
     fn brokers_that_become_busy_get_no_more_connections() {
         let (idle, busy) = ((500, 2_500, 3_000), (500, 20_000, 70_000));
         assert_eq!(size_after(16, &[idle, busy, busy, busy]), 1);
+    }
+
+    #[test]
+    fn a_pool_that_lengthens_the_wait_is_given_up_and_tried_again_ever_later() {
+        let (alone, crowded) = ((30, 50_000, 700_000), (30, 1_950_000, 1_950_000));
+        let mut periods = Vec::new();
+        let mut size_then = |period, count| {
+            periods.extend(vec![period; count]);
+            size_after(16, &periods)
+        };
+        assert_eq!(size_then(alone, 2), 8);
+        for pause in [120, 240] {
+            assert_eq!(size_then(crowded, 3), 8, "a broker's pause");
+            assert_eq!(size_then(crowded, 1), 1);
+            assert_eq!(size_then(alone, pause), 1);
+            assert_eq!(size_then(alone, 1), 8);
+        }
+        assert_eq!(size_with(PoolSize::on_backlog, 16, &periods[..9]), 8);
     }
 
     #[test]
