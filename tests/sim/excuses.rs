@@ -62,20 +62,6 @@ impl World {
         }
     }
 
-    /// `recover --accept-gap` keeps a slot during a backfill. The stream then brings rows that the backfill has read, and
-    /// does not recognise those whose dead letters were ignored meanwhile.
-    pub fn excuse_abandoned_backfill(&mut self) {
-        let Some(request) = self.postgres.disk.request else {
-            return;
-        };
-        let mut kafka = self.kafka.borrow_mut();
-        for event in request.since..self.postgres.disk.events {
-            if kafka.events[event].is_ignored {
-                kafka.requested_again.insert(event);
-            }
-        }
-    }
-
     /// An operator has forced the request. A row from before the slot comes without the later ones of its key that clean-up
     /// has removed.
     pub fn excuse_old_rows(&mut self, since: usize) {

@@ -149,9 +149,12 @@ pub(in crate::postgres) fn rank_unfinished() -> String {
     format!(
         "unfinished AS (SELECT b.outbox FROM walpost.backfill b JOIN walpost.slot s USING (slot)
             WHERE slot = $1 AND s.state = 'ready' AND (b.read_to IS NULL OR b.reads_again OR b.read_to > coalesce(s.confirmed_lsn, s.consistent_point))),
+          kept AS (SELECT FROM walpost.slot s WHERE slot = $1 AND state = 'ready'
+            AND (pg_catalog.to_jsonb(s) ->> 'repeats_to')::pg_catalog.pg_lsn > coalesce(confirmed_lsn, consistent_point)),
           keyed AS (SELECT id, life, position_lsn, position_ordinal,
               life < pg_catalog.max(life) OVER (PARTITION BY outbox, topic, key ORDER BY {BY_ROW}) AS overtakes FROM walpost.dead_letter
-            WHERE slot = $1 AND outbox IN (SELECT outbox FROM unfinished) AND key IS NOT NULL AND order_by IS NOT NULL AND position_lsn IS NOT NULL AND {OPEN}),
+            WHERE slot = $1 AND (outbox IN (SELECT outbox FROM unfinished) OR EXISTS (SELECT FROM kept))
+              AND key IS NOT NULL AND order_by IS NOT NULL AND position_lsn IS NOT NULL AND {OPEN}),
           letter AS (SELECT id, pg_catalog.row_number() OVER (ORDER BY life, position_lsn, position_ordinal) AS rank FROM keyed WHERE overtakes),
           ranked AS (UPDATE walpost.dead_letter d SET life = {NEW_GENERATION}, position_lsn = '0/0'::pg_catalog.pg_lsn + l.rank * {RANK}, position_ordinal = 0
             FROM letter l WHERE d.id = l.id RETURNING d.life)"

@@ -123,7 +123,7 @@ pub async fn made(
         VALUES ($1, 'ready', $2, $3, 'pgoutput', $4::pg_catalog.pg_lsn, $5::jsonb, $4::pg_catalog.pg_lsn, {NEW_GENERATION}, {NEW_EPOCH}, $8::jsonb, $9, {DATABASE})
         ON CONFLICT (slot) DO UPDATE SET state = 'ready', system_identifier = $2, database = $3, plugin = 'pgoutput',
           consistent_point = $4::pg_catalog.pg_lsn, publication = $5::jsonb, outboxes = $8::jsonb,
-          confirmed_lsn = NULL, committed_at = NULL, database_oid = excluded.database_oid, published_before = NULL,
+          confirmed_lsn = NULL, committed_at = NULL, database_oid = excluded.database_oid, published_before = NULL, repeats_to = NULL,
           reserved_lsn = $4::pg_catalog.pg_lsn, holder = NULL, updated_at = pg_catalog.now()", covers("$7", true, facts));
     let timeline = facts.server.timeline.cast_signed();
     let at = consistent_point.to_string();
@@ -153,6 +153,13 @@ pub async fn keep(
     execute(client, "BEGIN", &[]).await?;
     creating(client, names, Some(requests)).await?;
     made(client, facts, names, at, again).await?;
+    if requests.is_empty() {
+        // The slot may stand before the rows of dead letters. In the new generation their positions do
+        // not identify them, so the stream begins with a repeat, as it does after a backfill.
+        let text = "UPDATE walpost.slot SET repeats_to = pg_catalog.pg_current_wal_insert_lsn()
+            WHERE slot = $1 AND EXISTS (SELECT FROM walpost.dead_letter WHERE slot = $1)";
+        execute(client, text, &[(&names.slot, Type::TEXT)]).await?;
+    }
     execute(client, "COMMIT", &[]).await
 }
 

@@ -381,6 +381,7 @@ pub struct SlotBookkeeping {
     pub noted_lsn: Option<Lsn>,
     streamed_xid: Option<u64>,
     streamed_epoch: Option<i64>,
+    pub(super) repeats_to: Option<Lsn>,
     /// The names of the slot's tables, by their OIDs.
     pub outboxes: Option<BTreeMap<u32, String>>,
     /// Its last publisher took the events of `walpost.emit`.
@@ -511,7 +512,7 @@ impl SlotFacts {
         backfill.filter(|backfill| backfill.read_to.is_none() || backfill.reads_again)
     }
 
-    /// What was read from the tables comes again from the slot, up to this position. Before a second
+    /// What an earlier generation has read comes again from the slot, up to this position. Before a second
     /// read the repeat has no end, so that no dead letter is released until that has restored their order.
     pub fn repeats_to(&self) -> Option<Lsn> {
         if self.unfinished().any(|request| request.reads_again) {
@@ -519,7 +520,10 @@ impl SlotFacts {
         }
         let read = self.backfill.iter().flatten();
         let read = read.filter_map(|backfill| backfill.read_to);
-        read.max().filter(|to| Some(*to) > self.confirmed())
+        let kept = self.record.as_ref().and_then(|record| record.repeats_to);
+        read.max()
+            .max(kept)
+            .filter(|to| Some(*to) > self.confirmed())
     }
 
     /// Where the slot stands.

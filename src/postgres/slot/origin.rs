@@ -79,6 +79,7 @@ pub fn set_aside(facts: &mut SlotFacts) {
         tables: Vec::from_iter(record.outboxes.take().unwrap_or_default().into_values()),
     });
     (record.reserved_lsn, record.noted_lsn, record.timeline) = (None, None, None);
+    record.repeats_to = None;
     let only_filter = |print: &Value| json!({"publication": null, "filter": print["filter"]});
     record.publication = record.publication.as_ref().map(|prints| match prints {
         Value::Array(prints) => prints.iter().map(only_filter).collect(),

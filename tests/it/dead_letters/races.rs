@@ -293,3 +293,33 @@ fn letters_are_released_in_the_order_of_the_log_however_long_their_positions_are
     assert_eq!(seqs.len(), 701);
     run.stop(0);
 }
+
+#[test]
+fn a_slot_that_is_kept_before_dead_letters_recognises_their_events() {
+    let scene = Scene::new();
+    let mut walpost = small_topic(&scene);
+    walpost.set("delivery.setup_retry_for", "1h");
+    let mut run = scene.started(&walpost);
+    // This row keeps the slot back.
+    scene.insert_row(&[("aggregate_type", "'late'")]);
+    large(&scene, "K");
+    scene.insert("K", 2);
+    wait_statuses(&scene, &["pending", "held", "held"]);
+    run.kill();
+    scene.wait_no_walsender();
+    walpost
+        .command(&["dead-letters", "ignore", "1", "--reason", "test"])
+        .expect(0, &[]);
+    scene.sql.run(&format!(
+        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        scene.tag
+    ));
+    walpost
+        .command(&["recover", "--accept-gap"])
+        .expect(0, &["kept slot"]);
+    scene.create_topic("late", 1, &[]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    wait_statuses(&scene, &["ignored", "resolved", "resolved"]);
+    assert_eq!(seqs(&scene, "K"), [2, 3]);
+}

@@ -121,13 +121,13 @@ impl Steps {
             Step::Keep(at, requests, again) => {
                 self.publication = self.planned;
                 self.check_publication(world)?;
-                if requests.is_empty() {
-                    world.excuse_abandoned_backfill();
-                }
                 self.mark_creating(world, Some(requests));
                 let gap = world.postgres.made(*at, self.publication, clock);
                 world.excuse_gap(gap);
                 world.postgres.disk.again = again.first().map(|_| first_row(&requests[0]));
+                if requests.is_empty() {
+                    world.postgres.repeat_kept();
+                }
                 if self.gives_up_order {
                     world.kafka.borrow_mut().overtaken.extend(self.without_row);
                 }

@@ -121,6 +121,15 @@ impl Postgres {
         self.request(since.min(left));
     }
 
+    /// The stream of a slot that is kept without a backfill begins with a repeat.
+    pub fn repeat_kept(&mut self) {
+        let disk = &mut self.disk;
+        if !disk.letters.rows.is_empty() {
+            disk.read_to = Lsn::new(disk.end);
+            disk.repeats_to = Some(disk.read_to);
+        }
+    }
+
     pub(super) fn is_due_again(&self) -> bool {
         self.disk.again.is_some()
             && self.disk.request.is_none()
