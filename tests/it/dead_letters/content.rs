@@ -281,7 +281,7 @@ fn a_shortened_row_is_published_in_the_place_of_its_refused_record() {
     verb(&["replay", "1"]).expect(1, &["--from-table"]);
     verb(&["resend", "1"]).expect(1, &["--from-table"]);
     verb(&["resend", "3", "--from-table"]).expect(0, &[": published", "ignore 1 "]);
-    wait_statuses(&scene, &["pending", "held", "ignored", "resolved"]);
+    wait_statuses(&scene, &["dead", "held", "ignored", "resolved"]);
     verb(&["ignore", "1", "--reason", "resent"]).expect(0, &[]);
     scene.wait_records(2);
     assert_eq!(super::seqs(&scene, "K"), [1, 2]);
