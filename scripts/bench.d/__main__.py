@@ -16,6 +16,7 @@ import cleanup
 import consume
 import dead_letters
 import drain
+import headline
 import latency
 import memory
 import pairs
@@ -78,7 +79,10 @@ class Bench:
 
 
 def main():
-    bench = Bench(arguments.parse())
+    options = arguments.parse()
+    if options.what == "headline":
+        headline.configure(options)
+    bench = Bench(options)
     run, table = {
         "audit": (audit.run, audit.table),
         "avro": (avro.run, avro.table),
@@ -88,6 +92,7 @@ def main():
         "consume": (consume.run, consume.table),
         "dead-letters": (dead_letters.run, pairs.table),
         "drain": (drain.run, report.drains),
+        "headline": (headline.run, headline.table),
         "latency": (latency.run, pairs.table),
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),

@@ -7,10 +7,15 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "scale", "settings", "unrelated"])
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "headline", "scale", "settings", "unrelated"])
 PARTS = [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")]
-# Where the defaults of catch-up differ.
-CATCH_UP = {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60}
+# Where the defaults of a case differ.
+CASE_DEFAULTS: dict[str, dict[str, object]] = {
+    "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
+    "headline": {"rows": 100_000, "seconds": 6, "warm-up": 45_000, "idle-wait": 3},
+}
+# Rows in each transaction of headline's backlog.
+BACKLOG_PER_TX = 100
 DEBEZIUMS = ["debezium", "debezium-tuned"]
 PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"]}
 
@@ -68,7 +73,7 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
-    "rows": (["avro", "consume", "drain", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
+    "rows": (["avro", "consume", "drain", "headline", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
     "payload": (without(CASES, "audit", "catch-up", "consume"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
@@ -78,12 +83,12 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": (DISTANT, 0, {"type": milliseconds}),
-    "partitions": (without(CASES, "rabbitmq"), 8, {"type": above_zero}),
+    "partitions": (without(CASES, "headline", "rabbitmq"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
     "rate": (["cleanup", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "latency", "steady"], 15, {"type": above_zero}),
-    "warm-up": (["latency"], 60_000, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "headline", "latency", "steady"], 15, {"type": above_zero}),
+    "warm-up": (["headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
     "refused": (["dead-letters"], 200, {"type": above_zero}),
@@ -116,7 +121,7 @@ def parse() -> argparse.Namespace:
     for name, (cases, default, _) in OPTIONS.items():
         field = name.replace("-", "_")
         if getattr(given, field) is None:
-            setattr(given, field, CATCH_UP.get(name, default) if given.what == "catch-up" else default)
+            setattr(given, field, CASE_DEFAULTS.get(given.what, {}).get(name, default))
         elif given.what not in cases:
             parser.error(f"--{name} is not for {given.what}, only for {', '.join(sorted(cases))}")
     given.peers = [] if given.peer == "none" else given.peer.split(",")
@@ -130,6 +135,8 @@ def parse() -> argparse.Namespace:
         parser.error("--plot does not show the pairs of --against")
     if given.what == "drain" and any(size != "all" and int(size) > given.rows for size in given.per_tx):
         parser.error("--per-tx must not exceed --rows")
+    if given.what == "headline" and given.rows % BACKLOG_PER_TX:
+        parser.error(f"--rows of headline must be a multiple of {BACKLOG_PER_TX}, the rows in a transaction")
     return given
 
 

@@ -41,6 +41,14 @@ add_broker() {
   KAFKA_BROKERS='' "$root/scripts/services" up --dir "$(broker_folder "$1")"
 }
 
+# grow_cluster BROKERS PROTOCOL PROXIED: adds brokers to the first, and exports the folders of all as BENCH_KAFKA_FOLDERS.
+grow_cluster() {
+  local node
+  for ((node = 2; node <= $1; node++)); do add_broker "$node" "$2" "$3"; done
+  BENCH_KAFKA_FOLDERS=$(for ((node = 1; node <= $1; node++)); do broker_folder "$node"; done)
+  export BENCH_KAFKA_FOLDERS
+}
+
 # stop_servers [--clean]: the controller stops last, as the other brokers wait for it.
 stop_servers() {
   local node folder

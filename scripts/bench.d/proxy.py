@@ -116,6 +116,11 @@ class Proxy:
             for descriptor in descriptors:
                 socket.close(descriptor)
 
+    def stop(self) -> None:
+        """Ends the process, and waits until its ports are free."""
+        if self.process:
+            self.process.communicate(timeout=30)
+
     def round_trips(self, port: int) -> int:
         """Returns the number of round trips so far at a port that `route` has returned."""
         assert self.process and self.process.stdin and self.process.stdout
