@@ -236,8 +236,6 @@ impl PoolSize {
         } else if self.crowded_periods >= PERIODS_TO_SHRINK && may_replace {
             self.size = 1;
             self.may_grow_from = now + self.pause.longest();
-            // The brokers may have moved further away, which would look like load for ever.
-            self.shortest_wait = Duration::MAX;
         } else {
             return None;
         }
@@ -301,6 +299,8 @@ mod tests {
             size_after(16, &periods)
         };
         assert_eq!(size_then(alone, 2), 8);
+        // From now on the broker's queue is never empty.
+        let alone = (30, 300_000, 700_000);
         for pause in [120, 240] {
             assert_eq!(size_then(crowded, 3), 8, "a broker's pause");
             assert_eq!(size_then(crowded, 1), 1);
