@@ -305,7 +305,7 @@ impl Owner {
                 Next::Fenced => {
                     warn!(
                         partition,
-                        "the partition was taken over by another process, or the database was put back: reading again from its position"
+                        "the partition was taken over by another process, a transaction was interrupted, or the database was put back: reading again from its position"
                     );
                     // Calls of its keys must not come twice at a time.
                     work.finish().await;
