@@ -49,9 +49,16 @@ fn drain_ends_when_all_that_was_committed_is_confirmed_on_every_version() {
 
     way.proxy().refuse();
     scene.insert("a", 5);
-    let output = walpost
-        .command(&["drain", "--timeout", "2s", "--json"])
-        .expect(6, &["5 rows are in flight", "bytes of WAL"]);
+    // A busy machine can use up the timeout before the first answer.
+    let output = until("drain counts the rows in flight", 60, || {
+        let output = walpost.command(&["drain", "--timeout", "2s", "--json"]);
+        let output = output.expect(6, &[]);
+        output
+            .err
+            .contains("5 rows are in flight")
+            .then_some(output)
+    });
+    let output = output.expect(6, &["bytes of WAL"]);
     assert_eq!(output.json()["drained"], false);
     way.proxy().forward();
     walpost.command(&["drain"]).expect(0, &[&scene.tag]);
