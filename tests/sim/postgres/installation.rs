@@ -184,6 +184,8 @@ impl Postgres {
         self.give_up();
         (self.disk.installed.row, self.disk.installed.covered) = (Row::None, None);
         self.disk.installed.restored = None;
+        // Another cluster's position goes with the row.
+        self.disk.consistent = self.disk.consistent.min(Lsn::new(self.disk.end));
         // Without a row no publisher's epoch is found.
         self.disk.epoch += 1;
         self.was_lost = true;
