@@ -114,8 +114,8 @@ const LONG_ROUND_OF_BACKLOG: Duration = Duration::from_millis(250);
 /// The requests that a producer builds ahead for a broker: five in flight, and the next one.
 const REQUESTS_AHEAD: usize = 6;
 
-/// A change needs so many periods in a row. One slow period may be a connection being made, and two
-/// or three a broker's pause.
+/// Consecutive periods before the size changes. One slow period may be a new connection, and two or
+/// three may be a broker's pause.
 const PERIODS_TO_GROW: u32 = 2;
 const PERIODS_TO_SHRINK: u32 = 4;
 
