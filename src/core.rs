@@ -12,6 +12,7 @@
 //! | [`lane`] | a queue and a state for each destination |
 //! | [`sink`] | the contract with a broker, and its implementations |
 //! | [`ledger`] | the open rows, and the position that may be confirmed |
+//! | [`receipt`] | the names of delivered events, for exactly-once delivery |
 //! | [`record`] | the mapping of a row to a record |
 //! | [`wal`] | positions and the pgoutput protocol |
 //! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
@@ -25,6 +26,7 @@ pub mod lane;
 pub mod ledger;
 pub(crate) mod quiet;
 pub(crate) mod random;
+pub mod receipt;
 pub mod record;
 pub mod session;
 pub(crate) mod settings;

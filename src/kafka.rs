@@ -28,6 +28,6 @@ pub(crate) use self::{
     group_rights::may_join,
     metadata::{absent_brokers, answer, from_advertised, reaches},
     tools::Tools,
-    topic_id::{NoAnswer, may_write, topic_id},
+    topic_id::{NoAnswer, may_read, may_write, topic_id},
     topic_scan::{Next, Ranges, Scan},
 };

@@ -41,6 +41,7 @@ use crate::{
     core::{
         Now,
         dead_letter::copy::Copy,
+        receipt::{Found, Subject},
         sink::{ClosureKind, Sink},
     },
 };
@@ -95,6 +96,16 @@ pub trait SinkIo: Sized + Send + 'static {
         now: Now,
         on_copy_failure: OnFailure,
     ) -> anyhow::Result<(Self::Sink, Self)>;
+
+    /// For exactly-once delivery, before each stream: fences earlier publishers, and reads their
+    /// receipts in `topic`. The event must reach the sink before the stream begins.
+    fn read_receipts(
+        &mut self,
+        _topic: String,
+        _subject: Subject,
+    ) -> impl Future<Output = anyhow::Result<(Event<Self>, Found)>> + Send {
+        async { anyhow::bail!("only Kafka has transactions") }
+    }
 
     /// Starts a command of the sink. Its result, if it has one, comes as an event.
     fn execute(&mut self, sink: &Self::Sink, command: Command<Self>);

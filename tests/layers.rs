@@ -103,6 +103,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "lane",
             "sink",
             "ledger",
+            "receipt",
             "record",
             "wal",
         ],

@@ -98,6 +98,41 @@ planted! {
     /// `recover` reads only the slot, although that lacks rows.
     TrustSlot = "trust-slot",
 
+    /// Of exactly-once delivery: a new producer sends before a check has found the slot ours.
+    TrustNewProducer = "trust-new-producer",
+    /// Dead letters stay open although a receipt names them.
+    KeepReceiptedLetters = "keep-receipted-letters",
+    /// The receipts behind a doubt are used.
+    UseSomeReceipts = "use-some-receipts",
+    /// A doubt is not announced.
+    HideDoubt = "hide-doubt",
+    /// No empty receipt follows a doubt.
+    NoFirstReceipt = "no-first-receipt",
+    /// A position alone names an event.
+    NameWithoutTime = "name-without-time",
+    /// All rows before a named one are skipped.
+    SkipUnnamed = "skip-unnamed",
+    /// A transaction is committed before all its records are acknowledged.
+    CommitUnacknowledged = "commit-unacknowledged",
+    /// Records are durable before their commit.
+    DurableUncommitted = "durable-uncommitted",
+    /// The records of a failed commit are sent again.
+    RepeatFailedCommit = "repeat-failed-commit",
+    /// A producer goes on after a commit that may have been sent twice.
+    TrustSlowCommit = "trust-slow-commit",
+    /// A receipt's reach may be below that of the one before.
+    ReachFalls = "reach-falls",
+    /// A receipt's reach is that of its newest name.
+    ReachOfNames = "reach-of-names",
+    /// Receipts count in another cluster.
+    ScopeWithoutCluster = "scope-without-cluster",
+    /// Receipts count for other topics.
+    ScopeWithoutTopics = "scope-without-topics",
+    /// Receipts count after a backfill or a recovery.
+    ScopeWithoutGeneration = "scope-without-generation",
+    /// Receipts count although the mode was off since.
+    ScopeWithoutMode = "scope-without-mode",
+
     /// The first row after a change of the publication is lost.
     LoseAtChange = "lose-at-change", // Only on real servers.
 }

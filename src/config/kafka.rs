@@ -30,6 +30,14 @@ pub const PARTITIONER: &str = "murmur2_random";
 /// librdkafka's own default of `message.max.bytes`.
 pub const DEFAULT_MESSAGE_MAX_BYTES: u64 = 1_000_000;
 
+/// Replaces what a topic's name cannot have. Two databases may get one name, but a server's slots differ.
+pub(super) fn plain_name(database: &str) -> String {
+    database.replace(
+        |c: char| !c.is_ascii_alphanumeric() && !".-".contains(c),
+        "_",
+    )
+}
+
 /// In bytes, of the largest record that the client accepts.
 pub fn largest_record(kafka: &Kafka) -> u64 {
     let limit = kafka.properties.get("message.max.bytes");

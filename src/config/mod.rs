@@ -22,7 +22,7 @@ mod units;
 mod variables;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -108,6 +108,37 @@ impl Config {
     /// Returns the broker's name for messages.
     pub fn broker_title(&self) -> &'static str {
         self.rabbitmq.as_ref().map_or("Kafka", |_| "RabbitMQ")
+    }
+
+    pub fn receipts_topic(&self, database: &str) -> String {
+        let topic = self
+            .delivery
+            .receipts_topic
+            .replace("{slot}", &self.postgres.slot);
+        topic.replace("{database}", &kafka::plain_name(database))
+    }
+
+    /// Returns the id by which each publisher of the slot fences the one before.
+    pub fn transactional_id(&self, system_identifier: &str, database: &str) -> String {
+        let (database, slot) = (kafka::plain_name(database), &self.postgres.slot);
+        format!("walpost.{system_identifier}.{database}.{slot}")
+    }
+
+    /// Returns the settings that choose the topics, whatever the order and the names of the tables.
+    pub fn topic_rules(&self) -> Vec<String> {
+        let rules: BTreeSet<_> = self
+            .outbox
+            .iter()
+            .map(|it| {
+                [
+                    &it.topic,
+                    &it.topic_column,
+                    &it.topic_regex,
+                    &it.topic_replacement,
+                ]
+            })
+            .collect();
+        rules.into_iter().flatten().cloned().collect()
     }
 
     /// How long the table's rows stay after they were confirmed.
@@ -255,6 +286,9 @@ impl Default for Kafka {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Delivery {
+    pub guarantee: Guarantee,
+    /// Where exactly-once delivery keeps its receipts. May have `{database}` and `{slot}`.
+    pub receipts_topic: String,
     /// Rows read and not yet settled; at this many, reading pauses. At least 1.
     pub in_flight_rows: usize,
     /// Bytes of those rows; a larger row is sent alone. At least 1.
@@ -268,10 +302,25 @@ pub struct Delivery {
     pub shutdown_grace: Duration,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Guarantee {
+    AtLeastOnce,
+    ExactlyOnce,
+}
+
+impl Delivery {
+    pub fn is_exactly_once(&self) -> bool {
+        self.guarantee == Guarantee::ExactlyOnce
+    }
+}
+
 impl Default for Delivery {
     fn default() -> Self {
         // 20,000 was twice as fast as librdkafka's own 100,000 and needed 75 MB less.
         Delivery {
+            guarantee: Guarantee::AtLeastOnce,
+            receipts_topic: "walpost.receipts.{database}.{slot}".into(),
             in_flight_rows: 20_000,
             in_flight_bytes: 16 << 20,
             setup_retry_for: Duration::from_secs(300),

@@ -28,13 +28,14 @@ use crate::{
         dead_letter::{Context, DeadLetters, Dispatched, Hold, Stopped, row},
         lane::{Lane, LaneId, Lanes},
         ledger::{Ledger, Row, RowState, Seq},
+        receipt::Run,
         record::{
             giant::Conversion,
             row::{Origin, Unmappable},
         },
         settings::Settings,
         sink::{Backlog, ClosureKind, FailedAttempt, Fault, Offer, Report, Retry, Sink, Ticket},
-        wal::position::PgTime,
+        wal::position::{Lsn, PgTime},
     },
     fault,
 };
@@ -404,7 +405,7 @@ impl Dispatcher {
     pub fn dispatched(&self, sink: &impl Sink) -> Dispatched {
         Dispatched {
             cursor: self.cursor,
-            is_sink_ready: sink.is_ready(),
+            is_sink_ready: sink.is_working(),
         }
     }
 
@@ -446,6 +447,14 @@ impl Backlog for Context<'_> {
 
     fn is_needed(&self, lane: LaneId) -> bool {
         self.lanes[lane].is_needed()
+    }
+
+    fn name(&self, seq: Seq, generation: i32) -> Option<Run> {
+        self.ledger.row(seq)?.name(generation)
+    }
+
+    fn read_to(&self) -> Lsn {
+        self.ledger.read_up_to().commit
     }
 }
 

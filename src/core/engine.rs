@@ -29,6 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use tracing::{info, warn};
 
@@ -60,7 +61,7 @@ use crate::{
             table::{Reached, TableReader, TableRow},
         },
         settings::Settings,
-        sink::{Counters, Sink},
+        sink::{Counters, Notice, Sink},
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
 };
@@ -235,6 +236,13 @@ impl<S: Sink> Engine<S> {
         ledger.keep_settled(self.session.is_continued_by(&start));
         ledger.restart(start.confirmed, start.reserved);
         self.session.restart(now, &start);
+        if let Some(delivered) = start.delivered {
+            let letters = start.letters.as_ref();
+            ledger.skip_delivered(
+                delivered,
+                letters.map_or(Lsn::ZERO, |own| own.loaded.durable),
+            );
+        }
         self.stream
             .restart(start.tables, start.types, start.quiet_key);
         self.dispatcher.restart(lanes, &mut self.sink);
@@ -316,6 +324,11 @@ impl<S: Sink> Engine<S> {
         commands: &mut Vec<Command<S::Command>>,
     ) -> Result<Option<Lsn>, Failure> {
         commands.extend(self.copies.drain(..).map(Command::Copy));
+        match self.sink.take_notice() {
+            Some(Notice::HasFenced) => self.session.doubt_and_check(now),
+            Some(Notice::Broken(reason)) => return Err(Failure::Passing(anyhow!(reason))),
+            None => {}
+        }
         let may = self.session.begin_turn(now, &self.rows.ledger);
         if may.read {
             self.retry_pending_row(now)?;

@@ -17,6 +17,7 @@ pub use crate::core::wal::position::ConfirmedLsn;
 use crate::{
     base::faults::Planted,
     core::{
+        receipt::{Delivered, Run},
         record::{
             GIANT,
             giant::{Conversion, Converted},
@@ -148,6 +149,20 @@ impl Row {
         content as u64 + ROW_OVERHEAD
     }
 
+    /// Returns its name in a receipt. Rows of a table and resends have none.
+    pub fn name(&self, generation: i32) -> Option<Run> {
+        let position = self.position;
+        let place = match (&self.letter, self.origin) {
+            (Some(letter), _) => letter.place?,
+            (None, Origin::Stream) => LogPosition {
+                generation,
+                position,
+            },
+            (None, _) => return None,
+        };
+        Some(Run::of(place, self.committed_at, self.letter.is_some()))
+    }
+
     pub fn is_converting(&self) -> bool {
         self.giant.is_some() && self.converted().is_none()
     }
@@ -228,6 +243,8 @@ pub struct Ledger {
     transaction: Option<Transaction>,
     /// An earlier stream ended inside this transaction, with all of its rows up to the ordinal settled.
     settled: Option<Transaction>,
+    /// The rows that receipts name, until the stream has passed them.
+    delivered: Option<Box<Delivered>>,
     /// Boundaries below the slot's own position come from where the server starts to read.
     start: Lsn,
     boundary: Option<Lsn>,
@@ -260,6 +277,7 @@ impl Ledger {
             in_sink: 0,
             transaction: None,
             settled: None,
+            delivered: None,
             start: Lsn::ZERO,
             boundary: None,
             rows_to: None,
@@ -310,10 +328,24 @@ impl Ledger {
         self.settled = Some(open);
     }
 
+    /// After a restart: skips these rows, and no others. What became of the dead letters among them
+    /// was durable when the log stood at `durable`.
+    pub fn skip_delivered(&mut self, delivered: Delivered, durable: Lsn) {
+        // A standby that still has them open must not get a slot that has passed their receipts.
+        if delivered.has_letters() {
+            self.pass_letter(durable);
+        }
+        (self.settled, self.delivered) = (None, Some(Box::new(delivered)));
+    }
+
     /// The row counted last was settled in an earlier stream.
     pub fn was_settled(&self) -> bool {
-        match (&self.settled, &self.transaction) {
-            (Some(settled), Some(open)) => settled.is(open) && open.ordinal <= settled.ordinal,
+        match (&self.settled, &self.delivered, &self.transaction) {
+            (Some(settled), _, Some(open)) => settled.is(open) && open.ordinal <= settled.ordinal,
+            (_, Some(delivered), Some(open)) => {
+                let (commit, ordinal) = (open.commit_lsn, open.ordinal);
+                delivered.contains(Position { commit, ordinal }, open.committed_at)
+            }
             _ => false,
         }
     }
@@ -453,9 +485,17 @@ impl Ledger {
 
     fn reach(&mut self, boundary: Lsn) {
         self.receive(boundary);
+        if self.delivered.is_some() {
+            self.drop_passed_names(boundary);
+        }
         if boundary >= self.start {
             self.boundary = self.boundary.max(Some(boundary));
         }
+    }
+
+    #[cold]
+    fn drop_passed_names(&mut self, boundary: Lsn) {
+        self.delivered.take_if(|rows| rows.ends_before(boundary));
     }
 
     /// The broker has the row. `None` when it isn't open: settled before, or of an older stream.

@@ -51,6 +51,7 @@ use crate::{
         dead_letter::{Poison, messages::OwnDeadLetters},
         ledger::{Ledger, Seq},
         quiet,
+        receipt::Delivered,
         record::{relation::Types, row::Reread, today::Today},
         settings::Settings,
         wal::{
@@ -95,6 +96,8 @@ pub struct Start {
     pub table: Option<Requested>,
     /// The key in the messages of `walpost.quiet()`.
     pub quiet_key: Option<quiet::Key>,
+    /// The rows that receipts name; `None` unless delivery is exactly once.
+    pub delivered: Option<Delivered>,
 }
 
 /// What may keep a stop from settling all rows.
@@ -274,7 +277,7 @@ impl Session {
         }
     }
 
-    fn doubt_and_check(&mut self, now: Now) {
+    pub fn doubt_and_check(&mut self, now: Now) {
         self.lease.doubt(now.instant);
         self.checks.request();
     }

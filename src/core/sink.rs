@@ -7,7 +7,8 @@
 //! # Contract
 //!
 //! 1. Each accepted record gets exactly one of [`Report::Durable`], [`Report::Refused`] and
-//!    [`Report::Returned`], also after [`Sink::withdraw`] and [`Sink::restart`].
+//!    [`Report::Returned`], also after [`Sink::withdraw`] and [`Sink::restart`]. Records of a stream
+//!    that has ended need none once the broker has fenced their producer.
 //! 2. A refusal concerns the record itself, never its batch. If the sink cannot tell which record
 //!    was at fault, it returns them with `isolate`.
 //! 3. No record becomes visible before an earlier one of its lane and key that is refused, or that
@@ -29,7 +30,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 pub use crate::core::record::lane_id::LaneId;
-use crate::core::{clock::Now, ledger::Seq, record::mapper::Record};
+use crate::core::{
+    clock::Now, ledger::Seq, receipt::Run, record::mapper::Record, wal::position::Lsn,
+};
 
 /// How long a sink may keep deferring redeliveries after it has deferred one.
 pub const DEFERRED_FOR: Duration = Duration::from_secs(15);
@@ -49,6 +52,17 @@ pub trait Sink {
 
     /// Returns false while the sink takes no record for any lane.
     fn is_ready(&self) -> bool;
+
+    /// Returns whether the sink is ready, or only between two transactions.
+    fn is_working(&self) -> bool {
+        self.is_ready()
+    }
+
+    /// Returns what the session must learn. Called before each turn.
+    #[inline]
+    fn take_notice(&mut self) -> Option<Notice> {
+        None
+    }
 
     /// Returns false while every offer for this lane would fail, which saves mapping its first row.
     fn is_lane_ready(&self, lane: LaneId) -> bool;
@@ -130,6 +144,22 @@ pub trait Backlog {
     /// Returns whether rows or dead letters depend on the lane's state. The sink must check the
     /// destination of such a lane again and again until it is open.
     fn is_needed(&self, lane: LaneId) -> bool;
+
+    /// Returns the name of an open row in a receipt, if it has one.
+    fn name(&self, seq: Seq, generation: i32) -> Option<Run>;
+
+    /// Returns the position beyond which nothing was read.
+    fn read_to(&self) -> Lsn;
+}
+
+/// What a sink with transactions tells the session.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A new producer has fenced all others, perhaps that of a successor. A check must precede its
+    /// first record.
+    HasFenced,
+    /// It is unknown whether records are durable, so the stream must end.
+    Broken(String),
 }
 
 /// What accompanies an offered record.

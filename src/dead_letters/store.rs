@@ -7,6 +7,7 @@ mod find;
 mod giant;
 mod load;
 mod poll;
+mod receipted;
 mod regroup;
 mod remap;
 mod take;
@@ -31,6 +32,7 @@ pub use self::{
     giant::{Moved, STATEMENT_TIMEOUT},
     load::{Loading, load, load_page},
     poll::{Closed, opened, poll, retire},
+    receipted::resolve_receipted,
     remap::Remapping,
     take::take,
     write::write,

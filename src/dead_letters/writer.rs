@@ -278,6 +278,15 @@ impl Task {
         let is_write = matches!(request, Request::Write(_));
         let done = match request {
             Request::Load {
+                receipted: receipted @ Some(_),
+                ..
+            } => {
+                let mut runs = receipted.take().unwrap_or_default();
+                let resolved = store::resolve_receipted(client, owner, &mut runs).await;
+                *receipted = (!runs.is_empty()).then_some(runs);
+                resolved.map(|()| Step::Goes)
+            }
+            Request::Load {
                 confirmed,
                 repeats_to,
                 ..

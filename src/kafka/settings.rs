@@ -2,9 +2,12 @@
 
 use rdkafka::{ClientConfig, config::RDKafkaLogLevel};
 
-use crate::config::{
-    self,
-    kafka::{DEFAULT_MESSAGE_MAX_BYTES, PARTITIONER},
+use crate::{
+    config::{
+        self,
+        kafka::{DEFAULT_MESSAGE_MAX_BYTES, PARTITIONER},
+    },
+    core::sink::kafka::transaction::RETRY_BACKOFF,
 };
 
 /// A producer queue holds the headers too, which the ledger doesn't count.
@@ -43,6 +46,22 @@ pub fn main_producer(
         )
         .set("queue.buffering.max.kbytes", kilobytes.to_string());
     settings
+}
+
+/// Turns the settings of the main producer into those for exactly-once delivery.
+pub fn make_transactional(settings: &mut ClientConfig, id: &str) {
+    let backoff = RETRY_BACKOFF.as_millis().to_string();
+    settings
+        .set("transactional.id", id)
+        // The duration of a commit then shows whether its request was repeated.
+        .set("retry.backoff.ms", &backoff)
+        .set("retry.backoff.max.ms", backoff);
+    // librdkafka refuses a request that may outlast its transaction.
+    let millis = |name| settings.get(name)?.trim().parse::<u32>().ok();
+    let longest = millis("transaction.timeout.ms").unwrap_or(60_000);
+    if millis("socket.timeout.ms") > Some(longest) {
+        settings.set("socket.timeout.ms", longest.to_string());
+    }
 }
 
 /// Settings of the producer that sends one suspect at a time: a refusal there isn't fatal.

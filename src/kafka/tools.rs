@@ -54,7 +54,11 @@ impl Tools {
             false => " --replication-factor 3 --config min.insync.replicas=2",
         };
         let usual = format!(" --partitions 6{copies}");
-        let flags = self.new_topic.as_ref().unwrap_or(&usual);
+        self.create_with(topic, self.new_topic.as_ref().unwrap_or(&usual))
+    }
+
+    /// `flags`: each behind a blank.
+    pub fn create_with(&self, topic: &str, flags: &str) -> String {
         format!(
             "kafka-topics.sh {} --create --topic {topic}{flags}",
             self.connect
@@ -127,6 +131,17 @@ impl Tools {
     pub fn allow_group(&self, group: &str) -> String {
         let group = shell_quoted(group);
         self.acl(&format!("--operation Read --group {group}"))
+    }
+
+    /// What the publisher does with the topic of its receipts.
+    pub fn allow_receipts(&self, topic: &str) -> String {
+        self.acl(&format!(
+            "--operation Create --operation Write --operation Read --operation DescribeConfigs --topic {topic}"
+        ))
+    }
+
+    pub fn allow_transactions(&self, id: &str) -> String {
+        self.acl(&format!("--operation Write --transactional-id {id}"))
     }
 
     pub fn allow_idempotence(&self) -> String {

@@ -33,6 +33,7 @@ const NONE: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 struct Description {
     id: Option<String>,
     may_write: Option<bool>,
+    may_read: Option<bool>,
 }
 
 /// No broker answered in time, so a later request may get an answer.
@@ -58,10 +59,27 @@ pub fn may_write(
     topic: &str,
     timeout: Duration,
 ) -> Result<Option<bool>, NoAnswer> {
-    let Ok(name) = CString::new(topic) else {
-        return Ok(None);
-    };
-    Ok(describe(client, &name, true, timeout)?.may_write)
+    Ok(rights(client, topic, timeout)?.may_write)
+}
+
+/// The same for the right Read.
+pub fn may_read(
+    client: &Client<impl ClientContext>,
+    topic: &str,
+    timeout: Duration,
+) -> Result<Option<bool>, NoAnswer> {
+    Ok(rights(client, topic, timeout)?.may_read)
+}
+
+fn rights(
+    client: &Client<impl ClientContext>,
+    topic: &str,
+    timeout: Duration,
+) -> Result<Description, NoAnswer> {
+    match CString::new(topic) {
+        Ok(name) => describe(client, &name, true, timeout),
+        Err(_) => Ok(Description::default()),
+    }
 }
 
 fn describe(
@@ -131,9 +149,11 @@ unsafe fn read(event: *mut rd_kafka_event_t) -> Option<Description> {
         let rights =
             (!rights.is_null() && count > 0).then(|| std::slice::from_raw_parts(rights, count));
         let write = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_WRITE;
+        let read = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_READ;
         Some(Description {
             id: id.map(|id| id.to_string_lossy().into_owned()),
             may_write: rights.map(|rights| rights.contains(&write)),
+            may_read: rights.map(|rights| rights.contains(&read)),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Reads ranges of a topic's partitions for `find` and `audit`, without copying a record. It joins no group, commits no
+//! Reads ranges of a topic's partitions for `find`, `audit` and receipts, without copying a record. It joins no group, commits no
 //! offset and creates no topic. Its calls block.
 
 use std::{
@@ -143,6 +143,15 @@ impl Scan {
         let metadata = self.ask(|client, timeout| client.fetch_metadata(None, timeout))?;
         let topics = metadata.topics().iter();
         Ok(topics.map(|topic| topic.name().to_owned()).collect())
+    }
+
+    /// Returns the cluster's id, which comes with the metadata of any topic, even a missing one.
+    pub fn cluster_id(&mut self, topic: &str) -> anyhow::Result<String> {
+        let id = self.ask(|client, timeout| {
+            client.fetch_metadata(Some(topic), timeout)?;
+            Ok(client.client().fetch_cluster_id(timeout))
+        })?;
+        id.context("Kafka does not tell the id of its cluster")
     }
 
     /// Returns the offsets that each partition has now. A topic that does not exist has no partition.

@@ -28,6 +28,7 @@ use crate::{
             DeadLetters,
             messages::{Owner, Reply, Request, RequestError},
         },
+        receipt::{Delivered, Run, Subject},
         record::{
             relation::{Mapping, Relations, Types},
             today::Today,
@@ -66,6 +67,10 @@ pub struct Driver<Io: SinkIo> {
     /// The highest position that the last stream may have confirmed.
     confirmed: Lsn,
     undecodable: Option<Undecodable>,
+    /// What [`Driver::read_receipts`] has left for the next stream: its producer, and the dead letters
+    /// to resolve. A start that fails leaves them to be replaced.
+    started: Option<sink::Event<Io>>,
+    receipted: Option<Vec<Run>>,
 }
 
 impl<Io: SinkIo> Driver<Io> {
@@ -102,6 +107,8 @@ impl<Io: SinkIo> Driver<Io> {
             contact: JoinSet::new(),
             confirmed: Lsn::ZERO,
             undecodable: None,
+            started: None,
+            receipted: None,
             config,
         })
     }
@@ -130,7 +137,11 @@ impl<Io: SinkIo> Driver<Io> {
         monitor.discard_check().await?;
         self.io.resume().await;
         let now = clock();
-        self.observer.begin(self.engine.ledger(), now);
+        match self.started.take() {
+            Some(event) => self.on_sink_event(now, event),
+            None => self.observer.count_repeats(self.engine.ledger()),
+        }
+        self.observer.begin(now);
         self.engine.set_records_spans(spans::is_on());
         self.engine.begin(now, start);
         let result = self.run_loop(&mut source, Some(monitor), shutdown).await;
@@ -333,6 +344,31 @@ impl<Io: SinkIo> Driver<Io> {
         self.handle(Event::Letters(Box::new(reply)))
     }
 
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Fences earlier publishers in the sink, and returns the rows that they have delivered.
+    /// [`Driver::load_letters`] must follow, which shows that no later publisher was fenced.
+    pub async fn read_receipts(
+        &mut self,
+        topic: String,
+        subject: Subject,
+    ) -> Result<Delivered, Failure> {
+        if let Some(unused) = self.started.take() {
+            // Dropping a client waits for its threads.
+            tokio::task::spawn_blocking(move || drop(unused));
+        }
+        let start = subject.start;
+        let read = self.io.read_receipts(topic.clone(), subject).await;
+        let (event, found) = read.map_err(|error| {
+            Failure::Passing(error.context("cannot start exactly-once delivery"))
+        })?;
+        self.observer.on_receipts(&topic, start, &found);
+        (self.started, self.receipted) = (Some(event), Some(found.letters));
+        Ok(found.delivered)
+    }
+
     /// Loads the dead letters that matter to rows from `confirmed` on. Up to `repeats_to`, the
     /// stream repeats rows that a backfill has published. Those of another configuration are first
     /// mapped again, which needs the tables' columns.
@@ -346,6 +382,7 @@ impl<Io: SinkIo> Driver<Io> {
         let mut relations = Box::new(Relations::new(mappings(&self.config)?));
         relations.restart(tables, types);
         let request = Request::Load {
+            receipted: self.receipted.take(),
             relations,
             confirmed,
             repeats_to,

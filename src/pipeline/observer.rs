@@ -24,6 +24,7 @@ use crate::{
         dispatch::{Delivered, Outcome},
         lane::{LaneId, Lanes},
         ledger::{ConfirmedLsn, Ledger, Seq},
+        receipt::Found,
         sink::{Class, FailedAttempt, Sink},
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
@@ -105,11 +106,29 @@ impl Observer {
         ContactReport::begin(self.state.clone(), address)
     }
 
-    /// Starts a stream. `ledger` still has the rows of the last one: those in the sink, and those
-    /// settled before an older row, are sent again.
-    pub fn begin(&mut self, ledger: &Ledger, now: Now) {
+    /// Counts the rows of the last stream that the next one sends again: those in the sink, and those
+    /// settled before an older row.
+    pub fn count_repeats(&self, ledger: &Ledger) {
         let repeated = ledger.in_sink() as u64 + ledger.settled_early();
         self.metrics.add_possible_duplicates(repeated);
+    }
+
+    /// Announces what the receipts say about the events from `start` on.
+    pub fn on_receipts(&self, topic: &str, start: Lsn, found: &Found) {
+        match found.doubt {
+            Some(doubt) => warn!(
+                topic,
+                "events since {start} may arrive twice, because {doubt}"
+            ),
+            None => info!(
+                topic,
+                skipped = found.delivered.events(),
+                "receipts read; delivery is exactly once"
+            ),
+        }
+    }
+
+    pub fn begin(&mut self, now: Now) {
         self.state.lock().stream = Some(Streaming::begin(now.instant));
         (self.record_rate, self.wal_rate) = Default::default();
         self.confirmed = None;

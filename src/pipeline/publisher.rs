@@ -13,6 +13,7 @@
 mod backfill;
 mod explain;
 mod halt;
+mod receipts;
 mod server;
 mod slot;
 mod standby;
@@ -132,7 +133,8 @@ impl<Io: SinkIo> Publisher<Io> {
         let connected = take_over::connect(slot, halts, receive_timeout).await?;
         // Before the locks, so that a standby reports whether it could publish.
         self.driver.contact_brokers();
-        let owned = take_over::acquire(slot, halts, connected).await?;
+        let is_exactly_once = self.config.delivery.is_exactly_once();
+        let owned = take_over::acquire(slot, halts, connected, is_exactly_once).await?;
         if owned.facts.to_publish().is_some() {
             slot.set_last_server(owned.server());
             return Ok(Work::Backfill(Box::new(owned)));

@@ -140,6 +140,7 @@ fn start(shape: &Arc<Shape>) -> Start {
         pid: 0,
         wal_sender_timeout: None,
         quiet_key: None,
+        delivered: None,
         table: Some(Requested {
             shape: shape.clone(),
             reason: Reread::Replay,

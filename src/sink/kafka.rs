@@ -13,7 +13,9 @@ mod newest;
 mod poller;
 pub mod producer;
 mod profile;
+mod receipts;
 mod throttle;
 mod topic_limits;
+mod transactions;
 
 pub use self::io::KafkaIo;

@@ -175,6 +175,14 @@ impl Entries {
 }
 
 impl Backlog for Entries {
+    fn name(&self, _: Seq, _: i32) -> Option<walpost::core::receipt::Run> {
+        None
+    }
+
+    fn read_to(&self) -> walpost::core::wal::position::Lsn {
+        Default::default()
+    }
+
     fn open_rows(&self) -> usize {
         self.0.iter().filter(|entry| entry.is_open()).count()
     }

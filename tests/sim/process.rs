@@ -625,6 +625,7 @@ impl Process {
             wal_sender_timeout: Some(outside.setup.timeout()),
             table: None,
             quiet_key: None,
+            delivered: None,
         }
     }
 
@@ -985,6 +986,7 @@ impl Process {
                     outside.kafka.borrow_mut().end(&producer)
                 }
                 kafka::Command::AskTopics(topics) => self.topics = Some(topics),
+                kafka::Command::Transaction(step) => unreachable!("{step:?}"),
                 kafka::Command::AskLimits(topics) => self.limits = Some(topics),
             },
         }

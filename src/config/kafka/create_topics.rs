@@ -29,6 +29,32 @@ impl CreateTopics {
     pub const MAX_PARTITIONS: i32 = 100_000;
     pub const MAX_REPLICAS: i32 = 10_000;
 
+    /// Returns the rules for the receipts' topic in a cluster of so many brokers. Every event waits
+    /// for that topic, so it does not get a default of one replica where three are possible.
+    pub fn for_receipts(kafka: &Kafka, brokers: usize) -> Self {
+        let configured = kafka
+            .create_topics
+            .as_ref()
+            .and_then(|rules| rules.replicas);
+        let replicas = configured.or((brokers >= 3).then_some(3));
+        let config = [
+            ("cleanup.policy", "delete"),
+            // Kafka's own defaults, which a cluster may have lowered.
+            ("max.message.bytes", "1048588"),
+            ("retention.ms", "604800000"),
+        ];
+        let in_sync = (replicas >= Some(3)).then_some(("min.insync.replicas", "2"));
+        let config = config.into_iter().chain(in_sync);
+        CreateTopics {
+            partitions: Some(1),
+            replicas,
+            config: config
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            limit: 1,
+        }
+    }
+
     /// Returns the flags with which `kafka-topics.sh` creates such a topic, each behind a blank.
     pub fn as_flags(&self) -> String {
         let partitions = self.partitions.map(|n| format!(" --partitions {n}"));

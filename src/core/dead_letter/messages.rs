@@ -12,6 +12,7 @@ use super::{
 };
 pub use crate::core::sink::{Class, Fault};
 use crate::core::{
+    receipt::Run,
     record::{
         relation::Relations,
         row::{Origin, Reread},
@@ -25,8 +26,10 @@ use crate::core::{
 pub enum Request {
     /// Loads what the publisher needs before it streams from `confirmed`. Up to `repeats_to` the stream
     /// repeats rows that were read from a table. First maps the dead letters of other configurations
-    /// again, by `relations`.
+    /// again, by `relations`. Before all that it resolves those that are `receipted`, which fails unless
+    /// the epoch is ours.
     Load {
+        receipted: Option<Vec<Run>>,
         relations: Box<Relations>,
         confirmed: Lsn,
         repeats_to: Option<Lsn>,

@@ -323,6 +323,7 @@ impl Run {
                     let answers = questions.iter().map(|q| (q.lane, Some(answer.clone())));
                     self.handle(Event::Topics(answers.collect()));
                 }
+                Command::Transaction(step) => unreachable!("{step:?}"),
                 Command::AskLimits(topics) => {
                     let unknown = |(lane, _)| (lane, TopicSettings::unknown());
                     self.handle(Event::Limits(topics.into_iter().map(unknown).collect()));

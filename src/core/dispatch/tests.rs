@@ -265,6 +265,7 @@ impl Run {
                 Command::MakeProducer { .. } => self.pending.wants_main = true,
                 Command::EndProducer(source, _) => self.ended.push(source),
                 Command::AskTopics(questions) => self.pending.topics = questions,
+                Command::Transaction(step) => unreachable!("{step:?}"),
                 Command::AskLimits(topics) => {
                     self.pending.limits = topics.iter().map(|(lane, _)| *lane).collect();
                 }

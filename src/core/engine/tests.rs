@@ -200,6 +200,7 @@ impl Run {
             wal_sender_timeout: None,
             table: None,
             quiet_key: None,
+            delivered: None,
         }
     }
 
@@ -330,6 +331,7 @@ impl Run {
                 let answer = |topic: TopicQuestion| (topic.lane, Some(answer.clone()));
                 kafka::Event::Topics(topics.into_iter().map(answer).collect())
             }
+            kafka::Command::Transaction(step) => unreachable!("{step:?}"),
             kafka::Command::AskLimits(topics) => {
                 let answer = |(lane, _)| (lane, TopicSettings::unknown());
                 kafka::Event::Limits(topics.into_iter().map(answer).collect())

@@ -7,6 +7,9 @@
 //! survives a refusal. Only a record that fails there is reported as refused. The main producer may
 //! be a [`pool`] of several.
 //!
+//! For exactly-once delivery the main producer is a single one with [`transaction`]s. It also carries
+//! the probes, so each refusal ends it.
+//!
 //! # Invariants
 //!
 //! - At most one main producer exists. The next one is made after the last one has reported every
@@ -38,6 +41,7 @@ mod producers;
 mod staging;
 mod topic;
 pub mod topic_settings;
+pub mod transaction;
 
 use std::time::{Duration, Instant};
 
@@ -56,6 +60,7 @@ use self::{
     staging::Staging,
     topic::Topic,
     topic_settings::TopicSettings,
+    transaction::{News, SENT_ONCE, Step, Transactions},
 };
 pub use self::{
     metadata::TopicQuestion,
@@ -63,11 +68,11 @@ pub use self::{
     topic::{Answer, TRIAL_AFTER, TopicState},
 };
 use super::{
-    Backlog, Class, Counters, FailedAttempt, Fault, LaneId, Offer, Report, Retry, Sink, Stall,
-    Status, Ticket,
+    Backlog, Class, Counters, FailedAttempt, Fault, LaneId, Notice, Offer, Report, Retry, Sink,
+    Stall, Status, Ticket,
 };
 use crate::{
-    core::{clock::Now, random::Random, record::mapper::Record},
+    core::{clock::Now, random::Random, receipt::Chain, record::mapper::Record},
     fault,
 };
 
@@ -102,6 +107,7 @@ pub enum Event<P> {
     Reached(bool),
     /// The answers to [`Command::AskLimits`].
     Limits(Vec<(LaneId, TopicSettings)>),
+    Transaction(Box<News<P>>),
 }
 
 pub enum Command<P> {
@@ -118,10 +124,13 @@ pub enum Command<P> {
     AskTopics(Vec<TopicQuestion>),
     /// Fetch the settings of these topics.
     AskLimits(Vec<(LaneId, String)>),
+    Transaction(Step),
 }
 
 pub struct KafkaSink<P> {
     producers: Producers<P>,
+    /// Exists from the first [`News::Started`] on.
+    transactions: Option<Box<Transactions>>,
     /// One for each lane, by its index.
     topics: Vec<Topic>,
     in_flight: InFlight,
@@ -147,6 +156,7 @@ impl<P: Enqueue> KafkaSink<P> {
     pub fn new(now: Now, settings: Settings, main: P, probe: P, seed: u64) -> Self {
         KafkaSink {
             producers: Producers::new(now.instant, main, probe),
+            transactions: None,
             topics: Vec::new(),
             in_flight: InFlight::default(),
             staging: Staging::default(),
@@ -179,6 +189,15 @@ impl<P: Enqueue> KafkaSink<P> {
         self.producers.iter()
     }
 
+    /// Returns the producer that carries a record of this source.
+    #[inline]
+    fn carrier(&self, source: Source) -> Source {
+        match self.transactions {
+            Some(_) => Source::Main,
+            None => source,
+        }
+    }
+
     /// Chooses the producer and the partition of a record, or returns why it cannot be sent now.
     fn route(
         &mut self,
@@ -204,7 +223,11 @@ impl<P: Enqueue> KafkaSink<P> {
         }
         let partition =
             fixed.unwrap_or_else(|| topic.choose_partition(now, self.partitioner.linger));
-        if source == Source::Probe && self.producers.is_probe_ending() {
+        let takes_probes = || match &self.transactions {
+            Some(transactions) => transactions.takes_suspects(now),
+            None => !self.producers.is_probe_ending(),
+        };
+        if source == Source::Probe && !takes_probes() {
             return Err(Offer::LaneBusy);
         }
         // An operator may have raised the limit before replaying the dead letter.
@@ -269,11 +292,12 @@ impl<P: Enqueue> KafkaSink<P> {
             giant_payload,
             ..
         } = ticket;
+        let carrier = self.carrier(Source::Probe);
         if let Err(code) = self
             .producers
-            .enqueue(Source::Probe, 0, record, giant_payload, seq)
+            .enqueue(carrier, 0, record, giant_payload, seq)
         {
-            return Err(self.on_not_enqueued(now, lane, Source::Probe, record, code));
+            return Err(self.on_not_enqueued(now, lane, carrier, record, code));
         }
         self.topics[lane.index()].on_probe_sent(now, partition, record, ticket);
         Ok(())
@@ -281,7 +305,7 @@ impl<P: Enqueue> KafkaSink<P> {
 
     /// Gives the main producer the staged records that are due, or returns them if it ends.
     fn release_staged(&mut self, now: Instant, reports: &mut Vec<Report>) {
-        if !self.is_ready() {
+        if !self.is_working() {
             self.staging.purge();
         } else if self.may_send {
             self.staging.release(now, |lane, partition, record, seq| {
@@ -346,9 +370,19 @@ impl<P: Enqueue> KafkaSink<P> {
         }
     }
 
-    fn on_delivery(&mut self, now: Instant, settled: Settled, reports: &mut Vec<Report>) {
+    fn on_delivery(&mut self, now: Instant, mut settled: Settled, reports: &mut Vec<Report>) {
+        let carrier = settled.source;
+        if self.transactions.is_some() {
+            // The producer of an earlier stream is fenced, and the receipts have told its outcome.
+            let Some(lane) = self.in_flight.lane_of(settled.seq) else {
+                return;
+            };
+            if self.topics[lane.index()].is_probing() {
+                settled.source = Source::Probe;
+            }
+        }
         let Settled { source, seq, .. } = settled;
-        self.producers.on_report(source);
+        self.producers.on_report(carrier);
         let (lane, is_stale) = self.in_flight.remove(seq);
         let topic = &mut self.topics[lane.index()];
         let probe = topic.on_report(now, settled);
@@ -373,7 +407,10 @@ impl<P: Enqueue> KafkaSink<P> {
                     self.producers.reset_backoff();
                     self.health.on_success();
                 }
-                reports.push(Report::Durable(seq));
+                match &mut self.transactions {
+                    Some(transactions) => transactions.on_acknowledged(now, seq),
+                    None => reports.push(Report::Durable(seq)),
+                }
             }
             Outcome::Failed(_) if fault!(DropOutcome) => {
                 reports.push(Report::Durable(seq));
@@ -412,10 +449,14 @@ impl<P: Enqueue> KafkaSink<P> {
             seq,
             code: P::code_name(code),
             is_outage: code.is_uncertain(),
-            may_have_arrived: code.is_uncertain(),
+            may_have_arrived: code.is_uncertain() && self.transactions.is_none(),
         })));
         let topic = &mut self.topics[lane.index()];
-        if class == Class::Setup {
+        // A transaction with a denied topic fails without blaming any, so each is asked about again.
+        let is_unexplained = self.transactions.is_some()
+            && class == Class::Transient
+            && topic.state() == TopicState::Open;
+        if class == Class::Setup || is_unexplained {
             topic.close(now, TopicState::after(code));
             reports.push(inferred_state(lane, topic));
         }
@@ -424,6 +465,15 @@ impl<P: Enqueue> KafkaSink<P> {
         }
         if settled.source == Source::Probe {
             let fault = probe.and_then(|probe| topic.judge(now, probe, settled.partition, code));
+            let mut retry = Retry::First;
+            if let Some(transactions) = &mut self.transactions {
+                retry = Retry::AfterRewind;
+                self.producers.abandon_main();
+                if fault.is_some() {
+                    transactions.on_refused();
+                    self.producers.reset_backoff();
+                }
+            }
             return reports.push(match fault {
                 Some(fault) => Report::Refused {
                     seq,
@@ -432,7 +482,7 @@ impl<P: Enqueue> KafkaSink<P> {
                 },
                 None => Report::Returned {
                     seq,
-                    retry: Retry::First,
+                    retry,
                     isolate: class != Class::Setup,
                 },
             });
@@ -453,7 +503,7 @@ impl<P: Enqueue> KafkaSink<P> {
         });
     }
 
-    fn install_main(&mut self, main: P, rows: usize) {
+    fn install_main(&mut self, now: Instant, main: P, rows: usize) {
         if self.health.trouble().is_none() && !self.producers.is_retiring() {
             info!(
                 rows,
@@ -466,6 +516,69 @@ impl<P: Enqueue> KafkaSink<P> {
         self.batch_size.on_new_producer();
         self.turns = Turns::default();
         self.topics.iter_mut().for_each(Topic::on_new_producer);
+        if let Some(transactions) = &mut self.transactions {
+            transactions.on_new_producer(now);
+            self.requests.hurry(now);
+        }
+    }
+
+    /// Forgets all records of the last stream. [`Sink::restart`] follows before the next poll.
+    fn start_transactions(&mut self, now: Instant, main: P, chain: Chain) {
+        self.transactions = Some(Box::new(Transactions::new(now, chain, main.largest())));
+        if let Some(old) = self.producers.supersede_main(main) {
+            self.commands.push(Command::EndProducer(Source::Main, old));
+        }
+        self.staging = Staging::default();
+        self.in_flight.forget_all();
+        self.batch_size.reset();
+        self.topics.iter_mut().for_each(|it| it.on_fenced(now));
+        self.requests.hurry(now);
+    }
+
+    fn on_transaction(&mut self, now: Instant, news: News<P>, reports: &mut Vec<Report>) {
+        match (news, &mut self.transactions) {
+            (News::Started(main, chain), _) => self.start_transactions(now, main, chain),
+            (_, None) => unreachable!("no transaction was begun"),
+            (News::Rested, Some(transactions)) => transactions.on_rested(),
+            (News::Committed(Ok(took)), Some(transactions)) => {
+                let rest = transactions.on_committed(now, reports);
+                self.commands.extend(rest.map(Command::Transaction));
+                self.health.on_success();
+                if took > SENT_ONCE && !fault!(TrustSlowCommit) {
+                    self.producers.retire_main();
+                }
+            }
+            (News::Committed(Err(reason)), Some(transactions)) => {
+                transactions.on_commit_failed(format!("kafka did not confirm a commit: {reason}"));
+                self.producers.abandon_main();
+            }
+        }
+    }
+
+    fn poll_transaction(&mut self, backlog: &impl Backlog, reports: &mut Vec<Report>) {
+        let Some(transactions) = &mut self.transactions else {
+            return;
+        };
+        if self.producers.main().is_some() {
+            let commit = transactions.next_commit(backlog, reports);
+            self.commands.extend(commit.map(Command::Transaction));
+        } else if self.may_send && transactions.request_producer() {
+            // Without the lease it might fence the producer of a successor.
+            self.make_producer(Source::Main);
+        }
+    }
+
+    fn time_transaction(&mut self, now: Instant) {
+        let Some(transactions) = &self.transactions else {
+            return;
+        };
+        if transactions.is_overdue(now) {
+            self.producers.abandon_main();
+        }
+        if transactions.is_commit_stalled(now) && self.health.trouble().is_none() {
+            let reason = "its coordinator or the receipts' topic does not answer";
+            self.health.on_trouble(now, Trouble::SlowCommit, reason);
+        }
     }
 
     fn on_client(&mut self, now: Instant, report: ClientReport) {
@@ -540,6 +653,9 @@ impl<P: Enqueue> KafkaSink<P> {
 
     /// Ends the main producer if smaller batches are needed, and replaces those that have ended.
     fn renew_producers(&mut self, now: Instant, reports: &mut Vec<Report>) {
+        if self.transactions.as_ref().is_some_and(|it| !it.may_abort()) {
+            return;
+        }
         if self.batch_size.has_many_oversized()
             && self.producers.is_drained()
             && self.halve_batches()
@@ -562,7 +678,14 @@ impl<P: Enqueue> KafkaSink<P> {
         }
         self.counters.restarts += u64::from(!self.producers.is_retiring());
         self.commands.push(Command::EndProducer(Source::Main, old));
-        self.make_producer(Source::Main);
+        self.on_no_producer(Source::Main, reports);
+    }
+
+    fn on_no_producer(&mut self, source: Source, reports: &mut Vec<Report>) {
+        match (source, &mut self.transactions) {
+            (Source::Main, Some(transactions)) => transactions.abort(reports),
+            _ => self.make_producer(source),
+        }
     }
 
     /// Replaces the main producer by a pool of a better size. All topics wait for a replacement, so
@@ -620,7 +743,19 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
     }
 
     fn is_ready(&self) -> bool {
+        self.is_working()
+            && self
+                .transactions
+                .as_ref()
+                .is_none_or(|it| it.takes_records())
+    }
+
+    fn is_working(&self) -> bool {
         self.main().is_some()
+    }
+
+    fn take_notice(&mut self) -> Option<Notice> {
+        self.transactions.as_mut()?.take_notice()
     }
 
     fn is_lane_ready(&self, lane: LaneId) -> bool {
@@ -640,7 +775,10 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
                 Source::Main => self.send(now.instant, partition, record, ticket)?,
                 Source::Probe => self.send_probe(now.instant, partition, record, ticket)?,
             }
-            self.producers.on_accepted(source);
+            self.producers.on_accepted(self.carrier(source));
+            if let Some(transactions) = &mut self.transactions {
+                transactions.on_accepted(now.instant, source == Source::Probe);
+            }
             Ok(())
         });
         if let Err(offer) = sent {
@@ -667,16 +805,17 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             Event::Delivery(settled) => self.on_delivery(now, settled, reports),
             Event::Producer(source, made) => match (*made, source) {
                 (Ok(main), Source::Main) => {
-                    self.install_main(main, backlog.open_rows());
+                    self.install_main(now, main, backlog.open_rows());
                     reports.push(Report::Rewind);
                 }
                 (Ok(probe), Source::Probe) => self.producers.install_probe(probe),
                 (Err(error), _) => {
                     let reason = format!("{error:#}");
                     self.health.on_trouble(now, Trouble::NoProducer, &reason);
-                    self.make_producer(source);
+                    self.on_no_producer(source, reports);
                 }
             },
+            Event::Transaction(news) => self.on_transaction(now, *news, reports),
             Event::Client(report) => self.on_client(now, report),
             // A refused login alone replaces no client: a new one would be refused too, and one
             // broker's trouble would disturb the records of the others.
@@ -711,6 +850,8 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             self.pool_size.on_backlog();
         }
         if !self.has_linger {
+            // No record can join the burst of a closed transaction.
+            let lag = if self.is_ready() { lag } else { Duration::ZERO };
             self.staging.set_lag(lag);
         }
     }
@@ -725,14 +866,19 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         let now = now.instant;
         self.release_staged(now, reports);
         self.renew_producers(now, reports);
+        self.poll_transaction(backlog, reports);
         commands.append(&mut self.commands);
-        let (is_ready, has_trouble) = (self.is_ready(), self.health.trouble().is_some());
+        let (is_working, has_trouble) = (self.is_working(), self.health.trouble().is_some());
         let (requests, topics) = (&mut self.requests, &self.topics);
-        let lookup = is_ready.then(|| requests.next_lookup(now, topics, backlog, has_trouble));
+        let mut lookup = is_working
+            .then(|| requests.next_lookup(now, topics, backlog, has_trouble))
+            .flatten();
+        for question in lookup.iter_mut().flatten() {
+            question.needs_right = self.transactions.is_some();
+        }
         // Refreshes go on during a drain: only metadata ends a request to a silent broker early.
-        let questions = lookup
-            .flatten()
-            .or_else(|| requests.next_refresh(now, topics, self.partitioner.refresh));
+        let questions =
+            lookup.or_else(|| requests.next_refresh(now, topics, self.partitioner.refresh));
         commands.extend(questions.map(Command::AskTopics));
         let topics = self.requests.next_settings(&mut self.topics);
         commands.extend(topics.map(Command::AskLimits));
@@ -751,14 +897,19 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             // The topic that refused larger batches may take them by now.
             self.batch_size.reset();
         }
-        self.resize_pool(now.instant);
+        match self.transactions {
+            Some(_) => self.time_transaction(now.instant),
+            None => self.resize_pool(now.instant),
+        }
         if self.producers.purge_again(now.instant) {
             let mut is_overdue = false;
             for topic in &mut self.topics {
                 is_overdue |= topic.expire_probe(now.instant, self.health.is_down());
             }
-            if is_overdue {
-                self.probe().purge_queue();
+            match self.carrier(Source::Probe) {
+                _ if !is_overdue => {}
+                Source::Probe => self.probe().purge_queue(),
+                Source::Main => self.producers.abandon_main(),
             }
         }
         if let Some(records) = self.producers.take_slow_drain(now.instant) {

@@ -163,7 +163,7 @@ fn resolved(write: &Write) -> Option<i64> {
 
 /// Also deletes the values of unmapped columns. Column `payload` has the giant values of `raw`.
 /// Failed resends of the event are closed, because a later replay would put it behind newer events.
-fn resolve() -> &'static str {
+pub(super) fn resolve() -> &'static str {
     statement!(
         "WITH sent AS (UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1,
           former_topic = NULL, former_key = NULL,

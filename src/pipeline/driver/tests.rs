@@ -93,6 +93,7 @@ fn start(epoch: i64) -> Start {
         wal_sender_timeout: None,
         table: None,
         quiet_key: None,
+        delivered: None,
     }
 }
 

@@ -50,7 +50,7 @@ fn a_failed_attempt_counts_as_a_failure_only_in_an_outage() {
 #[tokio::test]
 async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
     let (mut observer, mut ledger, now) = (observer(), ledger(), clock());
-    observer.begin(&ledger, now);
+    observer.begin(now);
     let content = Content::Tuple {
         shape: shape_of("stop").0,
         tuple: tuple("order", Some("k"), "1").into(),
@@ -91,7 +91,7 @@ fn rows_that_were_published_before_an_older_one_are_repeats_of_the_next_stream()
     for seq in published {
         ledger.settle(seq);
     }
-    observer.begin(&ledger, clock());
+    observer.count_repeats(&ledger);
     assert_eq!(
         samples(&observer, "walpost_duplicates_possible_total"),
         [" 2"]
@@ -104,7 +104,7 @@ async fn rates_begin_and_end_with_their_stream() {
     // This process was a standby for an hour.
     let began = Instant::now() - Duration::from_secs(3600);
     (observer.record_rate, observer.wal_rate) = (Rate::since(began), Rate::since(began));
-    observer.begin(&ledger(), clock());
+    observer.begin(clock());
     for rate in [&mut observer.record_rate, &mut observer.wal_rate] {
         rate.count(1_000_000);
         let rate = rate.per_second();

@@ -7,6 +7,7 @@ use anyhow::anyhow;
 use tracing::info;
 
 use super::{
+    receipts,
     slot::Slot,
     take_over::{IDLE_TIMEOUT, Owned},
 };
@@ -92,6 +93,7 @@ impl Backfills {
                 timeline: facts.server.timeline,
                 generation: work.generation,
             };
+            let delivered = receipts::read(slot, driver, &facts, &owner, owned.confirmed).await?;
             let schema = self.limit.bound(async {
                 let client = selection.reader().client();
                 Ok((
@@ -103,9 +105,9 @@ impl Backfills {
             let letters = driver
                 .load_letters(owner, Lsn::ZERO, Some(Lsn::ZERO), schema.clone())
                 .await?;
-            Ok::<_, Failure>((selection, work, from, letters, schema))
+            Ok::<_, Failure>((selection, work, from, letters, delivered, schema))
         };
-        let (selection, mut work, from, letters, (tables, types)) = tokio::select! {
+        let (selection, mut work, from, letters, delivered, (tables, types)) = tokio::select! {
             biased;
             () = shutdown.requested.cancelled() => return Ok(()),
             lost = locks.lost() => return Err(lost),
@@ -123,6 +125,7 @@ impl Backfills {
             pid,
             wal_sender_timeout: Some(IDLE_TIMEOUT),
             quiet_key: None,
+            delivered,
             table: Some(Requested {
                 shape: selection.reader().shape().clone(),
                 reason: work.reason,

@@ -142,10 +142,16 @@ impl Slot {
     }
 
     /// Starts a new epoch, which fences earlier publishers. The caller holds the locks.
-    pub async fn take_over(&mut self, facts: &SlotFacts, confirmed: Lsn) -> Result<(), Failure> {
+    pub async fn take_over(
+        &mut self,
+        facts: &SlotFacts,
+        confirmed: Lsn,
+        is_exactly_once: bool,
+    ) -> Result<(), Failure> {
         let last_epoch = facts.record.as_ref().and_then(|record| record.epoch);
         let claim = Claim {
             stands: confirmed,
+            is_exactly_once,
             after: last_epoch.unwrap_or_default(),
             outboxes: outboxes::as_json(facts, &self.names),
             takes_messages: self.mappings.iter().any(|mapping| mapping.messages),

@@ -16,6 +16,7 @@ use tracing::warn;
 
 use super::{
     halt::{self, Halts},
+    receipts,
     server::ServerId,
     slot::Slot,
     standby,
@@ -99,6 +100,7 @@ pub async fn acquire(
     slot: &mut Slot,
     halts: &Halts,
     connected: Connected,
+    is_exactly_once: bool,
 ) -> Result<Owned, Failure> {
     let mut session = connected.session;
     standby::take_locks(slot, &mut session, connected.table_oids).await?;
@@ -116,8 +118,8 @@ pub async fn acquire(
         .start()
         .context("the slot has no position")
         .map_err(Failure::Passing)?;
-    slot.take_over(&facts, confirmed).await?;
-    if let Some(warning) = behind_record(&facts, slot.names()) {
+    slot.take_over(&facts, confirmed, is_exactly_once).await?;
+    if let Some(warning) = behind_record(&facts, slot.names(), is_exactly_once) {
         warn!("{warning}");
     }
     halt::lift_recorded(slot, &facts).await?;
@@ -160,6 +162,8 @@ pub async fn start_stream(
             .and_then(|record| record.generation)
             .unwrap_or_default(),
     };
+    let delivered = receipts::read(slot, driver, &facts, &owner, confirmed);
+    let delivered = keep_alive_during(&mut session, delivered).await?;
     let schema = stream_schema::read(&mut session, &facts).await?;
     let letters = driver.load_letters(owner, confirmed, facts.repeats_to(), schema.clone());
     let letters = keep_alive_during(&mut session, letters).await?;
@@ -181,6 +185,7 @@ pub async fn start_stream(
         pid: session.pid(),
         wal_sender_timeout,
         table: None,
+        delivered,
         quiet_key: record.and_then(|record| record.quiet_key.clone()),
     };
     Ok((session, start))

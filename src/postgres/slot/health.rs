@@ -679,7 +679,7 @@ pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<Problem> {
 const FAR_BEHIND: u64 = 16 << 20;
 
 /// A warning at start: the slot stands before the position that walpost recorded as confirmed.
-pub fn behind_record(facts: &SlotFacts, names: &Names) -> Option<String> {
+pub fn behind_record(facts: &SlotFacts, names: &Names, is_exactly_once: bool) -> Option<String> {
     let (stands, recorded) = (facts.confirmed()?, facts.record.as_ref()?.confirmed_lsn?);
     let bytes = recorded.bytes().saturating_sub(stands.bytes());
     let cause = match (facts.former_timeline(), bytes) {
@@ -692,9 +692,13 @@ pub fn behind_record(facts: &SlotFacts, names: &Names) -> Option<String> {
         }
         _ => return None,
     };
+    let effect = if is_exactly_once {
+        "read again, and compared with the receipts"
+    } else {
+        "published again, as duplicates"
+    };
     Some(format!(
-        "slot {} stands at {stands}, {} of WAL behind the recorded position {recorded}: the events in between are published again, as \
-         duplicates. {cause}",
+        "slot {} stands at {stands}, {} of WAL behind the recorded position {recorded}: the events in between are {effect}. {cause}",
         names.slot,
         ByteSize(bytes),
     ))

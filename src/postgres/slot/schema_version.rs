@@ -39,6 +39,7 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/migrations/7b-dead-letters.sql"),
         include_str!("../../../sql/migrations/7f-consumer.sql"),
         include_str!("../../../sql/migrations/7r-recovery.sql"),
+        include_str!("../../../sql/migrations/7s-receipts.sql"),
     ),
 ];
 

@@ -24,7 +24,7 @@ pub type Made = (Source, anyhow::Result<Pool<Producer>>);
 
 /// All that a client is made from; files are read again for each.
 #[derive(Clone)]
-struct Recipe {
+pub struct Recipe {
     config: Arc<Config>,
     properties: Vec<(String, String)>,
     deliveries: Arc<Deliveries>,
@@ -99,12 +99,11 @@ impl Clients {
     ) -> impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>> + Send + use<>
     {
         let recipe = self.recipe.clone();
-        move || {
-            let properties = recipe.properties()?;
-            let settings = settings::reader(recipe.brokers(), &properties, &recipe.client_id());
-            let admin = recipe.factory(settings).create(DefaultClientContext);
-            admin.map_err(no_producer)
-        }
+        move || recipe.admin()
+    }
+
+    pub fn recipe(&self) -> Recipe {
+        self.recipe.clone()
     }
 
     /// What a client that only logs in is made of, read again for each.
@@ -152,6 +151,23 @@ impl Clients {
 }
 
 impl Recipe {
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub fn admin(&self) -> anyhow::Result<Client<AdminClient<DefaultClientContext>>> {
+        let settings = settings::reader(self.brokers(), &self.properties()?, &self.client_id());
+        let admin = self.factory(settings).create(DefaultClientContext);
+        admin.map_err(no_producer)
+    }
+
+    /// Makes a main producer with this transactional id. It has fenced no other one yet.
+    pub fn transactional(&self, id: &str, batch_size: Option<u32>) -> anyhow::Result<Producer> {
+        let mut settings = self.settings(Source::Main, batch_size)?;
+        settings::make_transactional(&mut settings, id);
+        Producer::new(&self.factory(settings), Source::Main, &self.deliveries).map_err(no_producer)
+    }
+
     fn properties(&self) -> anyhow::Result<Vec<(String, String)>> {
         let mut properties = self.properties.clone();
         properties.extend(read_property_files(&self.config.kafka)?);
@@ -166,8 +182,21 @@ impl Recipe {
         &self.config.kafka.brokers
     }
 
-    fn client_id(&self) -> String {
+    pub fn client_id(&self) -> String {
         format!("walpost-{}", self.config.postgres.slot)
+    }
+
+    fn settings(&self, source: Source, batch_size: Option<u32>) -> anyhow::Result<ClientConfig> {
+        let (brokers, client_id) = (self.brokers(), self.client_id());
+        let mut properties = self.properties()?;
+        if let Some(size) = batch_size {
+            properties.push(("batch.size".into(), size.to_string()));
+        }
+        let delivery = &self.config.delivery;
+        Ok(match source {
+            Source::Main => settings::main_producer(brokers, &properties, delivery, &client_id),
+            Source::Probe => settings::probe_producer(brokers, &properties, &client_id),
+        })
     }
 
     fn make(
@@ -176,17 +205,7 @@ impl Recipe {
         size: usize,
         batch_size: Option<u32>,
     ) -> anyhow::Result<Pool<Producer>> {
-        let (brokers, client_id) = (self.brokers(), self.client_id());
-        let mut properties = self.properties()?;
-        if let Some(size) = batch_size {
-            properties.push(("batch.size".into(), size.to_string()));
-        }
-        let delivery = &self.config.delivery;
-        let settings = match source {
-            Source::Main => settings::main_producer(brokers, &properties, delivery, &client_id),
-            Source::Probe => settings::probe_producer(brokers, &properties, &client_id),
-        };
-        let factory = self.factory(settings);
+        let factory = self.factory(self.settings(source, batch_size)?);
         let members = (0..size).map(|_| Producer::new(&factory, source, &self.deliveries));
         let members = members.collect::<Result<_, _>>().map_err(no_producer)?;
         Ok(Pool::new(members))

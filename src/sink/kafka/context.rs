@@ -31,6 +31,9 @@ use crate::{
     kafka::log_line::{LogLine, failure, learned_broker, without_guess},
 };
 
+/// Stands for a receipt in a delivery report. Rows are numbered from 1.
+pub const RECEIPT: usize = 0;
+
 /// librdkafka's `RD_KAFKA_OFFSET_INVALID`.
 const NO_OFFSET: i64 = -1001;
 
@@ -123,6 +126,7 @@ pub struct Context {
     deliveries: Arc<Deliveries>,
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
+    receipt: Mutex<Option<Outcome>>,
 }
 
 impl Context {
@@ -131,6 +135,7 @@ impl Context {
             source,
             deliveries,
             lent: Mutex::default(),
+            receipt: Mutex::default(),
         }
     }
 
@@ -152,6 +157,15 @@ impl Context {
         if let Some(index) = lent.iter().position(|lent| std::ptr::eq(&lent[..], value)) {
             lent.swap_remove(index);
         }
+    }
+
+    /// Returns the outcome of the last receipt, once.
+    pub fn take_receipt(&self) -> Option<Outcome> {
+        self.receipt().take()
+    }
+
+    fn receipt(&self) -> MutexGuard<'_, Option<Outcome>> {
+        self.receipt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lent(&self) -> MutexGuard<'_, Vec<Bytes>> {
@@ -245,6 +259,10 @@ impl ProducerContext<NoCustomPartitioner> for Context {
                 (message, Outcome::Failed(code.into()))
             }
         };
+        if seq == RECEIPT {
+            *self.receipt() = Some(outcome);
+            return;
+        }
         if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
             self.take_back(value);
         }

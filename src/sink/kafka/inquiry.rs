@@ -17,8 +17,8 @@ use super::context::Context;
 use crate::{
     core::sink::kafka::Answer,
     kafka::{
-        self, NoAnswer, absent_brokers, answer, from_advertised, log_line::with_origin, may_write,
-        reaches,
+        self, NoAnswer, absent_brokers, answer, from_advertised, log_line::with_origin, may_read,
+        may_write, reaches,
     },
 };
 
@@ -71,6 +71,11 @@ impl Inquiry {
     /// Returns whether the login has the right Write on the topic, if the brokers say.
     pub fn may_write(&self, topic: &str, timeout: Duration) -> Result<Option<bool>, NoAnswer> {
         may_write(self.producer.client(), topic, timeout)
+    }
+
+    /// The same for the right Read.
+    pub fn may_read(&self, topic: &str, timeout: Duration) -> Result<Option<bool>, NoAnswer> {
+        may_read(self.producer.client(), topic, timeout)
     }
 
     pub fn reaches(&self, timeout: Duration) -> bool {

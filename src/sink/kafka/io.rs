@@ -8,6 +8,7 @@ use std::{
 };
 
 use tokio::{sync::Notify, task::JoinSet};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     check,
@@ -19,7 +20,9 @@ use super::{
     metadata::{Metadata, Response},
     producer::{Producer, Queue},
     profile::PROFILE,
+    receipts,
     topic_limits::TopicLimits,
+    transactions::{Setup, Transactions},
 };
 use crate::{
     base::{
@@ -33,9 +36,10 @@ use crate::{
     core::{
         Now,
         dead_letter::copy::Copy,
+        receipt::{Found, Subject},
         sink::kafka::{
             ClientReport, Command, Event, KafkaSink, Outcome, Settings, Settled, Source,
-            partitioner::Partitioner, pool::Pool,
+            partitioner::Partitioner, pool::Pool, transaction::News,
         },
     },
     kafka::{
@@ -62,6 +66,8 @@ pub struct KafkaIo {
     metadata: Metadata,
     limits: TopicLimits,
     creator: Option<TopicCreator>,
+    /// Exists during a stream that is delivered exactly once.
+    transactions: Option<Transactions>,
     /// Exists if a topic for copies of dead letters is configured.
     copies: Option<Copies>,
     /// Holds the task that purges the producers while suspended.
@@ -170,6 +176,7 @@ impl SinkIo for KafkaIo {
             metadata: Metadata::default(),
             limits: TopicLimits::default(),
             copies,
+            transactions: None,
             purging: JoinSet::new(),
             answered: Arc::default(),
             batch: Vec::new(),
@@ -180,6 +187,26 @@ impl SinkIo for KafkaIo {
         Ok((sink, io))
     }
 
+    async fn read_receipts(
+        &mut self,
+        topic: String,
+        subject: Subject,
+    ) -> anyhow::Result<(Event<Pool<Producer>>, Found)> {
+        let setup = Arc::new(Setup {
+            recipe: self.clients.recipe(),
+            transactional_id: subject.transactional_id.clone(),
+            topic,
+            ended: CancellationToken::new(),
+        });
+        // If this future is dropped, so is this, which interrupts the start.
+        let transactions = Transactions::new(setup.clone());
+        let started = tokio::task::spawn_blocking(move || receipts::start(&setup, subject));
+        let (producer, found) = started.await??;
+        self.transactions = Some(transactions);
+        let news = News::Started(Pool::new(vec![producer]), found.chain.clone());
+        Ok((Event::Transaction(Box::new(news)), found))
+    }
+
     fn execute(&mut self, sink: &Self::Sink, command: Command<Pool<Producer>>) {
         match command {
             Command::MakeProducer {
@@ -187,7 +214,16 @@ impl SinkIo for KafkaIo {
                 pool_size,
                 after,
                 batch_size,
-            } => self.clients.start(source, pool_size, after, batch_size),
+            } => match (source, &mut self.transactions) {
+                (Source::Main, Some(transactions)) => {
+                    transactions.replace_producer(after, batch_size)
+                }
+                _ => self.clients.start(source, pool_size, after, batch_size),
+            },
+            Command::Transaction(step) => {
+                let transactions = self.transactions.as_mut().expect("receipts were read");
+                transactions.execute(sink.main(), step);
+            }
             Command::EndProducer(_, producer) => discard(producer),
             Command::AskTopics(topics) => {
                 if let Some(creator) = &mut self.creator {
@@ -211,6 +247,7 @@ impl SinkIo for KafkaIo {
             tokio::select! {
                 biased; // Delivery reports come first, as they free memory.
                 () = self.deliveries.ready() => self.take_batch(),
+                event = Transactions::next_event(&mut self.transactions) => return event,
                 (source, made) = self.clients.made() => return Event::Producer(source, Box::new(made)),
                 response = self.metadata.answered() => return self.on_metadata(response),
                 answers = self.limits.answered() => return Event::Limits(answers),
@@ -239,6 +276,7 @@ impl SinkIo for KafkaIo {
     }
 
     fn suspend(&mut self, sink: &Self::Sink) {
+        self.transactions = None;
         let producers = sink.producers().flat_map(Pool::members);
         let queues: Vec<_> = producers.map(Producer::queue).collect();
         queues.iter().for_each(Queue::purge);

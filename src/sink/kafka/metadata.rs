@@ -157,13 +157,15 @@ fn confirm(
                 .flatten();
             do_all_answer = answer.is_some();
         }
-        if let Some(answer) = &mut answer
-            && answer.state == TopicState::Open
-            && topic.is_denied
+        if let Some(found) = &mut answer
+            && found.state == TopicState::Open
+            && (topic.is_denied || topic.needs_right)
         {
             right = right.and_then(|_| probe.may_write(&topic.name, ANSWER_TIMEOUT));
-            if !matches!(right, Ok(None | Some(true))) {
-                answer.state = TopicState::Denied;
+            match right {
+                Ok(None | Some(true)) => {}
+                Err(_) if !topic.is_denied => answer = None,
+                _ => found.state = TopicState::Denied,
             }
         }
         confirmed.push((topic.lane, answer));
@@ -214,6 +216,7 @@ mod tests {
             is_closed: false,
             partitions,
             is_denied: false,
+            needs_right: false,
             is_awaited: false,
         };
         let mut metadata = Metadata::default();

@@ -220,6 +220,10 @@ impl Producer {
         Ok(topic)
     }
 
+    pub(super) fn client(&self) -> &Arc<Client<BaseProducer<Context>>> {
+        &self.client
+    }
+
     pub fn queue(&self) -> Queue {
         Queue {
             client: self.client.clone(),

@@ -85,6 +85,7 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
         outboxes: "{}".into(),
         takes_messages: false,
         may_note: false,
+        is_exactly_once: false,
     };
     let late = block_on(monitor.take_over(claim(first - 1)));
     let text = format!("{late:?}");

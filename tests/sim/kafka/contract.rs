@@ -60,6 +60,7 @@ impl<const FORGETS: bool> Cluster<FORGETS> {
                 };
                 kafka::Event::Topics(topics.iter().map(answer).collect())
             }
+            Command::Transaction(step) => unreachable!("{step:?}"),
             Command::AskLimits(topics) => {
                 let answer = |(lane, name): (_, String)| {
                     let mut settings = TopicSettings::unknown();

@@ -21,6 +21,7 @@ pub enum Trouble {
     NoProducer,
     ProducerEnded,
     OwesReports,
+    SlowCommit,
 }
 
 impl Trouble {
@@ -31,6 +32,7 @@ impl Trouble {
             Trouble::NoProducer => "cannot create a producer",
             Trouble::ProducerEnded => "the producer failed",
             Trouble::OwesReports => "records without a delivery report",
+            Trouble::SlowCommit => "a transaction is not committed yet",
         }
     }
 }

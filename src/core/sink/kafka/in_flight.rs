@@ -34,6 +34,15 @@ impl InFlight {
         (lane, seq.0 <= self.stale_through)
     }
 
+    /// Returns the lane of a record, unless it was forgotten.
+    pub fn lane_of(&self, seq: Seq) -> Option<LaneId> {
+        self.lanes.get(&seq).copied()
+    }
+
+    pub fn forget_all(&mut self) {
+        self.lanes.clear();
+    }
+
     /// Marks all records so far as those of an earlier stream. A new stream's numbers are higher.
     pub fn mark_stale(&mut self) {
         self.stale_through = self.newest;

@@ -39,6 +39,8 @@ pub struct TopicQuestion {
     pub partitions: usize,
     /// The answer must also say whether the right to write has been granted.
     pub is_denied: bool,
+    /// The topic may open only with that right: a transaction does not tell which of its topics is denied.
+    pub needs_right: bool,
     /// The topic is not open, and rows or dead letters wait for it.
     pub is_awaited: bool,
 }
@@ -52,6 +54,7 @@ impl TopicQuestion {
             is_closed: topic.is_closed(),
             partitions: topic.described_partitions(),
             is_denied: topic.state() == TopicState::Denied,
+            needs_right: false,
             is_awaited: false,
         }
     }
@@ -167,6 +170,11 @@ impl MetadataRequests {
         if self.pending.take() != Some(Request::Refresh) {
             self.next_lookup_at = now + pause;
         }
+    }
+
+    /// Lets the next lookup begin at once.
+    pub fn hurry(&mut self, now: Instant) {
+        self.next_lookup_at = now;
     }
 
     /// Ends a request without topics.

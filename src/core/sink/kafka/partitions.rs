@@ -229,6 +229,14 @@ impl Partitions {
         }
     }
 
+    /// Stops counting records whose reports are not awaited any more.
+    pub fn forget_in_flight(&mut self, now: Instant) {
+        for partition in &mut self.partitions {
+            partition.is_stall_interrupted |= partition.stalled_since(now).is_some();
+            (partition.in_flight, partition.since) = (0, None);
+        }
+    }
+
     /// Forgets first and failed records, for a new producer or a new stream.
     pub fn forget_records(&mut self) {
         for partition in &mut self.partitions {

@@ -293,6 +293,16 @@ impl<P: Enqueue> Producers<P> {
         (self.main, self.is_retiring) = (Main::Ready(main), false);
     }
 
+    /// Installs a main producer that has fenced the present one, and returns that. Its reports are
+    /// not awaited.
+    pub fn supersede_main(&mut self, main: P) -> Option<P> {
+        (self.in_main, self.is_retiring) = (0, false);
+        match std::mem::replace(&mut self.main, Main::Ready(main)) {
+            Main::Ready(old) | Main::Draining(old, _) => Some(old),
+            Main::Absent => None,
+        }
+    }
+
     /// Returns whether a probe producer is to be made: once, however often the present one fails.
     pub fn request_probe(&mut self) -> bool {
         !std::mem::replace(&mut self.is_probe_requested, true)

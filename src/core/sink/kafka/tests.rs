@@ -33,6 +33,14 @@ impl Enqueue for Willing {
 struct Waiting(Vec<LaneId>);
 
 impl Backlog for Waiting {
+    fn name(&self, _: Seq, _: i32) -> Option<crate::core::receipt::Run> {
+        None
+    }
+
+    fn read_to(&self) -> crate::core::wal::position::Lsn {
+        Default::default()
+    }
+
     fn open_rows(&self) -> usize {
         self.0.len()
     }

@@ -307,6 +307,11 @@ impl Topic {
         }
     }
 
+    /// Returns whether the topic's only record in flight is a probe.
+    pub fn is_probing(&self) -> bool {
+        self.probing.is_busy()
+    }
+
     pub fn has_records(&self) -> bool {
         self.in_main > 0 || self.probing.is_busy()
     }
@@ -524,6 +529,14 @@ impl Topic {
         self.cool();
         self.partitions.forget_records();
         self.partitions.forget_members();
+    }
+
+    /// Forgets the records of a producer that is fenced, and so can deliver no more.
+    pub fn on_fenced(&mut self, now: Instant) {
+        self.in_main = 0;
+        self.probing.finish(false);
+        self.partitions.forget_in_flight(now);
+        self.on_new_producer();
     }
 
     pub fn on_new_stream(&mut self) {

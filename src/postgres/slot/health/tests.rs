@@ -446,7 +446,7 @@ fn a_slot_behind_its_record_warns_after_a_failover_or_when_it_is_far() {
         facts["record"]["timeline"] = json!(1);
         facts["record"]["confirmed_lsn"] = json!(recorded);
         facts["server"]["timeline"] = json!(timeline);
-        behind_record(&serde_json::from_value(facts).unwrap(), &names())
+        behind_record(&serde_json::from_value(facts).unwrap(), &names(), false)
     };
     assert_eq!(warning(1, "0/1000200"), None);
     assert_eq!(warning(2, "0/1000100"), None);

@@ -50,6 +50,7 @@ pub struct Claim {
     pub takes_messages: bool,
     /// The settled position can be noted in an unlogged sequence.
     pub may_note: bool,
+    pub is_exactly_once: bool,
 }
 
 /// Nothing beyond where the slot stands is ours yet: the stream may have to wait for another reader,
@@ -76,6 +77,11 @@ pub(super) async fn take_over(
     } else {
         "noted_epoch = NULL".into()
     };
+    let mode = if claim.is_exactly_once {
+        " once_epochs = coalesce(once_epochs, 0) + 1,"
+    } else {
+        ""
+    };
     // The lock first: it waits for the transactions that a predecessor began with proof of its epoch.
     let text = format!(
         "SELECT FROM walpost.slot WHERE slot = {name} FOR UPDATE;
@@ -84,7 +90,7 @@ pub(super) async fn take_over(
            ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline WHERE t.timeline <> excluded.timeline)
          UPDATE walpost.slot SET epoch = epoch + 1, updated_at = pg_catalog.now(),
            holder = pg_catalog.current_setting('application_name'), outboxes = {outboxes}, takes_messages = {takes_messages},
-           reserved_lsn = '{stands}', {notes},
+           reserved_lsn = '{stands}', {notes},{mode}
            -- What comes behind it comes again: should the slot be lost meanwhile, that begins here.
            confirmed_lsn = CASE WHEN confirmed_lsn > '{stands}' THEN '{stands}' ELSE confirmed_lsn END
          WHERE slot = {name} AND epoch = {after} RETURNING epoch"

@@ -1,0 +1,4 @@
+-- Version 7 of schema walpost: exactly-once delivery.
+
+ALTER TABLE walpost.slot ADD once_epochs bigint;
+COMMENT ON COLUMN walpost.slot.once_epochs IS 'take-overs with guarantee = "exactly-once"; any other rise of the epoch ends the trust in earlier receipts';

@@ -1,0 +1,163 @@
+//! Finds the receipts that a stream needs. It uses all of them or none: a partial repeat would leave
+//! an old event as the last of its key.
+//!
+//! Kafka is read forwards, so the search asks for growing ranges of offsets, from the end backwards.
+//! The newest record that is not a needed receipt decides: a receipt whose reach is below the stream's
+//! start proves that none is missing, and anything else is a [`Doubt`].
+
+use std::ops::Range;
+
+use super::{Chain, Delivered, Receipt, Run, Scope, Subject};
+use crate::{core::wal::position::Lsn, fault};
+
+/// The most runs that a stream keeps: 32 MB. An empty receipt counts as one.
+const MAX_RUNS: usize = 1_000_000;
+
+/// The offsets of the first range. A receipt takes two, with the marker of its transaction.
+const FIRST_RANGE: i64 = 16;
+
+/// Why the receipts cannot show which events Kafka has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Doubt {
+    #[error(
+        "no receipt is as old as the slot's position: this is the first start in this mode, or receipts have expired or were deleted"
+    )]
+    Missing,
+    #[error(
+        "the receipts are of another stream: the mode was off, a backfill, `recover` or `skip` ran, the cluster or a `topic` has changed, \
+         or another publisher shares the receipts' topic"
+    )]
+    OtherScope,
+    #[error("a record in the receipts' topic is damaged, or is no receipt")]
+    Unreadable,
+    #[error("the slot is more than a million published transactions behind")]
+    TooMany,
+    #[error("the slot has gone back to before the first receipt")]
+    SlotWentBack,
+    #[error("receipts do not name the rows of a backfill")]
+    Backfill,
+}
+
+/// The result of a search.
+#[derive(Clone, Debug)]
+pub struct Found {
+    pub chain: Chain,
+    pub delivered: Delivered,
+    /// Dead letters that Kafka has, and that may still be open.
+    pub letters: Vec<Run>,
+    /// It must be announced before the stream begins.
+    pub doubt: Option<Doubt>,
+}
+
+pub struct Search {
+    subject: Subject,
+    scope: Scope,
+    /// The offsets that no range has covered.
+    unread: Range<i64>,
+    range_length: i64,
+    needed: Needed,
+    /// The length and the weight of `needed` before the present range.
+    newer: (usize, usize),
+    /// The highest reach of the ranges before the present one, and the last one of that.
+    reaches: (Option<Lsn>, Option<Lsn>),
+    /// What the newest deciding record says.
+    verdict: Option<Result<(), Doubt>>,
+}
+
+#[derive(Default)]
+struct Needed {
+    runs: Vec<Run>,
+    weight: usize,
+}
+
+impl Search {
+    /// `offsets`: those of the receipts' partition, after the last transaction was ended.
+    pub fn new(subject: Subject, cluster_id: &str, offsets: Range<i64>) -> Self {
+        Search {
+            scope: subject.scope(cluster_id),
+            verdict: subject.is_backfill.then_some(Err(Doubt::Backfill)),
+            subject,
+            unread: offsets,
+            range_length: FIRST_RANGE,
+            needed: Needed::default(),
+            newer: (0, 0),
+            reaches: (None, None),
+        }
+    }
+
+    /// Returns the offsets to read next, if any. All committed records of the last range must have
+    /// been passed to [`Search::on_record`].
+    pub fn next_range(&mut self) -> Option<Range<i64>> {
+        self.reaches = (self.reaches.0.max(self.reaches.1), None);
+        if self.verdict.is_some() || self.unread.is_empty() {
+            return None;
+        }
+        self.newer = (self.needed.runs.len(), self.needed.weight);
+        let end = self.unread.end;
+        self.unread.end = self.unread.start.max(end.saturating_sub(self.range_length));
+        self.range_length = self.range_length.saturating_mul(2);
+        Some(self.unread.end..end)
+    }
+
+    /// Takes the value of the range's next committed record.
+    pub fn on_record(&mut self, value: &[u8]) {
+        let receipt = Receipt::parse(value);
+        self.reaches.1 = receipt.as_ref().map(|receipt| receipt.reach);
+        self.verdict = Some(match receipt {
+            None => Err(Doubt::Unreadable),
+            Some(receipt) if receipt.scope != self.scope => Err(Doubt::OtherScope),
+            Some(receipt) if receipt.reach < self.subject.start => Ok(()),
+            Some(receipt) if receipt.is_first => Err(Doubt::SlotWentBack),
+            Some(receipt) => match self.keep(receipt.runs) {
+                Ok(()) => return,
+                doubt => doubt,
+            },
+        });
+        self.needed.runs.truncate(self.newer.0);
+        self.needed.weight = self.newer.1;
+    }
+
+    fn keep(&mut self, runs: Vec<Run>) -> Result<(), Doubt> {
+        let (subject, needed) = (&self.subject, &mut self.needed);
+        needed.weight += runs.len().max(1);
+        if needed.weight > MAX_RUNS {
+            return Err(Doubt::TooMany);
+        }
+        for run in runs {
+            let is_read_again = run.generation == subject.generation && run.commit >= subject.start;
+            // Such a dead letter may come from the backfill. It then has its row's position, but not
+            // its commit time, so the stream would repeat this row alone.
+            if is_read_again && run.are_letters && Some(run.commit) < subject.repeats_to {
+                return Err(Doubt::Backfill);
+            }
+            if is_read_again || run.are_letters {
+                needed.runs.push(run);
+            }
+        }
+        Ok(())
+    }
+
+    /// Must follow a [`Search::next_range`] that returned `None`.
+    pub fn finish(self) -> Found {
+        let doubt = self.verdict.unwrap_or(Err(Doubt::Missing)).err();
+        let mut runs = self.needed.runs;
+        runs.retain(|_| doubt.is_none() || fault!(UseSomeReceipts));
+        let letters = runs
+            .iter()
+            .filter(|run| run.are_letters && !fault!(KeepReceiptedLetters));
+        let Subject {
+            generation, start, ..
+        } = self.subject;
+        Found {
+            chain: Chain {
+                scope: self.scope,
+                generation,
+                start,
+                reach: self.reaches.0.filter(|_| doubt.is_none()),
+            },
+            letters: letters.copied().collect(),
+            delivered: Delivered::new(runs, generation),
+            doubt: doubt.filter(|_| !fault!(HideDoubt)),
+        }
+    }
+}
