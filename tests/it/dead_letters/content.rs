@@ -285,6 +285,7 @@ fn a_shortened_row_is_published_in_the_place_of_its_refused_record() {
     verb(&["ignore", "1", "--reason", "resent"]).expect(0, &[]);
     scene.wait_records(2);
     assert_eq!(super::seqs(&scene, "K"), [1, 2]);
+    wait_statuses(&scene, &["ignored", "resolved", "ignored", "resolved"]);
     scene.sql.run("DELETE FROM outbox");
     verb(&["resend", "2", "--from-table"]).expect(1, &["its row is not in table public.outbox"]);
     large(&scene, "L");

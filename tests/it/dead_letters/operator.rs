@@ -739,13 +739,15 @@ fn verbs_over_http_do_what_the_command_does() {
     let (code, body) = post(&format!("{held}/resend"), "{}");
     assert_eq!((code, &body["status"]), (200, &json!("replaying")));
     assert_eq!(deeds(&scene).len(), 3);
-    let status = walpost.api_status();
-    assert_eq!(
-        (
-            &status["dead_letters"]["replaying"],
-            &status["dead_letters"]["ignored"]
-        ),
-        (&json!(2), &json!(1))
+    // The route does not wait for a slow count.
+    until(
+        "two are counted as replaying, and one as ignored",
+        60,
+        || {
+            let status = walpost.api_status();
+            let counts = &status["dead_letters"];
+            (counts["replaying"] == 2 && counts["ignored"] == 1).then_some(())
+        },
     );
     run.assert_alive();
 }

@@ -63,8 +63,11 @@ fn held_keys_survive_restart_and_take_over_and_are_released_in_order() {
     assert_eq!((seqs(&scene, "K"), seqs(&scene, "L")), (to(1), to(102)));
     let kept = wait_statuses(&scene, &["pending", "held", "held", "held"]);
     assert!(kept[1..].iter().all(|l| l.held_behind == Some(kept[0].id)));
-    assert_eq!(twin.metric("walpost_held_keys", ""), Some(1.0));
-    assert_eq!(twin.metric("walpost_dead_letters", "held"), Some(3.0));
+    until("the metrics show one key with three held rows", 60, || {
+        let keys = twin.metric("walpost_held_keys", "")?;
+        let rows = twin.metric("walpost_dead_letters", "held")?;
+        (keys == 1.0 && rows == 3.0).then_some(())
+    });
 
     // Still too large: it fails again, and the others wait on.
     act(&scene, &format!("replay({})", kept[0].id));

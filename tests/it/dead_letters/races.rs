@@ -135,7 +135,9 @@ fn of_an_ignore_and_a_release_at_the_same_time_one_wins() {
     }
     println!("{ignored} ignored, {released} released");
     assert!(ignored > 0 && released > 0, "there was no race");
-    assert_eq!(walpost.metric("walpost_held_keys", ""), Some(0.0));
+    until("no key is held", 60, || {
+        (walpost.metric("walpost_held_keys", "") == Some(0.0)).then_some(())
+    });
     run.assert_alive();
 }
 

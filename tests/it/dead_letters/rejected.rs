@@ -206,7 +206,9 @@ fn rows_of_a_forbidden_topic_become_letters_that_follow_in_order_when_it_is_allo
     });
     late(&scene, "s");
     scene.judge_once(39);
-    assert_eq!(walpost.metric("walpost_held_keys", ""), Some(0.0));
+    until("no key is held", 60, || {
+        (walpost.metric("walpost_held_keys", "") == Some(0.0)).then_some(())
+    });
     run.assert_alive();
     assert!(!run.says("alice-secret"), "the password is in the log");
 }

@@ -85,6 +85,10 @@ fn unmapped_columns_outlast_a_comparison_with_the_table() {
         scene.sql.run("ALTER TABLE outbox RENAME payload TO body");
         let columns = "columns.payload = 'body'";
         walpost.outbox(format!("[[outbox]]\ntable = 'public.outbox'\ntopic = '{{aggregate_type}}'\norder_by = 'occurred_at'\n{columns}"));
+        // Otherwise the publisher finds their topic and resolves them, which deletes those columns.
+        scene
+            .sql
+            .run("UPDATE walpost.dead_letter SET error_class = 'event' WHERE status = 'pending'");
         scene.started(walpost).stop(0);
         let kept = "SELECT count(*) FROM walpost.dead_letter WHERE source_row -> 'columns' ?& '{body, seq}'";
         assert_eq!(scene.sql.number(kept), 2);

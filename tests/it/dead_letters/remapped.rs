@@ -80,7 +80,12 @@ pub(super) fn repair(scene: &Scene) -> usize {
             .rfind(|it| matches!(&*it.status, "pending" | "dead"));
         match newest {
             Some(letter) if letter.status == "pending" => {
-                drop(act(scene, &format!("replay({})", letter.id)))
+                // The publisher replays it too, once it has found a topic that was missing.
+                scene.sql.run(&format!(
+                    "SELECT walpost.replay(id) FROM (SELECT id FROM walpost.dead_letter
+                       WHERE id = {} AND status = 'pending' FOR UPDATE) still",
+                    letter.id
+                ));
             }
             Some(letter) => {
                 assert!(letter.text.contains("dead-letters resend"), "{letter:?}");

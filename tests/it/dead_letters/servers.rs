@@ -2,7 +2,7 @@
 
 use super::{LIMIT, Letter, act, heal, large, letters, patient, seqs, wait_statuses};
 use crate::harness::{
-    Run, Scene, Walpost, kafka_server::KafkaServer, pass, postgres::Cluster, until,
+    Run, Scene, Walpost, kafka::Kafka, kafka_server::KafkaServer, pass, postgres::Cluster, until,
 };
 
 /// What becomes of the servers.
@@ -21,15 +21,18 @@ struct Place {
     walpost: Walpost,
     run: Run,
     cluster: Cluster,
-    broker: KafkaServer,
+    /// `None`: the shared one.
+    broker: Option<KafkaServer>,
 }
 
 impl Place {
     /// A key with a letter, three rows behind it, and others around.
-    fn new() -> Place {
+    fn new(broker: Option<KafkaServer>) -> Place {
         let cluster = Cluster::start("checkpoint_timeout = '1h'");
-        let broker = KafkaServer::start();
-        let scene = Scene::on(cluster.server.clone(), broker.kafka.clone());
+        let kafka = broker
+            .as_ref()
+            .map_or_else(Kafka::shared, |own| own.kafka.clone());
+        let scene = Scene::on(cluster.server.clone(), kafka);
         scene.create_topic("order", 1, &[("max.message.bytes", LIMIT)]);
         let mut walpost = patient(&scene);
         walpost.set("kafka.properties.reconnect.backoff.max.ms", 500);
@@ -51,6 +54,10 @@ impl Place {
         place
     }
 
+    fn broker(&mut self) -> &mut KafkaServer {
+        self.broker.as_mut().expect("a broker of its own")
+    }
+
     fn strike(&mut self, fault: Fault) {
         println!("{fault:?}");
         match fault {
@@ -63,9 +70,9 @@ impl Place {
                 self.cluster.restart();
             }
             Fault::Kafka => {
-                self.broker.kill();
+                self.broker().kill();
                 pass(500);
-                self.broker.restart();
+                self.broker().restart();
             }
             Fault::Publisher => {
                 self.run.kill();
@@ -116,7 +123,7 @@ const FAULTS: [Fault; 4] = [
 
 #[test]
 fn servers_that_stop_while_rows_are_held_lose_and_reorder_nothing() {
-    let mut place = Place::new();
+    let mut place = Place::new(Some(KafkaServer::start()));
     for fault in FAULTS {
         place.strike(fault);
         place.scene.insert("K", 1);
@@ -141,7 +148,7 @@ fn servers_that_stop_while_rows_are_held_lose_and_reorder_nothing() {
 
 #[test]
 fn servers_that_stop_while_letters_are_replayed_lose_and_reorder_nothing() {
-    let mut place = Place::new();
+    let mut place = Place::new(Some(KafkaServer::start()));
     for fault in FAULTS {
         heal(&place.scene);
         let head = letters(&place.scene)
@@ -170,9 +177,9 @@ fn servers_that_stop_while_letters_are_replayed_lose_and_reorder_nothing() {
 
 #[test]
 fn a_replay_that_is_asked_for_while_kafka_is_away_is_done_when_it_is_back() {
-    let mut place = Place::new();
+    let mut place = Place::new(Some(KafkaServer::start()));
     heal(&place.scene);
-    place.broker.kill();
+    place.broker().kill();
     let head = place.head();
     assert_eq!(
         act(&place.scene, &format!("replay({})", head.id)),
@@ -181,13 +188,13 @@ fn a_replay_that_is_asked_for_while_kafka_is_away_is_done_when_it_is_back() {
     pass(2_000);
     assert_eq!(place.head().attempts, 0, "an outage spends no attempt");
     assert_eq!(place.head().status, "replaying");
-    place.broker.restart();
+    place.broker().restart();
     place.comes_to_an_end();
 }
 
 #[test]
 fn a_slot_that_goes_back_below_resolved_letters_repeats_only_a_suffix() {
-    let mut place = Place::new();
+    let mut place = Place::new(None);
     // Here the server saves where the slot stands.
     place.scene.wait_confirmed(60);
     place.scene.sql.run("CHECKPOINT");
