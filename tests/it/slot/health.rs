@@ -50,10 +50,10 @@ fn slot_dropped_under_a_running_publisher_on_every_version() {
     scene.wait_confirmed(60);
     let name = &scene.tag;
     scene.sql.run(&format!(
-        "DO $$ BEGIN PERFORM pg_terminate_backend({}); FOR i IN 1..100 LOOP
+        "DO $$ BEGIN FOR i IN 1..6000 LOOP
+           PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{name}';
            BEGIN PERFORM pg_drop_replication_slot('{name}'); EXIT; EXCEPTION WHEN object_in_use THEN PERFORM pg_sleep(0.01); END;
-         END LOOP; END $$",
-        scene.walsender()
+         END LOOP; END $$"
     ));
     run.expect_end(4, &[name, "slot"], 60);
     assert!(scene.slot().is_none());
@@ -166,6 +166,7 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
         .sql
         .run("UPDATE walpost.meta SET version = 9999, readable_from = NULL");
     run.expect_end(2, &["9999"], 60);
+    scene.wait_no_walsender();
     let before = scene.confirmed();
     for command in ["run", "status"] {
         walpost.command(&[command]).expect(2, &["9999"]);

@@ -27,7 +27,7 @@ fn old_horizons_go_but_never_the_newest_that_every_slot_has_passed() {
     );
     let mut run = walpost.start();
     until("the first ones are gone", 60, || {
-        (horizons(&scene)[0] == "0/105").then_some(())
+        (scene.sql.value("SELECT min(lsn) FROM walpost.mark")? == "0/105").then_some(())
     });
     run.stop(0);
     // The other one still needs the horizon at its own position.
@@ -40,8 +40,8 @@ fn old_horizons_go_but_never_the_newest_that_every_slot_has_passed() {
         "each minute of a day is left, and each hour before",
         60,
         || {
-            let left = horizons(&scene);
-            (left.len() < 2500).then_some(left)
+            let count = scene.sql.number("SELECT count(*) FROM walpost.mark");
+            (count < 2500).then(|| horizons(&scene))
         },
     );
     assert!(left.contains(&passed), "{passed} is gone");

@@ -133,7 +133,9 @@ fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
 fn a_migration_that_loses_a_deadlock_is_repeated() {
     let (scene, walpost) = stored(AB32535);
     let other = Sql::new(scene.server.superuser(&scene.tag));
-    // The migration looks for the deadlock first, and so is its victim.
+    // The migration looks for the deadlock first, and so is its victim. It looks only once, so the
+    // other session needs time to close the cycle.
+    scene.publisher_setting("deadlock_timeout", "'5s'");
     other.run("BEGIN; SET deadlock_timeout = '1min'; LOCK walpost.meta IN SHARE MODE");
     std::thread::scope(|threads| {
         threads.spawn(move || {

@@ -6,7 +6,10 @@
 mod cell;
 mod operator;
 
-use std::thread;
+use std::{
+    sync::{Mutex, PoisonError},
+    thread,
+};
 
 use self::cell::{Cell, Layout};
 use crate::harness::{postgres::Cluster, sql::Sql, until};
@@ -33,6 +36,9 @@ fn row(trouble: impl FnOnce(&mut Cluster, &mut [Cell])) {
 
 /// Gives each cell a thread, so that one failure hides no other.
 fn in_each(cells: &mut [Cell], work: fn(&mut Cell)) {
+    // One row fills a small machine. Several would use up the time that `recover` has to read a table.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     thread::scope(|threads| {
         for cell in cells {
             let named = thread::Builder::new().name(format!("{:?}", cell.layout));

@@ -4,7 +4,7 @@ use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use super::publications::running;
 use crate::{
-    harness::{kafka_server::java, until},
+    harness::{kafka_server::java, until, uuid},
     slot::advice::{
         Site,
         troubles::{alter, backlog},
@@ -31,6 +31,13 @@ pub fn install_tools(folder: &Path) -> String {
 
     fs::write(folder.join("admin.properties"), "").expect("write the login");
     format!("{}:{}", folder.display(), env::var("PATH").expect("a PATH"))
+}
+
+/// Waits until the broker knows what the controller has told a tool. It applies changes in order.
+pub fn wait_for_metadata(site: &Site) {
+    let marker = uuid();
+    site.scene.kafka.create(&marker, 1, &[]);
+    site.scene.kafka.delete(&[marker]);
 }
 
 /// Appends lines to the section of the outbox.

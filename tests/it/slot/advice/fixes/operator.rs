@@ -108,6 +108,10 @@ fn run(site: &mut Site, step: &FixStep) {
                 .output()
                 .expect("a shell");
             assert!(done.status.success(), "{command}: {done:?}");
+            // Unlike the other tools, this one fails if the next round repeats it.
+            if command.starts_with("kafka-topics.sh") {
+                brokers::wait_for_metadata(site);
+            }
         }
         FixStep::Manual { action } => act(site, *action),
     }

@@ -20,6 +20,9 @@ pub fn halt_by(site: &mut Site, statements: &str) {
     site.scene.wait_confirmed(60);
     alter(site, statements);
     site.write();
+    // `/ready` fails as soon as the stream ends, which is before missed rows are recorded.
+    let run = site.run.as_mut().expect("a publisher");
+    run.wait_says("Publishing is paused", 60);
     until("the publisher halts", 60, || {
         (site.walpost.ready() == Some(503)).then_some(())
     });
