@@ -132,8 +132,9 @@ impl KafkaServer {
             write!(protocols, ",{name}:{protocol}").expect("format");
         }
         // A later line wins. A killed broker may come back only when its last session has ended.
+        // The cleaner's default buffer would take a third of the heap.
         write!(settings, "\nlisteners={listen}\nadvertised.listeners={advertise}\nlistener.security.protocol.map={protocols}\ninter.broker.listener.name=PLAINTEXT\n\
-             broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=500\n{more}")
+             broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=500\nlog.cleaner.dedupe.buffer.size=8388608\n{more}")
             .expect("format");
         fs::write(folder.join("server.properties"), settings).expect("write server.properties");
         format_storage(&folder, joins.is_some());
@@ -326,6 +327,7 @@ impl Drop for Breakable {
         if let Some(proxy) = self.proxy.take() {
             proxy.forward();
             proxy.reset();
+            proxy.reset_swallowed();
             // Long enough for every thread of the proxy to see it, before the next test comes.
             std::thread::sleep(Duration::from_millis(100));
             POOL.free

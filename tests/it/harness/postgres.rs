@@ -193,6 +193,10 @@ impl Cluster {
         let admin = self.server.admin();
         admin.run(&format!("ALTER SYSTEM SET {name} = {value}"));
         admin.run("SELECT pg_reload_conf()");
+        if name == "synchronous_standby_names" && value != "''" {
+            // Commits wait only once the checkpointer has read it. A new session begins after that was signalled.
+            self.server.admin().run("CHECKPOINT");
+        }
     }
 
     /// A file of the server's, for its eyes only. It reads it when it is told to, by `reload`.

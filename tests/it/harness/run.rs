@@ -88,10 +88,14 @@ impl Run {
     #[track_caller]
     pub fn wait_says(&mut self, words: &str, seconds: u64) {
         until(format_args!("the log says {words:?}"), seconds, || {
+            // Before the log is read: it may write the words and end in between.
+            let has_ended = !self.alive();
             if self.says(words) {
                 return Some(());
             }
-            self.assert_alive();
+            if has_ended {
+                self.assert_alive();
+            }
             None
         });
     }

@@ -199,10 +199,13 @@ impl Scene {
     /// `run`, once it holds the slot.
     #[track_caller]
     pub fn started(&self, walpost: &Walpost) -> Run {
+        // The walsender of a process that has just ended may still have the slot.
+        let earlier = self.slot().and_then(|slot| slot.active_pid);
         let mut run = walpost.start();
         until("walpost holds the slot", 60, || {
             run.assert_alive();
-            self.slot()?.active_pid
+            let pid = self.slot()?.active_pid?;
+            (Some(pid) != earlier || run.says("standby: |replication started")).then_some(())
         });
         run
     }

@@ -43,11 +43,14 @@ impl Server {
         }
     }
 
-    /// Databases of tests that nobody is connected to: every running test has a session in its own.
+    /// Databases of tests that nobody is connected to: a running test has a session in its own from its first
+    /// statement on. A new one may belong to another run, so it stays unless it blocks slots.
     pub(super) fn drop_leftovers(&self) {
         let abandoned = self.admin().column(
             "SELECT datname FROM pg_database d WHERE datname ~ '^it[0-9a-f]{8}$'
-             AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.datid = d.oid)",
+             AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.datid = d.oid)
+             AND (datname IN (SELECT database FROM pg_prepared_xacts)
+               OR (pg_stat_file('base/' || d.oid || '/PG_VERSION', true)).modification < now() - interval '3 minutes')",
         );
         for name in abandoned {
             eprintln!("removing database {name}, which an interrupted run left behind");

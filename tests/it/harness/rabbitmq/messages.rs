@@ -8,7 +8,7 @@ use lapin::{
 };
 
 use super::Vhost;
-use crate::harness::{block_on, records::Record, until};
+use crate::harness::{block_on, pass, records::Record, until};
 
 /// Tells the tests' own connections from the program's.
 pub(super) const CONNECTION_NAME: &str = "walpost-tests";
@@ -136,7 +136,13 @@ impl Vhost {
     #[track_caller]
     pub fn wait(&self, queue: &str, count: usize, seconds: u64) -> Vec<Record> {
         until(format_args!("{count} messages in {queue}"), seconds, || {
-            Some(self.read(queue)).filter(|records| records.len() >= count)
+            let records = self.read(queue);
+            if records.len() < count {
+                // Each reading costs a login.
+                pass(150);
+                return None;
+            }
+            Some(records)
         })
     }
 
