@@ -98,6 +98,7 @@ fn events_go_out_in_the_order_of_their_times_unless_they_are_cancelled_on_every_
 
     let mut run = scene.started(&walpost);
     assert_eq!(arrived(&scene, 7), expected);
+    wait_left(&scene, 2);
     let found = walpost.command(&["find", &later.to_uppercase(), "--json"]);
     let found = found.expect(0, &[]).json();
     assert_eq!(
@@ -145,6 +146,7 @@ fn a_refused_or_locked_row_is_overtaken_and_follows_its_repair() {
     let held = [699, 2, 0].map(|index| ids.remove(index));
     let _run = scene.started(&walpost);
     assert_eq!(arrived(&scene, 1197), ids);
+    wait_left(&scene, 3);
     let errors = "SELECT right(error, 7) FROM public.outbox_delayed ORDER BY no";
     assert_eq!(scene.sql.column(errors), ["", "(23514)", "(P0001)"]);
     until("the metrics show all three", 60, || {
@@ -192,6 +194,7 @@ fn thousands_of_rows_that_a_trigger_fails_for_hold_up_no_other() {
     let good: Vec<_> = ids.into_iter().skip(4).step_by(5).collect();
     let _run = scene.started(&walpost);
     assert_eq!(arrived(&scene, 500), good);
+    wait_left(&scene, 2000);
     let errors = "SELECT DISTINCT no % 5 || right(error, 7) FROM public.outbox_delayed ORDER BY 1";
     assert_eq!(
         scene.sql.column(errors),
@@ -207,6 +210,7 @@ fn other_failures_mark_no_row_and_publishing_goes_on() {
     let walpost = ready(&scene);
     let (role, database) = (scene.server.publisher_name(), &scene.tag);
     let _run = scene.started(&walpost);
+    walpost.wait_ready();
     let owner = Sql::new(scene.server.superuser(database));
     let unmarked = format!("{LEFT} WHERE failed_at IS NULL");
     for (trouble, words, repair) in [

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, thread};
 
 use super::{LEFT, arrived, configured, ready, schedule, scheduling, wait_left};
-use crate::harness::{Dice, Scene, Walpost, pass, sql::Sql, until};
+use crate::harness::{
+    Dice, Scene, Walpost, kafka::Kafka, pass, postgres::Cluster, sql::Sql, until,
+};
 
 #[test]
 fn none_of_10_000_events_is_early() {
@@ -91,6 +93,7 @@ fn each_event_is_cancelled_or_published_while_two_shards_are_killed() {
         cancelling.join().expect("the cancelled ids")
     });
     for shard in &shards {
+        shard.wait_ready();
         shard.command(&["drain"]).expect(0, &[]);
     }
     let records = scene.records();
@@ -143,7 +146,9 @@ fn an_event_that_was_scheduled_before_the_inbox_forgot_others_is_applied() {
 
 #[test]
 fn a_million_waiting_rows_are_not_read() {
-    let scene = Scene::new();
+    // Its own server: other tests' slots would wait for the long transaction, and read its WAL.
+    let cluster = Cluster::start("wal_sender_timeout = '10s'");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
     let walpost = ready(&scene);
     let due_at = "now() + interval '1 day' + i * interval '1 s'";
     scene.sql.run(&format!(

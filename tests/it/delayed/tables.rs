@@ -44,6 +44,7 @@ fn a_partitioned_outbox_with_columns_of_its_own_gets_a_table_that_fits_on_every_
     let _run = scene.started(&walpost);
     let record = scene.wait_records(1).remove(0);
     assert_eq!(record.header("id"), Some("e1"));
+    wait_left(&scene, 0);
     let row = r#"SELECT ms FROM public."My events"
         WHERE ("N", other, size) = (1, 1, 4) AND error IS NULL AND at AT TIME ZONE 'UTC' BETWEEN now() - interval '5 minutes' AND now()"#;
     assert_eq!(record.timestamp, Some(scene.sql.number(row)));

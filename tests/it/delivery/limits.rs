@@ -1,11 +1,13 @@
 //! Bounds: what is in flight, memory, time.
 
-use crate::harness::{Scene, always, kafka_server::Breakable, until};
+use crate::harness::{Scene, always, kafka_server::Breakable, postgres::Cluster, until};
 
 #[test]
 fn a_transaction_of_300_000_rows_through_a_slow_broker_needs_one_connection_and_little_memory() {
     let way = Breakable::take();
-    let scene = Scene::behind(&way);
+    // Its own server: other tests' slots would wait for the long transaction, and read its WAL.
+    let cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), way.kafka()).by(&way);
     scene.publisher_setting("wal_sender_timeout", "'5s'");
     let mut walpost = scene.ready(3);
     walpost.set("kafka.properties.compression.type", "none");

@@ -81,7 +81,9 @@ fn stopped_while_kafka_is_down_it_ends_within_the_grace_and_the_slot_stays() {
     scene.wait_confirmed(60);
     way.proxy().refuse();
     let ids = scene.insert("a", 100);
-    pass(1_000);
+    until("the rows are in flight", 60, || {
+        (walpost.metric("walpost_in_flight_rows", "")? == 100.0).then_some(())
+    });
     let began = Instant::now();
     run.stop(6);
     assert!(

@@ -183,7 +183,9 @@ const MUCH: u64 = 40;
 
 #[test]
 fn a_lock_on_our_row_holds_back_neither_events_nor_checks() {
-    let scene = Scene::new();
+    // Its own server: the WAL of other tests would use up the reserve while the row is locked.
+    let cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
     scene.insert("a", 1);

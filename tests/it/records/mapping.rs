@@ -193,7 +193,7 @@ fn a_column_gives_the_partition_and_one_that_the_topic_lacks_is_the_events_fault
     let records = scene.wait_records(5);
     let mut found: Vec<_> = records
         .iter()
-        .map(|r| (r.header("wal_position").map(str::to_owned), r.partition))
+        .map(|r| (r.arrived().position.map(|at| at.commit), r.partition))
         .collect();
     found.sort();
     for (part, (_, partition)) in partitions.iter().zip(&found) {

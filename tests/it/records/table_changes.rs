@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use crate::harness::{Scene, Walpost, always, sql::Sql};
+use crate::harness::{Scene, Walpost, always, sql::Sql, until};
 
 /// An outbox of partitions by the month of `occurred_at`: January and February 2024 to begin with.
 fn partitioned() -> (Scene, Walpost) {
@@ -332,6 +332,7 @@ fn rows_of_an_unlogged_partition_end_the_publisher_and_recover_brings_them_on_ev
     scene.sql.run("TRUNCATE public.february");
     let mut run = scene.started(&walpost);
     run.stop(0);
+    scene.wait_no_walsender();
     scene.sql.run("ALTER TABLE public.march SET UNLOGGED");
     wanted.push(row(&scene, 3));
     scene.sql.run("ALTER TABLE public.march SET LOGGED");
@@ -451,7 +452,12 @@ fn a_running_publisher_pauses_for_a_missing_column_or_table_and_goes_on_by_itsel
         scene.sql.run(&format!("ALTER TABLE public.{migration}"));
         let insert = scene.row(&[("payload", "'[1]'")]).replace(old, new);
         wanted.push(scene.sql.value(&insert).expect("an id"));
-        run.wait_says(words, 60);
+        // Clean-up reads the catalogue too, and may warn in the same words before the pause.
+        until(format_args!("it pauses: {words}"), 60, || {
+            run.assert_alive();
+            let is_pause = |line: &str| line.contains(words) && line.contains("paused");
+            run.log().lines().any(is_pause).then_some(())
+        });
         assert_eq!(walpost.ready(), Some(503));
         // At a first start this is a mistake in the configuration.
         let mut fresh = walpost.twin();

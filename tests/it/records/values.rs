@@ -172,7 +172,7 @@ fn an_event_that_its_topic_would_soon_delete_has_the_time_of_its_sending() {
     scene.create_topic("order", 1, &[("retention.ms", "3600000")]);
     let walpost = scene.walpost();
     walpost.init();
-    let run = scene.started(&walpost);
+    let mut run = scene.started(&walpost);
     scene.insert_row(&[("occurred_at", "'2024-02-29 12:34:56.789+00'")]);
     scene.insert_row(&[("occurred_at", "now() - interval '10 minutes'")]);
     let records = scene.wait_records(2);
@@ -185,7 +185,7 @@ fn an_event_that_its_topic_would_soon_delete_has_the_time_of_its_sending() {
     assert_eq!(own, Some("2024-02-29T12:34:56.789Z"));
     assert!((600_000..660_000).contains(&age(&records[1])));
     assert_eq!(records[1].header("occurred_at"), None);
-    assert!(run.says("time of sending"), "it is said");
+    run.wait_says("time of sending", 60);
 }
 
 #[test]

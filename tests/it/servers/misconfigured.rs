@@ -118,6 +118,7 @@ fn wal_level_and_exhausted_slots_and_walsenders_are_told_with_their_setting_on_e
         admin.run(&format!("SELECT pg_drop_replication_slot('{name}')"));
     }
     walpost.init();
+    scene.wait_no_walsender();
     let other = Scene::on(cluster.server.clone(), Kafka::shared());
     let second = other.ready(1);
     let mut run = scene.started(&walpost);
@@ -198,7 +199,8 @@ fn a_server_without_a_free_connection_is_waited_for_with_its_setting_on_every_ve
         let ours =
             "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'client backend' AND usename";
         let some = scene.sql.rows(&format!("{ours} = '{user}'"));
-        if some.is_empty() {
+        // A session that is ending causes a refusal too. Of the 8 places, the scene has one.
+        if some.is_empty() && others.len() >= 7 {
             return Some(());
         }
         scene.sql.run(&format!(

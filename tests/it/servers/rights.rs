@@ -43,6 +43,7 @@ fn lives(scene: &Scene, walpost: &Walpost) {
     );
     walpost.command(&["drain"]).expect(0, &["drained"]);
     run.stop(0);
+    scene.wait_no_walsender();
     walpost
         .command(&["uninstall"])
         .expect(2, &["no event was committed after it", "terminal", "--yes"]);

@@ -130,12 +130,12 @@ fn brokers_that_fell_silent_are_given_up_and_connected_again() {
     until("/ready is false", 60, || {
         (walpost.ready() == Some(503)).then_some(())
     });
-    // New connections work; the old ones stay silent for ever.
-    way.proxy().forward();
     assert!(
-        scene.confirmed() <= limit || scene.records().len() == 53,
+        scene.confirmed() <= limit,
         "the slot passed rows that are not in Kafka"
     );
+    // New connections work; the old ones stay silent for ever.
+    way.proxy().forward();
     scene.judge(53);
     until("/ready is true", 60, || {
         (walpost.ready() == Some(200)).then_some(())

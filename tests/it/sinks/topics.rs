@@ -193,7 +193,11 @@ fn a_standby_is_healthy_only_if_kafka_lets_it_in() {
     until("the one that can log in is healthy", 60, || {
         (welcome.get("/ready?standby=ok")?.0 == 200).then_some(())
     });
-    let (code, body) = refused.get("/ready?standby=ok").expect("an answer");
+    let (code, body) = until("the other one is a standby", 60, || {
+        let (_, reason) = refused.get("/ready")?;
+        reason.contains("standby").then_some(())?;
+        refused.get("/ready?standby=ok")
+    });
     assert!(
         code == 503 && body.contains("no broker has answered"),
         "{body}"

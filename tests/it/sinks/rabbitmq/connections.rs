@@ -196,6 +196,8 @@ fn a_silent_or_lost_host_is_replaced_by_the_next_one_without_loss() {
     walpost
         .set("rabbitmq.url", vhost.url_at(&hosts))
         .set("rabbitmq.heartbeat", "1s");
+    // Otherwise a slow login or a late heartbeat leads to the second host too early.
+    second.refuse();
     let mut run = scene.started(&walpost);
     let write = || {
         for key in ["a", "b", "c"] {
@@ -205,6 +207,7 @@ fn a_silent_or_lost_host_is_replaced_by_the_next_one_without_loss() {
     write();
     scene.wait_records(60);
     first.swallow();
+    second.forward();
     write();
     run.wait_says("no heartbeat", 60);
     scene.wait_records(120);
