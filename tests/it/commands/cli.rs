@@ -132,9 +132,9 @@ fn unknown_and_bad_settings_are_named_with_their_place_and_the_nearest() {
             5000.into(),
             &["message.max.bytes"],
         ),
-        // These come later; until then they are refused.
+        ("delivery.guarantee", "at-most-once".into(), &["guarantee"]),
+        // This comes later; until then it is refused.
         ("claim_check.url", "s3://bucket".into(), &["claim_check"]),
-        ("delivery.guarantee", "exactly-once".into(), &["guarantee"]),
     ];
     for (path, value, words) in cases {
         scene
