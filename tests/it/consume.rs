@@ -35,6 +35,7 @@ use crate::harness::{
     pass,
     postgres::{Cluster, url},
     proxy::{Proxy, Side},
+    sql::Sql,
     until,
 };
 
@@ -532,16 +533,15 @@ fn a_process_that_is_paused_in_its_transaction_loses_the_partition_and_nothing_e
     let mut paused = shop.consume();
     shop.send("1", "a", "{}");
     shop.wait_effects(&["1"]);
-    shop.scene.sql.run(
-        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END';
-        CREATE TRIGGER slow BEFORE INSERT ON effect FOR EACH ROW EXECUTE FUNCTION slow()",
-    );
+    let locker = Sql::new(shop.scene.server.superuser(&shop.scene.tag));
+    locker.run("BEGIN; LOCK effect IN SHARE MODE");
     shop.send("2", "a", "{}");
     until("it is in the function", 60, || {
-        let text = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
+        let text = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'relation' AND datname = current_database()";
         shop.scene.sql.value(text)
     });
     paused.signal(Signal::STOP);
+    locker.run("COMMIT");
     let mut other = shop.walpost.twin();
     other.set("http.listen", "");
     let mut next = other.spawn(&["consume"]);

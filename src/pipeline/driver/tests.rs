@@ -185,14 +185,15 @@ async fn settled(state: &State, rows: u64) {
 async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
     let (mut driver, _) = driver(config(|config| {
         config.postgres.status_interval = TICK;
-        config.postgres.receive_timeout = 4 * TICK;
+        // A busy machine can leave seconds between two checks.
+        config.postgres.receive_timeout = 80 * TICK;
     }));
     // More checks than fit into the timeout.
     let checks = Arc::new(AtomicU32::new(0));
     let counted = checks.clone();
     let mut monitor = scripted::monitor(move || {
         let mut facts = good();
-        let is_at_work = counted.fetch_add(1, Ordering::Relaxed) < 12;
+        let is_at_work = counted.fetch_add(1, Ordering::Relaxed) < 100;
         facts.holder.as_mut().unwrap().at_work = is_at_work;
         facts
     });
@@ -202,7 +203,7 @@ async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
         .await;
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("receive_timeout"), "{text}");
-    assert!(checks.load(Ordering::Relaxed) > 12, "ended while at work");
+    assert!(checks.load(Ordering::Relaxed) > 100, "ended while at work");
 }
 
 #[tokio::test]
@@ -329,7 +330,8 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
     let broker = Broker::with_topics(&[TOPIC, SICK]);
     let (mut driver, state) = driver(config(|config| {
         broker.configure(config);
-        config.http.not_ready_after = 4 * TICK;
+        // A row is described once, after this time. Its partition must be known by then.
+        config.http.not_ready_after = 80 * TICK;
     }));
     assert_eq!(told(&state), (Some("starting".into()), None));
     let look = |end: u64| {
@@ -376,7 +378,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
             reason.contains("0/BB8:1 waits for partition 0 of topic sick"),
             "{reason}"
         );
-        assert!(state.lock().settled_rows > 0);
+        until(|| (state.lock().settled_rows > 0).then_some(())).await;
         let cause = "partition 0 of topic sick: it has no leader";
         until(|| told(&state).0.filter(|reason| reason.contains(cause))).await;
         drop(server);
@@ -437,7 +439,7 @@ async fn each_turn_tells_that_the_loop_lives_and_since_when_nothing_may_be_sent(
     let (began, mut start) = (clock(), start(1));
     // The process was paused since.
     start.checked -= Duration::from_secs(10);
-    driver.observer.begin(driver.engine.ledger(), began);
+    driver.observer.begin(began);
     driver.engine.begin(began, start);
     let instant = began.instant + TICK;
     let now = Now { instant, ..began };

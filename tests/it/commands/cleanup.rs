@@ -22,6 +22,14 @@ fn cleaning(scene: &Scene) -> Walpost {
 
 /// Publishes all rows, until clean-up knows it: a transaction of another test may be older than they are.
 pub fn publish(scene: &Scene, walpost: &Walpost) {
+    // Until then, each start of a publisher would be in vain.
+    let newest = scene
+        .sql
+        .number("SELECT coalesce(max(xmin::text::bigint), 0) FROM outbox");
+    until("older transactions are over", 90, || {
+        let oldest = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
+        (scene.sql.number(oldest) > newest).then_some(())
+    });
     until("clean-up knows that the rows are published", 90, || {
         let mut run = scene.started(walpost);
         scene.wait_confirmed(60);

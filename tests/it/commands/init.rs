@@ -235,8 +235,9 @@ fn init_behind_an_old_transaction_ends_in_time_names_it_and_leaves_no_slot_on_ev
     let old = Sql::new(scene.server.superuser(&scene.tag));
     old.run("BEGIN; SELECT pg_current_xact_id()");
     let pid = old.value("SELECT pg_backend_pid()").expect("a pid");
+    // The time includes creating the schema, and must last until the slot waits.
     walpost
-        .command(&["init", "--create-table", "--timeout", "2s"])
+        .command(&["init", "--create-table", "--timeout", "8s"])
         .expect(6, &[&pid]);
     until("no slot is left", 5, || {
         scene.slot().is_none().then_some(())

@@ -3,7 +3,8 @@
 use regex::Regex;
 
 use crate::harness::{
-    Scene, Walpost, free_port, kafka::Kafka, kafka_server::Breakable, postgres::Cluster, until,
+    Scene, Walpost, free_port, kafka::Kafka, kafka_server::Breakable, pass, postgres::Cluster,
+    until,
 };
 
 const PAGE: &str = include_str!("../../../docs/incidents.md");
@@ -28,9 +29,12 @@ fn expect_entry(scene: &Scene, walpost: &Walpost, sign: &str, cause: &str) {
         let status = walpost.command(&["status"]);
         let headline = status.out.lines().next().unwrap_or(&status.err);
         println!("{headline}");
-        headline
-            .contains(sign)
-            .then(|| headline.replace(&scene.tag, "walpost"))
+        if !headline.contains(sign) {
+            // Each look costs a process and a session.
+            pass(500);
+            return None;
+        }
+        Some(headline.replace(&scene.tag, "walpost"))
     });
     let entry = look_up(&message).unwrap_or_else(|| panic!("the page lacks: {message}"));
     assert!(entry.contains(cause), "{message}\nleads to: {entry}");
@@ -66,7 +70,13 @@ fn kafka_refuses_the_topic_or_the_login() {
     run.kill();
     walpost.set("kafka.properties.sasl.password", "outdated");
     let _run = walpost.start();
-    expect_entry(&scene, &walpost, "SASL", "Repair the credentials");
+    // Until the producer is refused, the headline can say that no broker has answered yet.
+    expect_entry(
+        &scene,
+        &walpost,
+        "refuses the login",
+        "Repair the credentials",
+    );
 }
 
 #[test]

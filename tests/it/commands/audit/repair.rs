@@ -122,11 +122,12 @@ fn a_repeat_that_sets_a_key_back_needs_force_and_is_then_stale() {
 fn an_event_that_overtakes_a_replay_is_reported_with_its_repair() {
     let (scene, walpost) = compacted();
     let _run = scene.started(&walpost);
-    scene.insert("a", 4);
+    // One second for each row, in which the next event has to come.
+    scene.insert("a", 10);
     scene.wait_confirmed(60);
     let mut replay = walpost.spawn(&["replay", "--from-seq", "1", "--rate", "1/s"]);
     until("the replay has begun", 60, || {
-        (scene.kafka.count(&scene.topic("order"))? > 4).then_some(())
+        (scene.kafka.count(&scene.topic("order"))? > 10).then_some(())
     });
     scene.insert("a", 1);
     replay.expect_end(1, &["during the replay"], 60);

@@ -124,6 +124,10 @@ fn a_row_that_meets_where_only_after_an_update_is_not_removed() {
     scene.insert_row(&[("event_type", "'draft'")]);
     scene.sql.run("UPDATE outbox SET event_type = 'T'");
     publish(&scene, &walpost);
+    let counted = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)";
+    until("the server has counted the update", 60, || {
+        (scene.sql.number(counted) > 0).then_some(())
+    });
     let cause = ["rows were updated", "cleanup.where_is_constant"];
     walpost.command(&["cleanup"]).expect(0, &cause);
     scene.sql.run("SELECT pg_stat_reset()");
