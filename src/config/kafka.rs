@@ -281,6 +281,11 @@ fn canonical(name: &str) -> &str {
     }
 }
 
+/// Whether the property sets the pause before a request is repeated.
+pub fn is_retry_backoff(name: &str) -> bool {
+    matches!(canonical(name), "retry.backoff.ms" | "retry.backoff.max.ms")
+}
+
 /// Why this property cannot have this value. No value is repeated here: it may be a secret.
 fn objection(name: &str, value: &str) -> Option<&'static str> {
     let value = value.trim();
@@ -303,9 +308,9 @@ fn objection(name: &str, value: &str) -> Option<&'static str> {
         "delivery.report.only.error" if !is_false(value) => Some(
             "must stay false: a row is confirmed only by its successful delivery report; leave it out",
         ),
-        "transactional.id" => {
-            Some("cannot be set: this version doesn't use transactions; leave it out")
-        }
+        "transactional.id" => Some(
+            "cannot be set: walpost chooses it with `delivery.guarantee = \"exactly-once\"`; leave it out",
+        ),
         "queue.buffering.max.ms" => Some("cannot be set: use linger.ms"),
         name if name.starts_with("queue.buffering.") => Some(
             "cannot be set: the queue's limits follow from delivery.in_flight_rows and delivery.in_flight_bytes",

@@ -13,7 +13,7 @@ use toml::{
 };
 
 use super::{
-    Config, Problem,
+    Config, Problem, exactly_once,
     origins::settings,
     paths, shard, spelling,
     variables::{LISTS, OUTSIDE, PREFIX, Variable, variables},
@@ -201,6 +201,7 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
                         config.postgres.url_folder = folder.to_owned();
                     }
                     let settings = settings(origins.get_ref(), source, &variables);
+                    exactly_once::check(&config, &settings).map_err(place)?;
                     return Ok((config, settings));
                 }
                 Err(error) => error,

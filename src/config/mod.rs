@@ -5,6 +5,7 @@ mod cleanup;
 pub(crate) mod condition;
 pub(crate) mod consumer;
 mod dead_letters;
+mod exactly_once;
 pub mod kafka;
 mod layers;
 mod limits;
@@ -28,11 +29,12 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 pub use cleanup::{Cleanup, Mode};
 pub use consumer::Consumer;
 pub use dead_letters::{DeadLetters, Guard};
+pub use exactly_once::RECEIPTS_PREFIX;
 pub use layers::load;
 pub use limits::Problem;
 pub use mapping::{mapping, mappings};
@@ -302,7 +304,7 @@ pub struct Delivery {
     pub shutdown_grace: Duration,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Guarantee {
     AtLeastOnce,
@@ -320,7 +322,7 @@ impl Default for Delivery {
         // 20,000 was twice as fast as librdkafka's own 100,000 and needed 75 MB less.
         Delivery {
             guarantee: Guarantee::AtLeastOnce,
-            receipts_topic: "walpost.receipts.{database}.{slot}".into(),
+            receipts_topic: format!("{RECEIPTS_PREFIX}{{database}}.{{slot}}"),
             in_flight_rows: 20_000,
             in_flight_bytes: 16 << 20,
             setup_retry_for: Duration::from_secs(300),
