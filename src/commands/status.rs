@@ -24,12 +24,13 @@ use crate::{
     },
     cli,
     commands::output::{Out, TO_STDOUT},
-    config::{Config, Delayed},
+    config::{Config, Delayed, Guarantee},
     core::{dead_letter::messages::DeadLetterCounts, ledger::row_count},
     dead_letters::operator::{self, Sizes, count},
     observe::{
         delayed::DelayedStatus,
         remote::{ASK_TIMEOUT, ask, publisher},
+        snapshot::ReceiptDoubt,
         status::{RoleName, StatusObject, object},
         wal::duration,
     },
@@ -402,6 +403,18 @@ fn table(seen: &Seen) -> Table {
             RoleName::None => "no answer at http.listen".into(),
         },
     );
+    if o.guarantee == Some(Guarantee::ExactlyOnce) {
+        row("guarantee", "exactly-once".into());
+    }
+    for ReceiptDoubt {
+        at,
+        since_lsn,
+        cause,
+    } in &o.receipt_doubts
+    {
+        let text = format!("{at:.0}: events since {since_lsn} may arrive twice, because {cause}");
+        row("  doubt", text);
+    }
     if let Some(received) = o.received_lsn {
         row("received", received.to_string());
     }

@@ -62,6 +62,7 @@ pub struct Metrics {
     latency: Histogram,
     /// Records that were sent again although an earlier attempt may have arrived.
     duplicates_possible: Counter,
+    receipt_doubts: Counter,
     /// Entries of the JSON column that were left out for their built-in name.
     dropped_headers: Counter,
     /// Rows that were left out because their transaction called `walpost.quiet()`.
@@ -120,6 +121,7 @@ impl Metrics {
             published_bytes: Counter::default(),
             latency: Histogram::new(LATENCY_BUCKETS),
             duplicates_possible: Counter::default(),
+            receipt_doubts: Counter::default(),
             dropped_headers: Counter::default(),
             quiet_rows: Counter::default(),
             untaken_messages: Counter::default(),
@@ -174,6 +176,11 @@ impl Metrics {
             "duplicates_possible",
             "Records sent again although an earlier attempt may have arrived",
             self.duplicates_possible.clone(),
+        );
+        r.register(
+            "receipt_doubts",
+            "Starts of exactly-once delivery after which events may arrive twice",
+            self.receipt_doubts.clone(),
         );
         r.register(
             "dropped_headers",
@@ -245,6 +252,10 @@ impl Metrics {
 
     pub fn add_possible_duplicates(&self, records: u64) {
         self.duplicates_possible.inc_by(records);
+    }
+
+    pub fn add_receipt_doubt(&self) {
+        self.receipt_doubts.inc();
     }
 
     pub fn add_dropped_headers(&self, headers: u64) {

@@ -10,10 +10,12 @@ use std::{
 
 use bytesize::ByteSize;
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use self::behind::Behind;
 use super::{delayed::DelayedStatus, forecast::Forecast};
 use crate::{
+    config::Guarantee,
     core::{
         dead_letter::messages::DeadLetterCounts,
         ledger::{Seq, row_count},
@@ -30,6 +32,9 @@ const SINK_ERROR_LIMIT: Duration = Duration::from_secs(15);
 
 /// A publisher that was paused, or has reconnected, sends again after the next check: that takes less.
 const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
+
+/// The log has the older ones.
+const KEPT_DOUBTS: usize = 10;
 
 pub const UNANSWERED: &str = "no broker has answered yet";
 
@@ -53,6 +58,15 @@ pub struct WaitingTopic {
     pub since: jiff::Timestamp,
     /// Some of them wait as rows, not as dead letters, so the slot stays before them.
     pub holds_slot: bool,
+}
+
+/// A start of exactly-once delivery that could use no receipts.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReceiptDoubt {
+    pub at: Timestamp,
+    /// Events from this position on may arrive twice.
+    pub since_lsn: Lsn,
+    pub cause: String,
 }
 
 #[derive(Clone, Debug)]
@@ -87,6 +101,10 @@ pub struct Snapshot {
     pub settled_rows: u64,
     /// Empty unless this process publishes.
     pub delayed: Vec<DelayedStatus>,
+    /// `None` until the publisher is set up.
+    pub guarantee: Option<Guarantee>,
+    /// The latest of this process, oldest first.
+    pub receipt_doubts: Vec<ReceiptDoubt>,
 }
 
 /// What belongs to one stream.
@@ -178,6 +196,8 @@ impl Default for State {
             danger: None,
             settled_rows: 0,
             delayed: Vec::new(),
+            guarantee: None,
+            receipt_doubts: Vec::new(),
         }))
     }
 }
@@ -202,6 +222,18 @@ impl State {
 
     pub fn set_last_error(&self, text: String) {
         self.lock().last_error = Some((text, Timestamp::now()));
+    }
+
+    pub fn add_receipt_doubt(&self, since_lsn: Lsn, cause: String) {
+        let doubts = &mut self.lock().receipt_doubts;
+        if doubts.len() == KEPT_DOUBTS {
+            doubts.remove(0);
+        }
+        doubts.push(ReceiptDoubt {
+            at: Timestamp::now(),
+            since_lsn,
+            cause,
+        });
     }
 
     /// Stores the result of a check, and updates the lag and the forecast from it.

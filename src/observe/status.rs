@@ -6,11 +6,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    config::Guarantee,
     core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
     dead_letters::operator::Counted,
     observe::{
         delayed::DelayedStatus,
-        snapshot::{Role, Snapshot, Streaming},
+        snapshot::{ReceiptDoubt, Role, Snapshot, Streaming},
         wal::Wal,
     },
     postgres::slot::facts::{self, Names, SlotFacts},
@@ -69,6 +70,11 @@ pub struct StatusObject {
     pub epoch: Option<i64>,
     #[serde(default, rename = "life")]
     pub generation: Option<i32>,
+    /// That of the process that answers, whatever this configuration says.
+    #[serde(default)]
+    pub guarantee: Option<Guarantee>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub receipt_doubts: Vec<ReceiptDoubt>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,6 +163,8 @@ pub struct PublisherPart {
     pub version: Option<String>,
     pub started_at: Option<Timestamp>,
     pub last_error_at: Option<Timestamp>,
+    pub guarantee: Option<Guarantee>,
+    pub receipt_doubts: Vec<ReceiptDoubt>,
 }
 
 impl PublisherPart {
@@ -197,6 +205,8 @@ impl PublisherPart {
             version: Some(env!("CARGO_PKG_VERSION").into()),
             started_at: Some(state.started_at),
             last_error_at: last_error.map(|(_, at)| at),
+            guarantee: state.guarantee,
+            receipt_doubts: state.receipt_doubts.clone(),
         }
     }
 
@@ -233,6 +243,8 @@ impl PublisherPart {
             version: answer.version,
             started_at: answer.started_at,
             last_error_at: answer.last_error_at,
+            guarantee: answer.guarantee,
+            receipt_doubts: answer.receipt_doubts,
         })
     }
 }
@@ -295,6 +307,8 @@ pub fn object(
         last_error_at: publisher.and_then(|p| p.last_error_at),
         epoch: record.and_then(|record| record.epoch),
         generation: record.and_then(|record| record.generation),
+        guarantee: publisher.and_then(|p| p.guarantee),
+        receipt_doubts: publisher.map_or(Vec::new(), |p| p.receipt_doubts.clone()),
     }
 }
 
@@ -385,7 +399,7 @@ mod tests {
             "drain_eta_seconds": 2.0, "in_flight": {"rows": 2, "bytes": 0}, "waiting_topics": [],
             "dead_letters": {"pending": 0, "replaying": 0, "held": 3, "dead": 1, "resolved": 0, "ignored": 0},
             "held_keys": 1, "backfill": null, "last_error": null, "ready": true, "reason": null, "version": env!("CARGO_PKG_VERSION"),
-            "started_at": "1970-01-01T00:00:00Z", "last_error_at": null, "epoch": 0, "life": 1,
+            "started_at": "1970-01-01T00:00:00Z", "last_error_at": null, "epoch": 0, "life": 1, "guarantee": null,
         });
         assert_eq!(all, expected);
     }

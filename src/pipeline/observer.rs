@@ -116,10 +116,14 @@ impl Observer {
     /// Announces what the receipts say about the events from `start` on.
     pub fn on_receipts(&self, topic: &str, start: Lsn, found: &Found) {
         match found.doubt {
-            Some(doubt) => warn!(
-                topic,
-                "events since {start} may arrive twice, because {doubt}"
-            ),
+            Some(doubt) => {
+                self.metrics.add_receipt_doubt();
+                self.state.add_receipt_doubt(start, doubt.to_string());
+                warn!(
+                    topic,
+                    "events since {start} may arrive twice, because {doubt}"
+                );
+            }
             None => info!(
                 topic,
                 skipped = found.delivered.events(),

@@ -91,6 +91,7 @@ impl<Io: SinkIo> Publisher<Io> {
         shutdown: Shutdown,
         on_stop: OnStop,
     ) -> Self {
+        slot.state().lock().guarantee = Some(config.delivery.guarantee);
         Publisher {
             backfills: Backfills::new(mappings, config.postgres.receive_timeout),
             halts: Halts::new(on_stop),
@@ -218,11 +219,20 @@ impl<Io: SinkIo> Publisher<Io> {
         if self.is_standby() || !self.driver.has_unconfirmed_rows() {
             return Ok(());
         }
-        let left = match self.driver.in_flight() {
-            0 => "before the server was seen to have the last position; the next `walpost run` may send the last rows again".into(),
-            rows => format!("with {rows} unconfirmed rows; the next `walpost run` sends them again"),
+        let (left, mut next) = match self.driver.in_flight() {
+            0 => (
+                "before the server was seen to have the last position".into(),
+                "may send the last rows again",
+            ),
+            rows => (format!("with {rows} unconfirmed rows"), "sends them again"),
         };
-        Err(stop!(Exit::Grace, "stopped while not connected, {left}"))
+        if self.config.delivery.is_exactly_once() {
+            next = "sends the rows that no receipt names";
+        }
+        Err(stop!(
+            Exit::Grace,
+            "stopped while not connected, {left}; the next `walpost run` {next}"
+        ))
     }
 
     fn is_standby(&self) -> bool {

@@ -189,7 +189,7 @@ pub fn check_complete(ledger: &Ledger, waits_for_lanes: bool) -> Result<(), Fail
     } else if ledger.is_held_back() {
         Err(stop!(
             Exit::Grace,
-            "stopped before the stream had come to where the last dead letters were written; the next `walpost run` sends the rows behind them once more"
+            "stopped before the stream had come to where the last dead letters were written; the next `walpost run` reads the rows behind them once more"
         )
         .into())
     } else {

@@ -13,6 +13,7 @@ use prometheus_client::{
 
 use super::{Topic, described::Described, register_build_info};
 use crate::{
+    config::Guarantee,
     core::wal::position::Lsn,
     observe::{
         delayed,
@@ -41,6 +42,13 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     let mut all = Gauges(Registry::with_prefix("walpost"));
     let is_ready = state.not_ready(not_ready_after).is_none();
     all.number("ready", "1 when /ready answers 200", Some(is_ready.into()));
+    all.number(
+        "exactly_once",
+        "1 when delivery.guarantee is exactly-once",
+        state
+            .guarantee
+            .map(|it| (it == Guarantee::ExactlyOnce).into()),
+    );
     if let Some((facts, _)) = &state.slot {
         let info = Family::<SlotInfo, Gauge>::default();
         let labels = SlotInfo {

@@ -14,7 +14,8 @@ use crate::harness::{
     until,
 };
 
-const FIELDS: [&str; 29] = [
+const FIELDS: [&str; 30] = [
+    "guarantee",
     "wal",
     "stall",
     "backfill",
