@@ -68,7 +68,7 @@ pub struct Consumer {
     pub queue: Option<Queue>,
     /// The handler gets the events of several topics, so each record gets a header with its topic.
     pub adds_topic_header: bool,
-    /// A pattern has found the topic, which may be the one for copies of a publisher's dead letters.
+    /// A pattern has found the topic, which may be that of a publisher's receipts or copies of dead letters.
     pub skips_copies: bool,
     pub from: From,
     pub event_id: Attribute,

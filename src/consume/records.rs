@@ -30,6 +30,7 @@ use crate::{
     base::error::{Exit, Stop},
     core::{
         dead_letter::messages::Fault,
+        receipt::is_receipt,
         record::mapping::{OCCURRED_AT, WALPOST_REPLAY},
     },
     kafka::reader::headers_of,
@@ -142,7 +143,7 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         value: message.payload().map(<[u8]>::to_vec),
         ..Record::default()
     };
-    if consumer.skips_copies && is_copy(&record, &consumer.topic) {
+    if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
         // Under its place, so that it never claims the id of its event.
         return Record {
             partition,
@@ -161,6 +162,11 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
 /// topic is that event.
 fn is_copy(record: &Record, topic: &str) -> bool {
     record.header("dead_letter_id").is_some() && record.header("dead_letter_topic") != Some(topic)
+}
+
+/// A consumer cannot know the `receipts_topic` of every publisher.
+fn has_receipt(record: &Record) -> bool {
+    record.key.is_none() && record.value.as_deref().is_some_and(is_receipt)
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.

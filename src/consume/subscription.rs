@@ -16,7 +16,7 @@ use super::{
 use crate::{
     base::error::{Exit, Stop},
     config::{
-        self, Config,
+        self, Config, RECEIPTS_PREFIX,
         consumer::{BEFORE_TOPIC, MOST_TOPICS},
     },
     stop,
@@ -150,6 +150,7 @@ impl Subscription {
             .as_ref()
             .is_some_and(|pattern| pattern.is_match(topic))
             && !topic.starts_with("__")
+            && !topic.starts_with(RECEIPTS_PREFIX)
             && !self.listed.iter().any(|listed| listed == topic)
     }
 
@@ -178,9 +179,9 @@ mod tests {
 
     #[test]
     fn each_topic_has_one_name_and_the_first_keeps_the_plain_one() {
-        let config = config("topic = 'a'\ntopics = ['b']\ntopic_pattern = '[a-d_]+|x'");
+        let config = config("topic = 'a'\ntopics = ['b']\ntopic_pattern = '[a-d_]+|x|w.*'");
         let all = Subscription::named(&config, None).unwrap();
-        let topics = ["a", "b", "d", "d1", "x", "__a"].map(String::from);
+        let topics = ["a", "b", "d", "d1", "x", "__a", "walpost.receipts.a.b"].map(String::from);
         let consumers = all.listed().into_iter().chain(all.matching(&topics));
         let names: Vec<_> = consumers.map(|one| one.name).collect();
         assert_eq!(names, ["c", "c:b", "c:d", "c:x"]);

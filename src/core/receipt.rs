@@ -56,6 +56,11 @@ pub fn capacity(bytes: usize) -> usize {
     (room / RUN_BYTES).clamp(1, MAX_EVENTS)
 }
 
+/// Returns whether a record's value is a receipt, of any publisher. Its checksum shows that.
+pub fn is_receipt(value: &[u8]) -> bool {
+    Receipt::parse(value).is_some()
+}
+
 /// Names consecutive events of one database transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Run {

@@ -20,7 +20,7 @@ use crate::{
         decoder::Decoder,
         start::{Ends, Topic},
     },
-    core::codec::schema_id,
+    core::{codec::schema_id, receipt::is_receipt},
     kafka::{
         Tools,
         reader::{LastFailure, Record, read_sample},
@@ -54,8 +54,16 @@ pub async fn check(
         .decoder
         .clone()
         .filter(|_| event_id.is_in_payload());
+    let skips_receipts = consumer.skips_copies;
     let sample = ask(config, consumer, move |kafka| {
-        read(kafka, &topic, &partitions, &event_id, decoder.as_ref())
+        read(
+            kafka,
+            &topic,
+            &partitions,
+            &event_id,
+            decoder.as_ref(),
+            skips_receipts,
+        )
     })
     .await?;
     let topic = &consumer.topic;
@@ -92,6 +100,7 @@ fn read(
     partitions: &[Ends],
     event_id: &Attribute,
     decoder: Option<&Decoder>,
+    skips_receipts: bool,
 ) -> KafkaResult<Option<(Vec<Headers>, usize)>> {
     let mut list = TopicPartitionList::new();
     for ends in partitions {
@@ -101,6 +110,9 @@ fn read(
     let (mut sample, mut encoded) = (Vec::new(), 0);
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     let may_read = read_sample(client, &list, most, deadline, |record| {
+        if skips_receipts && record.value().is_some_and(is_receipt) {
+            return;
+        }
         let mut names = headers(&record);
         let decoded = decoder.map(|it| Handle::current().block_on(it.value(record.value())));
         let json = match decoded.transpose() {

@@ -48,7 +48,7 @@ impl Settings {
 pub struct Done {
     pub applied: u64,
     pub duplicates: PassedOver,
-    /// Copies of a publisher's dead letters.
+    /// Copies of a publisher's dead letters, and its receipts.
     pub copies: PassedOver,
     /// Events and letters that the version guard passed over.
     pub stale: PassedOver,
@@ -67,7 +67,10 @@ impl Done {
     pub fn log_passed_over(&self, partition: i32) {
         for (passed, why) in [
             (&self.duplicates, "duplicates"),
-            (&self.copies, "copies of the publisher's dead letters"),
+            (
+                &self.copies,
+                "receipts or copies of the publisher's dead letters",
+            ),
             (&self.stale, "stale: a higher version was applied"),
         ] {
             if passed.count > 0 {

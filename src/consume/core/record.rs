@@ -26,7 +26,7 @@ pub struct Record {
     pub is_replay: bool,
     /// The broker may drop it soon, so it becomes a dead letter that is due at once.
     pub must_be_stored: bool,
-    /// It is the publisher's copy of a dead letter, whose event has a topic of its own.
+    /// It is a publisher's receipt or copy of a dead letter, whose events have topics of their own.
     pub is_copy: bool,
     pub headers: Vec<Header>,
     pub value: Option<Vec<u8>>,

@@ -35,6 +35,7 @@ pub struct Topic {
     pub partitions: Vec<Partition>,
     /// `None`: its settings cannot be read.
     pub is_compacted: Option<bool>,
+    /// Compaction leaves them, and so do transactions.
     pub has_gaps: bool,
     /// All records were read that the topic had after the dead letters were read.
     pub is_complete: bool,
@@ -55,7 +56,7 @@ impl Topic {
 
     fn may_have_lost(&self, partition: i32) -> bool {
         let partition = self.partitions.get(partition as usize);
-        self.has_gaps || partition.is_some_and(|one| one.is_cut)
+        self.has_gaps && self.is_compacting() || partition.is_some_and(|one| one.is_cut)
     }
 }
 

@@ -227,7 +227,11 @@ impl<'a> Remains<'a> {
             last_of_key: key.map(|key| self.last_of_key(event, key, topic)),
             has_gaps: topic.has_gaps,
         };
-        evidence.fate()
+        match evidence.fate() {
+            // Gaps alone do not prove a compaction.
+            Fate::Compacted if topic.is_compacted.is_none() => Fate::Unknown,
+            fate => fate,
+        }
     }
 
     fn oldest(&self, event: &Event, topic: &Topic) -> Option<Relation> {

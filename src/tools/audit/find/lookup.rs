@@ -7,7 +7,7 @@ use tokio_postgres::{Client, types::Type};
 
 use super::{APPLICATION, answer::TableRow, search::Expected};
 use crate::{
-    config::Config,
+    config::{Config, RECEIPTS_PREFIX},
     core::{
         record::{
             event_time::own_time,
@@ -160,7 +160,7 @@ pub async fn own_topics(
             || prefixes.iter().any(|prefix| topic.starts_with(prefix))
             || patterns.iter().any(|pattern| pattern.is_match(topic));
         // The copy of a dead letter has its event's id.
-        is_own && *topic != config.dead_letters.topic
+        is_own && *topic != config.dead_letters.topic && !topic.starts_with(RECEIPTS_PREFIX)
     });
     Ok(all)
 }

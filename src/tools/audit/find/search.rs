@@ -198,6 +198,12 @@ impl Search {
         // No deadline: a partition that was not read would look empty, and every record of it expired.
         let mut oldest = extents.clone();
         oldest.retain(|_, extent| extent.start > 0);
+        // A partition may begin with any number of aborted records.
+        let firsts = self.scan.read(topic, &oldest.clone(), None, |record| {
+            let range = oldest.entry(record.partition());
+            range.and_modify(|range| range.start = record.offset());
+            Next::OtherPartitions
+        })?;
         oldest
             .values_mut()
             .for_each(|range| range.end = range.end.min(range.start + OLDEST));
@@ -206,7 +212,7 @@ impl Search {
             return Ok(Outcome::Found(hit));
         }
         ensure!(
-            has_oldest,
+            firsts.is_complete && has_oldest,
             "topic {topic} cannot be read while another producer's transaction is open"
         );
         let mut is_complete = true;
