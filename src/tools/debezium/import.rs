@@ -3,6 +3,7 @@
 
 mod chain;
 mod converters;
+mod delivery;
 mod document;
 mod fields;
 mod input;
@@ -68,6 +69,7 @@ fn translate(mut keys: Keys) -> Import {
     let brokers_create = has_open_topics && new_topics.is_none();
     sections.extend(kafka::translate(&mut keys, brokers_create));
     sections.extend(new_topics.into_iter().flatten());
+    sections.push(delivery::translate(&mut keys));
     remaining::judge(&mut keys, &converters);
 
     let mut config = String::from("# Written by `walpost import-debezium`.\n");

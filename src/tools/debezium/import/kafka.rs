@@ -6,11 +6,15 @@ use regex::Regex;
 
 use super::{
     converters::short_name,
+    delivery::is_exactly_once,
     document::Section,
     keys::{Keys, WORKER, is_variable},
     postgres::secret_file,
 };
-use crate::{config::kafka::is_valid_property, net::token::aws::is_region};
+use crate::{
+    config::kafka::{is_retry_backoff, is_valid_property},
+    net::token::aws::is_region,
+};
 
 /// Properties that both clients have, with the same meaning.
 const SAME: [&str; 16] = [
@@ -160,6 +164,9 @@ impl Producer<'_> {
             "ssl.endpoint.identification.algorithm" if word.is_empty() => {
                 self.write(property, "none", key)
             }
+            _ if is_retry_backoff(property) && is_exactly_once(self.keys) => self
+                .keys
+                .not_needed(key, "exactly-once delivery sets this pause"),
             _ if SAME.contains(&property) => self.copy(property, key),
             "sasl.jaas.config" => self.jaas(key),
             "ssl.truststore.location" => self.truststore(key),

@@ -246,8 +246,8 @@ fn judge_behavior(name: &str, keys: &mut Keys) -> bool {
         ("exactly.once.support" | "exactly.once.source.support", "required" | "enabled") => keys.warn(
             "import.exactly_once",
             name,
-            "walpost delivers at least once: after a crash, events can repeat with the same header `id`",
-            "let consumers skip repeats by that header",
+            "the connector does not require it, so walpost delivers at least once, and events can repeat",
+            "if consumers rely on it, set `delivery.guarantee = \"exactly-once\"`",
         ),
         ("exactly.once.support", _) => keys.not_needed(name, "the connector does not require it"),
         (key, _) if key.starts_with("errors.deadletterqueue.") => keys.warn(

@@ -719,7 +719,7 @@ fn a_key_that_becomes_nothing_says_why() {
         ("binary.handling.mode=hex", Level::Warn, "bytea"),
         ("decimal.handling.mode=string", Level::Warn, "key"),
         (
-            "exactly.once.support=required",
+            "exactly.once.source.support=enabled",
             Level::Warn,
             "at least once",
         ),
@@ -728,6 +728,15 @@ fn a_key_that_becomes_nothing_says_why() {
         import.assert_says(line.split('=').next().unwrap(), level, words);
         assert_eq!(import.toml(), with("").toml(), "{line}");
     }
+}
+
+#[test]
+fn required_exactly_once_support_becomes_the_guarantee() {
+    let lines = "exactly.once.support=required\nproducer.override.retry.backoff.ms=5";
+    let import = with(lines);
+    import.assert_says("exactly.once.support", Level::Pass, "delivery.guarantee");
+    assert_eq!(import.toml()["delivery"]["guarantee"], "exactly-once");
+    assert!(!import.config.contains("backoff"), "{}", import.config);
 }
 
 #[test]
