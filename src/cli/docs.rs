@@ -44,6 +44,7 @@ pages! {
         Testing "testing",
         Development "development",
         Schemas "schemas",
+        ExactlyOnce "exactly-once",
         Rabbitmq "rabbitmq",
         Move "move",
     }
