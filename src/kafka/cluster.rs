@@ -24,6 +24,7 @@ use super::{
     factory::{Client, Factory},
     log_line::{LogLine, failure, with_origin},
     settings::STATISTICS,
+    topic_id::{may_read, may_write},
 };
 use crate::{
     core::sink::kafka::{TopicState, partition_health::Health},
@@ -187,6 +188,21 @@ impl Cluster {
             }
         }
         Ok(found)
+    }
+
+    /// Returns whether the login has the rights Write and Read on a topic, if the brokers say.
+    pub fn may_write_and_read(&self, topic: &str, timeout: Duration) -> Option<bool> {
+        let client = self.producer.client();
+        Some(may_write(client, topic, timeout).ok()?? && may_read(client, topic, timeout).ok()??)
+    }
+
+    /// Returns one setting of a broker, if the login may see it.
+    pub async fn broker_setting(&self, id: i32, name: &str, timeout: Duration) -> Option<String> {
+        let options = AdminOptions::new().request_timeout(Some(timeout));
+        let resources = [ResourceSpecifier::Broker(id)];
+        let answers = self.admin.describe_configs(&resources, &options).await;
+        let settings = answers.ok()?.pop()?.ok()?;
+        settings.get(name)?.value.clone()
     }
 
     /// Why a producer with these settings could not go on.

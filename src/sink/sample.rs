@@ -26,9 +26,29 @@ pub struct Sample {
     unknown: Vec<Unknown>,
     /// Table and id of events that an operator gave up. Their rows ask for nothing any more.
     ignored: HashSet<(String, String)>,
+    /// `None` without exactly-once delivery.
+    receipts: Option<Receipts>,
+}
+
+/// What exactly-once delivery uses in Kafka.
+#[derive(Debug)]
+pub struct Receipts {
+    pub topic: String,
+    /// `None`: PostgreSQL, whose identifier it contains, did not answer.
+    pub transactional_id: Option<String>,
+    /// Whether a running publisher has begun its stream in this mode, or why it has not.
+    pub start: Option<Result<(), String>>,
 }
 
 impl Sample {
+    pub fn receipts(&self) -> Option<&Receipts> {
+        self.receipts.as_ref()
+    }
+
+    pub fn set_receipts(&mut self, receipts: Receipts) {
+        self.receipts = Some(receipts);
+    }
+
     pub fn topics(&self) -> &BTreeMap<String, Use> {
         &self.topics
     }

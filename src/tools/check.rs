@@ -35,7 +35,7 @@ use crate::{
         finding::{Findings, Then},
         problem::Problem,
     },
-    config::{Config, mappings},
+    config::{Config, Guarantee, mappings},
     consume,
     observe::remote,
     os::env::{Env, Setting},
@@ -45,7 +45,12 @@ use crate::{
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
-    sink::{SinkIo as _, profile::Profile, sample::Sample, with_sink},
+    sink::{
+        SinkIo as _,
+        profile::Profile,
+        sample::{Receipts, Sample},
+        with_sink,
+    },
 };
 
 const APPLICATION: &str = "walpost:check";
@@ -122,15 +127,19 @@ async fn publisher(
     }
     announce("PostgreSQL");
     let client = connect(info, findings).await;
+    let mut facts = None;
     if let Some(client) = &client {
-        let facts = slot::check(client, info, &names, findings).await;
-        if let Some(facts) = facts {
-            waiting(config, &names, &facts, sample).await;
-            dead_letters::check(client, &names.slot, &facts, sample, findings).await;
-            shards::check(client, config, (&names, &facts), findings).await;
-            let what = (info, &names, &facts);
+        facts = slot::check(client, info, &names, findings).await;
+        if let Some(facts) = &facts {
+            waiting(config, &names, facts, sample).await;
+            dead_letters::check(client, &names.slot, facts, sample, findings).await;
+            shards::check(client, config, (&names, facts), findings).await;
+            let what = (info, &names, facts);
             table::check(client, config, what, sample, findings).await?;
         }
+    }
+    if config.delivery.is_exactly_once() {
+        sample.set_receipts(receipts(config, &info.database, &names, facts.as_ref()).await);
     }
     announce(Profile::of(config).title);
     with_sink!(config, Io => Io::check(config, sample, findings).await);
@@ -146,6 +155,28 @@ async fn waiting(config: &Config, names: &Names, facts: &SlotFacts, sample: &mut
     let topics = publisher.and_then(|publisher| publisher.waiting_topics);
     for waiting in topics.iter().flatten() {
         sample.waits(&waiting.topic, waiting.rows);
+    }
+}
+
+async fn receipts(
+    config: &Config,
+    database: &str,
+    names: &Names,
+    facts: Option<&SlotFacts>,
+) -> Receipts {
+    let publisher = match facts {
+        Some(facts) => remote::publisher(&config.http.listen, names, facts).await,
+        None => None,
+    };
+    let publisher = publisher.filter(|it| it.guarantee == Some(Guarantee::ExactlyOnce));
+    let system = facts.map(|facts| &facts.server.system_identifier);
+    Receipts {
+        topic: config.receipts_topic(database),
+        transactional_id: system.map(|system| config.transactional_id(system, database)),
+        start: publisher.and_then(|it| match it.received_lsn {
+            Some(_) => Some(Ok(())),
+            None => it.not_ready.map(Err),
+        }),
     }
 }
 

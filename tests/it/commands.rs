@@ -4,6 +4,7 @@ pub mod audit;
 pub mod check;
 pub mod cleanup;
 pub mod cli;
+mod exactly_once;
 pub mod find;
 mod follow;
 pub mod from_slot;

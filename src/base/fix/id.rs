@@ -81,4 +81,6 @@ pub enum FixId {
     DeclareExchange,
     DeclareQueue,
     ChooseRows,
+    AllowReceipts,
+    ConfigureReceipts,
 }

@@ -3,6 +3,7 @@
 mod keys;
 mod new_copies;
 mod new_topics;
+mod receipts;
 mod topic;
 
 use std::{
@@ -66,6 +67,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         return;
     }
     let names: Vec<String> = topics.keys().cloned().collect();
+    let factory = settings.clone();
     let brokers = &config.kafka.brokers;
     let queried = match spawn_blocking(move || query(&settings, &names)).await {
         Ok(Ok(queried)) => queried,
@@ -220,6 +222,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
             None => {}
         }
     }
+    receipts::check(config, sample, factory, findings).await;
     compare_keys(config, sample, &queried, findings).await;
 }
 

@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 use super::{Queried, properties};
 use crate::{
     base::finding::Findings,
-    config::Config,
+    config::{Config, kafka::CreateTopics},
     core::sink::kafka::{TopicState, creation::Creation},
     kafka::{Factory, Tools, no_producer, settings::reader},
     sink::{
@@ -49,7 +49,7 @@ pub(super) async fn check(
     if names.is_empty() {
         return judged;
     }
-    for (name, creation) in validate(config, names).await {
+    for (name, creation) in validate(config, rules.clone(), names).await {
         let seen = sample.topics().get(&name).filter(|_| is_missing(&&name));
         match (creation, seen) {
             (Creation::Refused(why) | Creation::Unanswered(why), _) => {
@@ -84,12 +84,15 @@ pub(super) async fn check(
     judged
 }
 
-async fn validate(config: &Config, names: BTreeSet<String>) -> Vec<(String, Creation)> {
+pub(super) async fn validate(
+    config: &Config,
+    rules: CreateTopics,
+    names: BTreeSet<String>,
+) -> Vec<(String, Creation)> {
     let factory = properties(config).map(|properties| {
         let settings = reader(&config.kafka.brokers, &properties, "walpost-check");
         Factory::new(settings, &config.kafka)
     });
-    let rules = config.kafka.create_topics.clone().unwrap_or_default();
     let validated = spawn_blocking(move || {
         let admin = factory.and_then(|it| it.create(DefaultClientContext).map_err(no_producer));
         request(admin, &rules, names.into_iter().collect(), Mode::Validate)

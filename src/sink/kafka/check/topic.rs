@@ -98,7 +98,7 @@ impl Topic<'_> {
     }
 
     /// The publisher waits for a partition that accepts no records.
-    fn availability(&self, findings: &mut Findings) {
+    pub fn availability(&self, findings: &mut Findings) {
         let name = self.name;
         let needed = self
             .settings
@@ -121,7 +121,7 @@ impl Topic<'_> {
     }
 
     /// A record that one broker alone has is lost with it.
-    fn copies(&self, settings: &Settings, findings: &mut Findings) {
+    pub fn copies(&self, settings: &Settings, findings: &mut Findings) {
         let (name, replicas) = (self.name, self.found.replicas());
         // Redpanda has no such setting: a majority of the replicas acknowledges each record.
         let Some(least) = number(settings, "min.insync.replicas") else {
@@ -210,12 +210,12 @@ impl Topic<'_> {
     }
 }
 
-fn number(settings: &Settings, name: &str) -> Option<i64> {
+pub fn number(settings: &Settings, name: &str) -> Option<i64> {
     settings.get(name)?.parse().ok()
 }
 
 /// Milliseconds, for people.
-fn length(millis: i64) -> String {
+pub fn length(millis: i64) -> String {
     const DAY: i64 = 24 * 3600;
     match millis / 1000 {
         seconds if seconds >= 2 * DAY => format!("{} days", seconds / DAY),

@@ -101,6 +101,8 @@ fixes! {
         KeepTimestamps: "check" brokers::append_times;
         AllowGroup: "check" brokers::group_denied;
         AllowReading: "check" brokers::reading_denied;
+        AllowReceipts: "check" brokers::receipts_denied;
+        ConfigureReceipts: "check" brokers::receipts_compacted;
     }
     // The alternatives for managed servers and Patroni are only text, and are not run either.
     not_run {

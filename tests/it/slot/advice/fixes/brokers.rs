@@ -2,7 +2,9 @@
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path};
 
-use super::publications::running;
+use walpost::base::fix::FixStep;
+
+use super::{operator, publications::running};
 use crate::{
     harness::{kafka_server::java, until, uuid},
     slot::advice::{
@@ -104,6 +106,35 @@ pub fn append_times(site: &mut Site) {
         &[("message.timestamp.type", "LogAppendTime")],
     );
     running(site);
+}
+
+fn deliver_exactly_once(site: &mut Site) -> String {
+    let topic = format!("walpost.receipts.{}", site.scene.tag);
+    site.walpost.set("delivery.guarantee", "exactly-once");
+    site.walpost.set("delivery.receipts_topic", topic.as_str());
+    site.walpost.init();
+    site.write();
+    topic
+}
+
+pub fn receipts_denied(site: &mut Site) {
+    deliver_exactly_once(site);
+    site.scene.kafka.allow("alice", &site.scene.topic("order"));
+    site.walpost.log_in_as_alice();
+    // This fix has no steps, because `check` cannot tell whether it is needed.
+    let findings = site.walpost.command(&["check", "--json"]).json();
+    let mut findings = findings.as_array().expect("findings").iter();
+    let warning = findings.find(|one| one["id"] == "kafka.transactional_id");
+    let fix = warning.and_then(|one| one["fix"].as_str()?.split('`').nth(1));
+    let command = fix.expect("a command").to_owned();
+    operator::run(site, &FixStep::Command { command });
+}
+
+pub fn receipts_compacted(site: &mut Site) {
+    let topic = deliver_exactly_once(site);
+    site.scene
+        .kafka
+        .create(&topic, 1, &[("cleanup.policy", "compact")]);
 }
 
 fn consume_as_alice(site: &mut Site) {

@@ -82,7 +82,7 @@ fn read_fixes(site: &mut Site, id: FixId, ask: &str) -> Vec<Procedure> {
     fixes
 }
 
-fn run(site: &mut Site, step: &FixStep) {
+pub fn run(site: &mut Site, step: &FixStep) {
     println!("{step:?}");
     match step {
         FixStep::Sql { sql, role } => {

@@ -1,0 +1,214 @@
+//! What exactly-once delivery needs: the receipts' topic, and the right to the transactional id.
+
+use anyhow::anyhow;
+use tokio::{runtime::Handle, task::spawn_blocking};
+
+use super::{
+    PATIENCE, TOPIC_PATIENCE,
+    new_topics::validate,
+    topic::{Topic, length, number},
+};
+use crate::{
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId},
+    },
+    config::{Config, kafka::CreateTopics},
+    core::{
+        receipt::MAX_BYTES,
+        sink::kafka::{TopicState, creation::Creation},
+    },
+    kafka::{Cluster, Factory, Found, Settings, Tools},
+    sink::{
+        kafka::create_topics::NO_RIGHT,
+        sample::{Receipts, Sample, Use},
+    },
+};
+
+const ID: &str = "kafka.receipts";
+
+/// In milliseconds: receipts should outlast a weekend's outage.
+const SHORT_RETENTION: i64 = 3 * 24 * 3600 * 1000;
+
+/// What the brokers said. `None`: they do not tell this login.
+struct Queried {
+    brokers: usize,
+    found: Found,
+    settings: Option<Settings>,
+    has_rights: Option<bool>,
+    authorizer: Option<String>,
+}
+
+pub(super) async fn check(
+    config: &Config,
+    sample: &Sample,
+    factory: Factory,
+    findings: &mut Findings,
+) {
+    let Some(receipts) = sample.receipts() else {
+        return;
+    };
+    let (name, owned) = (&receipts.topic, receipts.topic.clone());
+    if sample.topics().contains_key(name) || *name == config.dead_letters.topic {
+        let message = format!("topic {name}: it would get both events and receipts");
+        return findings.fail(ID, name, message, "change `delivery.receipts_topic`");
+    }
+    let queried = spawn_blocking(move || query(&factory, &owned)).await;
+    let queried = match queried.unwrap_or_else(|error| Err(error.into())) {
+        Ok(queried) => queried,
+        Err(error) => {
+            let message = format!("topic {name}: no answer: {error:#}");
+            return findings.warn(ID, name, message, "run `walpost check` again");
+        }
+    };
+    let tools = Tools::new(&config.kafka, queried.brokers);
+    let rules = CreateTopics::for_receipts(&config.kafka, queried.brokers);
+    let topic = Topic {
+        name,
+        seen: &Use::default(),
+        found: &queried.found,
+        settings: queried.settings.as_ref(),
+        is_letters: false,
+        tools: &tools,
+    };
+    match queried.found.state {
+        TopicState::Open => {
+            judge_rights(&topic, queried.has_rights, findings);
+            topic.availability(findings);
+            judge_settings(&topic, &rules, findings);
+        }
+        TopicState::Denied => judge_rights(&topic, Some(false), findings),
+        _ => judge_creation(config, &topic, rules, findings).await,
+    }
+    judge_id(receipts, queried.authorizer.as_deref(), &tools, findings);
+}
+
+fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
+    let (cluster, runtime) = (Cluster::open(factory)?, Handle::current());
+    let (up, down) = cluster.brokers(PATIENCE).map_err(|error| anyhow!(error))?;
+    let found = cluster.topic(name, TOPIC_PATIENCE)?;
+    let settings = runtime.block_on(cluster.settings(&[name], TOPIC_PATIENCE));
+    let settings = settings.unwrap_or_default().remove(name);
+    Ok(Queried {
+        brokers: up.len() + down.len(),
+        found,
+        settings: settings.filter(|settings| !settings.is_empty()),
+        has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE),
+        authorizer: up.first().and_then(|broker| {
+            let setting = "authorizer.class.name";
+            runtime.block_on(cluster.broker_setting(broker.id, setting, TOPIC_PATIENCE))
+        }),
+    })
+}
+
+fn allow(topic: &Topic<'_>) -> Fix {
+    Fix::steps(FixId::AllowReceipts)
+        .command(topic.tools.allow_receipts(topic.name))
+        .runnable_if(topic.tools.names_user())
+}
+
+fn judge_rights(topic: &Topic<'_>, has_rights: Option<bool>, findings: &mut Findings) {
+    let name = topic.name;
+    let message = |may| format!("topic {name}: {may} write and read receipts");
+    match has_rights {
+        Some(true) => findings.pass(ID, name, message("this login may")),
+        Some(false) => findings.fail(ID, name, message("this login may not both"), allow(topic)),
+        None => {
+            let message = message("the brokers do not say whether this login may");
+            findings.warn(ID, name, message, allow(topic).runnable_if(false));
+        }
+    }
+}
+
+async fn judge_creation(
+    config: &Config,
+    topic: &Topic<'_>,
+    rules: CreateTopics,
+    findings: &mut Findings,
+) {
+    let name = topic.name;
+    let create = topic.tools.create_with(name, &rules.as_flags());
+    match validate(config, rules, [name.to_owned()].into())
+        .await
+        .pop()
+    {
+        Some((_, Creation::Refused(why) | Creation::Unanswered(why))) => {
+            let fix = if *why == NO_RIGHT {
+                allow(topic)
+            } else {
+                Fix::from(&format!("remove the cause, or adapt and run `{create}`"))
+            };
+            findings.fail(ID, name, format!("topic {name}: {}", why.text), fix);
+        }
+        _ => {
+            let message = format!(
+                "topic {name} does not exist yet: the publisher creates it for its receipts. \
+                 The rights Write and Read can be checked only then"
+            );
+            findings.pass(ID, name, message);
+        }
+    }
+}
+
+fn judge_settings(topic: &Topic<'_>, rules: &CreateTopics, findings: &mut Findings) {
+    let name = topic.name;
+    let Some(settings) = topic.settings else {
+        let message = format!("topic {name}: its settings cannot be read, and were not checked");
+        return findings.warn(ID, name, message, allow(topic));
+    };
+    topic.copies(settings, findings);
+    let reset = |key: &str| {
+        let setting = format!("{key}={}", rules.config[key]);
+        Fix::steps(FixId::ConfigureReceipts).command(topic.tools.set(name, &setting))
+    };
+    if settings
+        .get("cleanup.policy")
+        .is_some_and(|it| it.contains("compact"))
+    {
+        let message = format!("topic {name}: it is compacted, and would refuse receipts");
+        findings.fail(ID, name, message, reset("cleanup.policy"));
+    }
+    if let Some(bytes) = number(settings, "max.message.bytes").filter(|it| *it < MAX_BYTES as i64) {
+        let message = format!(
+            "topic {name}: max.message.bytes is {bytes}, and a receipt can have {MAX_BYTES}"
+        );
+        findings.fail(ID, name, message, reset("max.message.bytes"));
+    }
+    if let Some(millis @ 0..SHORT_RETENTION) = number(settings, "retention.ms") {
+        let message = format!(
+            "topic {name}: its retention is {}, so events may arrive twice after a longer outage",
+            length(millis)
+        );
+        findings.warn(ID, name, message, reset("retention.ms"));
+    }
+}
+
+/// librdkafka sends the id only in `init_transactions`, which would fence the publisher.
+fn judge_id(receipts: &Receipts, authorizer: Option<&str>, tools: &Tools, findings: &mut Findings) {
+    const ID: &str = "kafka.transactional_id";
+    let Some(id) = &receipts.transactional_id else {
+        return;
+    };
+    let message = |text: &str| format!("transactional id {id}: {text}");
+    match (&receipts.start, authorizer) {
+        (Some(Ok(())), _) => findings.pass(ID, id, message("the running publisher uses it")),
+        (Some(Err(why)), _) if why.contains(id) => {
+            let message = format!("the running publisher reports: {why}");
+            findings.fail(
+                ID,
+                id,
+                message,
+                "repair that cause; the publisher keeps trying",
+            );
+        }
+        (_, Some("")) => findings.pass(ID, id, message("the brokers have no authorizer")),
+        _ => {
+            let text = "the right Write was not checked, as using the id would fence a publisher";
+            let fix = format!(
+                "if this login lacks it, run `{}`",
+                tools.allow_transactions(id)
+            );
+            findings.warn(ID, id, message(text), &fix);
+        }
+    }
+}
