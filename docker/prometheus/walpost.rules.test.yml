@@ -272,6 +272,35 @@ tests:
               description: "Nothing is lost, but events wait meanwhile, and the last ones may be published twice. The reason is in the log of walpost."
               command: walpost status
               runbook: docs/incidents.md#the-server-answers-slowly-or-something-is-locked
+  - name: WalpostReceiptDoubt
+    interval: 1m
+    input_series:
+      - series: 'walpost_receipt_doubts_total{job="walpost",instance="a:9464"}'
+        values: 1x40
+      - series: 'process_start_time_seconds{job="walpost",instance="a:9464"}'
+        values: 0x24 1500x15
+      - series: 'walpost_receipt_doubts_total{job="walpost",instance="b:9464"}'
+        values: 0x24 1x15
+      - series: 'walpost_receipt_doubts_total{job="walpost-fine",instance="c:9464"}'
+        values: 1x40
+      - series: 'process_start_time_seconds{job="walpost-fine",instance="c:9464"}'
+        values: 0x40
+    alert_rule_test:
+      - alertname: WalpostReceiptDoubt
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+            exp_annotations:
+              summary: "Events of walpost may arrive twice despite exactly-once delivery"
+              description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
+              command: walpost status
+              runbook: docs/exactly-once.md#doubts
+          - exp_labels: {job: walpost, instance: "b:9464", severity: warning}
+            exp_annotations:
+              summary: "Events of walpost may arrive twice despite exactly-once delivery"
+              description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
+              command: walpost status
+              runbook: docs/exactly-once.md#doubts
   - name: WalpostSlow
     interval: 1m
     input_series:

@@ -141,6 +141,16 @@ groups:
           command: walpost status
           runbook: docs/incidents.md#the-server-answers-slowly-or-something-is-locked
 
+      # A doubt at the start of a process comes before its first sample, so it is no increase.
+      - alert: WalpostReceiptDoubt
+        expr: increase(walpost_receipt_doubts_total[15m]) > 0 or walpost_receipt_doubts_total > 0 and time() - process_start_time_seconds < 900
+        labels: {severity: warning}
+        annotations:
+          summary: "Events of {{ $labels.job }} may arrive twice despite exactly-once delivery"
+          description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
+          command: walpost status
+          runbook: docs/exactly-once.md#doubts
+
       - alert: WalpostSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
         for: 10m
