@@ -40,5 +40,5 @@ broker_remove() {
   for consumer in "${consumers[@]}"; do
     kafka_tool org.apache.kafka.tools.consumer.group.ConsumerGroupCommand --bootstrap-server "$KAFKA_BROKERS" --delete --group "$name-$consumer"
   done
-  kafka_tool org.apache.kafka.tools.TopicCommand --bootstrap-server "$KAFKA_BROKERS" --delete --topic "$topic"
+  kafka_tool org.apache.kafka.tools.TopicCommand --bootstrap-server "$KAFKA_BROKERS" --delete --topic "$topic${with_once:+|$receipts_topic}"
 }
