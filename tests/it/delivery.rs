@@ -1,5 +1,6 @@
 //! Every committed event arrives, in the order of its key, whatever fails.
 
+mod exactly_once;
 pub mod faults;
 mod idempotent_requests;
 pub mod limits;

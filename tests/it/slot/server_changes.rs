@@ -443,3 +443,41 @@ fn check_finds_a_standby_with_a_slot_of_its_own_on_every_version() {
     walpost.command(&["check"]).expect(0, &warned);
     former.server.admin().run("SELECT pg_promote()");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL 17 or later"]
+fn exactly_once_delivery_skips_what_a_promoted_slot_repeats() {
+    let mut pair = Pair::new().expect("failover slots");
+    let receipts = pair.scene.topic("receipts");
+    pair.walpost
+        .set("delivery.guarantee", "exactly-once")
+        .set("delivery.receipts_topic", receipts.as_str());
+    let mut run = pair.scene.started(&pair.walpost);
+    pair.scene.insert("a", 20);
+    pair.scene.wait_confirmed(60);
+    pair.wait_in_step();
+    pair.standby.set("sync_replication_slots", "'off'");
+    let there = pair.standby.server.admin();
+    until("the standby's slot stays where it is", 60, || {
+        let workers = "SELECT count(*) FROM pg_stat_activity WHERE backend_type LIKE 'slot%sync%'";
+        (there.number(workers) == 0).then_some(())
+    });
+    let before = pair.scene.current_lsn();
+    pair.scene.insert("a", 20);
+    pair.scene.wait_confirmed(60);
+    let behind = format!(
+        "SELECT count(*) FROM pg_replication_slots WHERE confirmed_flush_lsn <= '{before}'"
+    );
+    assert_eq!(there.number(&behind), 1);
+
+    let promoted = pair.fail_over();
+    promoted.run(&pair.scene.rows("a", 20, 0));
+    let wanted = promoted.column("SELECT event_id FROM outbox ORDER BY seq");
+    until("the rows arrive", 60, || {
+        pair.have_arrived(&wanted).then_some(())
+    });
+    assert_eq!(pair.scene.records().len(), wanted.len());
+    run.stop(0);
+    println!("{}", run.log());
+    pair.scene.kafka.delete(&[receipts]);
+}

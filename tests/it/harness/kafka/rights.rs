@@ -17,11 +17,13 @@ const DELETE_ACLS: i16 = 31;
 
 const TOPIC: u8 = 2;
 const GROUP: u8 = 3;
+const TRANSACTIONAL_ID: u8 = 5;
 
 const READ: u8 = 3;
 const WRITE: u8 = 4;
 const CREATE: u8 = 5;
 const DESCRIBE: u8 = 8;
+const DESCRIBE_CONFIGS: u8 = 10;
 
 impl Kafka {
     /// Lets a user write to the topic, as `kafka-acls --producer` does.
@@ -59,6 +61,16 @@ impl Kafka {
 
     pub fn allow_to_join(&self, user: &str, group: &str) {
         self.change_rights(CREATE_ACLS, &[READ], user, (GROUP, group));
+    }
+
+    /// Grants the rights that walpost asks for on the topic of its receipts.
+    pub fn allow_receipts(&self, user: &str, topic: &str) {
+        let operations = [CREATE, WRITE, READ, DESCRIBE_CONFIGS];
+        self.change_rights(CREATE_ACLS, &operations, user, (TOPIC, topic));
+    }
+
+    pub fn allow_transactions(&self, user: &str, id: &str) {
+        self.change_rights(CREATE_ACLS, &[WRITE], user, (TRANSACTIONAL_ID, id));
     }
 
     /// Returns once the broker knows of the change.

@@ -1,0 +1,52 @@
+//! A cluster of three brokers loses one at a time.
+
+use super::{DOUBT, once, read_through, row_of};
+use crate::harness::{
+    Scene,
+    kafka_server::KafkaServer,
+    load::{Load, Plan},
+    postgres::Server,
+};
+
+#[test]
+#[ignore = "starts three brokers, and two of them twice"]
+fn the_coordinator_and_a_leader_are_killed_under_load() {
+    let first = KafkaServer::start();
+    let (mut coordinator, mut leader) = (first.member(2, 0), first.member(3, 0));
+    first.coordinate_at(&[2, 1, 3]);
+    let scene = Scene::on(Server::shared(), first.kafka.clone());
+    let replicas: &[&[i32]] = &[&[3, 1, 2], &[3, 2, 1], &[1, 2, 3]];
+    scene.create_topic_at("order", replicas, &[("min.insync.replicas", "2")]);
+    let walpost = once(&scene);
+    walpost.init();
+    let late = scene.sql.column(&row_of(&scene, "late", "waits"));
+    let catch_up = || {
+        scene.insert("k", 1);
+        let orders = "SELECT event_id FROM outbox WHERE aggregate_type = 'order'";
+        read_through(&scene, "order", &scene.sql.column(orders));
+    };
+    let mut run = walpost.start();
+    catch_up();
+    let plan = Plan {
+        pause: 60,
+        ..Plan::default()
+    };
+    let load = Load::start(&scene, &plan);
+    for broker in [&mut coordinator, &mut leader] {
+        catch_up();
+        broker.kill();
+        catch_up();
+        // The next publisher needs all receipts, from a cluster that lacks a broker.
+        run.kill();
+        println!("{}", run.log());
+        run = walpost.start();
+        catch_up();
+        broker.restart();
+        assert!(!run.says(DOUBT));
+    }
+    load.stop_after(&scene, 500);
+    catch_up();
+    scene.create_topic_at("late", &[&[1]], &[]);
+    read_through(&scene, "late", &late);
+    scene.judge_once(500);
+}
