@@ -24,6 +24,7 @@ mod mix;
 mod observer;
 #[cfg_attr(not(feature = "faults"), expect(dead_code))]
 mod occasion;
+mod once;
 mod operator;
 mod passed;
 mod patience;
@@ -160,6 +161,10 @@ fn setting(variable: &str, default: u64) -> u64 {
 
 fn is_distant() -> bool {
     setting("TORTURE_DISTANT", 0) > 0
+}
+
+fn is_exactly_once() -> bool {
+    setting("TORTURE_EXACTLY_ONCE", 0) > 0
 }
 
 /// One run, told as it goes. `deliberate` is a fault that the publisher has in it.

@@ -7,12 +7,15 @@ use std::{
     path::Path,
 };
 
+/// A producer's id, and its epoch if it has transactions: their producers inherit the id.
+pub type Producer = (i64, Option<i16>);
+
 /// Records that were written together.
 #[derive(Clone, Copy, Debug)]
 struct Batch {
     first: i64,
     last: i64,
-    producer: i64,
+    producer: Producer,
     /// Its producer's number for its first record.
     sequence: i32,
     /// Where it is in its file.
@@ -51,7 +54,7 @@ impl Batches {
         self
     }
 
-    pub fn producer(&self, partition: i32, offset: i64) -> Option<i64> {
+    pub fn producer(&self, partition: i32, offset: i64) -> Option<Producer> {
         let batches = self.0.get(&partition)?;
         let next = batches.partition_point(|batch| batch.first <= offset);
         let batch = batches[next.checked_sub(1)?];
@@ -61,7 +64,7 @@ impl Batches {
     /// Producer and sequence number of a partition's first record.
     pub fn first(&self, partition: i32) -> Option<(i64, i32)> {
         let batch = self.0.get(&partition)?.first()?;
-        Some((batch.producer, batch.sequence))
+        Some((batch.producer.0, batch.sequence))
     }
 }
 
@@ -97,10 +100,12 @@ fn segment(file: &Path, batches: &mut Vec<Batch>) {
         let long = |at: usize| i64::from_be_bytes(header[at..at + 8].try_into().expect("8 bytes"));
         let int = |at: usize| i32::from_be_bytes(header[at..at + 4].try_into().expect("4 bytes"));
         let (first, length) = (long(0), i64::from(int(8)));
+        let is_transactional = header[22] & 0x10 != 0;
+        let epoch = i16::from_be_bytes([header[51], header[52]]);
         batches.push(Batch {
             first,
             last: first + i64::from(int(23)),
-            producer: long(43),
+            producer: (long(43), is_transactional.then_some(epoch)),
             sequence: int(53),
             starts,
         });

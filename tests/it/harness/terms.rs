@@ -9,7 +9,11 @@ use std::{
 
 use walpost::{core::wal::position::Lsn, tools::audit::Fault};
 
-use super::{Walpost, batches::Batches, records::Record};
+use super::{
+    Walpost,
+    batches::{Batches, Producer},
+    records::Record,
+};
 use crate::checker::{Arrived, Committed, Verdict, judge};
 
 /// From here on, until the next one's begins, one process is the publisher.
@@ -38,7 +42,7 @@ pub struct Terms {
     /// Of each process.
     logs: Vec<PathBuf>,
     /// The number that the brokers gave a producer → the process that it is in.
-    producers: HashMap<i64, usize>,
+    producers: HashMap<Producer, usize>,
     /// By topic.
     batches: HashMap<String, Batches>,
     /// Topic and offset → the process that sent the record, where the brokers have no batches that tell.
@@ -101,9 +105,8 @@ impl Terms {
                         });
                     }
                 }
-                if let Some((_, producer)) = line.split_once("Acquired PID{Id:") {
-                    let number = producer.split(',').next().and_then(|id| id.parse().ok());
-                    producers.extend(number.map(|number: i64| (number, process)));
+                if let Some((id, epoch)) = producer(line) {
+                    producers.extend([((id, None), process), ((id, Some(epoch)), process)]);
                 }
                 terms.extend(term(line, process));
             }
@@ -303,6 +306,13 @@ fn files(walpost: &Walpost, kind: &str) -> Vec<PathBuf> {
     files
         .filter(|file| file.extension().is_some_and(|extension| extension == kind))
         .collect()
+}
+
+/// The id and the epoch that a producer was given.
+fn producer(line: &str) -> Option<(i64, i16)> {
+    let (_, fields) = line.split_once("Acquired PID{Id:")?;
+    let (id, epoch) = fields.split_once('}')?.0.split_once(",Epoch:")?;
+    Some((id.parse().ok()?, epoch.parse().ok()?))
 }
 
 /// When a process became sure of the slot or ceased to be, and what its client had.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{
+    is_exactly_once,
     keeper::Keeper,
     world::{self, REMOTE, TIGHT, WIDE},
 };
@@ -73,7 +74,12 @@ impl Keeper<'_> {
         if of_topics.contains(&fault) {
             self.write(world::KEYS + 2, &kind, count);
         }
-        self.others_arrive(fault);
+        if is_exactly_once() && self.brokers.hindrances().contains(&fault) {
+            // A transaction waits for all its partitions. The rest that follows shows that it goes on.
+            self.history.pass(dice.between(1_000, 15_000));
+        } else {
+            self.others_arrive(fault);
+        }
         match fault {
             NoTopic => self.brokers.create_topic(self.scene, &kind),
             LockedLetter | LockedSlot => {

@@ -9,8 +9,10 @@ use super::{
     effects::Expected,
     evidence::Evidence,
     history::History,
+    is_exactly_once,
     mix::{Feature, Mix},
     observer::Observed,
+    once,
     publication::Gap,
     shards::{self, Share},
     world::{ALL_ROWS, CONDITION, TWIN, WIDE},
@@ -135,6 +137,9 @@ impl<'a> Judge<'a> {
             .collect();
         let terms = self.brokers.terms(self.scene, &walposts);
         let judged = evidence.judge(positions, &samples, self.history, &terms, &line[0].gaps);
+        if is_exactly_once() {
+            once::judge(&evidence, &walposts, self.history);
+        }
         for ended in line.iter().flat_map(|slot| &slot.ended) {
             if let Some(text) = terms.left_behind(ended, &evidence.arrived) {
                 self.history

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Brokers, Follower, Sizes, Started};
-use crate::torture::is_distant;
+use crate::torture::{is_distant, is_exactly_once};
 use crate::{
     harness::{
         Dice, Scene, Walpost, kafka_server::KafkaServer, postgres::Server, proxy::Proxy,
@@ -35,6 +35,10 @@ pub fn start(server: Arc<Server>, publishers: usize, mix: Mix, dice: &mut Dice) 
         wires.iter().for_each(|wire| wire.keep_distance(5));
     }
     let second = first.second(publishers);
+    if is_exactly_once() {
+        // The broker that is harmed, behind the wires that are.
+        first.coordinate_at(&[1]);
+    }
     let scene = Scene::on(server, first.kafka.clone());
     let partitions = dice.between(1, 7);
     for kind in [WIDE, TIGHT] {
@@ -89,6 +93,9 @@ impl Brokers for Pair {
             .set("kafka.properties.compression.type", codec)
             .set("kafka.properties.linger.ms", linger)
             .set("kafka.properties.socket.timeout.ms", "10000");
+        if is_exactly_once() {
+            walpost.set("delivery.guarantee", "exactly-once");
+        }
         crate::harness::terms::reveal(walpost);
         format!("compression {codec}, linger {linger} ms")
     }
