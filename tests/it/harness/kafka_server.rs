@@ -56,17 +56,35 @@ impl KafkaServer {
     /// A second broker of this one's cluster, which can be stopped without the cluster. It has so many
     /// of the first one's proxied listeners, without proxies.
     pub fn second(&self, listeners: usize) -> KafkaServer {
-        let member = "process.roles=broker\nnode.id=2\n";
+        self.member(2, listeners)
+    }
+
+    /// The same for the second or the third broker.
+    pub fn member(&self, node: usize, listeners: usize) -> KafkaServer {
+        let role = format!("process.roles=broker\nnode.id={node}\n");
         let ports: Vec<_> = (0..listeners)
             .map(|_| free_port())
             .map(|p| (p, p))
             .collect();
-        let second =
-            KafkaServer::configured(Some(self.controller), &proxied_listeners(&ports), member);
-        until("the cluster has two brokers", 60, || {
-            (self.kafka.count_brokers() == 2).then_some(())
+        let joins = Some((self.controller, node));
+        let member = KafkaServer::configured(joins, &proxied_listeners(&ports), &role);
+        until(format_args!("the cluster has {node} brokers"), 60, || {
+            (self.kafka.count_brokers() == node).then_some(())
         });
-        second
+        member
+    }
+
+    /// Puts the state of all transactions on these brokers, their coordinator first. None may have begun yet.
+    pub fn coordinate_at(&self, replicas: &[i32]) {
+        let in_sync = replicas.len().min(2).to_string();
+        let settings = [
+            ("cleanup.policy", "compact"),
+            ("min.insync.replicas", in_sync.as_str()),
+        ];
+        // As many as `transaction.state.log.num.partitions`.
+        let partitions = [replicas; 4];
+        self.kafka
+            .create_at("__transaction_state", &partitions, &settings);
     }
 
     /// One that is also reached at `localhost:port`, where these settings say who comes in: in them
@@ -102,9 +120,9 @@ impl KafkaServer {
         KafkaServer::configured(None, &proxied_listeners(listeners), "")
     }
 
-    /// `joins`: the controller's port, unless it is its own controller. `more`: lines of its settings.
-    fn configured(joins: Option<u16>, listeners: &[Listener], more: &str) -> KafkaServer {
-        let controller = joins.unwrap_or_else(free_port);
+    /// `joins`: the controller's port and its own number, unless it is its own controller. `more`: lines of its settings.
+    fn configured(joins: Option<(u16, usize)>, listeners: &[Listener], more: &str) -> KafkaServer {
+        let (controller, node) = joins.unwrap_or_else(|| (free_port(), 1));
         let (folder, port) = (new_folder("kafka"), free_port());
         let template = services::root().join("scripts/kafka/server.properties");
         let template = fs::read_to_string(&template)
@@ -137,7 +155,7 @@ impl KafkaServer {
              broker.session.timeout.ms=2000\nbroker.heartbeat.interval.ms=500\nlog.cleaner.dedupe.buffer.size=8388608\n{more}")
             .expect("format");
         fs::write(folder.join("server.properties"), settings).expect("write server.properties");
-        format_storage(&folder, joins.is_some());
+        format_storage(&folder, node);
         let process = broker(&folder);
         let server = KafkaServer {
             kafka: Arc::new(Kafka::at(&format!("127.0.0.1:{port}"))),
@@ -202,10 +220,10 @@ impl KafkaServer {
     }
 }
 
-/// Kafka's tool takes seconds, and what it writes depends on the broker's role alone.
-fn format_storage(folder: &Path, joins: bool) {
-    static FORMATTED: [OnceLock<PathBuf>; 2] = [const { OnceLock::new() }; 2];
-    let formatted = FORMATTED[usize::from(joins)].get_or_init(|| {
+/// Kafka's tool takes seconds, and what it writes depends on the broker's number alone.
+fn format_storage(folder: &Path, node: usize) {
+    static FORMATTED: [OnceLock<PathBuf>; 3] = [const { OnceLock::new() }; 3];
+    let formatted = FORMATTED[node - 1].get_or_init(|| {
         let format = java(folder)
             .args([
                 "kafka.tools.StorageTool",
