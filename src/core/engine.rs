@@ -610,11 +610,13 @@ impl<S: Sink> Engine<S> {
         if !self.session.is_stopping() {
             return Ok(None);
         }
+        // The first receipt after a doubt has no row that would keep the stop waiting.
+        let is_committing = self.sink.is_working() && !self.sink.is_ready();
         let obstacles = Obstacles {
             poison: self.dead_letters.poison(),
             rows_in_closed_lanes: self.rows.lanes.waiting_closed(),
             locked_out: self.sink.status(now).locked_out,
-            is_saving_progress: table.is_some_and(TableReader::is_saving),
+            is_saving_progress: is_committing || table.is_some_and(TableReader::is_saving),
         };
         self.session
             .poll_stop(now, &mut self.rows.ledger, &obstacles)

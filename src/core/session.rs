@@ -107,7 +107,7 @@ pub struct Obstacles<'a> {
     pub rows_in_closed_lanes: usize,
     /// Why no record will be acknowledged, however long the stop waits.
     pub locked_out: Option<&'a str>,
-    /// The progress of a table is being saved.
+    /// The progress of a table, or a receipt, is being saved.
     pub is_saving_progress: bool,
 }
 

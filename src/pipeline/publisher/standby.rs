@@ -181,12 +181,12 @@ impl Wait {
     /// Reports the reason and sleeps until the next attempt. The warning is repeated only while
     /// the slot `is_unread`, because only then does WAL pile up.
     async fn pause(&mut self, slot: &Slot, reason: String, is_unread: bool) {
+        slot.state().set_role(Role::Standby, Some(reason.clone()));
         let is_due = |at: Instant| is_unread && at.elapsed() >= WARN_INTERVAL;
         if self.warned_at.is_none_or(is_due) {
             warn!("standby: {reason}");
             self.warned_at = Some(Instant::now());
         }
-        slot.state().set_role(Role::Standby, Some(reason));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
