@@ -16,6 +16,7 @@ import cleanup
 import consume
 import dead_letters
 import drain
+import exactly_once
 import headline
 import latency
 import memory
@@ -92,6 +93,7 @@ def main():
         "consume": (consume.run, consume.table),
         "dead-letters": (dead_letters.run, pairs.table),
         "drain": (drain.run, report.drains),
+        "exactly-once": (exactly_once.run, exactly_once.table),
         "headline": (headline.run, headline.table),
         "latency": (latency.run, pairs.table),
         "memory": (memory.run, memory.table),

@@ -7,14 +7,18 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "headline", "scale", "settings", "unrelated"])
-PARTS = [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")]
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline", "scale", "settings", "unrelated"])
+PARTS = {
+    "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
+    "exactly-once": ["memory", "drain", "latency", "replicated"],
+}
 # Where the defaults of a case differ.
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
+    "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 6, "warm-up": 15_000, "idle-wait": 2},
     "headline": {"rows": 100_000, "seconds": 6, "warm-up": 45_000, "idle-wait": 3},
 }
-# Rows in each transaction of headline's backlog.
+# Rows in each transaction of the backlogs of headline and exactly-once.
 BACKLOG_PER_TX = 100
 DEBEZIUMS = ["debezium", "debezium-tuned"]
 PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"]}
@@ -44,8 +48,6 @@ def sizes(text: str) -> list[str]:
 
 
 def part_names(text: str) -> list[str]:
-    if not set(text.split(",")) <= set(PARTS):
-        raise argparse.ArgumentTypeError(f"some of {','.join(PARTS)}")
     return text.split(",")
 
 
@@ -73,7 +75,7 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
-    "rows": (["avro", "consume", "drain", "headline", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
+    "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
     "payload": (without(CASES, "audit", "catch-up", "consume"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
@@ -86,13 +88,13 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "partitions": (without(CASES, "headline", "rabbitmq"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
-    "rate": (["cleanup", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "headline", "latency", "steady"], 15, {"type": above_zero}),
-    "warm-up": (["headline", "latency"], 60_000, {"type": above_zero}),
+    "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "latency", "steady"], 15, {"type": above_zero}),
+    "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
     "refused": (["dead-letters"], 200, {"type": above_zero}),
-    "parts": (["catch-up"], PARTS, {"type": part_names}),
+    "parts": (list(PARTS), None, {"type": part_names}),
     "keys": (["catch-up"], [2000], {"type": counts}),
     "events": (["catch-up"], 5, {"type": above_zero}),
     "held": (["catch-up", "dead-letters"], 10_000, {"type": above_zero}),
@@ -135,8 +137,15 @@ def parse() -> argparse.Namespace:
         parser.error("--plot does not show the pairs of --against")
     if given.what == "drain" and any(size != "all" and int(size) > given.rows for size in given.per_tx):
         parser.error("--per-tx must not exceed --rows")
-    if given.what == "headline" and given.rows % BACKLOG_PER_TX:
-        parser.error(f"--rows of headline must be a multiple of {BACKLOG_PER_TX}, the rows in a transaction")
+    if given.what in ("exactly-once", "headline") and given.rows % BACKLOG_PER_TX:
+        parser.error(f"--rows of {given.what} must be a multiple of {BACKLOG_PER_TX}, the rows in a transaction")
+    if given.what in PARTS:
+        given.parts = given.parts or PARTS[given.what]
+        if not set(given.parts) <= set(PARTS[given.what]):
+            parser.error(f"--parts of {given.what} are some of {','.join(PARTS[given.what])}")
+    if given.what == "exactly-once":
+        given.peer = "debezium-tuned" if "latency" in given.parts else "none"
+        given.brokers = 3 if "replicated" in given.parts else 1
     return given
 
 

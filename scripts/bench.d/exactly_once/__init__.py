@@ -1,0 +1,39 @@
+"""What exactly-once delivery costs in rate, latency and memory.
+
+scripts/bench runs this program with one broker, and again after it has added two for the part `replicated`.
+A file in the work folder collects the results, and the last run prints the tables.
+"""
+
+import json
+from typing import Any
+
+import pairs
+import report
+
+from . import drains, latencies, peaks
+
+
+def run(bench: Any) -> None:
+    parts = bench.options.parts
+    collected = bench.work / "exactly-once.json"
+    if len(bench.kafka.folders) == 1:
+        bench.result["pairs"] = {}
+        if "memory" in parts:
+            bench.result["memory"] = peaks.measure_all(bench)
+        if "drain" in parts:
+            bench.result["pairs"]["drain, one broker"] = drains.compare(bench)
+        if "latency" in parts:
+            bench.result["pairs"]["to a read_committed reader"] = latencies.compare(bench)
+        report.save(bench.result, collected)
+    else:
+        bench.result = json.loads(collected.read_text())
+        drains.replicate_transaction_log(bench.kafka)
+        bench.result["pairs"]["drain, three replicas"] = drains.compare(bench)
+    bench.result["is_complete"] = len(bench.kafka.folders) == bench.options.brokers
+
+
+def table(result: dict[str, Any]) -> None:
+    if result["is_complete"]:
+        pairs.table(result)
+        if "memory" in result:
+            peaks.table(result["memory"])
