@@ -152,11 +152,10 @@ fn shards_and_groups_each_have_their_own_receipts() {
 
 #[test]
 fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_outcome_is_lost() {
-    const AGE: &str = "message.timestamp.before.max.ms";
+    const LIMIT: &str = "max.message.bytes";
     let scene = Scene::new();
     let (mut walpost, _receipts) = (once(&scene), Receipts::of(&scene, ""));
-    let limits = [("max.message.bytes", "20000"), (AGE, "86400000")];
-    scene.create_topic("order", 1, &limits);
+    scene.create_topic("order", 1, &[(LIMIT, "20000")]);
     walpost
         .set("outbox.on_poison", "hold-key")
         .set("kafka.properties.linger.ms", 50)
@@ -164,13 +163,13 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
         .init();
     let rows = [
         scene.rows("k", 5, 0),
-        scene.row(&[("aggregate_id", "'old'"), ("occurred_at", "'2001-01-01'")]),
+        scene.rows("released", 1, 30_000),
         scene.rows("k", 5, 0),
         scene.rows("large", 1, 30_000),
         scene.rows("k", 5, 0),
     ];
     let mut ids = scene.sql.column(&rows.join("; "));
-    let (large, old) = (ids.remove(11), ids.remove(5));
+    let (large, released) = (ids.remove(11), ids.remove(5));
     let mut run = walpost.start();
     expect_next(&scene, &mut ids);
     scene.wait_confirmed(60);
@@ -179,12 +178,11 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
             "SELECT event_id FROM walpost.dead_letter WHERE status <> 'resolved' ORDER BY position_ordinal",
         )
     };
-    assert_eq!(open(), [old.as_str(), large.as_str()]);
+    assert_eq!(open(), [released.as_str(), large.as_str()]);
 
-    let any_age = i64::MAX.to_string();
     scene
         .kafka
-        .configure(&scene.topic("order"), &[(AGE, &any_age)]);
+        .configure(&scene.topic("order"), &[(LIMIT, "100000")]);
     scene.sql.run(
         "CREATE FUNCTION public.fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
          CREATE TRIGGER fail BEFORE UPDATE ON walpost.dead_letter FOR EACH ROW WHEN (NEW.status = 'resolved')
@@ -194,7 +192,7 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
     let mut tail = scene.kafka.tail(&scene.topic("order"));
     until("the dead letter arrives", 60, || {
         let _ = scene.sql.try_rows(&format!(
-            "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE event_id = '{old}'
+            "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE event_id = '{released}'
                AND (status = 'dead' OR status = 'pending' AND next_retry_at > now() + interval '1 hour')"
         ));
         while tail.poll(Duration::ZERO) {}
@@ -208,7 +206,7 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
     until("the dead letter is resolved", 60, || {
         (open() == [large.as_str()]).then_some(())
     });
-    ids.push(old);
+    ids.push(released);
     expect_next(&scene, &mut ids);
     assert!(!run.says(DOUBT));
 }
