@@ -159,7 +159,7 @@ fn readers_take_neither_aborted_records_nor_receipts_for_events() {
         "[[consumer]]\nname = '{name}'\ntopic_pattern = '{pattern}'\nfrom = 'earliest'\n\
          function = 'public.on_event'\n"
     ));
-    walpost.init();
+    walpost.command(&["init"]).expect(0, &[]);
     walpost.command(&["check"]).expect(0, &[]);
     let mut run = walpost.spawn(&["consume"]);
     until("both topics are read to their last markers", 60, || {
