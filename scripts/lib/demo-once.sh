@@ -44,5 +44,7 @@ show_once() {
   title "what Kafka's own consumer reads with --isolation-level read_committed"
   # Markers and aborted records have offsets too, so the consumer ends only when nothing more comes.
   read_back --isolation-level read_committed --timeout-ms 15000
+  # It logs that timeout among the records, which have tabs.
+  sed -i '/\t/!d' "$work/records"
   compare
 }
