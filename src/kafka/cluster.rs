@@ -196,13 +196,25 @@ impl Cluster {
         Some(may_write(client, topic, timeout).ok()?? && may_read(client, topic, timeout).ok()??)
     }
 
-    /// Returns one setting of a broker, if the login may see it.
-    pub async fn broker_setting(&self, id: i32, name: &str, timeout: Duration) -> Option<String> {
-        let options = AdminOptions::new().request_timeout(Some(timeout));
-        let resources = [ResourceSpecifier::Broker(id)];
-        let answers = self.admin.describe_configs(&resources, &options).await;
-        let settings = answers.ok()?.pop()?.ok()?;
-        settings.get(name)?.value.clone()
+    /// Returns whether the login has the right Write on a transactional id, without fencing its producer.
+    ///
+    /// It asks for a timeout of 23 days. Brokers check the right first, and then refuse that timeout
+    /// before they change anything. One that accepts it makes the publisher replace its producer.
+    pub fn may_use_id(factory: &Factory, id: &str, timeout: Duration) -> anyhow::Result<bool> {
+        let mut factory = factory.clone();
+        let settings = factory.settings.set("transactional.id", id);
+        settings.set("transaction.timeout.ms", "2000000000");
+        let producer: Client<BaseProducer<Ear>> =
+            factory.create(Ear::default()).map_err(no_producer)?;
+        let Err(error) = producer.init_transactions(timeout) else {
+            return Ok(true);
+        };
+        let fatal = producer.client().fatal_error().map(|(code, _)| code);
+        match fatal.or(error.rdkafka_error_code()) {
+            Some(Code::InvalidTransactionTimeout) => Ok(true),
+            Some(Code::TransactionalIdAuthorizationFailed) => Ok(false),
+            _ => bail!("{error}"),
+        }
     }
 
     /// Why a producer with these settings could not go on.

@@ -36,8 +36,8 @@ pub struct Receipts {
     pub topic: String,
     /// `None`: PostgreSQL, whose identifier it contains, did not answer.
     pub transactional_id: Option<String>,
-    /// Whether a running publisher has begun its stream in this mode, or why it has not.
-    pub start: Option<Result<(), String>>,
+    /// A running publisher has begun its stream in this mode.
+    pub is_in_use: bool,
 }
 
 impl Sample {

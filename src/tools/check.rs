@@ -173,10 +173,7 @@ async fn receipts(
     Receipts {
         topic: config.receipts_topic(database),
         transactional_id: system.map(|system| config.transactional_id(system, database)),
-        start: publisher.and_then(|it| match it.received_lsn {
-            Some(_) => Some(Ok(())),
-            None => it.not_ready.map(Err),
-        }),
+        is_in_use: publisher.is_some_and(|it| it.received_lsn.is_some()),
     }
 }
 

@@ -82,5 +82,6 @@ pub enum FixId {
     DeclareQueue,
     ChooseRows,
     AllowReceipts,
+    AllowTransactions,
     ConfigureReceipts,
 }

@@ -33,10 +33,14 @@ use crate::{
 };
 
 /// How long the coordinator may take to end the last transaction, and how often a stop is looked for.
-const FENCE_WITHIN: Duration = Duration::from_secs(30);
+pub const FENCE_WITHIN: Duration = Duration::from_secs(30);
 const FENCE_STEP: Duration = Duration::from_millis(250);
 
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The fix for a cluster in which no coordinator answers.
+pub const NO_COORDINATOR: &str = "start the brokers that are down. With fewer than three brokers, lower their \
+    transaction.state.log.replication.factor and transaction.state.log.min.isr";
 
 /// All that the transactional producers of one stream are made from.
 pub struct Setup {
@@ -73,8 +77,7 @@ impl Setup {
                 self.tools(0).allow_transactions(id)
             ),
             Some(Native::OperationTimedOut | Native::CoordinatorNotAvailable) => bail!(
-                "no coordinator answers for transactional id {id} ({error}): start the brokers that are down. With fewer \
-                 than three brokers, lower their transaction.state.log.replication.factor and transaction.state.log.min.isr"
+                "no coordinator answers for transactional id {id} ({error}): {NO_COORDINATOR}"
             ),
             _ => bail!("cannot use transactional id {id}: {error}"),
         }

@@ -78,7 +78,7 @@ fn check_judges_the_receipts_and_status_shows_the_doubt() {
     let (walpost, topic) = (ready(&scene), scene.topic("receipts"));
     assert_findings(
         &walpost,
-        &[("pass", "does not exist yet"), ("warn", "was not checked")],
+        &[("pass", "does not exist yet"), ("pass", "may use it")],
     );
     assert!(!scene.kafka.exists(&topic));
 
@@ -86,14 +86,13 @@ fn check_judges_the_receipts_and_status_shows_the_doubt() {
     walpost.wait_ready();
     assert_findings(
         &walpost,
-        &[
-            ("pass", "may write and read"),
-            ("pass", "running publisher"),
-        ],
+        &[("pass", "may write and read"), ("pass", "transactional id")],
     );
+    // This one does not reach the publisher, so it tries the id.
+    assert_findings(&walpost.twin(), &[("pass", "may use it")]);
     scene.insert("a", 1);
     scene.wait_confirmed(60);
-    assert!(!run.says("fenced"), "{}", run.log());
+    assert!(!run.says("fenced|the producer failed"), "{}", run.log());
     walpost
         .command(&["status"])
         .expect(0, &["exactly-once", "may arrive twice", "first start"]);
@@ -115,7 +114,11 @@ fn check_judges_the_receipts_and_status_shows_the_doubt() {
     scene.kafka.allow("alice", &topic);
     assert_findings(
         alice.log_in_as_alice(),
-        &[("fail", "may not both"), ("warn", "cannot be read")],
+        &[
+            ("fail", "may not both"),
+            ("fail", "may not use it"),
+            ("warn", "cannot be read"),
+        ],
     );
 }
 

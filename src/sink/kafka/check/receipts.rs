@@ -20,7 +20,10 @@ use crate::{
     },
     kafka::{Cluster, Factory, Found, Settings, Tools},
     sink::{
-        kafka::create_topics::NO_RIGHT,
+        kafka::{
+            create_topics::NO_RIGHT,
+            transactions::{FENCE_WITHIN, NO_COORDINATOR},
+        },
         sample::{Receipts, Sample, Use},
     },
 };
@@ -36,7 +39,6 @@ struct Queried {
     found: Found,
     settings: Option<Settings>,
     has_rights: Option<bool>,
-    authorizer: Option<String>,
 }
 
 pub(super) async fn check(
@@ -53,6 +55,7 @@ pub(super) async fn check(
         let message = format!("topic {name}: it would get both events and receipts");
         return findings.fail(ID, name, message, "change `delivery.receipts_topic`");
     }
+    let for_id = factory.clone();
     let queried = spawn_blocking(move || query(&factory, &owned)).await;
     let queried = match queried.unwrap_or_else(|error| Err(error.into())) {
         Ok(queried) => queried,
@@ -80,7 +83,7 @@ pub(super) async fn check(
         TopicState::Denied => judge_rights(&topic, Some(false), findings),
         _ => judge_creation(config, &topic, rules, findings).await,
     }
-    judge_id(receipts, queried.authorizer.as_deref(), &tools, findings);
+    judge_id(receipts, for_id, &tools, findings).await;
 }
 
 fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
@@ -94,10 +97,6 @@ fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
         found,
         settings: settings.filter(|settings| !settings.is_empty()),
         has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE),
-        authorizer: up.first().and_then(|broker| {
-            let setting = "authorizer.class.name";
-            runtime.block_on(cluster.broker_setting(broker.id, setting, TOPIC_PATIENCE))
-        }),
     })
 }
 
@@ -183,32 +182,28 @@ fn judge_settings(topic: &Topic<'_>, rules: &CreateTopics, findings: &mut Findin
     }
 }
 
-/// librdkafka sends the id only in `init_transactions`, which would fence the publisher.
-fn judge_id(receipts: &Receipts, authorizer: Option<&str>, tools: &Tools, findings: &mut Findings) {
+async fn judge_id(receipts: &Receipts, factory: Factory, tools: &Tools, findings: &mut Findings) {
     const ID: &str = "kafka.transactional_id";
     let Some(id) = &receipts.transactional_id else {
         return;
     };
     let message = |text: &str| format!("transactional id {id}: {text}");
-    match (&receipts.start, authorizer) {
-        (Some(Ok(())), _) => findings.pass(ID, id, message("the running publisher uses it")),
-        (Some(Err(why)), _) if why.contains(id) => {
-            let message = format!("the running publisher reports: {why}");
-            findings.fail(
-                ID,
-                id,
-                message,
-                "repair that cause; the publisher keeps trying",
-            );
+    if receipts.is_in_use {
+        return findings.pass(ID, id, message("the running publisher uses it"));
+    }
+    let owned = id.clone();
+    let tried = spawn_blocking(move || Cluster::may_use_id(&factory, &owned, FENCE_WITHIN)).await;
+    match tried.unwrap_or_else(|error| Err(error.into())) {
+        Ok(true) => findings.pass(ID, id, message("this login may use it")),
+        Ok(false) => {
+            let fix = Fix::steps(FixId::AllowTransactions)
+                .command(tools.allow_transactions(id))
+                .runnable_if(tools.names_user());
+            findings.fail(ID, id, message("this login may not use it"), fix);
         }
-        (_, Some("")) => findings.pass(ID, id, message("the brokers have no authorizer")),
-        _ => {
-            let text = "the right Write was not checked, as using the id would fence a publisher";
-            let fix = format!(
-                "if this login lacks it, run `{}`",
-                tools.allow_transactions(id)
-            );
-            findings.warn(ID, id, message(text), &fix);
+        Err(error) => {
+            let text = format!("no coordinator accepts it: {error:#}");
+            findings.fail(ID, id, message(&text), NO_COORDINATOR);
         }
     }
 }

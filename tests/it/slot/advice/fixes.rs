@@ -102,6 +102,7 @@ fixes! {
         AllowGroup: "check" brokers::group_denied;
         AllowReading: "check" brokers::reading_denied;
         AllowReceipts: "check" brokers::receipts_denied;
+        AllowTransactions: "check" brokers::transactions_denied;
         ConfigureReceipts: "check" brokers::receipts_compacted;
     }
     // The alternatives for managed servers and Patroni are only text, and are not run either.

@@ -2,9 +2,7 @@
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path};
 
-use walpost::base::fix::FixStep;
-
-use super::{operator, publications::running};
+use super::publications::running;
 use crate::{
     harness::{kafka_server::java, until, uuid},
     slot::advice::{
@@ -121,13 +119,21 @@ pub fn receipts_denied(site: &mut Site) {
     deliver_exactly_once(site);
     site.scene.kafka.allow("alice", &site.scene.topic("order"));
     site.walpost.log_in_as_alice();
-    // This fix has no steps, because `check` cannot tell whether it is needed.
-    let findings = site.walpost.command(&["check", "--json"]).json();
-    let mut findings = findings.as_array().expect("findings").iter();
-    let warning = findings.find(|one| one["id"] == "kafka.transactional_id");
-    let fix = warning.and_then(|one| one["fix"].as_str()?.split('`').nth(1));
-    let command = fix.expect("a command").to_owned();
-    operator::run(site, &FixStep::Command { command });
+    let system = site
+        .scene
+        .sql
+        .value("SELECT system_identifier FROM pg_control_system()");
+    let (system, tag) = (system.expect("an identifier"), &site.scene.tag);
+    site.scene
+        .kafka
+        .allow_transactions("alice", &format!("walpost.{system}.{tag}.{tag}"));
+}
+
+pub fn transactions_denied(site: &mut Site) {
+    let topic = deliver_exactly_once(site);
+    site.scene.kafka.allow("alice", &site.scene.topic("order"));
+    site.scene.kafka.allow_receipts("alice", &topic);
+    site.walpost.log_in_as_alice();
 }
 
 pub fn receipts_compacted(site: &mut Site) {
