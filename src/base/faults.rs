@@ -132,6 +132,12 @@ planted! {
     ScopeWithoutGeneration = "scope-without-generation",
     /// Receipts count although the mode was off since.
     ScopeWithoutMode = "scope-without-mode",
+    /// In the simulator's model of the I/O: receipts are read before the last producer is fenced.
+    ReadBeforeFencing = "read-before-fencing",
+    /// There too: receipts of aborted transactions count.
+    ReadUncommitted = "read-uncommitted",
+    /// There too: a producer aborts its transaction by a request, and goes on.
+    AbortByRequest = "abort-by-request",
 
     /// The first row after a change of the publication is lost.
     LoseAtChange = "lose-at-change", // Only on real servers.

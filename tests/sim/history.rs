@@ -20,10 +20,12 @@ use walpost::core::{
 use crate::{
     commands::Commands,
     dice::Dice,
+    exactly_once::{self, Once},
     kafka::{Kafka, TOPICS},
     postgres::{Change, Postgres, Row, Server},
     process::{HOLDS_LOCKS, Hint, Outside, Phase, Process},
     rabbitmq::RabbitMq,
+    themes,
 };
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -42,6 +44,8 @@ pub enum What {
     Send,
     /// Nothing happens for a moment.
     Wait,
+    /// For a moment all that can happen does, with Kafka.
+    Hurry,
     Operate,
     Kill,
     Stop,
@@ -112,6 +116,8 @@ pub enum What {
     Nack,
     /// A publisher gives up its connection to RabbitMQ, which reads on.
     Abandon,
+    /// A fault of exactly-once delivery.
+    Once(Once),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -222,6 +228,18 @@ pub struct Setup {
     /// Some starts find dead letters that cannot follow the mapping.
     #[serde(default)]
     pub strands_letters: bool,
+    /// The standby catches up only right before a write of dead letters.
+    #[serde(default)]
+    pub standby_trails_letters: bool,
+    /// Commits have round positions, so that a promoted standby uses the very same ones again.
+    #[serde(default)]
+    pub aligns_commits: bool,
+    /// Every second stream brings its messages one by one.
+    #[serde(default)]
+    pub has_slow_streams: bool,
+    /// The publishers begin with exactly-once delivery.
+    #[serde(default)]
+    pub is_exactly_once: bool,
 }
 
 impl Setup {
@@ -243,6 +261,10 @@ impl Setup {
             routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
             more_producers: dice.pick(&[0, 1, 3]),
             strands_letters: dice.one_in(4),
+            standby_trails_letters: false,
+            aligns_commits: false,
+            has_slow_streams: false,
+            is_exactly_once: false,
         }
     }
 
@@ -267,8 +289,12 @@ pub struct History {
 impl History {
     pub fn of(broker: Broker, seed: u64) -> Self {
         let mut dice = Dice::new(seed);
-        let setup = Setup::of(broker, &mut dice);
-        let faults = FAULTS.iter().filter(|_| dice.one_in(2)).copied();
+        let mut setup = Setup::of(broker, &mut dice);
+        setup.is_exactly_once = broker == Broker::Kafka && seed.is_multiple_of(exactly_once::EVERY);
+        let own = exactly_once::FAULTS
+            .iter()
+            .filter(|_| setup.is_exactly_once);
+        let faults = FAULTS.iter().chain(own).filter(|_| dice.one_in(2)).copied();
         let mut kinds: Vec<(What, u32)> = faults.collect();
         for (what, _) in kinds.iter_mut().filter(|_| broker == Broker::RabbitMq) {
             let instead = OF_RABBITMQ.iter().find(|(of_kafka, _)| of_kafka == what);
@@ -281,7 +307,14 @@ impl History {
                 *weight *= dice.pick(&[1, 4, 12]);
             }
         }
+        if broker == Broker::Kafka {
+            kinds = themes::choose(&mut setup, &mut dice).unwrap_or(kinds);
+        }
         kinds.extend(USUAL);
+        // A transaction takes several round trips, so few would be committed between two faults.
+        if setup.is_exactly_once {
+            kinds.push((What::Hurry, dice.pick(&[0, 10, 40])));
+        }
         let mut lots = Vec::new();
         for (what, weight) in kinds {
             lots.resize(lots.len() + weight as usize, what);
@@ -325,7 +358,7 @@ pub struct World {
     rabbitmq: Option<Rc<RefCell<RabbitMq>>>,
     pub trace: Trace,
     pub commands: Commands,
-    processes: Vec<Process>,
+    pub processes: Vec<Process>,
     /// The number of arrivals at the first failover that may have ended a repeat half-way.
     pub repeat_cut_at: Option<usize>,
     pub fault: Option<String>,
@@ -379,6 +412,7 @@ impl World {
     fn new(history: &History, traced: bool) -> Self {
         let mut kafka = Kafka::new();
         kafka.told = traced.then(Vec::new);
+        kafka.once.is_on = history.setup.is_exactly_once;
         let kafka = Rc::new(RefCell::new(kafka));
         let rabbitmq = (history.setup.broker == Broker::RabbitMq)
             .then(|| Rc::new(RefCell::new(RabbitMq::new(kafka.clone()))));
@@ -493,6 +527,7 @@ impl World {
     fn pass(&mut self, time: Duration) {
         self.clock += time;
         self.kafka.borrow_mut().clock = self.clock;
+        self.kafka.borrow_mut().tend_transaction(&mut self.dice);
         self.postgres.tend(self.clock);
         self.all(Process::tend);
         if !self.commands.are_idle() {
@@ -519,6 +554,7 @@ impl World {
         }
         match what {
             What::Abandon | What::Alarm | What::Nack => unreachable!("{what:?} with Kafka"),
+            What::Once(what) => self.apply_once(what, one),
             What::Insert => self.insert(),
             What::Move => {
                 self.with(one, Process::moves);
@@ -529,6 +565,13 @@ impl World {
             What::Wait => {
                 for _ in 0..self.dice.below(8) {
                     self.pass(SECOND / 2);
+                }
+            }
+            What::Hurry => {
+                for _ in 0..self.dice.below(20) {
+                    self.kafka.borrow_mut().finish();
+                    self.all(|process, outside| _ = process.finish(outside));
+                    self.pass(20 * MILLISECOND);
                 }
             }
             What::Rest => self.with(one, Process::rest),
@@ -559,7 +602,8 @@ impl World {
                 self.processes[one].cut_off = Some(until);
             }
             What::Sleep => {
-                let holds = self.kafka.borrow().holds_records(one);
+                let kafka = self.kafka.borrow();
+                let holds = kafka.holds_records(one) && !kafka.once.is_on;
                 let longest = if holds { NAP } else { 2 * self.setup.timeout() };
                 let until = clock + self.dice.between(Duration::ZERO, longest);
                 self.trace.say(clock, "machine", || {
@@ -690,6 +734,7 @@ impl World {
                 self.postgres.commit(clock, &[Change::Action(id)], 0);
                 self.announce_request();
             }
+            What::Standby if self.setup.standby_trails_letters => self.fail_over(),
             What::Standby if self.dice.one_in(4) => self.fail_over(),
             What::Standby => {
                 self.trace.say(clock, "standby", || "catches up".into());
@@ -738,6 +783,7 @@ impl World {
         self.postgres.stalls_until = Duration::ZERO;
         self.commands.are_spared = true;
         self.setup.loses_answers = false;
+        self.setup.has_slow_streams = false;
         for process in &mut self.processes {
             process.cut_off = process.cut_off.map(|_| self.clock);
             process.asleep = process.asleep.map(|(_, since)| (self.clock, since));

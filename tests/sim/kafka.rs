@@ -4,8 +4,10 @@
 mod arrivals;
 mod contract;
 mod login;
+pub mod receipts;
 mod retries;
 mod topics;
+pub mod transactions;
 
 use std::{
     cell::RefCell,
@@ -27,10 +29,12 @@ use walpost::core::{
 pub use self::arrivals::{Sent, number_in};
 use self::{
     login::Outage,
+    receipts::Receipts,
     retries::Transient,
     topics::{MOST_PARTITIONS, USUAL_LIMIT},
+    transactions::{Coordinator, FENCED, WRONG_STATE},
 };
-use crate::dice::Dice;
+use crate::{dice::Dice, exactly_once::Promise};
 
 pub const TOPICS: [&str; 3] = ["order", "invoice", "user"];
 pub const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -129,6 +133,8 @@ struct Lane {
 struct Producer {
     process: usize,
     source: Source,
+    /// Set if it has the transactional id.
+    epoch: Option<u64>,
     room: usize,
     queued: usize,
     /// In bytes.
@@ -159,6 +165,9 @@ pub struct Kafka {
     pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
     pub outage: Outage,
+    pub coordinator: Coordinator,
+    pub receipts: Receipts,
+    pub once: Promise,
     /// Of the newest record, in bytes.
     last_size: usize,
     /// The publisher that took the slot over last.
@@ -199,7 +208,10 @@ impl Enqueue for Handle {
 
     fn fatal(&self) -> Option<Fatal> {
         let kafka = self.kafka.borrow();
-        kafka.producers[self.number].as_ref()?.fatal.clone()
+        let producer = kafka.producers[self.number].as_ref()?;
+        // A refused record fails only its transaction, which the client does not call fatal.
+        let is_fatal = |fatal: &Fatal| producer.epoch.is_none() || !fatal.by_record;
+        producer.fatal.clone().filter(is_fatal)
     }
 }
 
@@ -233,6 +245,7 @@ fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usiz
     inner.producers.push(Some(Producer {
         process,
         source: order.source,
+        epoch: None,
         room,
         queued: 0,
         batch_size: order.batch_size.map_or(USUAL_LIMIT, |size| size as usize),
@@ -262,6 +275,9 @@ impl Kafka {
             requested_again: BTreeSet::new(),
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
+            coordinator: Coordinator::default(),
+            receipts: Receipts::default(),
+            once: Promise::default(),
             last_size: USUAL_LIMIT,
             owner: None,
             term: 0,
@@ -294,7 +310,7 @@ impl Kafka {
         let partition = self.partition(number, event, record, count);
         let producer = self.producer(number);
         if producer.fatal.is_some() {
-            return Err(Code::FATAL);
+            return Err(producer.epoch.map_or(Code::FATAL, |_| WRONG_STATE));
         }
         if partition >= count {
             return Err(Code::UnknownPartition);
@@ -305,7 +321,7 @@ impl Kafka {
         let process = producer.process;
         producer.queued += 1;
         let sent = self.accept(process, record, seq);
-        if self.topics[topic].has_moved_keys {
+        if self.topics[topic].has_moved_keys && !self.once.is_on {
             self.notice_move(process, event, partition);
         }
         let lane = self.producer(number).lane(topic, partition);
@@ -335,12 +351,16 @@ impl Kafka {
     }
 
     fn end_one(&mut self, ended: &Handle) {
-        let producer = self.producers[ended.number].take();
-        if let Some(producer) = &producer {
-            self.list(producer.process);
-        }
-        let lanes = producer.iter().flat_map(|producer| &producer.lanes);
-        if lanes.into_iter().any(|lane| !lane.is_idle()) {
+        let Some(producer) = self.producers[ended.number].take() else {
+            return;
+        };
+        self.list(producer.process);
+        if producer
+            .epoch
+            .is_some_and(|it| it != self.coordinator.epoch)
+        {
+            self.bequeath_reports(producer);
+        } else if !producer.lanes.iter().all(Lane::is_idle) {
             self.fault
                 .get_or_insert("a producer ended with records".into());
         }
@@ -436,6 +456,7 @@ impl Kafka {
             return false;
         };
         let (process, is_main) = (producer.process, producer.source == Source::Main);
+        let epoch = producer.epoch;
         let lane = &mut producer.lanes[lane];
         let topic = &mut self.topics[lane.topic];
         let goes_back = lane.has_hole && lane.goes_back();
@@ -447,6 +468,10 @@ impl Kafka {
         let events = &self.events;
         let mut records = request.records.iter();
         let refusal = match topic.state {
+            _ if epoch.is_some_and(|epoch| epoch != self.coordinator.epoch) => Some(FENCED),
+            TopicState::Denied if epoch.is_some() => {
+                Some(self.coordinator.denial(events, lane.topic, lane.partition))
+            }
             TopicState::Missing => Some(Code::UnknownPartition),
             TopicState::Denied => Some(Code::TopicAuthorizationFailed),
             TopicState::Unsupported => Some(Code::UnsupportedForMessageFormat),
@@ -477,7 +502,7 @@ impl Kafka {
         lane.has_hole |= skips;
         lane.overtakes |= std::mem::take(&mut lane.was_forgotten) && skips;
         lane.is_known = true;
-        if lane.overtakes {
+        if lane.overtakes && epoch.is_none() {
             let events = request.records.iter().map(|sent| sent.event);
             self.overtaken.extend(events);
             if let Some(told) = &mut self.told {
@@ -502,8 +527,12 @@ impl Kafka {
         }
         let partition = lane.partition;
         for sent in &new {
-            self.check_owner(process, sent.event);
-            self.append(sent, partition, false);
+            if epoch.is_some() {
+                self.coordinator.add(self.clock, sent, partition);
+            } else {
+                self.check_owner(process, sent.event);
+                self.append(sent, partition, false);
+            }
         }
         true
     }
@@ -530,7 +559,7 @@ impl Kafka {
             });
         }
         if outcome != Outcome::Delivered && producer.source == Source::Main {
-            self.fails(number, true);
+            self.fails(number, outcome != Outcome::Failed(FENCED));
         }
         true
     }
@@ -542,7 +571,8 @@ impl Kafka {
             let reason = String::new();
             producer.fatal = Some(Fatal { by_record, reason });
             producer.has_news = true;
-            self.fail_queue(number, Code::FATAL);
+            let code = producer.epoch.map_or(Code::FATAL, |_| Code::PurgeQueue);
+            self.fail_queue(number, code);
         }
     }
 
@@ -647,10 +677,11 @@ impl Kafka {
     pub fn describe(&self, question: &TopicQuestion, dice: &mut Dice) -> Answer {
         let topic = TOPICS.iter().position(|known| **known == *question.name);
         let state = topic.map_or(TopicState::Missing, |topic| self.topics[topic].state);
+        let asks_right = question.is_denied || question.needs_right;
         let state = match state {
             TopicState::Unsupported => TopicState::Open,
             TopicState::Denied if topic == Some(HIDES_RIGHTS) => TopicState::Open,
-            TopicState::Denied if !question.is_denied && !dice.one_in(3) => TopicState::Open,
+            TopicState::Denied if !asks_right && !dice.one_in(3) => TopicState::Open,
             state => state,
         };
         let open = topic.filter(|_| state == TopicState::Open);

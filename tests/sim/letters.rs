@@ -20,6 +20,7 @@ use walpost::core::{
         rule::{Candidate, first_status},
         state::{Change, Status},
     },
+    receipt::Run,
     record::{
         column_types::TEXT,
         relation::Relations,
@@ -215,6 +216,27 @@ impl Letters {
             }
         }
         loaded
+    }
+
+    /// Resolves the open letters that these runs of receipts name, and returns their ids.
+    pub fn resolve_named(&mut self, runs: &[Run]) -> Vec<i64> {
+        let mut resolved = Vec::new();
+        for (id, letter) in self.rows.iter_mut().filter(|(_, it)| it.status.is_open()) {
+            let LogPosition {
+                generation,
+                position,
+            } = letter.place;
+            let names_it = |run: &Run| {
+                (run.generation, run.commit) == (generation, position.commit)
+                    && run.committed_at == letter.committed_at
+                    && (run.first..=run.last).contains(&position.ordinal)
+            };
+            if runs.iter().any(names_it) {
+                (letter.status, letter.retry_at) = (Status::Resolved, None);
+                resolved.push(*id);
+            }
+        }
+        resolved
     }
 
     pub fn write(&mut self, writes: &[Write], clock: Duration) -> Vec<Fate> {

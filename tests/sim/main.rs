@@ -9,6 +9,7 @@ mod commands;
 mod consume;
 mod contract;
 mod dice;
+mod exactly_once;
 mod excuses;
 mod history;
 mod kafka;
@@ -17,6 +18,7 @@ mod people;
 mod postgres;
 mod process;
 mod rabbitmq;
+mod themes;
 
 use std::{
     collections::BTreeMap,
@@ -29,6 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use exactly_once::EVERY;
 use history::{Broker, Failed, History, run};
 
 /// A history spends a quarter of its time in the system's allocator.
@@ -129,6 +132,11 @@ fn explore(broker: Broker) {
     let (one, count) = (number("SIMULATE_SEED"), number("SIMULATE_HISTORIES"));
     let seconds = number("SIMULATE_SECONDS").unwrap_or(5);
     let first = one.unwrap_or_else(|| u64::from(std::process::id()) * 1_000_000);
+    // 1 chooses seeds with exactly-once delivery, and 0 seeds without.
+    let (first, stride) = match number("SIMULATE_EXACTLY_ONCE") {
+        Some(is_on) => (first.next_multiple_of(EVERY) + u64::from(is_on == 0), EVERY),
+        None => (first, 1),
+    };
     let count = one
         .map(|_| count.unwrap_or(1))
         .or(count)
@@ -146,7 +154,7 @@ fn explore(broker: Broker) {
             if number >= count {
                 return;
             }
-            let seed = first.wrapping_add(number);
+            let seed = first.wrapping_add(number * stride);
             match run(&History::of(broker, seed), false) {
                 Ok(count) => {
                     events.fetch_add(count as u64, Ordering::Relaxed);

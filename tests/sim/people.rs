@@ -12,6 +12,9 @@ use crate::{
     postgres::{Change, Server, tuple},
 };
 
+/// Of the WAL, in bytes.
+const PAGE: u64 = 8192;
+
 impl World {
     /// The application commits a transaction.
     pub fn insert(&mut self) {
@@ -50,7 +53,10 @@ impl World {
         }
         let last = kafka.events.len();
         drop(kafka);
-        let other_wal = if dice.one_in(20) { 20 << 20 } else { 0 };
+        let mut other_wal = if dice.one_in(20) { 20 << 20 } else { 0 };
+        if self.setup.aligns_commits {
+            other_wal = PAGE - self.postgres.disk.end % PAGE;
+        }
         self.postgres.commit(self.clock, &changes, other_wal);
         if self.dice.one_in(10) {
             self.postgres.checkpoint();

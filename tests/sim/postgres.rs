@@ -28,10 +28,10 @@ use walpost::core::{
 pub use self::{
     facts::NAMES,
     installation::{Row, Rows},
+    recovery::Request,
 };
 use self::{
     installation::{Installed, Ruin},
-    recovery::Request,
     standby::Standby,
 };
 use crate::{
@@ -101,6 +101,7 @@ pub struct Disk {
     pub installed: Installed,
     /// Of `walpost.slot`.
     pub epoch: i64,
+    pub once_epochs: i64,
     pub generation: i32,
     pub reserved: Lsn,
     /// The epoch in which the unlogged sequence counts.
@@ -332,6 +333,7 @@ impl Postgres {
                 removed: BTreeSet::new(),
                 installed: Installed::new(),
                 epoch: 0,
+                once_epochs: 0,
                 generation: 1,
                 reserved: Lsn::new(start),
                 noted_epoch: None,

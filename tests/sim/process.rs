@@ -1,7 +1,9 @@
 //! A publisher: the real engine and sink, and around them what `src/pipeline` does, without tasks.
 
+mod receipts;
 mod sink;
 mod table;
+mod transactions;
 
 use std::{
     cell::RefCell,
@@ -39,8 +41,10 @@ use walpost::{
 };
 
 use self::{
+    receipts::Opening,
     sink::{AnyCommand, AnyEvent, AnySink},
-    table::Table,
+    table::{Opened, Table},
+    transactions::Transactions,
 };
 use crate::{
     dice::Dice,
@@ -103,10 +107,14 @@ impl Outside<'_> {
         // The slot never had it, and an operator has accepted that gap.
         let missed = &self.postgres.disk.installed.missed;
         let is_given_up = |event: &usize| missed.contains(event) && kafka.unordered.contains(event);
+        let is_there = |number: usize| {
+            let event = kafka.events[number];
+            event.has_arrived && (event.is_ignored || !kafka.once.elsewhere.contains(&number))
+        };
         let lost = passed
             .into_iter()
             .filter(|event| !is_given_up(event))
-            .find(|event| !kafka.events[*event].has_arrived && !is_kept(*event));
+            .find(|event| !is_there(*event) && !is_kept(*event));
         drop(kafka);
         if let Some(event) = lost {
             self.blame(format!(
@@ -132,6 +140,10 @@ pub enum Stage {
     Lock,
     TakeOver,
     Load,
+    /// This and the next two exist only with exactly-once delivery.
+    Fence,
+    Search,
+    Resolve,
     Stream,
 }
 
@@ -184,6 +196,9 @@ pub struct Process {
     is_told_to_stop: bool,
     /// What it reads instead of the stream.
     table: Option<Table>,
+    /// With exactly-once delivery: during a start, and during a stream.
+    opening: Option<Opening>,
+    transactions: Option<Transactions>,
 }
 
 impl Process {
@@ -215,6 +230,8 @@ impl Process {
             left: None,
             is_told_to_stop: false,
             table: None,
+            opening: None,
+            transactions: None,
         }
     }
 
@@ -348,6 +365,9 @@ impl Process {
             outside.postgres.end(self.link.pid);
         }
         self.link = Link::default();
+        if let Some(transactions) = self.transactions.take() {
+            transactions.abandon(&mut outside.kafka.borrow_mut());
+        }
     }
 
     /// Time has passed.
@@ -433,6 +453,9 @@ impl Process {
         if !self.streams() {
             return self.start(outside);
         }
+        if self.transactions.is_some() && outside.dice.one_in(2) && self.transact(outside) {
+            return true;
+        }
         match outside.dice.below(8) {
             0..3 => self.read(outside, 12) | self.note(outside),
             3..5 => self.check(outside),
@@ -451,6 +474,7 @@ impl Process {
             | self.write(outside)
             | self.ask(outside)
             | self.report(outside)
+            | self.transact(outside)
     }
 
     /// Without time, rows or reports the questions have to end: otherwise the real loop would spin. Each dead letter may
@@ -471,6 +495,10 @@ impl Process {
         let Phase::Starting(stage) = self.phase else {
             return false;
         };
+        if self.is_awake() && matches!(stage, Stage::Fence | Stage::Search) {
+            self.ask_kafka(outside, stage);
+            return true;
+        }
         if !self.is_awake() || self.cut_off.is_some() {
             return false;
         }
@@ -520,7 +548,13 @@ impl Process {
                 if outside.setup.strands_letters {
                     outside.postgres.disk.letters.strand_one(outside.dice);
                 }
-                if self.begin_table(outside) {
+                let table = Opened::next(outside.postgres);
+                if outside.kafka.borrow().once.is_on {
+                    self.open_receipts(outside, table);
+                    return true;
+                }
+                if let Some(table) = table {
+                    self.begin_table(outside, table);
                     return true;
                 }
                 let confirmed = outside.postgres.confirmed;
@@ -533,6 +567,11 @@ impl Process {
                     repeats_to,
                 );
                 Stage::Stream
+            }
+            Stage::Fence | Stage::Search => unreachable!("done above"),
+            Stage::Resolve => {
+                self.resolve(outside);
+                return true;
             }
             Stage::Stream => {
                 if !postgres.start(self.link.pid, clock) {
@@ -568,12 +607,18 @@ impl Process {
         let reserved = disk.reserved.min(settled.unwrap_or(disk.reserved));
         let timeline = disk.timeline;
         disk.epoch += 1;
+        let is_once = outside.kafka.borrow().once.is_on;
+        disk.once_epochs += i64::from(is_once);
         disk.reserved = stands;
         disk.repeats_from(stands);
         let epoch = disk.epoch;
         outside.postgres.announced = Some(epoch);
         outside.postgres.begin_notes();
         outside.postgres.write_horizon();
+        // A failover to before a change of the mode is not covered.
+        if outside.setup.is_exactly_once && !is_once {
+            outside.postgres.catch_up();
+        }
         (self.taken, self.slot) = ((epoch, timeline), outside.postgres.slots);
         if stands > reserved {
             outside.blame(format!(
@@ -625,7 +670,7 @@ impl Process {
             wal_sender_timeout: Some(outside.setup.timeout()),
             table: None,
             quiet_key: None,
-            delivered: None,
+            delivered: self.hand_over(outside),
         }
     }
 
@@ -647,6 +692,8 @@ impl Process {
             return self.read_table(outside, most);
         }
         if self.cut_off.is_none() {
+            let is_slow = outside.setup.has_slow_streams && self.taken.0 % 2 == 0;
+            let most = if is_slow { 1 } else { most };
             outside.postgres.write(&mut self.link, outside.clock, most);
         }
         if !self.is_awake() {
@@ -974,19 +1021,25 @@ impl Process {
                     pool_size,
                     after,
                     batch_size,
-                } => self.makes.push((
-                    Order {
+                } => {
+                    let order = Order {
                         source,
                         pool_size,
                         batch_size,
-                    },
-                    clock + after,
-                )),
+                    };
+                    match (source, &mut self.transactions) {
+                        (Source::Main, Some(it)) => it.replace_producer(order, clock + after),
+                        _ => self.makes.push((order, clock + after)),
+                    }
+                }
                 kafka::Command::EndProducer(_, producer) => {
                     outside.kafka.borrow_mut().end(&producer)
                 }
                 kafka::Command::AskTopics(topics) => self.topics = Some(topics),
-                kafka::Command::Transaction(step) => unreachable!("{step:?}"),
+                kafka::Command::Transaction(step) => {
+                    let transactions = self.transactions.as_mut().expect("receipts were read");
+                    transactions.execute(step, clock);
+                }
                 kafka::Command::AskLimits(topics) => self.limits = Some(topics),
             },
         }
@@ -1076,6 +1129,11 @@ fn carry_out(
     request: &mut Request,
 ) -> Result<Reply, RequestError> {
     let clock = outside.clock;
+    let is_write = matches!(request, Request::Write(_));
+    if is_write && outside.setup.standby_trails_letters && outside.dice.one_in(2) {
+        outside.trace.say(clock, "standby", || "catches up".into());
+        outside.postgres.catch_up();
+    }
     let disk = &mut outside.postgres.disk;
     if (owner.epoch, owner.timeline) != disk.term() {
         return Err(RequestError::Fenced);

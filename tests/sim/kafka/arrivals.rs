@@ -14,6 +14,8 @@ pub struct Sent {
     term: usize,
     /// The broker has it, though its answer was lost.
     pub(super) is_there: bool,
+    /// A topic had it that was deleted since.
+    pub(super) was_deleted: bool,
 }
 
 /// A payload is the number of its event.
@@ -38,7 +40,8 @@ impl Kafka {
         }
         self.last_size = record.size();
         self.tell(|| format!("publisher {process} enqueues event {event}"));
-        if self.owner != Some(process) {
+        // With transactions the brokers stop such a publisher.
+        if self.owner != Some(process) && !self.once.is_on {
             let text = format!("superseded: publisher {process} sends event {event}");
             self.fault.get_or_insert(text);
         }
@@ -53,6 +56,7 @@ impl Kafka {
             is_resent,
             term: self.term,
             is_there: false,
+            was_deleted: false,
         }
     }
 
@@ -76,6 +80,17 @@ impl Kafka {
         self.append(sent, 0, is_stray);
     }
 
+    /// A commit shows a record to readers. It is never excused as late.
+    pub(super) fn reveal(&mut self, mut sent: Sent, partition: usize) {
+        let is_repeat = self.events[sent.event].has_arrived && !sent.is_resent;
+        if is_repeat && !self.once.doubted.contains(&sent.event) {
+            let text = format!("repeated: no doubt covers event {}", sent.event);
+            self.fault.get_or_insert(text);
+        }
+        sent.term = self.term;
+        self.append(&sent, partition, false);
+    }
+
     pub(super) fn append(&mut self, sent: &Sent, partition: usize, is_stray: bool) {
         if sent.is_resent {
             return self.resent.push(sent.event);
@@ -92,6 +107,8 @@ impl Kafka {
             self.fault.get_or_insert(text);
         }
         event.has_arrived = true;
+        self.once.doubted.remove(&sent.event);
+        self.once.elsewhere.remove(&sent.event);
         self.arrivals.push(Arrival {
             event: sent.event,
             partition,

@@ -84,7 +84,7 @@ impl Kafka {
             lane.has_hole = true;
             let sent = lane.requests.iter_mut().flat_map(|r| &mut r.records);
             sent.chain(&mut lane.queue)
-                .for_each(|sent| sent.is_there = false);
+                .for_each(|sent| sent.was_deleted |= std::mem::take(&mut sent.is_there));
         }
         let state = match was_missing || dice.one_in(2) {
             true => TopicState::Open,

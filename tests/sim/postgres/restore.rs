@@ -31,6 +31,11 @@ impl Postgres {
         self.lose_slot();
     }
 
+    /// Stands for the system identifier.
+    pub fn cluster(&self) -> usize {
+        self.restores.len()
+    }
+
     /// Orders the commits of a later cluster after those of an earlier one, whose LSNs it uses again.
     pub fn across_clusters(&self, event: usize, commit: Lsn) -> Lsn {
         let cluster = self.restores.partition_point(|first| *first <= event) as u64;

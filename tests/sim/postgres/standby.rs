@@ -30,6 +30,11 @@ impl Postgres {
         self.synced = self.confirmed;
     }
 
+    /// The primary's, and the standby's.
+    pub fn disks(&self) -> impl Iterator<Item = &Disk> {
+        std::iter::once(&self.disk).chain(self.standby.iter().map(|it| &it.disk))
+    }
+
     pub(super) fn wait_for_standby(&mut self, to: Lsn) {
         if self
             .standby

@@ -6,7 +6,7 @@ use walpost::core::{
     Now,
     record::mapper::Record,
     sink::{
-        Backlog, Counters, LaneId, Offer, Report, Sink, Stall, Status, Ticket,
+        Backlog, Counters, LaneId, Notice, Offer, Report, Sink, Stall, Status, Ticket,
         kafka::{self, Enqueue, KafkaSink, pool::Pool},
         rabbitmq::{self, RabbitMqSink},
     },
@@ -63,6 +63,14 @@ impl Sink for AnySink {
 
     fn is_ready(&self) -> bool {
         either!(self.is_ready())
+    }
+
+    fn is_working(&self) -> bool {
+        either!(self.is_working())
+    }
+
+    fn take_notice(&mut self) -> Option<Notice> {
+        either!(self.take_notice())
     }
 
     fn is_lane_ready(&self, lane: LaneId) -> bool {

@@ -9,7 +9,7 @@ use walpost::core::{
 };
 
 use super::*;
-use crate::postgres::tuple;
+use crate::postgres::{self, tuple};
 
 /// Rows of a range.
 const RANGE: usize = 3;
@@ -45,15 +45,38 @@ pub struct Table {
     used: Duration,
 }
 
-impl Process {
+/// A request that a publisher has begun, before its first row.
+pub struct Opened {
+    request: postgres::Request,
+    generation: i32,
+    letters: Vec<(i64, Box<str>)>,
+}
+
+impl Opened {
     /// The table comes before the stream.
-    pub(super) fn begin_table(&mut self, outside: &mut Outside) -> bool {
-        outside.postgres.read_again();
-        let Some(request) = outside.postgres.disk.request else {
-            return false;
-        };
-        let clock = outside.clock;
-        let (generation, letters) = outside.postgres.begin_table();
+    pub fn next(postgres: &mut Postgres) -> Option<Self> {
+        postgres.read_again();
+        let request = postgres.disk.request?;
+        let (generation, letters) = postgres.begin_table();
+        Some(Opened {
+            request,
+            generation,
+            letters,
+        })
+    }
+
+    pub fn first_row(&self) -> usize {
+        self.request.next
+    }
+}
+
+impl Process {
+    pub(super) fn begin_table(&mut self, outside: &mut Outside, opened: Opened) {
+        let Opened {
+            request,
+            generation,
+            letters,
+        } = opened;
         self.table = Some(Table {
             number: request.number,
             without_row: request.without_row,
@@ -61,7 +84,7 @@ impl Process {
             read: request.next,
             is_last: false,
             noting: None,
-            used: clock,
+            used: outside.clock,
         });
         self.load(outside, generation, Lsn::ZERO, Some(Lsn::ZERO));
         let mut start = self.begins(outside);
@@ -75,7 +98,6 @@ impl Process {
             format!("reads the table from event {} on", request.next)
         });
         self.stream(outside, start);
-        true
     }
 
     pub(super) fn read_table(&mut self, outside: &mut Outside, most: usize) -> bool {

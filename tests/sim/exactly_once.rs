@@ -1,0 +1,111 @@
+//! Histories with exactly-once delivery: their own faults, and what a `read_committed` reader may see twice.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use walpost::core::wal::position::Lsn;
+
+use crate::{
+    history::{What, World},
+    kafka::transactions::Mishap,
+    process::Outside,
+};
+
+/// A history with Kafka has the mode if its seed is a multiple of this.
+pub const EVERY: u64 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Once {
+    /// The next commit fails, and its outcome is unknown.
+    LoseCommit,
+    /// The next commit is sent twice.
+    SlowCommit,
+    /// The coordinator gives the producer up, or a late `init_transactions` arrives.
+    Fence,
+    /// A publisher loses the slot's locks unawares, while its lease lasts.
+    Depose,
+    ExpireReceipts,
+    DamageReceipt,
+    /// The publishers restart with the mode off, or on again.
+    Switch,
+    /// They restart with a mirror that has the receipts, and not the events.
+    OtherCluster,
+    /// They restart with another `topic`.
+    OtherTopics,
+}
+
+pub const FAULTS: [(What, u32); 9] = [
+    (What::Once(Once::LoseCommit), 6),
+    (What::Once(Once::SlowCommit), 8),
+    (What::Once(Once::Fence), 3),
+    (What::Once(Once::Depose), 3),
+    (What::Once(Once::ExpireReceipts), 2),
+    (What::Once(Once::DamageReceipt), 2),
+    (What::Once(Once::Switch), 1),
+    (What::Once(Once::OtherCluster), 1),
+    (What::Once(Once::OtherTopics), 1),
+];
+
+/// The publishers' configuration, and what it promises for single events.
+#[derive(Default)]
+pub struct Promise {
+    pub is_on: bool,
+    /// Stands for the setting `topic`.
+    pub topic_rule: usize,
+    /// Events that a doubt has covered since they last arrived. Each may arrive once more.
+    pub doubted: BTreeSet<usize>,
+    /// Events that only an earlier cluster or topic has, and that the slot had not passed at the change.
+    pub elsewhere: BTreeSet<usize>,
+}
+
+impl Outside<'_> {
+    /// A doubt covers the events since the slot's position, the rows of a backfill, and open dead letters.
+    pub fn announce_doubt(&mut self, start: Lsn, first_row: Option<usize>) {
+        let first = self.postgres.first_event(start);
+        let first = first.min(first_row.unwrap_or(first));
+        let doubted = &mut self.kafka.borrow_mut().once.doubted;
+        doubted.extend(first..self.postgres.disk.events);
+        let letters = self
+            .postgres
+            .disks()
+            .flat_map(|it| it.letters.rows.values());
+        doubted.extend(letters.filter(|it| it.status.is_open()).map(|it| it.event));
+    }
+}
+
+impl World {
+    pub fn apply_once(&mut self, what: Once, publisher: usize) {
+        let is_on = self.kafka.borrow().once.is_on;
+        // Any of these faults ends a time without the mode, which keeps that short.
+        let what = if is_on { what } else { Once::Switch };
+        self.trace.say(self.clock, "fault", || format!("{what:?}"));
+        if matches!(what, Once::Switch | Once::OtherCluster | Once::OtherTopics) {
+            self.kill_all();
+            // Readers see nothing behind an open transaction, so its outcome comes first.
+            self.kafka.borrow_mut().fence(&mut self.dice);
+        }
+        let (mut kafka, dice) = (self.kafka.borrow_mut(), &mut self.dice);
+        if matches!(what, Once::OtherCluster | Once::OtherTopics) {
+            let (postgres, disk) = (&self.postgres, &self.postgres.disk);
+            let events = postgres.first_event(postgres.confirmed)..disk.events;
+            let streamed = events.filter(|event| !disk.installed.missed.contains(event));
+            kafka.once.elsewhere.extend(streamed);
+        }
+        match what {
+            Once::LoseCommit => kafka.coordinator.next_mishap = Some(Mishap::Unanswered),
+            Once::SlowCommit => kafka.coordinator.next_mishap = Some(Mishap::Repeated),
+            Once::Fence => _ = kafka.fence(dice),
+            Once::Depose => {
+                let process = &mut self.processes[publisher];
+                let until = dice.between(self.clock, self.clock + self.setup.timeout());
+                process.cut_off = Some(until);
+                self.postgres.end(process.link.pid);
+            }
+            Once::ExpireReceipts => kafka.receipts.expire(dice),
+            Once::DamageReceipt => kafka.receipts.damage(dice),
+            Once::Switch => kafka.once.is_on = !is_on,
+            Once::OtherCluster => kafka.receipts.cluster += 1,
+            Once::OtherTopics => kafka.once.topic_rule += 1,
+        }
+    }
+}

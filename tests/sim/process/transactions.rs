@@ -1,0 +1,173 @@
+//! What `src/sink/kafka/transactions.rs` does off the loop, in steps between which anything may happen.
+
+use walpost::{
+    core::{
+        receipt::{Chain, Subject},
+        sink::kafka::transaction::{News, RETRY_BACKOFF, Step, TIMEOUT},
+    },
+    fault,
+};
+
+use super::*;
+use crate::kafka::{
+    receipts::Receipt,
+    transactions::{End, Mishap},
+};
+
+type SinkEvent = kafka::Event<Pool<Handle>>;
+
+enum Task {
+    SendReceipt(Receipt),
+    Commit,
+    /// A request to commit that was first sent at this time is sent again.
+    Repeat(Duration),
+    Fence(Order),
+    Install(Order),
+    Report(SinkEvent),
+}
+
+/// Of one stream.
+pub struct Transactions {
+    process: usize,
+    /// Of its newest producer.
+    epoch: u64,
+    opens: Option<(Subject, usize)>,
+    /// With the times from which they go on.
+    tasks: Vec<(Task, Duration)>,
+}
+
+fn event(news: News<Pool<Handle>>) -> SinkEvent {
+    kafka::Event::Transaction(Box::new(news))
+}
+
+fn failure(reason: &str) -> Task {
+    Task::Report(event(News::Committed(Err(reason.into()))))
+}
+
+impl Transactions {
+    pub fn new(process: usize, epoch: u64, opens: Option<(Subject, usize)>) -> Self {
+        Transactions {
+            process,
+            epoch,
+            opens,
+            tasks: Vec::new(),
+        }
+    }
+
+    pub fn started(&self, outside: &Outside, chain: Chain) -> SinkEvent {
+        let producer = self.producer(outside, Order::first(Source::Main));
+        event(News::Started(producer, chain))
+    }
+
+    fn producer(&self, outside: &Outside, order: Order) -> Pool<Handle> {
+        let made = make(
+            outside.kafka,
+            self.process,
+            order,
+            outside.setup.in_flight_rows,
+        );
+        outside
+            .kafka
+            .borrow_mut()
+            .make_transactional(&made, self.epoch);
+        made
+    }
+
+    pub fn replace_producer(&mut self, order: Order, at: Duration) {
+        self.tasks.push((Task::Fence(order), at));
+    }
+
+    pub fn execute(&mut self, step: Step, clock: Duration) {
+        self.tasks.push(match step {
+            Step::Commit(bytes) => {
+                let opens = self.opens.take();
+                (Task::SendReceipt(Receipt { bytes, opens }), clock)
+            }
+            Step::Rest(time) => (Task::Report(event(News::Rested)), clock + time),
+        });
+    }
+
+    /// The stream has ended. A commit that it began may still arrive.
+    pub fn abandon(self, kafka: &mut Kafka) {
+        for (task, _) in self.tasks {
+            let is_requested = match task {
+                Task::SendReceipt(receipt) => {
+                    kafka.send_receipt(self.epoch, &receipt) == Some(true)
+                }
+                task => matches!(task, Task::Commit),
+            };
+            if is_requested {
+                kafka.coordinator.late.push((self.epoch, End::Commit));
+            }
+        }
+    }
+
+    /// Does one step of a task that was due at `due`. Returns its result, if that was the last.
+    fn advance(&mut self, outside: &mut Outside, task: Task, due: Duration) -> Option<SinkEvent> {
+        let (mut kafka, clock) = (outside.kafka.borrow_mut(), outside.clock);
+        let made = |made| kafka::Event::Producer(Source::Main, Box::new(made));
+        let next = match task {
+            Task::Report(event) => return Some(event),
+            Task::Install(order) => {
+                drop(kafka);
+                return Some(made(Ok(self.producer(outside, order))));
+            }
+            Task::Fence(_) if !kafka.is_reachable() => return Some(made(Err(anyhow!("down")))),
+            Task::Fence(order) => {
+                if fault!(AbortByRequest) && kafka.end_transaction(self.epoch, End::Abort) {
+                    kafka.coordinator.late.push((self.epoch, End::Abort));
+                } else {
+                    self.epoch = kafka.fence(outside.dice);
+                }
+                (Task::Install(order), clock)
+            }
+            _ if clock - due >= TIMEOUT => (failure("timed out"), clock),
+            task if !kafka.is_reachable() => (task, due),
+            Task::SendReceipt(receipt) => match kafka.send_receipt(self.epoch, &receipt) {
+                None => (Task::SendReceipt(receipt), due),
+                Some(true) => (Task::Commit, clock),
+                Some(false) => (failure("the receipt is refused"), clock),
+            },
+            Task::Commit => {
+                let mishap = kafka.coordinator.next_mishap.take();
+                let late = mishap.map(|_| (self.epoch, End::Commit));
+                kafka.coordinator.late.extend(late);
+                match mishap {
+                    None => (self.commit(&mut kafka, clock - due), clock),
+                    Some(Mishap::Unanswered) => (failure("no answer"), clock),
+                    Some(Mishap::Repeated) => (Task::Repeat(clock), clock + RETRY_BACKOFF * 4 / 5),
+                }
+            }
+            // The shortest time that it can have taken.
+            Task::Repeat(sent) => (self.commit(&mut kafka, due - sent), clock),
+        };
+        self.tasks.push(next);
+        None
+    }
+
+    fn commit(&self, kafka: &mut Kafka, took: Duration) -> Task {
+        match kafka.end_transaction(self.epoch, End::Commit) {
+            true => Task::Report(event(News::Committed(Ok(took)))),
+            false => failure("fenced"),
+        }
+    }
+}
+
+impl Process {
+    /// One task of the transactions goes on. `false`: none is due.
+    pub(super) fn transact(&mut self, outside: &mut Outside) -> bool {
+        let (Some(transactions), None) = (&mut self.transactions, self.asleep) else {
+            return false;
+        };
+        let mut tasks = transactions.tasks.iter();
+        let Some(place) = tasks.position(|(_, due)| *due <= outside.clock) else {
+            return false;
+        };
+        let (task, due) = transactions.tasks.remove(place);
+        if let Some(event) = transactions.advance(outside, task, due) {
+            self.handle_sink(outside, [event]);
+            self.turn(outside);
+        }
+        true
+    }
+}

@@ -1,0 +1,73 @@
+//! Histories whose few kinds of faults are chosen together, because they must meet and seldom do by chance.
+
+use crate::{
+    dice::Dice,
+    exactly_once::Once::{
+        DamageReceipt, Depose, Fence, LoseCommit, OtherCluster, OtherTopics, SlowCommit, Switch,
+    },
+    history::{
+        Setup,
+        What::{self, Crash, Cut, Hurry, Kill, Leader, Once, Operate, Sleep, Standby, Topic, Wait},
+    },
+};
+
+/// Returns the faults of a theme, for some histories with Kafka, and adapts the setup to it.
+pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
+    Some(match dice.below(14) {
+        // Streams restart and the server fails over, while the standby lacks the newest dead letters.
+        0 => {
+            (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
+            setup.standby_trails_letters = true;
+            vec![(Standby, 6), (Cut, 20), (Leader, 4), (Operate, 10)]
+        }
+        _ if !setup.is_exactly_once => return None,
+        // Streams restart far behind their receipts.
+        1 => {
+            (setup.in_flight_rows, setup.has_few_bytes) = (50, false);
+            (setup.has_slow_streams, setup.stops_at_poison) = (true, false);
+            vec![
+                (Cut, 12),
+                (Crash, 2),
+                (Topic, 20),
+                (Operate, 30),
+                (Hurry, 80),
+            ]
+        }
+        // Two publishers send at once.
+        2 => {
+            setup.publishers = 3;
+            vec![(Once(Depose), 6), (Once(Fence), 4), (Sleep, 2)]
+        }
+        // Commits go wrong.
+        3 => vec![
+            (Once(LoseCommit), 8),
+            (Once(SlowCommit), 16),
+            (Once(DamageReceipt), 3),
+            (Kill, 4),
+            (Operate, 20),
+        ],
+        // A promoted standby uses the positions of delivered events again.
+        4 => {
+            setup.aligns_commits = true;
+            vec![(Standby, 30), (Hurry, 60)]
+        }
+        // Dead letters go alone in transactions whose commits fail.
+        5 => {
+            (setup.one_harmful_in, setup.stops_at_poison) = (6, false);
+            vec![
+                (Once(LoseCommit), 60),
+                (Operate, 200),
+                (Hurry, 400),
+                (Wait, 60),
+            ]
+        }
+        // The scope changes before the slot has passed the last receipts.
+        6 => vec![
+            (Once(Switch), 4),
+            (Once(OtherCluster), 3),
+            (Once(OtherTopics), 3),
+            (Hurry, 30),
+        ],
+        _ => return None,
+    })
+}
