@@ -576,7 +576,8 @@ impl<P: Enqueue> KafkaSink<P> {
             self.producers.abandon_main();
         }
         if transactions.is_commit_stalled(now) && self.health.trouble().is_none() {
-            let reason = "its coordinator or the receipts' topic does not answer";
+            let reason =
+                "its coordinator does not answer, or the receipts' topic is unavailable or deleted";
             self.health.on_trouble(now, Trouble::SlowCommit, reason);
         }
     }

@@ -1,6 +1,8 @@
 //! The step that exactly-once delivery adds before a stream or a backfill: fencing the last
 //! publisher in Kafka, and learning from its receipts what it has delivered.
 
+use tracing::warn;
+
 use super::slot::Slot;
 use crate::{
     base::error::Failure,
@@ -25,14 +27,21 @@ pub async fn read(
     start: Lsn,
 ) -> Result<Option<Delivered>, Failure> {
     let (config, database) = (driver.config(), &slot.info().database);
+    let record = facts.record.as_ref();
     if !config.delivery.is_exactly_once() {
+        // This may be a standby that was not restarted with the new setting.
+        if record.and_then(|record| record.last_once_epoch) == Some(owner.epoch - 1) {
+            warn!(
+                "events since {start} may arrive twice, because this publisher lacks the last one's \
+                 `delivery.guarantee = \"exactly-once\"`"
+            );
+        }
         return Ok(None);
     }
     // Kafka may keep this waiting, and the slot is no other publisher's any more.
     if slot.state().lock().role == Role::Standby {
         slot.state().set_role(Role::None, None);
     }
-    let record = facts.record.as_ref();
     let once_epochs = record.and_then(|record| record.once_epochs).unwrap_or(0) + 1;
     let subject = Subject {
         transactional_id: config.transactional_id(&facts.server.system_identifier, database),

@@ -375,6 +375,7 @@ pub struct SlotBookkeeping {
     pub epoch: Option<i64>,
     /// How many epochs began with a take-over for exactly-once delivery.
     pub once_epochs: Option<i64>,
+    pub last_once_epoch: Option<i64>,
     pub confirmed_lsn: Option<Lsn>,
     /// Of the newest row that was published when that was written.
     pub committed_at: Option<Timestamp>,

@@ -79,6 +79,10 @@ impl Setup {
             Some(Native::OperationTimedOut | Native::CoordinatorNotAvailable) => bail!(
                 "no coordinator answers for transactional id {id} ({error}): {NO_COORDINATOR}"
             ),
+            Some(Native::InvalidTransactionTimeout) => bail!(
+                "the brokers refuse the timeout of a transaction: set \"transaction.timeout.ms\" in \
+                 [kafka.properties] to at most their transaction.max.timeout.ms, and restart"
+            ),
             _ => bail!("cannot use transactional id {id}: {error}"),
         }
     }

@@ -230,7 +230,7 @@ fn a_doubt_is_announced_and_repeats_all_events_since_the_slots_position() {
     let expect_doubt = |run: Run, cause| assert!(run.says(DOUBT) && run.says(cause), "{cause}");
 
     expect_doubt(repeat_all(&walpost), "first start");
-    repeat_all(&plain);
+    expect_doubt(repeat_all(&plain), "this publisher lacks");
     expect_doubt(repeat_all(&walpost), "the mode was off");
     let stranger = client::producer(&scene.brokers, &scene.tag);
     client::begin_with(&stranger, &receipts.topic, "hello");

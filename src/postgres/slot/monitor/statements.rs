@@ -78,7 +78,7 @@ pub(super) async fn take_over(
         "noted_epoch = NULL".into()
     };
     let mode = if claim.is_exactly_once {
-        " once_epochs = coalesce(once_epochs, 0) + 1,"
+        " once_epochs = coalesce(once_epochs, 0) + 1, last_once_epoch = epoch + 1,"
     } else {
         ""
     };

@@ -78,6 +78,12 @@ pub(super) async fn check(
         TopicState::Open => {
             judge_rights(&topic, queried.has_rights, findings);
             topic.availability(findings);
+            if queried.found.health.len() > 1 {
+                let message =
+                    format!("topic {name}: it has several partitions, and receipts use one");
+                let fix = "if it serves anything else, change `delivery.receipts_topic`";
+                findings.warn(ID, name, message, fix);
+            }
             judge_settings(&topic, &rules, findings);
         }
         TopicState::Denied => judge_rights(&topic, Some(false), findings),
