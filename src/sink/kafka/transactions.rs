@@ -2,6 +2,7 @@
 
 use std::{
     sync::Arc,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -37,6 +38,10 @@ pub const FENCE_WITHIN: Duration = Duration::from_secs(30);
 const FENCE_STEP: Duration = Duration::from_millis(250);
 
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The brokers write a commit's markers after their answer. A transaction that begins meanwhile is
+/// refused, and librdkafka asks again only after 20 ms.
+const MARKERS_TAKE: Duration = Duration::from_millis(4);
 
 /// The fix for a cluster in which no coordinator answers.
 pub const NO_COORDINATOR: &str = "start the brokers that are down. With fewer than three brokers, lower their \
@@ -198,5 +203,6 @@ fn commit(
     client.commit_transaction(left())?;
     let took = requested.elapsed();
     client.begin_transaction()?;
+    thread::sleep(MARKERS_TAKE);
     Ok(took)
 }
