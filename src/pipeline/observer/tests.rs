@@ -84,7 +84,7 @@ async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
 /// The slot stays before the row that waits, so they come again.
 #[test]
 fn rows_that_were_published_before_an_older_one_are_repeats_of_the_next_stream() {
-    let (mut observer, mut ledger) = (observer(), ledger());
+    let (observer, mut ledger) = (observer(), ledger());
     ledger.begin(Lsn::new(1), PgTime::new(0)).unwrap();
     let mut open = || ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     let (_waits, published) = (open(), [open(), open()]);
