@@ -187,7 +187,15 @@ fn a_publisher_whose_session_was_ended_sends_no_more_once_another_took_over() {
     until("the other one waits", 60, || second.waits().then_some(()));
     // Five times a second as many as may be on their way.
     first.kafka.proxy().delay(100);
-    scene.insert("a", 30_000);
+    // Inside the server: on a busy machine, single statements are too slow to make a backlog.
+    scene.sql.run(
+        "DO $$ BEGIN FOR i IN 1..30000 LOOP
+           IF i < 30000 THEN SET LOCAL synchronous_commit = off; END IF;
+           INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload)
+           VALUES ('order', 'a', 'T', jsonb_build_object('seq', i));
+           COMMIT;
+         END LOOP; END $$",
+    );
     until("it publishes", 60, || {
         let rows = first.walpost.metric("walpost_in_flight_rows", "")?;
         (rows == FEW as f64).then_some(())
@@ -201,7 +209,8 @@ fn a_publisher_whose_session_was_ended_sends_no_more_once_another_took_over() {
     });
     until("it waits", 60, || first.waits().then_some(()));
     first.kafka.proxy().forward();
-    scene.wait_confirmed(60);
+    // Nearly all of the backlog is left.
+    scene.wait_confirmed(300);
     let both = [first, second];
     let judged = judged(&scene, &both);
     let verdict = &judged.verdict;
