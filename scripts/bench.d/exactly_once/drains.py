@@ -17,7 +17,7 @@ TRANSACTION_LOG_PARTITIONS = 4
 
 
 def replicate_transaction_log(kafka: Any) -> None:
-    """Creates the log anew with three replicas. The brokers' settings give it one, which would make commits too cheap."""
+    """Recreates the log with three replicas. The brokers' settings give it one, which would make commits too cheap."""
     if TRANSACTION_LOG in kafka.admin.list_topics(timeout=30).topics:
         kafka.drop(TRANSACTION_LOG)
     config = {"cleanup.policy": "compact", "compression.type": "uncompressed", "min.insync.replicas": "2"}

@@ -29,7 +29,7 @@ impl CreateTopics {
     pub const MAX_PARTITIONS: i32 = 100_000;
     pub const MAX_REPLICAS: i32 = 10_000;
 
-    /// Returns the rules for the receipts' topic in a cluster of so many brokers. Every event waits
+    /// Returns the rules for the receipts' topic, given the number of brokers. Every event waits
     /// for that topic, so it does not get a default of one replica where three are possible.
     pub fn for_receipts(kafka: &Kafka, brokers: usize) -> Self {
         let configured = kafka

@@ -43,7 +43,7 @@ impl Server {
         }
     }
 
-    /// Databases of tests that nobody is connected to: a running test has a session in its own from its first
+    /// Databases of tests without a session: a running test has a session in its own from its first
     /// statement on. A new one may belong to another run, so it stays unless it blocks slots.
     pub(super) fn drop_leftovers(&self) {
         let abandoned = self.admin().column(
