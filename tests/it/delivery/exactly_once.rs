@@ -71,6 +71,32 @@ fn expect_next(scene: &Scene, ids: &mut Vec<String>) {
     assert_eq!(read_through(scene, "order", ids), *ids);
 }
 
+/// Returns why the publisher is not ready, once that has these words.
+#[track_caller]
+fn wait_for_reason(walpost: &Walpost, words: &str) -> String {
+    until(format_args!("/ready says {words}"), 60, || {
+        let (_, body) = walpost.get("/ready")?;
+        body.contains(words).then_some(body)
+    })
+}
+
+#[test]
+fn a_refused_timeout_is_named_with_the_setting_that_repairs_it() {
+    const TIMEOUT: &str = "kafka.properties.transaction.timeout.ms";
+    let scene = Scene::new();
+    let _receipts = Receipts::of(&scene, "");
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = once(&scene);
+    // The brokers allow 15 minutes.
+    walpost.set(TIMEOUT, 900_001).init();
+    let mut ids = scene.insert("k", 1);
+    let mut run = walpost.start();
+    wait_for_reason(&walpost, "at most their transaction.max.timeout.ms");
+    run.kill();
+    let _run = walpost.set(TIMEOUT, 900_000).start();
+    expect_next(&scene, &mut ids);
+}
+
 #[test]
 fn a_kill_repeats_no_row_message_or_delayed_event_and_skips_no_waiting_row() {
     let (scene, registry) = (Scene::new(), Registry::start());

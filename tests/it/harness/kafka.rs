@@ -1,6 +1,7 @@
 //! Kafka from outside: topics, rights.
 
 mod rights;
+mod tools;
 
 use std::{
     sync::{Arc, LazyLock},

@@ -53,6 +53,11 @@ impl KafkaServer {
         KafkaServer::with_listeners(&[])
     }
 
+    /// `settings`: lines that replace the usual ones.
+    pub fn with_settings(settings: &str) -> KafkaServer {
+        KafkaServer::configured(None, &[], settings)
+    }
+
     /// A second broker of this one's cluster, which can be stopped without the cluster. It has so many
     /// of the first one's proxied listeners, without proxies.
     pub fn second(&self, listeners: usize) -> KafkaServer {
@@ -208,6 +213,14 @@ impl KafkaServer {
     pub fn restart(&mut self) {
         self.process = broker(&self.folder);
         self.wait();
+    }
+
+    pub fn restart_with(&mut self, settings: &str) {
+        self.stop();
+        let file = self.folder.join("server.properties");
+        let before = fs::read_to_string(&file).expect("read server.properties");
+        fs::write(file, format!("{before}\n{settings}")).expect("write server.properties");
+        self.restart();
     }
 
     /// Stops it in its tracks; connections stay open and nothing answers.

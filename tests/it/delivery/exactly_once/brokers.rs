@@ -1,6 +1,6 @@
-//! A cluster of three brokers loses one at a time.
+//! Clusters that lack a broker.
 
-use super::{DOUBT, once, read_through, row_of};
+use super::{DOUBT, expect_next, once, read_through, row_of, wait_for_reason};
 use crate::harness::{
     Scene,
     kafka_server::KafkaServer,
@@ -49,4 +49,29 @@ fn the_coordinator_and_a_leader_are_killed_under_load() {
     scene.create_topic_at("late", &[&[1]], &[]);
     read_through(&scene, "late", &late);
     scene.judge_once(500);
+}
+
+#[test]
+#[ignore = "starts a broker twice, and waits 30 s for its coordinator"]
+fn a_single_broker_gets_a_coordinator_by_the_printed_settings() {
+    let settings = |replicas, in_sync| {
+        format!(
+            "transaction.state.log.replication.factor={replicas}\n\
+             transaction.state.log.min.isr={in_sync}\n"
+        )
+    };
+    // Kafka's defaults.
+    let mut broker = KafkaServer::with_settings(&settings(3, 2));
+    let scene = Scene::on(Server::shared(), broker.kafka.clone());
+    scene.create_topic("order", 1, &[]);
+    let walpost = once(&scene);
+    walpost.init();
+    let mut ids = scene.insert("k", 1);
+    let _run = walpost.start();
+    let fix = "lower their transaction.state.log.replication.factor";
+    walpost.command(&["check"]).expect(3, &[fix]);
+    wait_for_reason(&walpost, fix);
+    broker.restart_with(&settings(1, 1));
+    expect_next(&scene, &mut ids);
+    walpost.command(&["check"]).expect(0, &[]);
 }

@@ -1,6 +1,6 @@
 //! A login that lacks rights, and a topic that takes no receipts.
 
-use super::{Receipts, expect_next, read_through, row_of};
+use super::{Receipts, expect_next, read_through, row_of, wait_for_reason};
 use crate::harness::{Scene, Walpost, until};
 
 /// Returns a configuration whose login may only write to topic `order`, and its transactional id.
@@ -39,6 +39,22 @@ fn ready_names_what_keeps_the_stream_from_beginning() {
     expect_cause("is compacted", "cleanup.policy=delete");
     assert!(scene.records().is_empty());
     kafka.configure(topic, &[("cleanup.policy", "delete")]);
+    expect_next(&scene, &mut ids);
+}
+
+#[test]
+fn the_printed_command_creates_the_topic_for_a_login_that_may_not() {
+    let scene = Scene::new();
+    let (walpost, id) = alice(&scene);
+    let receipts = Receipts::of(&scene, "");
+    scene.kafka.allow_to_write("alice", &receipts.topic);
+    scene.kafka.allow_to_read("alice", &receipts.topic);
+    scene.kafka.allow_transactions("alice", &id);
+    let mut ids = scene.insert("k", 1);
+    let _run = walpost.start();
+    let reason = wait_for_reason(&walpost, "create it with");
+    let command = reason.split('`').nth(1).expect("a command");
+    scene.kafka.run_tool(&walpost.folder, command);
     expect_next(&scene, &mut ids);
 }
 

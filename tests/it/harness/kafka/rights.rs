@@ -55,6 +55,10 @@ impl Kafka {
         self.change_rights(CREATE_ACLS, &[READ], user, (TOPIC, topic));
     }
 
+    pub fn allow_to_write(&self, user: &str, topic: &str) {
+        self.change_rights(CREATE_ACLS, &[WRITE], user, (TOPIC, topic));
+    }
+
     pub fn allow_to_see_group(&self, user: &str, group: &str) {
         self.change_rights(CREATE_ACLS, &[DESCRIBE], user, (GROUP, group));
     }

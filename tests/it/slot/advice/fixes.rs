@@ -103,7 +103,7 @@ fixes! {
         AllowReading: "check" brokers::reading_denied;
         AllowReceipts: "check" brokers::receipts_denied;
         AllowTransactions: "check" brokers::transactions_denied;
-        ConfigureReceipts: "check" brokers::receipts_compacted;
+        ConfigureReceipts: "check" brokers::receipts_compacted, "check" brokers::receipts_too_small_and_short_lived;
     }
     // The alternatives for managed servers and Patroni are only text, and are not run either.
     not_run {

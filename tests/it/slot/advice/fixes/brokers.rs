@@ -1,37 +1,13 @@
 //! Kafka's topics and rights.
 
-use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path};
-
 use super::publications::running;
 use crate::{
-    harness::{kafka_server::java, until, uuid},
+    harness::{until, uuid},
     slot::advice::{
         Site,
         troubles::{alter, backlog},
     },
 };
-
-/// Writes Kafka's scripts and an administrator's empty login into `folder`. Returns a `PATH` that has it.
-pub fn install_tools(folder: &Path) -> String {
-    let java = java(folder);
-    let options = Vec::from_iter(java.get_args().map(|word| format!("{word:?}"))).join(" ");
-    for (name, class) in [
-        ("kafka-topics.sh", "org.apache.kafka.tools.TopicCommand"),
-        ("kafka-acls.sh", "org.apache.kafka.tools.AclCommand"),
-        ("kafka-configs.sh", "org.apache.kafka.tools.ConfigCommand"),
-    ] {
-        let script = folder.join(name);
-        fs::write(
-            &script,
-            format!("#!/bin/sh\nexec java {options} {class} \"$@\"\n"),
-        )
-        .expect(name);
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).expect("chmod");
-    }
-
-    fs::write(folder.join("admin.properties"), "").expect("write the login");
-    format!("{}:{}", folder.display(), env::var("PATH").expect("a PATH"))
-}
 
 /// Waits until the broker knows what the controller has told a tool. It applies changes in order.
 pub fn wait_for_metadata(site: &Site) {
@@ -141,6 +117,12 @@ pub fn receipts_compacted(site: &mut Site) {
     site.scene
         .kafka
         .create(&topic, 1, &[("cleanup.policy", "compact")]);
+}
+
+pub fn receipts_too_small_and_short_lived(site: &mut Site) {
+    let topic = deliver_exactly_once(site);
+    let settings = [("max.message.bytes", "9000"), ("retention.ms", "3600000")];
+    site.scene.kafka.create(&topic, 1, &settings);
 }
 
 fn consume_as_alice(site: &mut Site) {

@@ -1,13 +1,11 @@
 //! An operator who runs the steps of `--json` as they stand.
 
-use std::process::Command;
-
 use serde_json::{Value, json};
 use walpost::base::fix::{FixId, FixStep, ManualAction, Procedure, RunAs};
 
 use super::brokers;
 use crate::{
-    harness::{Walpost, postgres::Server, services, sql::Sql},
+    harness::{Walpost, postgres::Server, sql::Sql},
     slot::advice::{Do, Site},
 };
 
@@ -98,16 +96,7 @@ pub fn run(site: &mut Site, step: &FixStep) {
             }
         }
         FixStep::Command { command } => {
-            // The shared broker has its administrator on the listener without a login.
-            let command =
-                &command.replace(services::setting("KAFKA_SASL_BROKERS"), &site.scene.brokers);
-            let done = Command::new("/bin/sh")
-                .args(["-c", command])
-                .current_dir(&site.walpost.folder)
-                .env("PATH", brokers::install_tools(&site.walpost.folder))
-                .output()
-                .expect("a shell");
-            assert!(done.status.success(), "{command}: {done:?}");
+            site.scene.kafka.run_tool(&site.walpost.folder, command);
             // Unlike the other tools, this one fails if the next round repeats it.
             if command.starts_with("kafka-topics.sh") {
                 brokers::wait_for_metadata(site);
