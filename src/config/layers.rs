@@ -6,6 +6,7 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
 
+use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use toml::{
     Spanned,
@@ -179,33 +180,32 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             spelling::correct(root.get_mut(), path, message);
         }
         let mut origins = root.clone();
-        let error =
-            match serde_path_to_error::deserialize::<_, Config>(toml::Deserializer::from(root)) {
-                Ok(mut config) => {
-                    let place = |problem| {
-                        stop!(
-                            Exit::Usage,
-                            "{}",
-                            at(problem, origins.get_ref(), source, &variables)
-                        )
-                    };
-                    if config.rabbitmq.is_some() && origins.get_ref().contains_key("kafka") {
-                        return Err(place(Problem::new("kafka", TWO_BROKERS)));
-                    }
-                    config.check().map_err(place)?;
-                    shard::apply(&mut config).map_err(place)?;
-                    if !variables
-                        .iter()
-                        .any(|variable| variable.path == ["postgres", "url"])
-                    {
-                        config.postgres.url_folder = folder.to_owned();
-                    }
-                    let settings = settings(origins.get_ref(), source, &variables);
-                    exactly_once::check(&config, &settings).map_err(place)?;
-                    return Ok((config, settings));
+        let error = match deserialize::<Config>(root) {
+            Ok(mut config) => {
+                let place = |problem| {
+                    stop!(
+                        Exit::Usage,
+                        "{}",
+                        at(problem, origins.get_ref(), source, &variables)
+                    )
+                };
+                if config.rabbitmq.is_some() && origins.get_ref().contains_key("kafka") {
+                    return Err(place(Problem::new("kafka", TWO_BROKERS)));
                 }
-                Err(error) => error,
-            };
+                config.check().map_err(place)?;
+                shard::apply(&mut config).map_err(place)?;
+                if !variables
+                    .iter()
+                    .any(|variable| variable.path == ["postgres", "url"])
+                {
+                    config.postgres.url_folder = folder.to_owned();
+                }
+                let settings = settings(origins.get_ref(), source, &variables);
+                exactly_once::check(&config, &settings).map_err(place)?;
+                return Ok((config, settings));
+            }
+            Err(error) => error,
+        };
         let path: Vec<String> = error.path().iter().filter_map(segment).collect();
         let span = error.inner().span();
         let message = match error.inner().message() {
@@ -263,6 +263,24 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             hint.unwrap_or_default()
         ));
     }
+}
+
+/// All TOML goes through here: each other kind of deserializer would compile the configuration again.
+fn deserialize<T: DeserializeOwned>(
+    root: Spanned<DeTable<'_>>,
+) -> Result<T, serde_path_to_error::Error<toml::de::Error>> {
+    serde_path_to_error::deserialize(toml::Deserializer::from(root))
+}
+
+/// Reads TOML that walpost itself has written. It ignores the environment, and checks only the types.
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, toml::de::Error> {
+    deserialize(DeTable::parse(text)?).map_err(|error| error.into_inner())
+}
+
+/// Returns the keys that may follow a table's header. Serde lists them only when it refuses one.
+pub(super) fn keys_below(header: &str) -> Vec<String> {
+    let error = parse::<Config>(&format!("{header}\n\"?\" = 0")).expect_err("`?` is no key");
+    candidates(error.message()).map(String::from).collect()
 }
 
 /// Refuses `[outbox]` for `[[outbox]]`, and the reverse, which serde reports as a wrong type.
@@ -328,9 +346,7 @@ fn misplaced(path: &[String], message: &str) -> Option<String> {
         }
         _ => return None,
     };
-    // Serde lists a section's keys only when it refuses one.
-    let refusal = toml::from_str::<Config>(&format!("{header}\n_ = 0")).err()?;
-    let belongs = candidates(refusal.message()).any(|known| known == key);
+    let belongs = keys_below(&header).iter().any(|known| known == key);
     belongs.then(|| format!("; `{key}` belongs to `{header}`: move it above `[{section}.{inner}]`"))
 }
 

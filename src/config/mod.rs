@@ -35,7 +35,7 @@ pub use cleanup::{Cleanup, Mode};
 pub use consumer::Consumer;
 pub use dead_letters::{DeadLetters, Guard};
 pub use exactly_once::RECEIPTS_PREFIX;
-pub use layers::load;
+pub use layers::{load, parse};
 pub use limits::Problem;
 pub use mapping::{mapping, mappings};
 pub use outbox::{Outbox, delayed::Delayed};

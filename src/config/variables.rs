@@ -8,7 +8,7 @@ use toml::{
     de::{DeArray, DeTable, DeValue},
 };
 
-use super::{Config, layers::candidates};
+use super::layers::keys_below;
 use crate::{
     base::error::{Exit, Stop},
     os::env::Env,
@@ -235,20 +235,10 @@ fn hint(name: &str) -> String {
     }
 }
 
-/// Every key that a variable can name, asked from the types themselves: an impossible key makes
-/// serde list the possible ones.
+/// Returns every key that a variable can name.
 fn known_keys() -> Vec<Vec<String>> {
-    let fields = |document: &str| {
-        let error = toml::from_str::<Config>(document).expect_err("`?` is no key");
-        candidates(error.message())
-            .map(String::from)
-            .collect::<Vec<_>>()
-    };
     let inner = ["dead_letters".to_string(), "guard".into()];
-    let mut tables: Vec<Vec<String>> = fields("\"?\" = 0")
-        .into_iter()
-        .map(|name| vec![name])
-        .collect();
+    let mut tables: Vec<Vec<String>> = keys_below("").into_iter().map(|name| vec![name]).collect();
     tables.push(inner.to_vec());
     tables.push(vec!["kafka".into(), "token".into()]);
     tables.push(vec!["kafka".into(), "create_topics".into()]);
@@ -258,7 +248,7 @@ fn known_keys() -> Vec<Vec<String>> {
             header = format!("[[{}]]", table[0]);
             table.push("0".into());
         }
-        fields(&format!("{header}\n\"?\" = 0"))
+        keys_below(&header)
             .into_iter()
             .map(move |key| [table.clone(), vec![key]].concat())
     });

@@ -189,7 +189,7 @@ impl Table {
     /// Parses the lines below `[[outbox]]`. Nothing is proposed that would be refused.
     fn mapping(&self, block: &str) -> Option<Mapping> {
         let alone = block.replace("\n[outbox.columns]\n", "\n[columns]\n");
-        let mapping = config::mapping(&toml::from_str(&alone).ok()?, 0).ok()?;
+        let mapping = config::mapping(&config::parse(&alone).ok()?, 0).ok()?;
         let fits = mapping.columns().all(|name| self.has(name)) && mapping.route.flaw().is_none();
         fits.then_some(mapping)
     }

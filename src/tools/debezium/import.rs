@@ -89,7 +89,7 @@ fn translate(mut keys: Keys) -> Import {
 /// Reads the text as the other commands will.
 fn verify(text: &str) -> Result<(), Stop> {
     let config: Config =
-        toml::from_str(text).map_err(|error| stop!(Exit::Usage, "{}", error.message()))?;
+        config::parse(text).map_err(|error| stop!(Exit::Usage, "{}", error.message()))?;
     config
         .check()
         .map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
