@@ -65,13 +65,15 @@ def main() -> bool:
     parser = argparse.ArgumentParser("scripts/soak", add_help=False)
     parser.add_argument("--seconds", type=int, default=3600)
     parser.add_argument("--restart-every", type=int, default=300)
+    parser.add_argument("--exactly-once", action="store_true")
     options = parser.parse_args()
     if options.seconds < 60 or options.restart_every < 1:
         parser.error("--seconds is at least 60, and --restart-every at least 1")
     # Short enough to level off in the first half. The inbox must outlast a restart, or repeats become dead letters.
     keep = f'keep = "{max(120, options.seconds // 12)}s"'
     with ExitStack() as cleanup:
-        deployment = Deployment(cleanup, BINARY, 1, '[cleanup]\nmode = "delete"\nevery = "20s"\nkeep = "30s"', keep)
+        deployment = Deployment(cleanup, BINARY, 1, '[cleanup]\nmode = "delete"\nevery = "20s"\nkeep = "30s"', keep,
+                                is_exactly_once=options.exactly_once)
         with deployment.load.writing():
             warm_up(deployment)
             samples = soak(deployment, options.seconds, options.restart_every)

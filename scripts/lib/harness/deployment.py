@@ -47,7 +47,11 @@ class Service(Walpost):
 class Deployment:
     """Starts a publisher, a standby and consumers. The settings continue [[outbox]] and [[consumer]]."""
 
-    def __init__(self, cleanup: ExitStack, binary: str, consumers: int, outbox_settings: str, consumer_settings: str) -> None:
+    def __init__(self, cleanup: ExitStack, binary: str, consumers: int, outbox_settings: str, consumer_settings: str, *,
+                 is_exactly_once: bool = False) -> None:
+        self.is_exactly_once = is_exactly_once
+        if is_exactly_once:
+            outbox_settings += '\n[delivery]\nguarantee = "exactly-once"'
         self.name = name = f"load_{secrets.token_hex(4)}"
         self.source, self.target = (cleanup.enter_context(new_database(f"{name}_{side}")) for side in ("source", "target"))
         self.topic = cleanup.enter_context(new_topics([name], partitions=4))
@@ -93,17 +97,28 @@ class Deployment:
         query = "SELECT id, key, status, error_code FROM walpost.{} WHERE status <> 'resolved' ORDER BY id LIMIT 3"
         return self.source.sql(query.format("dead_letter")) + self.target.sql(query.format("consumer_dead_letter"))
 
+    def wait_for_consumer(self) -> int:
+        """Waits until it has all that the stopped publishers have sent. Returns the number of records."""
+        if self.is_exactly_once:
+            # Markers and aborted records take offsets, so the topic's end is no count.
+            versions = self.load.versions()
+            wait_until("the committed events are applied", lambda: self.load.is_applied(versions))
+            return len(self.topic.read())
+        # Up to the topic's end, because its last records may be repeats that must have no effect.
+        records = sum(self.topic.ends().values())
+        wait_until("the consumer is at the topic's end", lambda: self.target.sql("SELECT sum(next_offset) FROM walpost.consumer_position") == [(records,)])
+        return records
+
     def finish(self) -> int:
         """After the load, stops all processes and judges. Returns the number of events."""
         self.publishers[0].command("drain", "--timeout", f"{LIMIT - 10}s")
         for service in reversed(self.roles()):
             service.stop()
-        # Up to the topic's end, because its last records may be repeats that must have no effect.
-        records = sum(self.topic.ends().values())
-        wait_until("the consumer is at the topic's end", lambda: self.target.sql("SELECT sum(next_offset) FROM walpost.consumer_position") == [(records,)])
+        records = self.wait_for_consumer()
         for service in self.consumers:
             service.stop()
         expect(not self.dead_letters(), f"dead letters are open: {self.dead_letters()}")
         events = self.load.judge()
+        expect(records == events or not self.is_exactly_once, f"a read_committed reader sees {records} records of {events} events")
         print(f"ok      {events} events in {records} records were applied once, and in order for each key", flush=True)
         return events

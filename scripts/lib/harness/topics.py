@@ -56,6 +56,9 @@ class Topics:
             expect(time.monotonic() < deadline, f"could not read the topics to their ends within {LIMIT} s")
             message: Any = self.consumer.poll(0.2)
             if message is None:
+                # A transaction's marker takes an offset, but is not delivered.
+                for at in self.consumer.position(self.consumer.assignment()):
+                    self.next[at.topic, at.partition] = max(self.next[at.topic, at.partition], at.offset)
                 continue
             expect(not message.error(), f"read the topics: {message.error()}")
             self.next[message.topic(), message.partition()] = message.offset() + 1
