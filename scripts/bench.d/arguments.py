@@ -79,7 +79,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "payload": (without(CASES, "audit", "catch-up", "consume"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "audit", "cleanup", "memory"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "audit", "cleanup"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
     "against": (PAIRED, None, {"type": program}),
     "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),

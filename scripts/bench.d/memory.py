@@ -4,6 +4,7 @@ import os
 import signal
 import time
 
+import report
 from publisher import Walpost
 
 SMALL, MIDDLE, LARGE_TRANSACTION, STALLED = 100_000, 1_000_000, 1_000_000, 300_000
@@ -13,12 +14,19 @@ def peak(bench, name, rows, per_tx, stall=0):
     postgres, kafka = bench.postgres, bench.kafka
     bench.say(f"{name}: loading {rows:,} rows")
     postgres.fresh()
-    topic = f"bench-{bench.stamp}-{name}"
-    walpost = Walpost(bench.work, postgres, kafka, "walpost", topic, bench.properties)
-    walpost.init()
-    kafka.make(topic)
+    topics = [f"bench-{bench.stamp}-{name}-{n}" for n in range(bench.options.runs)]
+    publishers = [Walpost(bench.work, postgres, kafka, f"walpost_{n}", topic, bench.properties) for n, topic in enumerate(topics)]
+    for walpost in publishers:
+        walpost.init()
     postgres.load(rows, per_tx, bench.options.payload)
     end = postgres.end()
+    runs = [drain(bench, walpost, topic, rows, end, stall) for walpost, topic in zip(publishers, topics)]
+    return {"name": name, "rows": rows, "per_tx": per_tx, **{figure: report.median(runs, figure) for figure in runs[0]}}
+
+
+def drain(bench, walpost, topic, rows, end, stall):
+    postgres, kafka = bench.postgres, bench.kafka
+    kafka.make(topic)
     walpost.start()
     if stall:
         walpost.wait(lambda: walpost.published() > 0, every=0.005)
@@ -35,10 +43,12 @@ def peak(bench, name, rows, per_tx, stall=0):
     walpost.stop()
     kafka.drop(topic)
     bench.say(f"  {most / 2**20:.0f} MiB")
-    return {"name": name, "rows": rows, "per_tx": per_tx, "peak_bytes": most, "us_per_row": cpu / rows * 1e6}
+    return {"peak_bytes": most, "us_per_row": cpu / rows * 1e6}
 
 
 def run(bench):
+    # A cold broker is slow, so more rows would be in flight.
+    peak(bench, "warm-up", SMALL, 100)
     bench.result["memory"] = [
         peak(bench, "small", SMALL, 100),
         peak(bench, "middle", MIDDLE, 100),
@@ -50,7 +60,6 @@ def run(bench):
 
 
 def table(result):
-    import report
     names = {"small": "backlog", "middle": "backlog", "large": "backlog", "one-transaction": "one transaction", "stalled": f"broker stopped for {result['options']['stall']} s"}
     rows = [[f"{names[m['name']]}, {m['rows']:,} rows", report.number(m["peak_bytes"] / 2**20, 0), report.number(m["us_per_row"], 1)] for m in result["memory"]]
     report.text_table(["what", "peak MiB", "CPU µs/row"], rows)

@@ -18,10 +18,11 @@ def run(bench: Any) -> None:
     collected = bench.work / "exactly-once.json"
     if len(bench.kafka.folders) == 1:
         bench.result["pairs"] = {}
-        if "memory" in parts:
-            bench.result["memory"] = peaks.measure_all(bench)
         if "drain" in parts:
             bench.result["pairs"]["drain, one broker"] = drains.compare(bench)
+        # After the drains, which warm the broker.
+        if "memory" in parts:
+            bench.result["memory"] = peaks.measure_all(bench)
         if "latency" in parts:
             bench.result["pairs"]["to a read_committed reader"] = latencies.compare(bench)
         report.save(bench.result, collected)

@@ -61,22 +61,30 @@ def measure_all(bench: Any) -> dict[str, pairs.Figures]:
     rows = bench.options.rows
     results: dict[str, pairs.Figures] = {}
 
-    def measure(label: str, stream: Stream, backlog: int, end: str, logged: str) -> None:
-        results[label] = stream.drain(backlog, end)
-        stream.expect_log(logged)
-        bench.say(f"  {label}: {pairs.describe(results[label])}")
+    def new_streams() -> list[Stream]:
+        streams = [Stream(bench) for _ in range(bench.options.runs)]
+        for stream in streams:
+            stream.start_once()
+        return streams
+
+    def measure(label: str, streams: list[Stream], backlog: int, end: str, logged: str) -> None:
+        drains = []
+        for stream in streams:
+            drains.append(stream.drain(backlog, end))
+            stream.expect_log(logged)
+            bench.say(f"  {label}: {pairs.describe(drains[-1])}")
+        results[label] = {name: report.median(drains, name) for name in drains[0]}
 
     bench.say("memory: loading")
     bench.postgres.fresh()
-    large = Stream(bench)
-    with_history = {runs: Stream(bench) for runs in HISTORIES}
-    for stream in [large, *with_history.values()]:
-        stream.start_once()
+    large = new_streams()
+    with_history = {runs: new_streams() for runs in HISTORIES}
     bench.postgres.load(rows, BACKLOG_PER_TX, bench.options.payload)
     end = bench.postgres.end()
-    for runs, stream in with_history.items():
-        write_history(bench, stream, runs, end)
-        measure(f"{rows:,} rows after receipts with {runs:,} runs", stream, rows, end, HISTORIES[runs])
+    for runs, streams in with_history.items():
+        for stream in streams:
+            write_history(bench, stream, runs, end)
+        measure(f"{rows:,} rows after receipts with {runs:,} runs", streams, rows, end, HISTORIES[runs])
     multiply_backlog(bench)
     measure(f"{rows * BACKLOG_FACTOR:,} rows", large, rows * BACKLOG_FACTOR, bench.postgres.end(), RECEIPTS_READ)
     return results
