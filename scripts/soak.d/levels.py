@@ -3,10 +3,12 @@
 import os
 from collections import defaultdict
 from contextlib import suppress
+from pathlib import Path
 from statistics import median
 
 import psycopg
 
+from harness.checks import expect
 from harness.deployment import Deployment
 
 Sample = dict[str, float]
@@ -26,12 +28,19 @@ SCHEMA = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relnamespa
 WAL = "SELECT pg_current_wal_lsn() - restart_lsn FROM pg_replication_slots WHERE database = current_database()"
 
 
+def anonymous_memory(pid: int) -> int:
+    """Returns resident and swapped bytes without the binary's pages, which the kernel drops and reads again at will."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith(("RssAnon:", "VmSwap:")))
+
+
 def take_sample(deployment: Deployment) -> Sample:
     """Publisher and standby count together, because a restart can swap their roles."""
     sample: Sample = defaultdict(float)
     for service in deployment.services:
-        service.expect_alive()
-        sample[f"{service.verb}.memory_bytes"] += service.metric("process_resident_memory_bytes")
+        # The request is part of the load, and fails unless the process serves its metrics.
+        expect(service.answers(), f"{service.name} serves no metrics; see {service.log}")
+        sample[f"{service.verb}.memory_bytes"] += anonymous_memory(service.process.pid)
         sample[f"{service.verb}.descriptors"] += len(os.listdir(f"/proc/{service.process.pid}/fd"))
         sample[f"{service.verb}.threads"] += len(os.listdir(f"/proc/{service.process.pid}/task"))
     source, target = deployment.source, deployment.target
