@@ -122,7 +122,7 @@ pub trait SinkIo: Sized + Send + 'static {
 
     /// Keeps unsent records from being sent until [`Self::resume`]. The sink gets no ticks
     /// between two streams, and another publisher may take over the slot meanwhile.
-    fn suspend(&mut self, sink: &Self::Sink);
+    fn suspend(&mut self, sink: &mut Self::Sink);
 
     /// Returns once no further record can be dropped because of [`Self::suspend`].
     fn resume(&mut self) -> impl Future<Output = ()> + Send;

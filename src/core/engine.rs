@@ -469,6 +469,10 @@ impl<S: Sink> Engine<S> {
         &self.sink
     }
 
+    pub fn sink_mut(&mut self) -> &mut S {
+        &mut self.sink
+    }
+
     fn on_frame(&mut self, now: Now, frame: Bytes) -> Result<(), Failure> {
         let (ledger, dead_letters) = (&mut self.rows.ledger, &mut self.dead_letters);
         match self.stream.on_frame(now, frame, ledger, dead_letters)? {

@@ -148,7 +148,7 @@ impl<Io: SinkIo> Driver<Io> {
         let end = self.engine.end();
         (self.confirmed, self.undecodable) = (end.confirmed, end.undecodable);
         // Another publisher may take over now, and unsent records would arrive behind its records.
-        self.io.suspend(self.engine.sink());
+        self.io.suspend(self.engine.sink_mut());
         self.observer.end(&mut self.engine, clock());
         result
     }

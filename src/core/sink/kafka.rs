@@ -189,6 +189,13 @@ impl<P: Enqueue> KafkaSink<P> {
         self.producers.iter()
     }
 
+    /// Gives up the transactional producer of a stream that has ended. The next stream begins with
+    /// [`News::Started`].
+    pub fn take_transactional(&mut self) -> Option<P> {
+        self.transactions.as_ref()?;
+        self.producers.take_main()
+    }
+
     /// Returns the producer that carries a record of this source.
     #[inline]
     fn carrier(&self, source: Source) -> Source {
@@ -525,9 +532,10 @@ impl<P: Enqueue> KafkaSink<P> {
     /// Forgets all records of the last stream. [`Sink::restart`] follows before the next poll.
     fn start_transactions(&mut self, now: Instant, main: P, chain: Chain) {
         self.transactions = Some(Box::new(Transactions::new(now, chain, main.largest())));
-        if let Some(old) = self.producers.supersede_main(main) {
+        if let Some(old) = self.producers.take_main() {
             self.commands.push(Command::EndProducer(Source::Main, old));
         }
+        self.producers.install_main(main);
         self.staging = Staging::default();
         self.in_flight.forget_all();
         self.batch_size.reset();

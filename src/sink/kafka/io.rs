@@ -275,8 +275,9 @@ impl SinkIo for KafkaIo {
         Ok(self.clients.could_log_in().then_some(Event::Credentials))
     }
 
-    fn suspend(&mut self, sink: &Self::Sink) {
+    fn suspend(&mut self, sink: &mut Self::Sink) {
         self.transactions = None;
+        sink.take_transactional().into_iter().for_each(discard);
         let producers = sink.producers().flat_map(Pool::members);
         let queues: Vec<_> = producers.map(Producer::queue).collect();
         queues.iter().for_each(Queue::purge);

@@ -140,7 +140,7 @@ impl SinkIo for RabbitMqIo {
     }
 
     /// Unsent records are in the sink, which sends nothing between two streams.
-    fn suspend(&mut self, _: &Self::Sink) {}
+    fn suspend(&mut self, _: &mut Self::Sink) {}
 
     async fn resume(&mut self) {}
 

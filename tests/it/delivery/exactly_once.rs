@@ -4,11 +4,11 @@ mod brokers;
 mod client;
 mod rights;
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, fs, time::Duration};
 
 use serde_json::json;
 
-use crate::harness::{Run, Scene, Walpost, registry::Registry, sql::quote, until};
+use crate::harness::{Run, Scene, Walpost, proxy::Proxy, registry::Registry, sql::quote, until};
 
 const DOUBT: &str = "may arrive twice";
 
@@ -134,6 +134,33 @@ fn a_kill_repeats_no_row_message_or_delayed_event_and_skips_no_waiting_row() {
     assert_eq!(read_through(&scene, "late", &late), late);
     assert!(run.says("skipped=3") && !run.says(DOUBT));
     scene.wait_confirmed(60);
+}
+
+/// One that lived on could open a transaction, whose abort can take a committed one with it.
+#[test]
+fn the_transactional_producer_ends_with_its_stream() {
+    let scene = Scene::new();
+    let (mut walpost, _receipts) = (once(&scene), Receipts::of(&scene, ""));
+    scene.create_topic("order", 1, &[]);
+    let proxy = Proxy::new(scene.server.socket_address());
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url).init();
+    let (run, mut ids) = (walpost.start(), Vec::new());
+    let wait_for_producers = |count: usize| {
+        until(format_args!("{count} producers are left"), 30, || {
+            let threads = fs::read_dir(format!("/proc/{}/task", run.pid())).expect("threads");
+            let names = threads.filter_map(|it| fs::read(it.ok()?.path().join("comm")).ok());
+            (names.filter(|name| name == b"kafka-reports\n").count() == count).then_some(())
+        })
+    };
+    expect_next(&scene, &mut ids);
+    wait_for_producers(2);
+
+    proxy.refuse();
+    // The probe producer stays.
+    wait_for_producers(1);
+    proxy.forward();
+    expect_next(&scene, &mut ids);
 }
 
 #[test]

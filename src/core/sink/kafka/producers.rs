@@ -293,11 +293,10 @@ impl<P: Enqueue> Producers<P> {
         (self.main, self.is_retiring) = (Main::Ready(main), false);
     }
 
-    /// Installs a main producer that has fenced the present one, and returns that. Its reports are
-    /// not awaited.
-    pub fn supersede_main(&mut self, main: P) -> Option<P> {
+    /// Gives up the main producer without awaiting its reports. Only if the next one fences it.
+    pub fn take_main(&mut self) -> Option<P> {
         (self.in_main, self.is_retiring) = (0, false);
-        match std::mem::replace(&mut self.main, Main::Ready(main)) {
+        match std::mem::replace(&mut self.main, Main::Absent) {
             Main::Ready(old) | Main::Draining(old, _) => Some(old),
             Main::Absent => None,
         }

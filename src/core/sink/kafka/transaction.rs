@@ -19,6 +19,10 @@
 //! - Nothing is ever aborted by a request. The next producer aborts the transaction by fencing.
 //! - A producer whose commit may have been sent twice begins no other transaction.
 //! - A receipt is sent only after all records that it names are acknowledged.
+//!
+//! Kafka 4.4 drops the commit's marker for a partition that has no leader. The partition's next marker
+//! then decides about the committed records too, and an abort loses them. So a producer ends with its
+//! stream: when the brokers return, it would open a transaction that nobody commits.
 
 use std::time::{Duration, Instant};
 

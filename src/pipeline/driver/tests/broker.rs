@@ -164,7 +164,7 @@ impl SinkIo for TestIo {
         self.inner.tick(sink)
     }
 
-    fn suspend(&mut self, sink: &Self::Sink) {
+    fn suspend(&mut self, sink: &mut Self::Sink) {
         self.inner.suspend(sink);
     }
 
