@@ -4,7 +4,7 @@ mod brokers;
 mod client;
 mod rights;
 
-use std::{collections::HashSet, fs, time::Duration};
+use std::{collections::HashSet, time::Duration};
 
 use serde_json::json;
 
@@ -148,9 +148,7 @@ fn the_transactional_producer_ends_with_its_stream() {
     let (run, mut ids) = (walpost.start(), Vec::new());
     let wait_for_producers = |count: usize| {
         until(format_args!("{count} producers are left"), 30, || {
-            let threads = fs::read_dir(format!("/proc/{}/task", run.pid())).expect("threads");
-            let names = threads.filter_map(|it| fs::read(it.ok()?.path().join("comm")).ok());
-            (names.filter(|name| name == b"kafka-reports\n").count() == count).then_some(())
+            (run.threads_named("kafka-reports") == count).then_some(())
         })
     };
     expect_next(&scene, &mut ids);

@@ -72,6 +72,12 @@ fn read(file: &Path) -> String {
 }
 
 impl Run {
+    pub fn threads_named(&self, name: &str) -> usize {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.process.pid())).expect("threads");
+        let names = threads.filter_map(|it| fs::read_to_string(it.ok()?.path().join("comm")).ok());
+        names.filter(|it| it.trim_end() == name).count()
+    }
+
     pub fn out(&self) -> String {
         read(&self.out)
     }
