@@ -338,9 +338,11 @@ impl Lane {
     fn candidates(&self, now: Instant, free: usize) -> Vec<usize> {
         let is_silent = self.health.is_silent();
         let mut busy = Busy::default();
-        let gap_letters = self.letters_in_flight().filter(|letter| letter.is_gap);
+        // Storing a held key's new records one by one would slow its letters to half of a free key's rate.
+        let comes_first = |letter: &&Running| letter.is_gap || self.letter_steps > 0;
+        let letters = self.letters_in_flight().filter(comes_first);
         busy.keys
-            .extend(gap_letters.filter_map(|letter| letter.key.clone()));
+            .extend(letters.filter_map(|letter| letter.key.clone()));
         let mut found = Vec::new();
         for (at, entry) in self.queue.iter().enumerate() {
             match entry.state {

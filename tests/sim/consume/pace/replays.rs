@@ -1,4 +1,4 @@
-//! A replay of many dead letters in a topic without new events.
+//! A replay of many dead letters.
 
 use std::time::Duration;
 
@@ -144,5 +144,26 @@ fn a_reopened_dead_letter_waits_for_the_request_of_its_key() {
         assert_eq!(bench.run_http(&mut lane, 5, None), 0);
         lane.answers(running, Answer::Done, None, bench.clock.get());
         assert_eq!(bench.run_http(&mut lane, 1, None), 1);
+    }
+}
+
+#[test]
+fn new_records_of_a_key_that_catches_up_are_not_looked_up_after_each_letter() {
+    let mut bench = Bench::new(0, &[]);
+    bench.keys = 1;
+    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    let now = bench.clock.get();
+    for id in 0..4 {
+        bench.due.push(id);
+        let step = lane.step(&mut bench, now).now_or_never();
+        let letter = http::For::DeadLetter(id);
+        assert!(matches!(step, Some(Ok(http::Step::Worked(_, calls))) if calls[0].0 == letter));
+        let mut new = record(100 + id);
+        new.key = record(0).key;
+        lane.push(new);
+        lane.step(&mut bench, now).now_or_never();
+        // After a few letters the records get their turn.
+        assert_eq!(bench.lookups.len(), usize::from(id == 3));
+        lane.answers(letter, Answer::Done, None, now);
     }
 }
