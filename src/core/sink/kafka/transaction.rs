@@ -22,7 +22,7 @@
 //!
 //! Kafka 4.4 drops the commit's marker for a partition that has no leader. The partition's next marker
 //! then decides about the committed records too, and an abort loses them. So a producer ends with its
-//! stream: when the brokers return, it would open a transaction that nobody commits.
+//! stream: when the brokers return, it would open a transaction that the next producer aborts.
 
 use std::time::{Duration, Instant};
 
