@@ -88,11 +88,13 @@ def wait_for_records(kafka: Any, topic: str, records: int) -> None:
 
 
 def warm_brokers(bench: Any, backlog: int) -> None:
+    # Each broker compiles its own code, on the same cores.
+    commits = bench.options.warm_up * len(bench.kafka.folders)
     topic = bench.new_topic()
     with publishing(bench, "walpost", topic, backlog):
         wait_for_records(bench.kafka, topic, backlog)
-        commit(bench, bench.options.warm_up, WARM_UP_RATE)
-        wait_for_records(bench.kafka, topic, backlog + bench.options.warm_up)
+        commit(bench, commits, WARM_UP_RATE)
+        wait_for_records(bench.kafka, topic, backlog + commits)
 
 
 def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
@@ -102,6 +104,8 @@ def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
     with publishing(bench, who, topic, backlog) as (pid, _):
         wait_for_records(bench.kafka, topic, backlog)
         reader = latency.Reader(bench.kafka, topic, skipped + rows)
+        # Otherwise the kernel writes the backlog out during the steady rate of whoever drained it fast, and commits stall.
+        os.sync()
         # The latency includes the commit's write to the disk.
         bench.postgres.set(fsync="on", synchronous_commit="on")
         bench.quiet()
