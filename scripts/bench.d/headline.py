@@ -88,7 +88,7 @@ def wait_for_records(kafka: Any, topic: str, records: int) -> None:
 
 
 def warm_brokers(bench: Any, backlog: int) -> None:
-    # Each broker compiles its own code, on the same cores.
+    # The brokers' JVMs share the cores, so several take longer to warm up.
     commits = bench.options.warm_up * len(bench.kafka.folders)
     topic = bench.new_topic()
     with publishing(bench, "walpost", topic, backlog):
@@ -104,7 +104,7 @@ def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
     with publishing(bench, who, topic, backlog) as (pid, _):
         wait_for_records(bench.kafka, topic, backlog)
         reader = latency.Reader(bench.kafka, topic, skipped + rows)
-        # Otherwise the kernel writes the backlog out during the steady rate of whoever drained it fast, and commits stall.
+        # After a fast drain the backlog is not yet on disk, and writing it out can stall the measured commits.
         os.sync()
         # The latency includes the commit's write to the disk.
         bench.postgres.set(fsync="on", synchronous_commit="on")
