@@ -1,10 +1,10 @@
 //! Operators against a release, and a slot that is lost under letters on their way.
 
-use std::{sync::Barrier, thread, time::Duration};
+use std::thread;
 
 use super::{act, heal, large, letters, patient, seqs, small_topic, statuses, wait_statuses};
 use crate::harness::{
-    Dice, Scene,
+    Scene, Walpost,
     kafka_server::Breakable,
     sql::{Sql, explain},
     until,
@@ -49,95 +49,91 @@ fn what_is_on_its_way_cannot_be_ignored_and_what_waits_behind_it_can() {
     run.assert_alive();
 }
 
-#[test]
-fn of_an_ignore_and_a_release_at_the_same_time_one_wins() {
-    let scene = Scene::new();
-    let walpost = small_topic(&scene);
-    let mut run = scene.started(&walpost);
-    let mut dice = Dice::new();
-    let (mut ignored, mut released) = (0, 0);
-    for round in 0..12 {
-        let key = format!("K{round}");
-        scene.kafka.configure(
-            &scene.topic("order"),
-            &[("max.message.bytes", super::LIMIT)],
-        );
-        scene.insert(&key, 1);
-        large(&scene, &key);
-        scene.insert(&key, 40);
-        let held = until("its rows are held", 60, || {
-            let all = letters(&scene);
-            let open: Vec<_> = all.into_iter().filter(|l| l.status == "held").collect();
-            (open.len() == 40).then_some(open)
-        });
-        let head = held[0].held_behind.expect("a head");
-        heal(&scene);
-        // From the end, the middle, anywhere: the release begins at the front.
-        let mut order: Vec<_> = held.iter().map(|letter| letter.id).collect();
-        for n in (1..order.len()).rev() {
-            order.swap(n, dice.between(0, n as u64 + 1) as usize);
-        }
-        // From a few milliseconds before the release to its middle.
-        let head_start = Duration::from_millis(dice.between(0, 8));
-        let ready = Barrier::new(2);
-        let won: Vec<i64> = thread::scope(|threads| {
-            let other = threads.spawn(|| {
-                let sql = Sql::new(scene.server.superuser(&scene.tag));
-                sql.run("SELECT 1");
-                ready.wait();
-                let ignores = |id: &&i64| {
-                    let ignore = format!("SELECT walpost.ignore({id}, 'race')");
-                    sql.try_rows(&ignore).is_ok()
-                };
-                order.iter().filter(ignores).copied().collect()
-            });
-            ready.wait();
-            thread::sleep(head_start);
-            act(&scene, &format!("replay({head})"));
-            other.join().expect("no panic")
-        });
-        until("all letters are closed", 60, || {
-            let closed = |status: &String| status == "resolved" || status == "ignored";
-            statuses(&scene).iter().all(closed).then_some(())
-        });
-        let all = letters(&scene);
-        let events = |wanted: &str| -> Vec<String> {
-            let of_round = all
-                .iter()
-                .filter(|l| l.status == wanted && held.iter().any(|h| h.id == l.id));
-            of_round.map(|l| l.event_id.clone()).collect()
-        };
-        let given_up = events("ignored");
-        assert_eq!(given_up.len(), won.len(), "who was told that he won did");
-        (ignored, released) = (
-            ignored + given_up.len(),
-            released + events("resolved").len(),
-        );
-        let records = scene.records();
-        assert!(
-            records
-                .iter()
-                .all(|r| !given_up.contains(&r.event_id().to_owned())),
-            "an ignored one was published"
-        );
-        let list = given_up
-            .iter()
-            .map(|id| format!("'{id}'"))
-            .collect::<Vec<_>>()
-            .join(", ");
-        if !given_up.is_empty() {
-            scene.sql.run(&format!(
-                "DELETE FROM public.outbox WHERE event_id IN ({list})"
-            ));
-        }
-        scene.insert(&key, 1);
-        scene.judge_once(3);
-    }
-    println!("{ignored} ignored, {released} released");
-    assert!(ignored > 0 && released > 0, "there was no race");
+/// Returns the ids of a dead letter of key `K`, which is its event 2, and of three that it holds.
+fn held_key(scene: &Scene) -> [i64; 4] {
+    scene.insert("K", 1);
+    large(scene, "K");
+    scene.insert("K", 3);
+    let all = wait_statuses(scene, &["pending", "held", "held", "held"]);
+    std::array::from_fn(|n| all[n].id)
+}
+
+/// Returns all records of key `K`, once it is free and has published one more event.
+fn seqs_after_release(scene: &Scene, walpost: &Walpost) -> Vec<u64> {
     until("no key is held", 60, || {
         (walpost.metric("walpost_held_keys", "") == Some(0.0)).then_some(())
     });
+    scene.insert("K", 1);
+    scene.wait_confirmed(60);
+    seqs(scene, "K")
+}
+
+#[test]
+fn a_release_that_meets_an_uncommitted_ignore_follows_its_outcome() {
+    for (outcome, status, published) in [
+        ("COMMIT", "ignored", vec![1, 3, 5, 6]),
+        ("ROLLBACK", "resolved", vec![1, 3, 4, 5, 6]),
+    ] {
+        let scene = Scene::new();
+        let walpost = small_topic(&scene);
+        let mut run = scene.started(&walpost);
+        let [head, first, middle, _] = held_key(&scene);
+        let operator = Sql::new(scene.server.superuser(&scene.tag));
+        operator.run(&format!("BEGIN; SELECT walpost.ignore({middle}, 'race')"));
+        // A release that backs off leaves only the trace of its row lock.
+        let version = format!("SELECT xmin, xmax FROM walpost.dead_letter WHERE id = {first}");
+        let untouched = scene.sql.rows(&version);
+        act(&scene, &format!("ignore({head}, 'frees the key')"));
+        until("the release has reached the held rows", 60, || {
+            (scene.sql.rows(&version) != untouched).then_some(())
+        });
+        operator.run(outcome);
+        wait_statuses(&scene, &["ignored", "resolved", status, "resolved"]);
+        assert_eq!(seqs_after_release(&scene, &walpost), published);
+        run.assert_alive();
+    }
+}
+
+#[test]
+fn an_ignore_that_meets_an_uncommitted_release_is_refused() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let [head, _, middle, _] = held_key(&scene);
+    heal(&scene);
+    // The release pauses after it has chosen its rows, and before it has changed the first.
+    let gate = Sql::new(scene.server.superuser(&scene.tag));
+    gate.run(
+        "CREATE FUNCTION public.pause() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
+           AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
+         CREATE TRIGGER pause BEFORE UPDATE ON walpost.dead_letter FOR EACH ROW
+           WHEN (OLD.status = 'held' AND NEW.status = 'replaying') EXECUTE FUNCTION public.pause();
+         SELECT pg_advisory_lock(1)",
+    );
+    let waits_for = |event: &str| {
+        let waiting = format!(
+            "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = '{event}'"
+        );
+        gate.value(&waiting).is_some()
+    };
+    act(&scene, &format!("replay({head})"));
+    until("the release pauses", 60, || {
+        waits_for("advisory").then_some(())
+    });
+    let text = thread::scope(|threads| {
+        let ignore = threads.spawn(|| refused(&scene, &format!("ignore({middle}, 'race')")));
+        until("the operator waits for the release", 60, || {
+            (waits_for("transactionid") || ignore.is_finished()).then_some(())
+        });
+        gate.run("SELECT pg_advisory_unlock(1)");
+        ignore.join().expect("a refusal")
+    });
+    assert!(
+        text.contains("it is replaying") || text.contains("it is resolved"),
+        "{text}"
+    );
+    wait_statuses(&scene, &["resolved"; 4]);
+    assert_eq!(seqs_after_release(&scene, &walpost), [1, 2, 3, 4, 5, 6]);
     run.assert_alive();
 }
 
