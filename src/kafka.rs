@@ -9,6 +9,7 @@ mod credential_files;
 mod errors;
 mod factory;
 mod group_rights;
+mod list_offsets;
 pub(crate) mod log_line;
 mod metadata;
 pub(crate) mod reader;
@@ -26,6 +27,7 @@ pub(crate) use self::{
     errors::{code_name, no_producer},
     factory::{Client, Factory},
     group_rights::may_join,
+    list_offsets::{Isolation, end_offsets},
     metadata::{absent_brokers, answer, from_advertised, reaches},
     tools::Tools,
     topic_id::{NoAnswer, may_read, may_write, topic_id},

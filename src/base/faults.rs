@@ -132,10 +132,34 @@ planted! {
     ScopeWithoutGeneration = "scope-without-generation",
     /// Receipts count although the mode was off since.
     ScopeWithoutMode = "scope-without-mode",
+    /// A commit counts as arrived while a partition holds it open.
+    TrustCommit = "trust-commit",
+    /// It counts as arrived although a partition does not answer.
+    TrustSilence = "trust-silence",
+    /// It counts as arrived behind another producer's transaction, although the partition has lacked a leader.
+    TrustHidden = "trust-hidden",
+    /// It counts as arrived there before its marker can have been written.
+    TrustHiddenAtOnce = "trust-hidden-at-once",
+    /// A check that fails forgets which partitions lacked a leader.
+    ForgetLeaderless = "forget-leaderless",
+    /// Another producer's open transaction holds up a commit.
+    WaitForOthers = "wait-for-others",
+    /// A start believes the newest receipt without a check.
+    TrustNewestReceipt = "trust-newest-receipt",
+    /// Aborted records are revealed without a warning.
+    HideRevealed = "hide-revealed",
+    /// A transaction that timed out is followed by one of the same size.
+    KeepSize = "keep-size",
+    /// A dead letter that is only slow aborts its transaction.
+    DeferWhenSlow = "defer-when-slow",
+    /// Records without a key are refused by settings of any age.
+    RefuseByOldSettings = "refuse-by-old-settings",
     /// In the simulator's model of the I/O: receipts are read before the last producer is fenced.
     ReadBeforeFencing = "read-before-fencing",
     /// There too: receipts of aborted transactions count.
     ReadUncommitted = "read-uncommitted",
+    /// There too: a start waits for the open transaction that hides the newest receipts.
+    WaitForReceipts = "wait-for-receipts",
     /// There too: a producer aborts its transaction by a request, and goes on.
     AbortByRequest = "abort-by-request",
 

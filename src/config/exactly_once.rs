@@ -37,24 +37,37 @@ pub(super) fn check(config: &Config, settings: &[Setting]) -> Result<(), Problem
         );
         return Err(Problem::new(format!("kafka.{table}.{name}"), why));
     }
+    if let Some(id) = &config.delivery.transactional_id {
+        check_name(config, "delivery.transactional_id", id, "id")?;
+    }
     check_topic(config)
 }
 
-fn check_topic(config: &Config) -> Result<(), Problem> {
-    let refuse = |why: &str| Err(Problem::new("delivery.receipts_topic", why));
-    let topic = config.receipts_topic(&"d".repeat(LONGEST_DATABASE));
-    if topic.contains(['{', '}']) {
+/// Checks the template of a name that each slot needs for itself. `kind` says what it names.
+fn check_name(config: &Config, key: &str, template: &str, kind: &str) -> Result<String, Problem> {
+    let refuse = |why: &str| Err(Problem::new(key, why));
+    let name = config.fill_in(template, &"d".repeat(LONGEST_DATABASE));
+    if name.contains(['{', '}']) {
         return refuse("the only placeholders are {database} and {slot}");
     }
-    if !is_valid_topic(&topic) {
+    if !is_valid_topic(&name) {
         return refuse(&format!(
-            "a topic's name has {TOPIC_NAMES}; {{database}} counts as {LONGEST_DATABASE}"
+            "the {kind}'s name has {TOPIC_NAMES}; {{database}} counts as {LONGEST_DATABASE}"
         ));
     }
     let has_others = config.postgres.shard.is_some() || !config.postgres.group.is_empty();
-    if has_others && !config.delivery.receipts_topic.contains("{slot}") {
-        return refuse("must contain {slot}, because each shard and group needs its own topic");
+    if has_others && !template.contains("{slot}") {
+        return refuse(&format!(
+            "must contain {{slot}}, because each shard and group needs its own {kind}"
+        ));
     }
+    Ok(name)
+}
+
+fn check_topic(config: &Config) -> Result<(), Problem> {
+    const KEY: &str = "delivery.receipts_topic";
+    let refuse = |why: &str| Err(Problem::new(KEY, why));
+    let topic = check_name(config, KEY, &config.delivery.receipts_topic, "topic")?;
     if topic == config.dead_letters.topic {
         return refuse("is also dead_letters.topic; give the receipts a topic of their own");
     }

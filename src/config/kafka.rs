@@ -309,7 +309,7 @@ fn objection(name: &str, value: &str) -> Option<&'static str> {
             "must stay false: a row is confirmed only by its successful delivery report; leave it out",
         ),
         "transactional.id" => Some(
-            "cannot be set: walpost chooses it with `delivery.guarantee = \"exactly-once\"`; leave it out",
+            "cannot be set: use `delivery.transactional_id`, with `delivery.guarantee = \"exactly-once\"`",
         ),
         "queue.buffering.max.ms" => Some("cannot be set: use linger.ms"),
         name if name.starts_with("queue.buffering.") => Some(

@@ -113,17 +113,19 @@ impl Config {
     }
 
     pub fn receipts_topic(&self, database: &str) -> String {
-        let topic = self
-            .delivery
-            .receipts_topic
-            .replace("{slot}", &self.postgres.slot);
-        topic.replace("{database}", &kafka::plain_name(database))
+        self.fill_in(&self.delivery.receipts_topic, database)
     }
 
     /// Returns the id by which each publisher of the slot fences the one before.
     pub fn transactional_id(&self, system_identifier: &str, database: &str) -> String {
-        let (database, slot) = (kafka::plain_name(database), &self.postgres.slot);
-        format!("walpost.{system_identifier}.{database}.{slot}")
+        let default = format!("walpost.{system_identifier}.{{database}}.{{slot}}");
+        let chosen = self.delivery.transactional_id.as_ref();
+        self.fill_in(chosen.unwrap_or(&default), database)
+    }
+
+    fn fill_in(&self, template: &str, database: &str) -> String {
+        let name = template.replace("{slot}", &self.postgres.slot);
+        name.replace("{database}", &kafka::plain_name(database))
     }
 
     /// Returns the settings that choose the topics, whatever the order and the names of the tables.
@@ -291,6 +293,8 @@ pub struct Delivery {
     pub guarantee: Guarantee,
     /// Where exactly-once delivery keeps its receipts. May have `{database}` and `{slot}`.
     pub receipts_topic: String,
+    /// With the same placeholders. `None`: an id with the server's system identifier.
+    pub transactional_id: Option<String>,
     /// Rows read and not yet settled; at this many, reading pauses. At least 1.
     pub in_flight_rows: usize,
     /// Bytes of those rows; a larger row is sent alone. At least 1.
@@ -323,6 +327,7 @@ impl Default for Delivery {
         Delivery {
             guarantee: Guarantee::AtLeastOnce,
             receipts_topic: format!("{RECEIPTS_PREFIX}{{database}}.{{slot}}"),
+            transactional_id: None,
             in_flight_rows: 20_000,
             in_flight_bytes: 16 << 20,
             setup_retry_for: Duration::from_secs(300),

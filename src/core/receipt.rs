@@ -16,8 +16,11 @@
 //! | 1 | 1 if this is the first receipt after a doubt |
 //! | 29 each | runs: generation, commit LSN, commit time, first and last ordinal, 1 for dead letters |
 //! | 8 | the beginning of the SHA-256 of all bytes before |
+//!
+//! That is the record's value. A header has the transaction's [`offsets`].
 
 mod delivered;
+pub mod offsets;
 mod search;
 
 use bytes::{Buf as _, BufMut as _};
@@ -38,10 +41,10 @@ use crate::{
 const FORMAT: u32 = 1;
 
 const HEAD_BYTES: usize = 25;
-const RUN_BYTES: usize = 29;
+pub const RUN_BYTES: usize = 29;
 const CHECKSUM_BYTES: usize = 8;
 
-/// What Kafka adds to the value in a batch of one record, rounded up.
+/// What Kafka and the header's name add to a batch of one record, rounded up.
 const BATCH_BYTES: usize = 200;
 
 /// The most events of one transaction.
@@ -50,10 +53,10 @@ const MAX_EVENTS: usize = 20_000;
 /// The `max.message.bytes` that the receipts' topic needs.
 pub const MAX_BYTES: usize = BATCH_BYTES + HEAD_BYTES + MAX_EVENTS * RUN_BYTES + CHECKSUM_BYTES;
 
-/// Returns how many events a receipt can name if its record may have this many bytes.
-pub fn capacity(bytes: usize) -> usize {
-    let room = bytes.saturating_sub(BATCH_BYTES + HEAD_BYTES + CHECKSUM_BYTES);
-    (room / RUN_BYTES).clamp(1, MAX_EVENTS)
+/// Returns how many bytes a receipt has for runs and offsets, if its record may have this many.
+pub fn room(largest: usize) -> usize {
+    let fixed = BATCH_BYTES + HEAD_BYTES + CHECKSUM_BYTES;
+    largest.min(MAX_BYTES).saturating_sub(fixed)
 }
 
 /// Returns whether a record's value is a receipt, of any publisher. Its checksum shows that.

@@ -105,6 +105,7 @@ impl<B: Brokers> Enqueue for Fake<B> {
     fn fatal(&self) -> Option<Fatal> {
         self.dead.borrow().then(|| Fatal {
             by_record: true,
+            is_fenced: false,
             reason: "a record failed".into(),
         })
     }

@@ -1,5 +1,7 @@
 //! The producer's settings: what the promise rests on, and the bounds that follow ours.
 
+use std::time::Duration;
+
 use rdkafka::{ClientConfig, config::RDKafkaLogLevel};
 
 use crate::{
@@ -57,11 +59,20 @@ pub fn make_transactional(settings: &mut ClientConfig, id: &str) {
         .set("retry.backoff.ms", &backoff)
         .set("retry.backoff.max.ms", backoff);
     // librdkafka refuses a request that may outlast its transaction.
-    let millis = |name| settings.get(name)?.trim().parse::<u32>().ok();
-    let longest = millis("transaction.timeout.ms").unwrap_or(60_000);
-    if millis("socket.timeout.ms") > Some(longest) {
-        settings.set("socket.timeout.ms", longest.to_string());
+    let longest = transaction_timeout(settings);
+    if duration(settings, "socket.timeout.ms") > Some(longest) {
+        settings.set("socket.timeout.ms", longest.as_millis().to_string());
     }
+}
+
+/// Returns `transaction.timeout.ms`, or librdkafka's default.
+pub fn transaction_timeout(settings: &ClientConfig) -> Duration {
+    duration(settings, "transaction.timeout.ms").unwrap_or(Duration::from_secs(60))
+}
+
+fn duration(settings: &ClientConfig, name: &str) -> Option<Duration> {
+    let millis = settings.get(name)?.trim().parse().ok()?;
+    Some(Duration::from_millis(millis))
 }
 
 /// Settings of the producer that sends one suspect at a time: a refusal there isn't fatal.

@@ -144,6 +144,14 @@ impl Tools {
         self.acl(&format!("--operation Write --transactional-id {id}"))
     }
 
+    /// Aborts the open transaction that begins at this offset.
+    pub fn abort(&self, topic: &str, partition: i32, offset: i64) -> String {
+        format!(
+            "kafka-transactions.sh {} abort --topic {topic} --partition {partition} --start-offset {offset}",
+            self.connect
+        )
+    }
+
     pub fn allow_idempotence(&self) -> String {
         self.acl("--operation IdempotentWrite --cluster")
     }

@@ -145,6 +145,17 @@ impl Scan {
         Ok(topics.map(|topic| topic.name().to_owned()).collect())
     }
 
+    /// Returns the partitions without a leader, of all topics that the login may see.
+    pub fn leaderless(&mut self) -> anyhow::Result<Vec<(String, i32)>> {
+        let metadata = self.ask(|client, timeout| client.fetch_metadata(None, timeout))?;
+        let mut found = Vec::new();
+        for topic in metadata.topics() {
+            let lacking = topic.partitions().iter().filter(|one| one.leader() < 0);
+            found.extend(lacking.map(|one| (topic.name().to_owned(), one.id())));
+        }
+        Ok(found)
+    }
+
     /// Returns the cluster's id, which comes with the metadata of any topic, even a missing one.
     pub fn cluster_id(&mut self, topic: &str) -> anyhow::Result<String> {
         let id = self.ask(|client, timeout| {

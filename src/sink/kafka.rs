@@ -2,14 +2,17 @@
 
 mod check;
 mod clients;
+mod commit;
 pub mod contact;
 pub mod context;
 mod copies;
 mod create_topics;
 pub mod inquiry;
 mod io;
+mod markers;
 mod metadata;
 mod newest;
+mod open_transactions;
 mod poller;
 pub mod producer;
 mod profile;

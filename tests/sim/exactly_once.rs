@@ -7,7 +7,7 @@ use walpost::core::wal::position::Lsn;
 
 use crate::{
     history::{What, World},
-    kafka::transactions::Mishap,
+    kafka::{TOPICS, transactions::Mishap},
     process::Outside,
 };
 
@@ -24,6 +24,12 @@ pub enum Once {
     Fence,
     /// A publisher loses the slot's locks unawares, while its lease lasts.
     Depose,
+    /// Another producer begins or ends a transaction in a partition. One may stay open for ever.
+    Foreign,
+    /// The receipts' partition has no leader at its next marker.
+    DropReceiptMarker,
+    /// A topic becomes compacted, or is so no more.
+    Compact,
     ExpireReceipts,
     DamageReceipt,
     /// The publishers restart with the mode off, or on again.
@@ -34,7 +40,10 @@ pub enum Once {
     OtherTopics,
 }
 
-pub const FAULTS: [(What, u32); 9] = [
+pub const FAULTS: [(What, u32); 12] = [
+    (What::Once(Once::Compact), 3),
+    (What::Once(Once::Foreign), 6),
+    (What::Once(Once::DropReceiptMarker), 2),
     (What::Once(Once::LoseCommit), 6),
     (What::Once(Once::SlowCommit), 8),
     (What::Once(Once::Fence), 3),
@@ -82,7 +91,8 @@ impl World {
         if matches!(what, Once::Switch | Once::OtherCluster | Once::OtherTopics) {
             self.kill_all();
             // Readers see nothing behind an open transaction, so its outcome comes first.
-            self.kafka.borrow_mut().fence(&mut self.dice);
+            self.kafka.borrow_mut().fence(None, &mut self.dice);
+            self.kafka.borrow_mut().repair_all();
         }
         let (mut kafka, dice) = (self.kafka.borrow_mut(), &mut self.dice);
         if matches!(what, Once::OtherCluster | Once::OtherTopics) {
@@ -94,7 +104,10 @@ impl World {
         match what {
             Once::LoseCommit => kafka.coordinator.next_mishap = Some(Mishap::Unanswered),
             Once::SlowCommit => kafka.coordinator.next_mishap = Some(Mishap::Repeated),
-            Once::Fence => _ = kafka.fence(dice),
+            Once::Fence => _ = kafka.fence(None, dice),
+            Once::Compact => kafka.topics[dice.below(TOPICS.len())].is_compacted ^= true,
+            Once::Foreign => kafka.toggle_foreign(dice),
+            Once::DropReceiptMarker => kafka.receipts.drops_marker = true,
             Once::Depose => {
                 let process = &mut self.processes[publisher];
                 let until = dice.between(self.clock, self.clock + self.setup.timeout());

@@ -21,7 +21,7 @@ use crate::{
     commands::Commands,
     dice::Dice,
     exactly_once::{self, Once},
-    kafka::{Kafka, TOPICS},
+    kafka::{Kafka, SHORT_TIMEOUT, TOPICS, USUAL_TIMEOUT},
     postgres::{Change, Postgres, Row, Server},
     process::{HOLDS_LOCKS, Hint, Outside, Phase, Process},
     rabbitmq::RabbitMq,
@@ -240,6 +240,9 @@ pub struct Setup {
     /// The publishers begin with exactly-once delivery.
     #[serde(default)]
     pub is_exactly_once: bool,
+    /// The link to Kafka is slow, also after the faults have ended, and transactions have a short timeout.
+    #[serde(default)]
+    pub has_slow_link: bool,
 }
 
 impl Setup {
@@ -265,6 +268,7 @@ impl Setup {
             aligns_commits: false,
             has_slow_streams: false,
             is_exactly_once: false,
+            has_slow_link: false,
         }
     }
 
@@ -413,6 +417,11 @@ impl World {
         let mut kafka = Kafka::new();
         kafka.told = traced.then(Vec::new);
         kafka.once.is_on = history.setup.is_exactly_once;
+        kafka.coordinator.timeout = USUAL_TIMEOUT;
+        if history.setup.has_slow_link {
+            kafka.coordinator.timeout = SHORT_TIMEOUT;
+            kafka.link_is_free_at = Some(Duration::ZERO);
+        }
         let kafka = Rc::new(RefCell::new(kafka));
         let rabbitmq = (history.setup.broker == Broker::RabbitMq)
             .then(|| Rc::new(RefCell::new(RabbitMq::new(kafka.clone()))));

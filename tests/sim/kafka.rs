@@ -4,6 +4,7 @@
 mod arrivals;
 mod contract;
 mod login;
+pub mod markers;
 pub mod receipts;
 mod retries;
 mod topics;
@@ -29,6 +30,7 @@ use walpost::core::{
 pub use self::arrivals::{Sent, number_in};
 use self::{
     login::Outage,
+    markers::Log,
     receipts::Receipts,
     retries::Transient,
     topics::{MOST_PARTITIONS, USUAL_LIMIT},
@@ -48,6 +50,12 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(80);
 
 /// What each report says of its record's wait: so long that a pool grows under the few records of a history.
 const WAITED: Duration = Duration::from_millis(500);
+
+/// How long a slow link takes for a record. A full window then takes longer than [`SHORT_TIMEOUT`].
+const SLOW_RECORD: Duration = Duration::from_millis(600);
+/// Values of `transaction.timeout.ms`.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(20);
+pub const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why an event cannot be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,11 +91,14 @@ pub struct Arrival {
 pub struct Topic {
     pub state: TopicState,
     pub leaders: [bool; MOST_PARTITIONS],
+    logs: [Log; MOST_PARTITIONS],
     /// The error with which each partition answers its next batch.
     transient: [Option<Transient>; MOST_PARTITIONS],
     partitions: usize,
     /// The number of its partitions has changed.
     pub has_moved_keys: bool,
+    /// It refuses records without a key.
+    pub is_compacted: bool,
     /// Of a batch, in bytes.
     limit: usize,
     /// The numbers of partitions that each publisher's core may use, the newest last. An earlier one
@@ -165,6 +176,8 @@ pub struct Kafka {
     pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
     pub outage: Outage,
+    /// Set for a slow link: the time from which it carries the next request.
+    pub link_is_free_at: Option<Duration>,
     pub coordinator: Coordinator,
     pub receipts: Receipts,
     pub once: Promise,
@@ -275,6 +288,7 @@ impl Kafka {
             requested_again: BTreeSet::new(),
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
+            link_is_free_at: None,
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
             once: Promise::default(),
@@ -338,6 +352,7 @@ impl Kafka {
                     source: producer.source,
                     seq: sent.seq,
                     partition: lane.partition as i32,
+                    offset: -1,
                     outcome: Outcome::Failed(code),
                     waited: WAITED,
                 });
@@ -452,6 +467,9 @@ impl Kafka {
 
     /// The partition's leader answers the next request.
     fn serve(&mut self, number: usize, lane: usize) -> bool {
+        if self.is_due_transaction(number, lane) {
+            self.begin_transaction();
+        }
         let Some(producer) = &mut self.producers[number] else {
             return false;
         };
@@ -465,12 +483,19 @@ impl Kafka {
         let Some(request) = next.filter(|_| topic.leaders[lane.partition]) else {
             return false;
         };
+        if let Some(free_at) = &mut self.link_is_free_at {
+            if self.clock < *free_at {
+                return false;
+            }
+            *free_at = self.clock + SLOW_RECORD * request.records.len() as u32;
+        }
         let events = &self.events;
         let mut records = request.records.iter();
         let refusal = match topic.state {
             _ if epoch.is_some_and(|epoch| epoch != self.coordinator.epoch) => Some(FENCED),
-            TopicState::Denied if epoch.is_some() => {
-                Some(self.coordinator.denial(events, lane.topic, lane.partition))
+            // The coordinator refuses to add a denied partition, and the client then blames no record.
+            TopicState::Denied if epoch.is_some() && !topic.logs[lane.partition].has_records() => {
+                Some(Code::PurgeQueue)
             }
             TopicState::Missing => Some(Code::UnknownPartition),
             TopicState::Denied => Some(Code::TopicAuthorizationFailed),
@@ -478,6 +503,9 @@ impl Kafka {
             _ if lane.partition >= topic.partitions => Some(Code::UnknownPartition),
             _ if records.clone().map(|sent| sent.size).sum::<usize>() > topic.limit => {
                 Some(Code::MessageSizeTooLarge)
+            }
+            _ if topic.is_compacted && records.clone().any(|it| events[it.event].key.is_none()) => {
+                Some(Code::InvalidRecord)
             }
             _ if goes_back || (lane.has_gap && lane.is_known) => Some(Code::Other(45)),
             _ => records
@@ -514,6 +542,8 @@ impl Kafka {
         let mut new = Vec::new();
         for sent in &mut request.records {
             if !std::mem::replace(&mut sent.is_there, true) {
+                let offset = topic.logs[lane.partition].end() + new.len() as i64;
+                sent.offset.get_or_insert(offset);
                 new.push(*sent);
             }
         }
@@ -525,10 +555,10 @@ impl Kafka {
             let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
             told.push(format!("has events {events:?} of publisher {process}"));
         }
-        let partition = lane.partition;
+        let (topic, partition) = (lane.topic, lane.partition);
         for sent in &new {
             if epoch.is_some() {
-                self.coordinator.add(self.clock, sent, partition);
+                self.append_open(sent, (topic, partition));
             } else {
                 self.check_owner(process, sent.event);
                 self.append(sent, partition, false);
@@ -554,6 +584,7 @@ impl Kafka {
                 source: producer.source,
                 seq: sent.seq,
                 partition: lane.partition as i32,
+                offset: sent.offset.unwrap_or(-1),
                 outcome,
                 waited: WAITED,
             });
@@ -569,7 +600,11 @@ impl Kafka {
         let producer = self.producer(number);
         if producer.fatal.is_none() {
             let reason = String::new();
-            producer.fatal = Some(Fatal { by_record, reason });
+            producer.fatal = Some(Fatal {
+                by_record,
+                is_fenced: false,
+                reason,
+            });
             producer.has_news = true;
             let code = producer.epoch.map_or(Code::FATAL, |_| Code::PurgeQueue);
             self.fail_queue(number, code);
@@ -600,6 +635,9 @@ impl Kafka {
         let leader = &mut self.topics[topic].leaders[partition];
         *leader = !*leader;
         let has = *leader;
+        if !has {
+            self.topics[topic].logs[partition].lose_leader();
+        }
         let clock = self.clock;
         for producer in self.producers.iter_mut().flatten().filter(|_| !has) {
             let of_it = |lane: &&mut Lane| (lane.topic, lane.partition) == (topic, partition);
@@ -661,6 +699,7 @@ impl Kafka {
             }
             self.producers[number] = None;
         }
+        self.forget_witness(process);
         self.list(process);
     }
 

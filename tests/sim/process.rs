@@ -34,6 +34,7 @@ use walpost::{
             partitioner::Partitioner,
             pool::Pool,
             topic_settings::{Limit, TopicSettings},
+            transaction::commit_check::LeaderlessPartitions,
         },
         wal::position::Lsn,
     },
@@ -140,9 +141,10 @@ pub enum Stage {
     Lock,
     TakeOver,
     Load,
-    /// This and the next two exist only with exactly-once delivery.
+    /// This and the next three exist only with exactly-once delivery.
     Fence,
     Search,
+    CheckCommit,
     Resolve,
     Stream,
 }
@@ -199,6 +201,7 @@ pub struct Process {
     /// With exactly-once delivery: during a start, and during a stream.
     opening: Option<Opening>,
     transactions: Option<Transactions>,
+    leaderless: LeaderlessPartitions,
 }
 
 impl Process {
@@ -232,6 +235,7 @@ impl Process {
             table: None,
             opening: None,
             transactions: None,
+            leaderless: LeaderlessPartitions::default(),
         }
     }
 
@@ -495,9 +499,8 @@ impl Process {
         let Phase::Starting(stage) = self.phase else {
             return false;
         };
-        if self.is_awake() && matches!(stage, Stage::Fence | Stage::Search) {
-            self.ask_kafka(outside, stage);
-            return true;
+        if self.is_awake() && matches!(stage, Stage::Fence | Stage::Search | Stage::CheckCommit) {
+            return self.ask_kafka(outside, stage);
         }
         if !self.is_awake() || self.cut_off.is_some() {
             return false;
@@ -568,7 +571,7 @@ impl Process {
                 );
                 Stage::Stream
             }
-            Stage::Fence | Stage::Search => unreachable!("done above"),
+            Stage::Fence | Stage::Search | Stage::CheckCommit => unreachable!("done above"),
             Stage::Resolve => {
                 self.resolve(outside);
                 return true;
@@ -839,6 +842,7 @@ impl Process {
                 (
                     lane,
                     TopicSettings {
+                        is_compacted: limit != Limit::Unknown && kafka.is_compacted(&name),
                         limit,
                         ..TopicSettings::unknown()
                     },
@@ -1038,7 +1042,7 @@ impl Process {
                 kafka::Command::AskTopics(topics) => self.topics = Some(topics),
                 kafka::Command::Transaction(step) => {
                     let transactions = self.transactions.as_mut().expect("receipts were read");
-                    transactions.execute(step, clock);
+                    transactions.execute(step, outside, &mut self.leaderless);
                 }
                 kafka::Command::AskLimits(topics) => self.limits = Some(topics),
             },

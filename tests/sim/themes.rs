@@ -3,7 +3,8 @@
 use crate::{
     dice::Dice,
     exactly_once::Once::{
-        DamageReceipt, Depose, Fence, LoseCommit, OtherCluster, OtherTopics, SlowCommit, Switch,
+        DamageReceipt, Depose, DropReceiptMarker, Fence, Foreign, LoseCommit, OtherCluster,
+        OtherTopics, SlowCommit, Switch,
     },
     history::{
         Setup,
@@ -13,7 +14,7 @@ use crate::{
 
 /// Returns the faults of a theme, for some histories with Kafka, and adapts the setup to it.
 pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
-    Some(match dice.below(14) {
+    Some(match dice.below(16) {
         // Streams restart and the server fails over, while the standby lacks the newest dead letters.
         0 => {
             (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
@@ -68,6 +69,23 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             (Once(OtherTopics), 3),
             (Hurry, 30),
         ],
+        // Partitions lose their leaders during commits and aborts, some behind other producers' transactions.
+        7 | 8 => vec![
+            (Leader, dice.pick(&[30, 120])),
+            (Once(Foreign), dice.pick(&[0, 20])),
+            (Once(DropReceiptMarker), 1),
+            (Kill, dice.pick(&[0, 4])),
+            (Cut, 4),
+            (Operate, 20),
+            (Hurry, 30),
+        ],
+        // The brokers take a full window more slowly than a transaction may last.
+        9 => {
+            setup.in_flight_rows = 50;
+            setup.has_few_bytes = false;
+            setup.has_slow_link = true;
+            vec![(Kill, 1), (Cut, 2), (Operate, 10)]
+        }
         _ => return None,
     })
 }

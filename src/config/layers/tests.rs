@@ -386,7 +386,7 @@ fn limits_name_the_place_too() {
         ),
         (
             "[kafka.properties]\n\"transactional.id\" = \"x\"",
-            "walpost.toml:2:22: kafka.properties.transactional.id: cannot be set: walpost chooses it with `delivery.guarantee = \"exactly-once\"`; leave it out",
+            "walpost.toml:2:22: kafka.properties.transactional.id: cannot be set: use `delivery.transactional_id`, with `delivery.guarantee = \"exactly-once\"`",
         ),
         (
             "[kafka]\nbrokers = \"\"",

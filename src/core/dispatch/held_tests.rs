@@ -343,6 +343,7 @@ impl Run {
             source,
             seq,
             partition: 0,
+            offset: 0,
             outcome,
             waited: Duration::ZERO,
         };

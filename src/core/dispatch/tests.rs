@@ -333,6 +333,7 @@ impl Run {
             source,
             seq,
             partition: partition as i32,
+            offset: 0,
             outcome,
             waited: Duration::ZERO,
         }));

@@ -383,6 +383,7 @@ impl Run {
                 source: Source::Main,
                 seq,
                 partition: 0,
+                offset: 0,
                 outcome,
                 waited: Duration::ZERO,
             }));

@@ -4,10 +4,16 @@
 //! Kafka is read forwards, so the search asks for growing ranges of offsets, from the end backwards.
 //! The newest record that is not a needed receipt decides: a receipt whose reach is below the stream's
 //! start proves that none is missing, and anything else is a [`Doubt`].
+//!
+//! A receipt proves that its commit was decided. Each commit is checked before the next transaction
+//! begins, so only the newest receipt may name events that a partition still holds open.
 
 use std::ops::Range;
 
-use super::{Chain, Delivered, Receipt, Run, Scope, Subject};
+use super::{
+    Chain, Delivered, Receipt, Run, Scope, Subject,
+    offsets::{self, FirstOffset},
+};
 use crate::{core::wal::position::Lsn, fault};
 
 /// The most runs that a stream keeps: 32 MB. An empty receipt counts as one.
@@ -24,8 +30,8 @@ pub enum Doubt {
     )]
     Missing,
     #[error(
-        "the receipts are of another stream: the mode was off, a backfill, `recover` or `skip` ran, the cluster or a `topic` has changed, \
-         or another publisher shares the receipts' topic"
+        "the receipts are of another stream: the mode was off, a backfill, `recover` or `skip` ran, the cluster, a `topic` or the \
+         transactional id has changed, or another publisher shares the receipts' topic"
     )]
     OtherScope,
     #[error("a record in the receipts' topic is damaged, or is no receipt")]
@@ -36,6 +42,12 @@ pub enum Doubt {
     SlotWentBack,
     #[error("receipts do not name the rows of a backfill")]
     Backfill,
+    #[error(
+        "a partition does not show the last commit: Kafka 4.3 and 4.4 drop a commit's marker while a partition has no leader"
+    )]
+    Unmarked,
+    #[error("an open transaction hides the newest receipts")]
+    Blocked,
 }
 
 /// The result of a search.
@@ -62,6 +74,10 @@ pub struct Search {
     reaches: (Option<Lsn>, Option<Lsn>),
     /// What the newest deciding record says.
     verdict: Option<Result<(), Doubt>>,
+    /// From the header of the newest receipt. A receipt of version 0.3.0 has none, and is believed.
+    newest_offsets: Vec<FirstOffset>,
+    /// The stream would skip a row or resolve a dead letter because of the newest receipt.
+    uses_newest: bool,
 }
 
 #[derive(Default)]
@@ -82,6 +98,8 @@ impl Search {
             needed: Needed::default(),
             newer: (0, 0),
             reaches: (None, None),
+            newest_offsets: Vec::new(),
+            uses_newest: false,
         }
     }
 
@@ -99,9 +117,23 @@ impl Search {
         Some(self.unread.end..end)
     }
 
-    /// Takes the value of the range's next committed record.
-    pub fn on_record(&mut self, value: &[u8]) {
-        let receipt = Receipt::parse(value);
+    /// Takes the value of the range's next committed record, and its header with the offsets.
+    pub fn on_record(&mut self, value: &[u8], header: Option<&[u8]>) {
+        let mut receipt = Receipt::parse(value);
+        let may_be_newest = self.reaches.0.is_none();
+        if may_be_newest {
+            let offsets = offsets::parse(header.unwrap_or_default());
+            receipt.take_if(|_| offsets.is_none());
+            self.newest_offsets = offsets.filter(|_| receipt.is_some()).unwrap_or_default();
+        }
+        let kept = self.needed.runs.len();
+        self.judge(receipt);
+        if may_be_newest {
+            self.uses_newest = self.needed.runs.len() > kept;
+        }
+    }
+
+    fn judge(&mut self, receipt: Option<Receipt>) {
         self.reaches.1 = receipt.as_ref().map(|receipt| receipt.reach);
         self.verdict = Some(match receipt {
             None => Err(Doubt::Unreadable),
@@ -135,6 +167,21 @@ impl Search {
             }
         }
         Ok(())
+    }
+
+    /// Returns where the transaction of the newest receipt begins in each partition.
+    pub fn newest_offsets(&self) -> &[FirstOffset] {
+        &self.newest_offsets
+    }
+
+    /// Returns whether the result depends on the newest commit, which must then pass a check.
+    pub fn relies_on_newest(&self) -> bool {
+        self.uses_newest && self.verdict == Some(Ok(())) && !fault!(TrustNewestReceipt)
+    }
+
+    /// Ends the search with a doubt that no record shows.
+    pub fn distrust(&mut self, doubt: Doubt) {
+        self.verdict = Some(Err(doubt));
     }
 
     /// Must follow a [`Search::next_range`] that returned `None`.

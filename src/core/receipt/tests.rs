@@ -1,4 +1,4 @@
-use super::*;
+use super::{offsets::FirstOffset, *};
 use crate::{base::fuzz_tests::fuzz, core::wal::position::Position};
 
 const TIME: PgTime = PgTime::new(7);
@@ -36,7 +36,7 @@ fn name(commit: u64, ordinal: u32, is_letter: bool) -> Run {
 fn search(subject: Subject, topic: &[Vec<u8>]) -> Found {
     let mut search = Search::new(subject, "cluster", 0..topic.len() as i64);
     while let Some(range) = search.next_range() {
-        range.for_each(|offset| search.on_record(&topic[offset as usize]));
+        range.for_each(|offset| search.on_record(&topic[offset as usize], None));
     }
     search.finish()
 }
@@ -138,7 +138,7 @@ fn the_size_of_a_receipt_and_the_number_of_runs_have_bounds() {
         chain.write(names.collect(), Lsn::new(200))
     };
     for limit in [1000, MAX_BYTES] {
-        assert!(receipt(capacity(limit)).len() + BATCH_BYTES <= limit);
+        assert!(receipt(room(limit) / RUN_BYTES).len() + BATCH_BYTES <= limit);
     }
     assert_eq!(Receipt::parse(&receipt(MAX_EVENTS + 1)), None);
     topic.extend(vec![receipt(MAX_EVENTS); 51]);
@@ -158,6 +158,62 @@ fn the_format_stays_as_it_is() {
         "1a993820a09dc8fe",
     ];
     assert_eq!(hex, expected.concat());
+}
+
+fn first_offsets(base: i64) -> Vec<FirstOffset> {
+    let first = |(topic, partition): (&str, i32)| FirstOffset {
+        topic: topic.into(),
+        partition,
+        offset: base + i64::from(partition),
+    };
+    [("a", 0), ("a", 2), ("bc", 1)].map(first).into()
+}
+
+#[test]
+fn the_header_stays_as_it_is() {
+    let header = offsets::to_header(&first_offsets(256));
+    let expected: [&[u8]; 3] = [
+        b"\x01a\0\0\0\0\0\0\0\0\0\0\x01\0",
+        b"\0\0\0\0\x02\0\0\0\0\0\0\x01\x02",
+        b"\x02bc\0\0\0\x01\0\0\0\0\0\0\x01\x01",
+    ];
+    assert_eq!(header, expected.concat());
+    assert_eq!(offsets::parse(&header), Some(first_offsets(256)));
+}
+
+#[test]
+fn only_the_newest_receipt_is_checked_and_only_if_it_is_used() {
+    let topic = topic();
+    let read = |start, cut: usize| {
+        let mut search = Search::new(subject(start), "cluster", 0..topic.len() as i64);
+        while let Some(range) = search.next_range() {
+            for offset in range {
+                let header = offsets::to_header(&first_offsets(offset));
+                search.on_record(&topic[offset as usize], Some(&header[..header.len() - cut]));
+            }
+        }
+        search
+    };
+    let mut used = read(120, 0);
+    assert!(used.relies_on_newest() && used.newest_offsets() == first_offsets(100));
+    used.distrust(Doubt::Unmarked);
+    let found = used.finish();
+    assert_eq!(
+        (found.doubt, found.delivered.events()),
+        (Some(Doubt::Unmarked), 0)
+    );
+    assert!(found.chain.needs_first() && found.letters.is_empty());
+    assert!(!read(200, 0).relies_on_newest());
+    assert_eq!(read(120, 1).finish().doubt, Some(Doubt::Unreadable));
+}
+
+#[test]
+fn fuzz_offsets() {
+    fuzz(&[offsets::to_header(&first_offsets(7))], |input| {
+        if let Some(parsed) = offsets::parse(input) {
+            assert_eq!(offsets::parse(&offsets::to_header(&parsed)), Some(parsed));
+        }
+    });
 }
 
 /// The input gets a valid checksum, which the fuzzer could not guess.

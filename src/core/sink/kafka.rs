@@ -60,7 +60,7 @@ use self::{
     staging::Staging,
     topic::Topic,
     topic_settings::TopicSettings,
-    transaction::{News, SENT_ONCE, Step, Transactions},
+    transaction::{CommitOutcome, News, SENT_ONCE, Step, Transactions},
 };
 pub use self::{
     metadata::TopicQuestion,
@@ -218,6 +218,10 @@ impl<P: Enqueue> KafkaSink<P> {
         }
         if !topic.resize(now) {
             return Err(Offer::LaneBusy);
+        }
+        // With transactions, each refusal by a broker would cost a producer.
+        if self.transactions.is_some() && record.key.is_none() {
+            topic.accept_without_key(now)?;
         }
         let source = topic.source_for(now, record, ticket.isolate);
         let source = source.ok_or(Offer::LaneBusy)?;
@@ -387,6 +391,10 @@ impl<P: Enqueue> KafkaSink<P> {
             if self.topics[lane.index()].is_probing() {
                 settled.source = Source::Probe;
             }
+            // The commit could not be checked without an offset.
+            if settled.outcome == Outcome::Delivered && settled.offset < 0 {
+                settled.outcome = UNCONFIRMED;
+            }
         }
         let Settled { source, seq, .. } = settled;
         self.producers.on_report(carrier);
@@ -415,7 +423,7 @@ impl<P: Enqueue> KafkaSink<P> {
                     self.health.on_success();
                 }
                 match &mut self.transactions {
-                    Some(transactions) => transactions.on_acknowledged(now, seq),
+                    Some(transactions) => transactions.on_acknowledged(now, lane, &settled),
                     None => reports.push(Report::Durable(seq)),
                 }
             }
@@ -530,8 +538,10 @@ impl<P: Enqueue> KafkaSink<P> {
     }
 
     /// Forgets all records of the last stream. [`Sink::restart`] follows before the next poll.
-    fn start_transactions(&mut self, now: Instant, main: P, chain: Chain) {
-        self.transactions = Some(Box::new(Transactions::new(now, chain, main.largest())));
+    fn start_transactions(&mut self, now: Instant, main: P, chain: Chain, timeout: Duration) {
+        let earlier = self.transactions.as_deref();
+        let transactions = Transactions::new(now, chain, timeout, main.largest(), earlier);
+        self.transactions = Some(Box::new(transactions));
         if let Some(old) = self.producers.take_main() {
             self.commands.push(Command::EndProducer(Source::Main, old));
         }
@@ -545,19 +555,34 @@ impl<P: Enqueue> KafkaSink<P> {
 
     fn on_transaction(&mut self, now: Instant, news: News<P>, reports: &mut Vec<Report>) {
         match (news, &mut self.transactions) {
-            (News::Started(main, chain), _) => self.start_transactions(now, main, chain),
+            (
+                News::Started {
+                    producer,
+                    chain,
+                    timeout,
+                },
+                _,
+            ) => {
+                self.start_transactions(now, producer, chain, timeout);
+            }
             (_, None) => unreachable!("no transaction was begun"),
             (News::Rested, Some(transactions)) => transactions.on_rested(),
-            (News::Committed(Ok(took)), Some(transactions)) => {
-                let rest = transactions.on_committed(now, reports);
+            (News::Delayed(reason), _) => self.health.on_slow_commit(now, &reason),
+            (News::Committed(CommitOutcome::Arrived(took)), Some(transactions)) => {
+                let rest = transactions.on_arrived(now, reports);
                 self.commands.extend(rest.map(Command::Transaction));
                 self.health.on_success();
                 if took > SENT_ONCE && !fault!(TrustSlowCommit) {
                     self.producers.retire_main();
                 }
             }
-            (News::Committed(Err(reason)), Some(transactions)) => {
-                transactions.on_commit_failed(format!("kafka did not confirm a commit: {reason}"));
+            (News::Committed(CommitOutcome::Failed(reason)), Some(transactions)) => {
+                transactions.on_failed(now, self.producers.main_fatal().as_ref());
+                transactions.on_broken(&reason);
+                self.producers.abandon_main();
+            }
+            (News::Committed(CommitOutcome::Unchecked(reason)), Some(transactions)) => {
+                transactions.on_broken(&reason);
                 self.producers.abandon_main();
             }
         }
@@ -576,24 +601,13 @@ impl<P: Enqueue> KafkaSink<P> {
         }
     }
 
-    fn time_transaction(&mut self, now: Instant) {
-        let Some(transactions) = &self.transactions else {
-            return;
-        };
-        if transactions.is_overdue(now) {
-            self.producers.abandon_main();
-        }
-        if transactions.is_commit_stalled(now) && self.health.trouble().is_none() {
-            let reason =
-                "its coordinator does not answer, or the receipts' topic is unavailable or deleted";
-            self.health.on_trouble(now, Trouble::SlowCommit, reason);
-        }
-    }
-
     fn on_client(&mut self, now: Instant, report: ClientReport) {
         match report {
             ClientReport::Error(Source::Main) => {
-                let Some(Fatal { by_record, reason }) = self.main().and_then(P::fatal) else {
+                let Some(Fatal {
+                    by_record, reason, ..
+                }) = self.main().and_then(P::fatal)
+                else {
                     return;
                 };
                 if by_record {
@@ -681,8 +695,12 @@ impl<P: Enqueue> KafkaSink<P> {
         let Some(old) = self.producers.take_drained() else {
             return;
         };
+        let fatal = old.fatal();
+        if let Some(transactions) = &mut self.transactions {
+            transactions.on_failed(now, fatal.as_ref());
+        }
         // A record's failure may have ended it before its own error was reported.
-        if let Some(Fatal { reason, .. }) = old.fatal().filter(|fatal| !fatal.by_record) {
+        if let Some(Fatal { reason, .. }) = fatal.filter(|fatal| !fatal.by_record) {
             self.health.on_trouble(now, Trouble::ProducerEnded, &reason);
         }
         self.counters.restarts += u64::from(!self.producers.is_retiring());
@@ -786,7 +804,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             }
             self.producers.on_accepted(self.carrier(source));
             if let Some(transactions) = &mut self.transactions {
-                transactions.on_accepted(now.instant, source == Source::Probe);
+                transactions.on_accepted(now.instant, lane, record, source == Source::Probe);
             }
             Ok(())
         });
@@ -906,14 +924,17 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             // The topic that refused larger batches may take them by now.
             self.batch_size.reset();
         }
-        match self.transactions {
-            Some(_) => self.time_transaction(now.instant),
+        match &self.transactions {
+            Some(open) if open.is_overdue(now.instant) => self.producers.abandon_main(),
+            Some(_) => {}
             None => self.resize_pool(now.instant),
         }
         if self.producers.purge_again(now.instant) {
             let mut is_overdue = false;
             for topic in &mut self.topics {
-                is_overdue |= topic.expire_probe(now.instant, self.health.is_down());
+                // Deferring aborts a transaction, and on a slow link the next one would be as slow.
+                is_overdue |= topic.expire_probe(now.instant, self.health.is_down())
+                    && (self.transactions.is_none() || topic.has_unavailable_stall(now.instant));
             }
             match self.carrier(Source::Probe) {
                 _ if !is_overdue => {}

@@ -361,6 +361,7 @@ pub struct SlotBookkeeping {
     #[serde(default, rename = "group_name")]
     pub group: String,
     pub system_identifier: Option<String>,
+    pub database: Option<String>,
     pub(super) database_oid: Option<String>,
     /// See [`origin`](super::origin).
     #[serde(default)]

@@ -168,6 +168,11 @@ impl Recipe {
         Producer::new(&self.factory(settings), Source::Main, &self.deliveries).map_err(no_producer)
     }
 
+    pub fn transaction_timeout(&self) -> anyhow::Result<Duration> {
+        let settings = self.settings(Source::Main, None)?;
+        Ok(settings::transaction_timeout(&settings))
+    }
+
     fn properties(&self) -> anyhow::Result<Vec<(String, String)>> {
         let mut properties = self.properties.clone();
         properties.extend(read_property_files(&self.config.kafka)?);

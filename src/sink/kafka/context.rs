@@ -126,7 +126,7 @@ pub struct Context {
     deliveries: Arc<Deliveries>,
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
-    receipt: Mutex<Option<Outcome>>,
+    receipt: Mutex<Option<(Outcome, i64)>>,
 }
 
 impl Context {
@@ -159,12 +159,12 @@ impl Context {
         }
     }
 
-    /// Returns the outcome of the last receipt, once.
-    pub fn take_receipt(&self) -> Option<Outcome> {
+    /// Returns the outcome and the offset of the last receipt, once.
+    pub fn take_receipt(&self) -> Option<(Outcome, i64)> {
         self.receipt().take()
     }
 
-    fn receipt(&self) -> MutexGuard<'_, Option<Outcome>> {
+    fn receipt(&self) -> MutexGuard<'_, Option<(Outcome, i64)>> {
         self.receipt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -260,7 +260,7 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             }
         };
         if seq == RECEIPT {
-            *self.receipt() = Some(outcome);
+            *self.receipt() = Some((outcome, message.offset()));
             return;
         }
         if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
@@ -270,6 +270,7 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             source: self.source,
             seq: Seq(seq as u64),
             partition: message.partition(),
+            offset: message.offset(),
             outcome,
             // SAFETY: the message is valid during this call.
             waited: micros(unsafe { rd_kafka_message_latency(message.ptr()) }),
@@ -324,6 +325,7 @@ mod tests {
             source: Source::Main,
             seq: Seq(1),
             partition: 0,
+            offset: 0,
             outcome: Outcome::Delivered,
             waited: Duration::ZERO,
         };

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use super::{
     copies::{Copies, ROOM_KIBIBYTES},
     create_topics::TopicCreator,
     metadata::{Metadata, Response},
+    open_transactions::OpenTransactions,
     producer::{Producer, Queue},
     profile::PROFILE,
     receipts,
@@ -39,7 +40,9 @@ use crate::{
         receipt::{Found, Subject},
         sink::kafka::{
             ClientReport, Command, Event, KafkaSink, Outcome, Settings, Settled, Source,
-            partitioner::Partitioner, pool::Pool, transaction::News,
+            partitioner::Partitioner,
+            pool::Pool,
+            transaction::{News, commit_check::LeaderlessPartitions},
         },
     },
     kafka::{
@@ -68,6 +71,8 @@ pub struct KafkaIo {
     creator: Option<TopicCreator>,
     /// Exists during a stream that is delivered exactly once.
     transactions: Option<Transactions>,
+    leaderless: Arc<Mutex<LeaderlessPartitions>>,
+    open_transactions: OpenTransactions,
     /// Exists if a topic for copies of dead letters is configured.
     copies: Option<Copies>,
     /// Holds the task that purges the producers while suspended.
@@ -177,6 +182,8 @@ impl SinkIo for KafkaIo {
             limits: TopicLimits::default(),
             copies,
             transactions: None,
+            leaderless: Arc::default(),
+            open_transactions: OpenTransactions::default(),
             purging: JoinSet::new(),
             answered: Arc::default(),
             batch: Vec::new(),
@@ -192,19 +199,28 @@ impl SinkIo for KafkaIo {
         topic: String,
         subject: Subject,
     ) -> anyhow::Result<(Event<Pool<Producer>>, Found)> {
+        let recipe = self.clients.recipe();
+        let timeout = recipe.transaction_timeout()?;
         let setup = Arc::new(Setup {
-            recipe: self.clients.recipe(),
+            recipe: recipe.clone(),
             transactional_id: subject.transactional_id.clone(),
             topic,
             ended: CancellationToken::new(),
+            timeout,
+            leaderless: self.leaderless.clone(),
         });
         // If this future is dropped, so is this, which interrupts the start.
         let transactions = Transactions::new(setup.clone());
         let started = tokio::task::spawn_blocking(move || receipts::start(&setup, subject));
-        let (producer, found) = started.await??;
+        let started = started.await??;
         self.transactions = Some(transactions);
-        let news = News::Started(Pool::new(vec![producer]), found.chain.clone());
-        Ok((Event::Transaction(Box::new(news)), found))
+        self.open_transactions.watch(started.may_be_open, recipe);
+        let news = News::Started {
+            producer: Pool::new(vec![started.producer]),
+            chain: started.found.chain.clone(),
+            timeout,
+        };
+        Ok((Event::Transaction(Box::new(news)), started.found))
     }
 
     fn execute(&mut self, sink: &Self::Sink, command: Command<Pool<Producer>>) {
@@ -272,7 +288,8 @@ impl SinkIo for KafkaIo {
                 "internal error: the thread that polls Kafka's delivery reports ended"
             ));
         }
-        Ok(self.clients.could_log_in().then_some(Event::Credentials))
+        let credentials = self.clients.could_log_in().then_some(Event::Credentials);
+        Ok(credentials.or_else(|| self.transactions.as_ref()?.delay()))
     }
 
     fn suspend(&mut self, sink: &mut Self::Sink) {

@@ -126,8 +126,11 @@ impl Enqueue for Producer {
 
     fn fatal(&self) -> Option<Fatal> {
         let (code, reason) = self.fatal_error()?;
-        let by_record = code == Native::GaplessGuarantee;
-        Some(Fatal { by_record, reason })
+        Some(Fatal {
+            by_record: code == Native::GaplessGuarantee,
+            is_fenced: code == Native::Fenced,
+            reason,
+        })
     }
 
     fn code_name(code: Code) -> String {

@@ -1,50 +1,123 @@
-//! The receipts' topic before a stream begins: creating it, and reading it. All calls block.
+//! The receipts' topic before a stream begins: creating it, reading it, and checking the newest
+//! receipt's commit. All calls block.
 
 use std::{
+    ops::Range,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail, ensure};
+use rdkafka::producer::Producer as _;
 
 use super::{
     create_topics::{self, Mode},
+    markers,
     producer::Producer,
     transactions::{ANSWER_TIMEOUT, Setup},
 };
 use crate::{
     config::kafka::CreateTopics,
     core::{
-        receipt::{Found, Search, Subject},
-        sink::kafka::{TopicState, creation::Creation},
+        receipt::{
+            Doubt, Found, Search, Subject,
+            offsets::{FirstOffset, HEADER},
+        },
+        sink::kafka::{
+            TopicState,
+            creation::Creation,
+            transaction::commit_check::{CheckResult, CommitCheck, PATIENCE_AFTER_FENCE},
+        },
     },
-    kafka::{Next, Scan},
+    kafka::{Isolation, Next, Scan, end_offsets},
 };
 
-/// The time between two looks for a topic that was just created.
+/// The time between two looks for a topic that was just created, or at a blocked one.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the stream's first producer, and what the receipts say. Any error is an outage, not a doubt.
-pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<(Producer, Found)> {
+pub struct StreamStart {
+    /// The stream's first producer.
+    pub producer: Producer,
+    pub found: Found,
+    /// After a doubt: where an earlier transaction may have stayed open.
+    pub may_be_open: Vec<FirstOffset>,
+}
+
+/// Fences earlier publishers, and learns what they have delivered. Any error is an outage, not a doubt.
+pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
     let (recipe, topic) = (&setup.recipe, &setup.topic);
     let producer = recipe.transactional(&setup.transactional_id, None)?;
-    let mut scan = Scan::open(
-        recipe.config(),
-        &recipe.client_id(),
-        ANSWER_TIMEOUT,
-        setup.ended.clone(),
-    )?;
+    let mut scan = setup.scan()?;
     // First, because this client can say why no broker answers.
     let cluster_id = scan.cluster_id(topic)?;
     ensure_topic(setup, &producer)?;
     // Only now can no further receipt be committed, and is each committed one visible.
-    setup.fence(&producer)?;
-    let found = read(&mut scan, topic, subject, &cluster_id)?;
+    setup.fence(&producer, &mut scan)?;
+    let offsets = extent(&mut scan, topic)?;
+    let mut search = Search::new(subject, &cluster_id, offsets.clone());
+    let blocked = blocked_at(setup, &producer, offsets.end)?;
+    if blocked.is_some() {
+        search.distrust(Doubt::Blocked);
+    }
+    read(&mut scan, topic, &mut search, offsets)?;
+    if search.relies_on_newest() && !has_arrived(setup, &producer, search.newest_offsets())? {
+        search.distrust(Doubt::Unmarked);
+    }
     if scan.is_compacted(topic) == Some(true) {
         let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
         bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
     }
-    Ok((producer, found))
+    let mut may_be_open = search.newest_offsets().to_vec();
+    may_be_open.extend(blocked);
+    let found = search.finish();
+    may_be_open.retain(|_| found.doubt.is_some());
+    Ok(StreamStart {
+        producer,
+        found,
+        may_be_open,
+    })
+}
+
+/// Returns where an open transaction begins that hides receipts before `end`. If it is one of ours, its marker was
+/// dropped, and only our next transaction ends it. So waiting for long would be waiting for ever.
+fn blocked_at(setup: &Setup, producer: &Producer, end: i64) -> anyhow::Result<Option<FirstOffset>> {
+    let client = producer.client().client();
+    let topic = &setup.topic;
+    let began = Instant::now();
+    loop {
+        let stable = end_offsets(
+            client,
+            [(&**topic, 0)],
+            Isolation::Committed,
+            ANSWER_TIMEOUT,
+        )[0];
+        let offset = stable.with_context(|| format!("topic {topic} does not answer"))?;
+        if offset >= end {
+            return Ok(None);
+        }
+        if began.elapsed() >= PATIENCE_AFTER_FENCE {
+            return Ok(Some(FirstOffset {
+                topic: topic.clone(),
+                partition: 0,
+                offset,
+            }));
+        }
+        thread::sleep(LOOK_INTERVAL);
+    }
+}
+
+/// Checks the commit of the newest receipt.
+fn has_arrived(
+    setup: &Setup,
+    producer: &Producer,
+    offsets: &[FirstOffset],
+) -> anyhow::Result<bool> {
+    let mut check = CommitCheck::new(offsets.to_vec(), PATIENCE_AFTER_FENCE);
+    match markers::run(&mut check, producer.client().client(), setup, |_| {}) {
+        CheckResult::Arrived => Ok(true),
+        CheckResult::Open => Ok(false),
+        CheckResult::Unanswered => bail!("cannot check the last commit: {}", check.explain()),
+    }
 }
 
 /// Creates the topic if it is missing, and fails unless the login may write and read it.
@@ -94,18 +167,23 @@ fn create(setup: &Setup, brokers: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read(scan: &mut Scan, topic: &str, subject: Subject, cluster_id: &str) -> anyhow::Result<Found> {
-    let offsets = |scan: &mut Scan| {
-        let first = scan.extents(topic)?.remove(&0);
-        first.with_context(|| format!("a broker does not know topic {topic}"))
-    };
-    let before = offsets(scan)?;
-    let mut search = Search::new(subject, cluster_id, before.clone());
+fn extent(scan: &mut Scan, topic: &str) -> anyhow::Result<Range<i64>> {
+    let first = scan.extents(topic)?.remove(&0);
+    first.with_context(|| format!("a broker does not know topic {topic}"))
+}
+
+/// Gives the search the records that it asks for. `before`: the offsets that the topic had.
+fn read(
+    scan: &mut Scan,
+    topic: &str,
+    search: &mut Search,
+    before: Range<i64>,
+) -> anyhow::Result<()> {
     let mut read_from = before.end;
     while let Some(range) = search.next_range() {
         read_from = range.start;
         let read = scan.read(topic, &[(0, range)].into(), None, |record| {
-            search.on_record(record.value().unwrap_or_default());
+            search.on_record(record.value().unwrap_or_default(), record.header(HEADER));
             Next::Record
         })?;
         ensure!(
@@ -114,10 +192,10 @@ fn read(scan: &mut Scan, topic: &str, subject: Subject, cluster_id: &str) -> any
         );
     }
     // A reader passes over deleted records without a word.
-    let after = offsets(scan)?;
+    let after = extent(scan, topic)?;
     ensure!(
         after.start <= read_from && after.end >= before.end,
         "records of topic {topic} were deleted while it was read"
     );
-    Ok(search.finish())
+    Ok(())
 }

@@ -118,5 +118,6 @@ fn read(settings: &ConfigResource) -> TopicSettings {
         limit: limit(settings).unwrap_or(Limit::Unknown),
         window: Window::of(value),
         min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),
+        is_compacted: value("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
     }
 }

@@ -1,18 +1,12 @@
 //! The calls of librdkafka's transactions. They block, so they run off the loop.
 
 use std::{
-    sync::Arc,
-    thread,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use rdkafka::{
-    bindings::rd_kafka_flush,
-    error::KafkaError,
-    producer::{BaseProducer, BaseRecord, Producer as _},
-    types::RDKafkaErrorCode as Native,
-};
+use anyhow::{Context as _, bail, ensure};
+use rdkafka::{error::KafkaError, producer::Producer as _, types::RDKafkaErrorCode as Native};
 use tokio::{
     task::{JoinSet, spawn_blocking},
     time::sleep,
@@ -21,16 +15,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clients::{Recipe, discard},
-    context::{Context, RECEIPT},
+    commit::{Commit, CommitProgress},
     producer::Producer,
 };
 use crate::{
     core::sink::kafka::{
-        Event, Outcome, Source,
+        Event, Source,
         pool::Pool,
-        transaction::{News, Step, TIMEOUT},
+        transaction::{News, Step, commit_check::LeaderlessPartitions},
     },
-    kafka::{Client, Tools, code_name},
+    kafka::{Scan, Tools},
 };
 
 /// How long the coordinator may take to end the last transaction, and how often a stop is looked for.
@@ -38,10 +32,6 @@ pub const FENCE_WITHIN: Duration = Duration::from_secs(30);
 const FENCE_STEP: Duration = Duration::from_millis(250);
 
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The brokers write a commit's markers after their answer. A transaction that begins meanwhile is
-/// refused, and librdkafka asks again only after 20 ms.
-const MARKERS_TAKE: Duration = Duration::from_millis(4);
 
 /// The fix for a cluster in which no coordinator answers.
 pub const NO_COORDINATOR: &str = "start the brokers that are down. With fewer than three brokers, lower their \
@@ -55,6 +45,10 @@ pub struct Setup {
     pub topic: String,
     /// Is cancelled when the stream ends: a late producer would fence that of the next one.
     pub ended: CancellationToken,
+    /// `transaction.timeout.ms`.
+    pub timeout: Duration,
+    /// Shared by all streams of the process.
+    pub leaderless: Arc<Mutex<LeaderlessPartitions>>,
 }
 
 impl Setup {
@@ -62,9 +56,30 @@ impl Setup {
         Tools::new(&self.recipe.config().kafka, brokers)
     }
 
+    pub fn leaderless(&self) -> MutexGuard<'_, LeaderlessPartitions> {
+        self.leaderless
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a client for reading topics and for metadata of the whole cluster, which no producer should keep.
+    pub fn scan(&self) -> anyhow::Result<Scan> {
+        let client_id = self.recipe.client_id();
+        let ended = self.ended.clone();
+        Scan::open(self.recipe.config(), &client_id, ANSWER_TIMEOUT, ended)
+    }
+
     /// Fences all earlier producers, waits until their transaction has ended, and begins one. The
     /// brokers learn of that only with its first record. Blocks.
-    pub fn fence(&self, producer: &Producer) -> anyhow::Result<()> {
+    pub fn fence(&self, producer: &Producer, scan: &mut Scan) -> anyhow::Result<()> {
+        self.init_transactions(producer)?;
+        // Nothing tells which partitions an aborted transaction had, and any without a leader has missed the abort.
+        let leaderless = scan.leaderless()?;
+        self.leaderless().on_fence(leaderless);
+        Ok(())
+    }
+
+    fn init_transactions(&self, producer: &Producer) -> anyhow::Result<()> {
         let (client, began, id) = (producer.client(), Instant::now(), &self.transactional_id);
         let error = loop {
             ensure!(!self.ended.is_cancelled(), "interrupted");
@@ -99,7 +114,7 @@ impl Setup {
         // A client that is not connected looks for its coordinator only twice a second.
         let asked = producer.inquiry().ask(&self.topic, ANSWER_TIMEOUT);
         asked.context("no broker answers")?;
-        self.fence(&producer)?;
+        self.fence(&producer, &mut self.scan()?)?;
         Ok(Pool::new(vec![producer]))
     }
 }
@@ -108,12 +123,22 @@ impl Setup {
 pub struct Transactions {
     setup: Arc<Setup>,
     tasks: JoinSet<Event<Pool<Producer>>>,
+    progress: Arc<CommitProgress>,
 }
 
 impl Transactions {
     pub fn new(setup: Arc<Setup>) -> Self {
-        let tasks = JoinSet::new();
-        Transactions { setup, tasks }
+        Transactions {
+            setup,
+            tasks: JoinSet::new(),
+            progress: Arc::default(),
+        }
+    }
+
+    /// Says what a slow commit waits for.
+    pub fn delay(&self) -> Option<Event<Pool<Producer>>> {
+        let reason = self.progress.delay(&self.setup.topic)?;
+        Some(Event::Transaction(Box::new(News::Delayed(reason))))
     }
 
     pub fn replace_producer(&mut self, after: Duration, batch_size: Option<u32>) {
@@ -129,15 +154,15 @@ impl Transactions {
     pub fn execute(&mut self, main: Option<&Pool<Producer>>, step: Step) {
         let event = |news| Event::Transaction(Box::new(news));
         match step {
-            Step::Commit(receipt) => {
+            Step::Commit { receipt, offsets } => {
                 let main = main.expect("a producer that has failed commits nothing");
-                let (client, setup) = (main.members()[0].client().clone(), self.setup.clone());
-                self.tasks.spawn_blocking(move || {
-                    let committed = commit(&client, &setup.topic, &receipt);
-                    event(News::Committed(
-                        committed.map_err(|error| format!("{error:#}")),
-                    ))
-                })
+                let commit = Commit {
+                    client: main.members()[0].client().clone(),
+                    setup: self.setup.clone(),
+                    progress: self.progress.clone(),
+                };
+                self.tasks
+                    .spawn_blocking(move || event(News::Committed(commit.run(&receipt, offsets))))
             }
             Step::Rest(time) => self.tasks.spawn(async move {
                 sleep(time).await;
@@ -166,43 +191,4 @@ impl Drop for Transactions {
             }
         }
     }
-}
-
-/// Sends the receipt, commits, and begins the next transaction. Returns how long the commit took.
-fn commit(
-    client: &Client<BaseProducer<Context>>,
-    topic: &str,
-    receipt: &[u8],
-) -> anyhow::Result<Duration> {
-    let began = Instant::now();
-    let left = || TIMEOUT.saturating_sub(began.elapsed());
-    // rdkafka's own `flush` would poll beside the poller, in steps of 100 ms.
-    // SAFETY: the client is alive.
-    let flush =
-        || unsafe { rd_kafka_flush(client.client().native_ptr(), left().as_millis() as i32) };
-    let refused = |why: String| {
-        let why = client
-            .client()
-            .fatal_error()
-            .map_or(why, |(_, reason)| reason);
-        anyhow!("topic {topic} did not take the receipt: {why}")
-    };
-    // Reported records leave the queue a moment later, and may have filled it.
-    flush();
-    // Without a key, so that a compacted topic refuses it.
-    let record = BaseRecord::<(), _, _>::with_opaque_to(topic, RECEIPT);
-    let sent = client.send(record.partition(0).payload(receipt));
-    sent.map_err(|(error, _)| refused(error.to_string()))?;
-    flush();
-    match client.context().take_receipt() {
-        Some(Outcome::Delivered) => {}
-        Some(Outcome::Failed(code)) => return Err(refused(code_name(code))),
-        None => return Err(refused(format!("no answer in {} s", TIMEOUT.as_secs()))),
-    }
-    let requested = Instant::now();
-    client.commit_transaction(left())?;
-    let took = requested.elapsed();
-    client.begin_transaction()?;
-    thread::sleep(MARKERS_TAKE);
-    Ok(took)
 }

@@ -79,6 +79,9 @@ pub async fn recover<'a>(
             recovery.request_rows().await?
         }
     };
+    if let Some(change) = new_transactional_id(config, &facts) {
+        setup.say(&change)?;
+    }
     if facts.record.as_ref().is_some_and(|r| r.halted.is_some()) {
         tracing::warn!(
             "the publisher is stopped at an event: `walpost status` shows why, and `walpost resume` lets it go on after the repair"
@@ -86,6 +89,23 @@ pub async fn recover<'a>(
     }
     setup.note_before(config).await?;
     Ok(done)
+}
+
+/// Says that this server or database has another transactional id than the recorded one. Kafka's ACLs may name the id.
+fn new_transactional_id(config: &Config, facts: &SlotFacts) -> Option<String> {
+    let record = facts.record.as_ref()?;
+    let old = config.transactional_id(
+        record.system_identifier.as_ref()?,
+        record.database.as_ref()?,
+    );
+    let new = config.transactional_id(&facts.server.system_identifier, &facts.database);
+    (config.delivery.is_exactly_once() && new != old).then(|| {
+        format!(
+            "The transactional id changes from {old} to {new}. If Kafka's ACLs name the id, nothing is published until they \
+             allow the new one: `walpost check` tests that, and prints the command. `delivery.transactional_id` sets an id \
+             that does not depend on the server."
+        )
+    })
 }
 
 /// What `--json` prints. `null` is what is not known, or what does not apply.

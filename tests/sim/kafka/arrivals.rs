@@ -10,6 +10,8 @@ pub struct Sent {
     pub is_altered: bool,
     pub(super) size: usize,
     position: Option<Position>,
+    /// Where the broker first appended it. Only transactions count offsets.
+    pub(super) offset: Option<i64>,
     is_resent: bool,
     term: usize,
     /// The broker has it, though its answer was lost.
@@ -53,6 +55,7 @@ impl Kafka {
             is_altered: record.key != key || record.topic != TOPICS[expected.topic],
             size: self.last_size,
             position,
+            offset: None,
             is_resent,
             term: self.term,
             is_there: false,
@@ -89,6 +92,15 @@ impl Kafka {
         }
         sent.term = self.term;
         self.append(&sent, partition, false);
+    }
+
+    /// A commit also shows a record whose own marker was dropped. Its event may be sent again, or was.
+    pub(super) fn reveal_left(&mut self, mut sent: Sent, partition: usize, was_committed: bool) {
+        self.tell(|| format!("reveals event {} of an earlier transaction", sent.event));
+        let is_late = !was_committed || self.events[sent.event].has_arrived;
+        sent.term = self.term;
+        self.append(&sent, partition, is_late);
+        self.once.doubted.insert(sent.event);
     }
 
     pub(super) fn append(&mut self, sent: &Sent, partition: usize, is_stray: bool) {

@@ -1,7 +1,7 @@
 //! The receipts' topic. Beside each record it keeps what the verdict needs to know whether a doubt has a cause.
 
 use walpost::{
-    core::receipt::{Doubt, Found, Search, Subject},
+    core::receipt::{Doubt, Search, Subject},
     fault,
 };
 
@@ -11,6 +11,7 @@ use crate::dice::Dice;
 #[derive(Clone)]
 pub struct Receipt {
     pub bytes: Vec<u8>,
+    pub header: Vec<u8>,
     /// Set for the first one after a doubt: its stream and its cluster.
     pub opens: Option<(Subject, usize)>,
 }
@@ -30,10 +31,16 @@ pub struct Receipts {
     first: usize,
     /// The cluster's id.
     pub cluster: usize,
+    /// The partition has no leader at its next marker.
+    pub drops_marker: bool,
+    is_in_transaction: bool,
+    /// What was decided for the receipts that are open for that reason.
+    dropped: Option<End>,
 }
 
 impl Receipts {
     pub(super) fn append(&mut self, receipt: Receipt) {
+        self.is_in_transaction = true;
         self.log.push(Some(Stored {
             receipt,
             end: None,
@@ -42,10 +49,33 @@ impl Receipts {
     }
 
     pub(super) fn end(&mut self, end: End) {
-        if let Some(Some(open)) = self.log.last_mut() {
-            open.end = Some(end);
-            self.log.push(None);
+        if !std::mem::take(&mut self.is_in_transaction) {
+            return;
         }
+        self.dropped = Some(end);
+        if !std::mem::take(&mut self.drops_marker) {
+            self.repair();
+        }
+    }
+
+    /// Writes the marker of the last decision, which ends all open receipts.
+    pub(super) fn repair(&mut self) {
+        let Some(end) = self.dropped.take() else {
+            return;
+        };
+        for open in self.log.iter_mut().rev().map_while(Option::as_mut) {
+            open.end = Some(end);
+        }
+        self.log.push(None);
+    }
+
+    pub fn end_offset(&self) -> i64 {
+        self.log.len() as i64
+    }
+
+    pub fn stable_offset(&self) -> i64 {
+        let open = self.log.iter().rev().take_while(|it| it.is_some());
+        self.end_offset() - open.count() as i64
     }
 
     /// Returns an offset near the end, where a search looks.
@@ -68,25 +98,34 @@ impl Receipts {
         }
     }
 
-    /// As `read` in `src/sink/kafka/receipts.rs`.
-    pub fn search(&self, subject: &Subject) -> Found {
+    /// As `start` in `src/sink/kafka/receipts.rs`, up to its check. `None`: it has to wait.
+    pub fn search(&self, subject: &Subject) -> Option<Search> {
         let offsets = self.first as i64..self.log.len() as i64;
         let mut search = Search::new(subject.clone(), &self.cluster.to_string(), offsets);
+        if self.stable_offset() < self.end_offset() {
+            if fault!(WaitForReceipts) {
+                return None;
+            }
+            search.distrust(Doubt::Blocked);
+        }
         while let Some(range) = search.next_range() {
             let records = &self.log[range.start as usize..range.end as usize];
             for stored in records.iter().flatten() {
                 if stored.end == Some(End::Commit) || fault!(ReadUncommitted) {
-                    search.on_record(&stored.receipt.bytes);
+                    search.on_record(&stored.receipt.bytes, Some(&stored.receipt.header));
                 }
             }
         }
-        search.finish()
+        Some(search)
     }
 
     /// Returns whether anything has happened since the last doubt that the manual names as a cause of another.
     pub fn has_cause(&self, doubt: Doubt, now: &Subject) -> bool {
         if doubt == Doubt::Backfill {
             return now.is_backfill || now.repeats_to.is_some();
+        }
+        if doubt == Doubt::Blocked {
+            return true;
         }
         let newest_first = self.log[self.first..].iter().rev().flatten();
         let last_doubt = newest_first

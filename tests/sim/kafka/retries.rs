@@ -56,6 +56,7 @@ impl Kafka {
             source,
             seq: sent.seq,
             partition,
+            offset: -1,
             outcome,
             waited: WAITED,
         }));

@@ -24,9 +24,11 @@ impl Topic {
         Topic {
             state: TopicState::Open,
             leaders: [true; MOST_PARTITIONS],
+            logs: Default::default(),
             transient: [None; MOST_PARTITIONS],
             partitions: PARTITIONS,
             has_moved_keys: false,
+            is_compacted: false,
             limit: USUAL_LIMIT,
             described: [(); 3].map(|()| vec![PARTITIONS]),
         }
@@ -116,6 +118,7 @@ impl Kafka {
     pub fn reset_limits(&mut self) {
         for topic in &mut self.topics {
             topic.limit = USUAL_LIMIT;
+            topic.is_compacted = false;
         }
     }
 
@@ -128,6 +131,11 @@ impl Kafka {
             },
             _ => Limit::Unknown,
         }
+    }
+
+    pub fn is_compacted(&self, name: &str) -> bool {
+        let topic = TOPICS.iter().position(|known| *known == name);
+        topic.is_some_and(|topic| self.topics[topic].is_compacted)
     }
 
     /// A publisher was told that a topic is open. As in `src/sink/kafka/metadata.rs`, its producers have all had an

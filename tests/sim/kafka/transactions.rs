@@ -1,7 +1,5 @@
-//! The coordinator of one transactional id. Records arrive when their transaction is committed. A request to end a
-//! transaction names only the producer's epoch, so a late one ends whichever is open then.
-
-use walpost::core::sink::kafka::transaction::TIMEOUT;
+//! The coordinator of one transactional id. Records arrive with the marker of a commit. A request to end a transaction
+//! names only the producer's epoch, so a late one ends whichever is open then.
 
 use super::{receipts::Receipt, *};
 
@@ -29,31 +27,15 @@ pub enum Mishap {
 pub struct Coordinator {
     /// Of the one producer that is not fenced.
     pub epoch: u64,
-    /// The records of the open transaction, with their partitions.
-    open: Vec<(Sent, usize)>,
+    /// `transaction.timeout.ms`.
+    pub timeout: Duration,
     open_since: Option<Duration>,
     /// Requests that are on their way, with their epochs.
     pub late: Vec<(u64, End)>,
     pub next_mishap: Option<Mishap>,
-}
-
-impl Coordinator {
-    /// The coordinator refuses to add a denied partition, and the client then blames no record.
-    pub(super) fn denial(&self, events: &[Event], topic: usize, partition: usize) -> Code {
-        let mut open = self.open.iter();
-        match open.any(|(sent, at)| (events[sent.event].topic, *at) == (topic, partition)) {
-            true => Code::TopicAuthorizationFailed,
-            false => Code::PurgeQueue,
-        }
-    }
-
-    pub(super) fn add(&mut self, clock: Duration, sent: &Sent, partition: usize) {
-        self.open_since.get_or_insert(clock);
-        // A topic that was created again takes a record a second time, and no reader sees the first.
-        if !sent.was_deleted {
-            self.open.push((*sent, partition));
-        }
-    }
+    /// The publisher that is fencing now, and the one that has sent the last receipt.
+    pub(super) fencer: Option<usize>,
+    pub(super) committer: Option<usize>,
 }
 
 impl Kafka {
@@ -64,31 +46,46 @@ impl Kafka {
         self.producer(only.number).epoch = Some(epoch);
     }
 
-    /// `init_transactions`, or a timeout. Returns the new epoch.
-    pub fn fence(&mut self, dice: &mut Dice) -> u64 {
+    /// `init_transactions` of a publisher, or a timeout. Returns the new epoch.
+    pub fn fence(&mut self, by: Option<usize>, dice: &mut Dice) -> u64 {
         if dice.one_in(2) {
             self.deliver_late();
         }
+        self.coordinator.fencer = by;
         self.end_transaction(self.coordinator.epoch, End::Abort);
+        self.write_markers(None);
+        self.coordinator.fencer = None;
         self.coordinator.epoch += 1;
         let epoch = self.coordinator.epoch;
         self.tell(|| format!("fences the producers before {epoch}"));
         epoch
     }
 
+    /// Returns whether the lane has a request of the present transactional producer that its partition can serve.
+    pub(super) fn is_due_transaction(&self, number: usize, lane: usize) -> bool {
+        self.producers[number].as_ref().is_some_and(|producer| {
+            let lane = &producer.lanes[lane];
+            producer.epoch == Some(self.coordinator.epoch)
+                && self.topics[lane.topic].leaders[lane.partition]
+                && lane.requests.iter().any(|request| request.reply.is_none())
+        })
+    }
+
+    /// A transaction begins only after the markers of the last one.
+    pub(super) fn begin_transaction(&mut self) {
+        if self.coordinator.open_since.is_none() {
+            self.write_markers(None);
+            self.coordinator.open_since = Some(self.clock);
+        }
+    }
+
     /// `false`: the producer is fenced.
     pub fn end_transaction(&mut self, epoch: u64, end: End) -> bool {
         let is_current = epoch == self.coordinator.epoch;
         if is_current && self.coordinator.open_since.take().is_some() {
-            let records = std::mem::take(&mut self.coordinator.open);
-            self.tell(|| {
-                let events: Vec<_> = records.iter().map(|(sent, _)| sent.event).collect();
-                format!("{end:?} of events {events:?}")
-            });
+            self.tell(|| format!("decides: {end:?}"));
             self.receipts.end(end);
-            for (sent, partition) in records.into_iter().filter(|_| end == End::Commit) {
-                self.reveal(sent, partition);
-            }
+            self.send_markers(end);
         }
         is_current
     }
@@ -102,8 +99,13 @@ impl Kafka {
 
     /// Time has passed.
     pub fn tend_transaction(&mut self, dice: &mut Dice) {
+        if !self.once.is_on && self.coordinator.open_since.is_none() {
+            return;
+        }
+        self.write_markers(Some(dice));
+        let timeout = self.coordinator.timeout;
         match self.coordinator.open_since {
-            Some(since) if self.clock - since >= TIMEOUT => _ = self.fence(dice),
+            Some(since) if self.clock - since >= timeout => _ = self.fence(None, dice),
             Some(_) if dice.one_in(20) => self.deliver_late(),
             _ => {}
         }
@@ -118,8 +120,10 @@ impl Kafka {
         if producer.fatal.is_some() || epoch != self.coordinator.epoch {
             return Some(false);
         }
+        let process = producer.process;
         producer.lanes.iter().all(Lane::is_idle).then(|| {
-            self.coordinator.open_since.get_or_insert(self.clock);
+            self.begin_transaction();
+            self.coordinator.committer = Some(process);
             self.receipts.append(receipt.clone());
             true
         })

@@ -1,11 +1,14 @@
 //! The steps that exactly-once delivery adds to a start, as in `src/pipeline/publisher/receipts.rs`.
 
 use walpost::{
-    core::receipt::{Delivered, Found, Subject},
+    core::{
+        receipt::{Delivered, Doubt, Found, Search, Subject},
+        sink::kafka::transaction::commit_check::{CheckResult, CommitCheck, PATIENCE_AFTER_FENCE},
+    },
     fault,
 };
 
-use super::{table::Opened, *};
+use super::{table::Opened, transactions::ask_offsets, *};
 
 /// What a start has learned so far.
 pub struct Opening {
@@ -13,6 +16,9 @@ pub struct Opening {
     table: Option<Opened>,
     /// Of its producer.
     epoch: u64,
+    search: Option<Search>,
+    /// Of the newest receipt's commit, with the time of its next question.
+    check: Option<(CommitCheck, Duration)>,
     found: Option<Found>,
 }
 
@@ -33,40 +39,100 @@ impl Process {
             subject,
             table,
             epoch: 0,
+            search: None,
+            check: None,
             found: None,
         });
         self.phase = Phase::Starting(Stage::Fence);
     }
 
-    /// Fences, or reads the receipts. Both go on although the slot's locks may be lost.
-    pub(super) fn ask_kafka(&mut self, outside: &mut Outside, stage: Stage) {
+    /// Fences, reads the receipts, or checks the newest one. All go on although the slot's locks may be lost. `false`: it
+    /// waits.
+    pub(super) fn ask_kafka(&mut self, outside: &mut Outside, stage: Stage) -> bool {
         if self.cut_off.is_none() {
             outside.postgres.ping(self.link.pid, outside.clock);
         }
+        if stage == Stage::CheckCommit {
+            return self.check_commit(outside);
+        }
         if !outside.kafka.borrow().is_reachable() {
-            return self.pause(outside);
+            self.pause(outside);
+            return true;
         }
         let mut kafka = outside.kafka.borrow_mut();
         let opening = self.opening.as_mut().expect("a start");
         if (stage == Stage::Fence) != fault!(ReadBeforeFencing) {
-            opening.epoch = kafka.fence(outside.dice);
+            opening.epoch = kafka.fence(Some(self.number), outside.dice);
+            self.leaderless.on_fence(kafka.leaderless());
         } else {
-            let found = kafka.receipts.search(&opening.subject);
-            if let Some(doubt) = found.doubt
-                && !kafka.receipts.has_cause(doubt, &opening.subject)
-            {
-                outside.blame(format!("doubt: {doubt:?} has no cause"));
+            let Some(search) = kafka.receipts.search(&opening.subject) else {
+                return false;
+            };
+            if search.relies_on_newest() {
+                let offsets = search.newest_offsets().to_vec();
+                let check = CommitCheck::new(offsets, PATIENCE_AFTER_FENCE);
+                opening.check = Some((check, outside.clock));
             }
-            outside.say(self.number, || {
-                let (rows, doubt) = (found.delivered.events(), found.doubt);
-                format!("finds receipts for {rows} rows, doubt: {doubt:?}")
-            });
-            opening.found = Some(found);
+            opening.search = Some(search);
         }
+        drop(kafka);
         self.phase = Phase::Starting(match stage {
             Stage::Fence => Stage::Search,
-            _ => Stage::Resolve,
+            _ => Stage::CheckCommit,
         });
+        if stage == Stage::Search {
+            self.judge_search(outside);
+        }
+        true
+    }
+
+    /// Ends a search that needs no check.
+    fn judge_search(&mut self, outside: &mut Outside) {
+        let opening = self.opening.as_mut().expect("a start");
+        let Some(search) = opening.search.take_if(|_| opening.check.is_none()) else {
+            return;
+        };
+        let kafka = outside.kafka.borrow();
+        let mut newest = search.newest_offsets().iter();
+        let may_be_open = newest.any(|first| kafka.may_be_open(first));
+        let found = search.finish();
+        let has_cause = found.doubt.is_none_or(|doubt| match doubt {
+            Doubt::Unmarked => may_be_open,
+            doubt => kafka.receipts.has_cause(doubt, &opening.subject),
+        });
+        if !has_cause {
+            outside.blame(format!("doubt: {:?} has no cause", found.doubt));
+        }
+        outside.say(self.number, || {
+            let (rows, doubt) = (found.delivered.events(), found.doubt);
+            format!("finds receipts for {rows} rows, doubt: {doubt:?}")
+        });
+        opening.found = Some(found);
+        self.phase = Phase::Starting(Stage::Resolve);
+    }
+
+    fn check_commit(&mut self, outside: &mut Outside) -> bool {
+        let opening = self.opening.as_mut().expect("a start");
+        let (check, due) = opening.check.as_mut().expect("a check");
+        if outside.clock < *due {
+            return false;
+        }
+        let mut kafka = outside.kafka.borrow_mut();
+        let asked = ask_offsets(check, &mut kafka, self.number, &mut self.leaderless);
+        drop(kafka);
+        match asked {
+            Err(next) => *due = next,
+            Ok(CheckResult::Unanswered) => self.pause(outside),
+            Ok(result) => {
+                if result == CheckResult::Open {
+                    let search = opening.search.as_mut().expect("a search");
+                    search.distrust(Doubt::Unmarked);
+                }
+                opening.check = None;
+                self.judge_search(outside);
+            }
+        }
+        true
     }
 
     /// Resolves the dead letters that the receipts name, if the epoch is still ours, and loads the others.

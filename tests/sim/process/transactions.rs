@@ -1,9 +1,15 @@
-//! What `src/sink/kafka/transactions.rs` does off the loop, in steps between which anything may happen.
+//! What `src/sink/kafka/transactions.rs` and `commit.rs` do off the loop, in steps between which anything may happen.
 
 use walpost::{
     core::{
-        receipt::{Chain, Subject},
-        sink::kafka::transaction::{News, RETRY_BACKOFF, Step, TIMEOUT},
+        receipt::{
+            Chain, Subject,
+            offsets::{FirstOffset, to_header},
+        },
+        sink::kafka::transaction::{
+            CommitOutcome, News, RETRY_BACKOFF, Step,
+            commit_check::{CheckResult, CommitCheck, PATIENCE},
+        },
     },
     fault,
 };
@@ -21,6 +27,8 @@ enum Task {
     Commit,
     /// A request to commit that was first sent at this time is sent again.
     Repeat(Duration),
+    /// With the time that the request to commit took.
+    Check(CommitCheck, Duration),
     Fence(Order),
     Install(Order),
     Report(SinkEvent),
@@ -32,6 +40,8 @@ pub struct Transactions {
     /// Of its newest producer.
     epoch: u64,
     opens: Option<(Subject, usize)>,
+    /// Of the transaction that is being committed.
+    offsets: Vec<FirstOffset>,
     /// With the times from which they go on.
     tasks: Vec<(Task, Duration)>,
 }
@@ -40,8 +50,29 @@ fn event(news: News<Pool<Handle>>) -> SinkEvent {
     kafka::Event::Transaction(Box::new(news))
 }
 
+fn report(outcome: CommitOutcome) -> Task {
+    Task::Report(event(News::Committed(outcome)))
+}
+
 fn failure(reason: &str) -> Task {
-    Task::Report(event(News::Committed(Err(reason.into()))))
+    report(CommitOutcome::Failed(reason.into()))
+}
+
+/// One round of `src/sink/kafka/markers.rs`. Returns the result, or the time of the next round.
+pub(super) fn ask_offsets(
+    check: &mut CommitCheck,
+    kafka: &mut Kafka,
+    process: usize,
+    leaderless: &mut LeaderlessPartitions,
+) -> Result<CheckResult, Duration> {
+    let now = *ORIGIN + kafka.clock;
+    let pending = check.pending().iter();
+    let answers: Vec<_> = pending.map(|it| kafka.stable_offset(process, it)).collect();
+    let result = check.on_answers(now, &answers, leaderless);
+    if let Some(result) = result {
+        kafka.tell(|| format!("answers {answers:?} to publisher {process}: {result:?}"));
+    }
+    result.ok_or_else(|| kafka.clock + check.pause(now))
 }
 
 impl Transactions {
@@ -50,13 +81,19 @@ impl Transactions {
             process,
             epoch,
             opens,
+            offsets: Vec::new(),
             tasks: Vec::new(),
         }
     }
 
     pub fn started(&self, outside: &Outside, chain: Chain) -> SinkEvent {
         let producer = self.producer(outside, Order::first(Source::Main));
-        event(News::Started(producer, chain))
+        let timeout = outside.kafka.borrow().coordinator.timeout;
+        event(News::Started {
+            producer,
+            chain,
+            timeout,
+        })
     }
 
     fn producer(&self, outside: &Outside, order: Order) -> Pool<Handle> {
@@ -77,11 +114,25 @@ impl Transactions {
         self.tasks.push((Task::Fence(order), at));
     }
 
-    pub fn execute(&mut self, step: Step, clock: Duration) {
+    pub fn execute(
+        &mut self,
+        step: Step,
+        outside: &Outside,
+        leaderless: &mut LeaderlessPartitions,
+    ) {
+        let clock = outside.clock;
         self.tasks.push(match step {
-            Step::Commit(bytes) => {
-                let opens = self.opens.take();
-                (Task::SendReceipt(Receipt { bytes, opens }), clock)
+            Step::Commit { receipt, offsets } => {
+                let receipt = Receipt {
+                    bytes: receipt,
+                    header: to_header(&offsets),
+                    opens: self.opens.take(),
+                };
+                for first in offsets.iter().filter(|first| leaderless.take_abort(first)) {
+                    outside.kafka.borrow_mut().warn_of_aborted(first);
+                }
+                self.offsets = offsets;
+                (Task::SendReceipt(receipt), clock)
             }
             Step::Rest(time) => (Task::Report(event(News::Rested)), clock + time),
         });
@@ -103,7 +154,13 @@ impl Transactions {
     }
 
     /// Does one step of a task that was due at `due`. Returns its result, if that was the last.
-    fn advance(&mut self, outside: &mut Outside, task: Task, due: Duration) -> Option<SinkEvent> {
+    fn advance(
+        &mut self,
+        outside: &mut Outside,
+        task: Task,
+        due: Duration,
+        leaderless: &mut LeaderlessPartitions,
+    ) -> Option<SinkEvent> {
         let (mut kafka, clock) = (outside.kafka.borrow_mut(), outside.clock);
         let made = |made| kafka::Event::Producer(Source::Main, Box::new(made));
         let next = match task {
@@ -117,15 +174,30 @@ impl Transactions {
                 if fault!(AbortByRequest) && kafka.end_transaction(self.epoch, End::Abort) {
                     kafka.coordinator.late.push((self.epoch, End::Abort));
                 } else {
-                    self.epoch = kafka.fence(outside.dice);
+                    self.epoch = kafka.fence(Some(self.process), outside.dice);
+                    leaderless.on_fence(kafka.leaderless());
                 }
                 (Task::Install(order), clock)
             }
-            _ if clock - due >= TIMEOUT => (failure("timed out"), clock),
+            Task::Check(mut check, took) => {
+                match ask_offsets(&mut check, &mut kafka, self.process, leaderless) {
+                    Err(next) => (Task::Check(check, took), next),
+                    Ok(CheckResult::Arrived) => (report(CommitOutcome::Arrived(took)), clock),
+                    Ok(_) => (report(CommitOutcome::Unchecked(check.explain())), clock),
+                }
+            }
+            _ if clock - due >= kafka.coordinator.timeout => (failure("timed out"), clock),
             task if !kafka.is_reachable() => (task, due),
             Task::SendReceipt(receipt) => match kafka.send_receipt(self.epoch, &receipt) {
                 None => (Task::SendReceipt(receipt), due),
-                Some(true) => (Task::Commit, clock),
+                Some(true) => {
+                    self.offsets.push(FirstOffset {
+                        topic: "receipts".into(),
+                        partition: 0,
+                        offset: kafka.receipts.end_offset() - 1,
+                    });
+                    (Task::Commit, clock)
+                }
                 Some(false) => (failure("the receipt is refused"), clock),
             },
             Task::Commit => {
@@ -145,9 +217,12 @@ impl Transactions {
         None
     }
 
-    fn commit(&self, kafka: &mut Kafka, took: Duration) -> Task {
+    fn commit(&mut self, kafka: &mut Kafka, took: Duration) -> Task {
         match kafka.end_transaction(self.epoch, End::Commit) {
-            true => Task::Report(event(News::Committed(Ok(took)))),
+            true => Task::Check(
+                CommitCheck::new(std::mem::take(&mut self.offsets), PATIENCE),
+                took,
+            ),
             false => failure("fenced"),
         }
     }
@@ -164,7 +239,7 @@ impl Process {
             return false;
         };
         let (task, due) = transactions.tasks.remove(place);
-        if let Some(event) = transactions.advance(outside, task, due) {
+        if let Some(event) = transactions.advance(outside, task, due, &mut self.leaderless) {
             self.handle_sink(outside, [event]);
             self.turn(outside);
         }

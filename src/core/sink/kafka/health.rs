@@ -119,6 +119,14 @@ impl ClusterHealth {
         self.outage = Some(Outage { kind, text, since });
     }
 
+    /// Notes what a slow commit waits for, unless other trouble explains it.
+    pub fn on_slow_commit(&mut self, now: Instant, reason: &str) {
+        if self.kind().is_none_or(|kind| kind == Trouble::SlowCommit) {
+            let reason = self.throttling(now).unwrap_or(reason).to_owned();
+            self.on_trouble(now, Trouble::SlowCommit, &reason);
+        }
+    }
+
     pub fn on_throttled(&mut self, now: Instant, broker: &str, pause: Duration) {
         let text = format!(
             "broker {broker} throttles this client for a quota: raise the producer_byte_rate or request_percentage of its user or client id"

@@ -31,6 +31,12 @@ pub struct Probe {
     is_overdue: bool,
 }
 
+impl Probe {
+    pub fn has_key(self) -> bool {
+        self.has_key
+    }
+}
+
 /// What makes a record suspect.
 #[derive(Clone, Copy, Debug)]
 enum Symptom {

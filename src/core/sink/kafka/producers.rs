@@ -93,6 +93,8 @@ pub struct Settled {
     pub seq: Seq,
     /// Where the record went, or was to go; -1 if that is unknown.
     pub partition: i32,
+    /// Negative if no broker gave one.
+    pub offset: i64,
     pub outcome: Outcome,
     /// The time from its enqueuing to this report.
     pub waited: Duration,
@@ -103,6 +105,8 @@ pub struct Settled {
 pub struct Fatal {
     /// A record was refused, which is no trouble of the cluster.
     pub by_record: bool,
+    /// A newer producer has its transactional id, or its transaction has timed out.
+    pub is_fenced: bool,
     pub reason: String,
 }
 
@@ -170,6 +174,14 @@ impl<P: Enqueue> Producers<P> {
         match &self.main {
             Main::Ready(main) => Some(main),
             Main::Draining(..) | Main::Absent => None,
+        }
+    }
+
+    /// Returns why the main producer has failed, also while it drains.
+    pub fn main_fatal(&self) -> Option<Fatal> {
+        match &self.main {
+            Main::Ready(main) | Main::Draining(main, _) => main.fatal(),
+            Main::Absent => None,
         }
     }
 

@@ -177,6 +177,7 @@ fn failure(seq: Seq, partition: usize, code: Code) -> Settled {
         source: Source::Main,
         seq,
         partition: partition as i32,
+        offset: -1,
         outcome: Outcome::Failed(code),
         waited: Duration::ZERO,
     }

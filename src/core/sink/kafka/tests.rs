@@ -160,6 +160,7 @@ impl Run {
             source: Source::Main,
             seq: Seq(seq),
             partition: 0,
+            offset: 0,
             outcome,
             waited: Duration::from_secs(1),
         }));

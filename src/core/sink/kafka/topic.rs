@@ -146,6 +146,8 @@ pub struct Topic {
     probing: Probing,
     /// The newest record of a batch that was refused for its size.
     oversized: Option<Seq>,
+    /// A broker has refused a record without a key as invalid.
+    has_refused_keyless: bool,
 }
 
 impl Topic {
@@ -165,6 +167,7 @@ impl Topic {
             in_main: 0,
             probing: Probing::default(),
             oversized: None,
+            has_refused_keyless: false,
         }
     }
 
@@ -343,6 +346,20 @@ impl Topic {
         }
     }
 
+    /// Refuses a record without a key if a broker has refused one before, and fresh settings say that the topic is
+    /// compacted. Either alone would be a guess.
+    pub fn accept_without_key(&mut self, now: Instant) -> Result<(), Offer> {
+        if !(self.is_open() && self.has_refused_keyless && self.settings.is_compacted()) {
+            return Ok(());
+        }
+        if !fault!(RefuseByOldSettings) && self.settings.renew(now) {
+            return Err(Offer::LaneBusy);
+        }
+        let code = Code::InvalidRecord;
+        let fault = Fault::event(code.name(), code.explain(None));
+        Err(Offer::Refused(Box::new(fault)))
+    }
+
     /// Checks that the partition which a row names exists. Only fresh metadata refuses the row,
     /// because the topic may have more partitions by now.
     pub fn require_partition(&mut self, now: Instant, named: i32) -> Result<(), Offer> {
@@ -490,6 +507,7 @@ impl Topic {
             return None;
         }
         self.probing.on_refused(now, probe, code);
+        self.has_refused_keyless |= code == Code::InvalidRecord && !probe.has_key();
         if code.is_size() {
             // This record explains why its batch was too large.
             self.forget_oversized();
@@ -547,6 +565,19 @@ impl Topic {
 
     fn stalled_partition(&self, now: Instant) -> Option<partitions::Stall<'_>> {
         self.has_records().then(|| self.partitions.stall(now))?
+    }
+
+    /// Returns whether a partition is stalled, and is known to take no records or to have a leader that is away.
+    pub fn has_unavailable_stall(&self, now: Instant) -> bool {
+        let health = self.stalled_partition(now).and_then(|stall| stall.health);
+        fault!(DeferWhenSlow)
+            || health.is_some_and(|health| {
+                health.is_unavailable(self.settings.min_in_sync())
+                    || health
+                        .leader
+                        .as_ref()
+                        .is_some_and(|it| it.failure.is_some())
+            })
     }
 
     pub fn has_interrupted_stall(&self) -> bool {

@@ -20,6 +20,8 @@ pub struct TopicSettings {
     pub window: Window,
     /// `min.insync.replicas`.
     pub min_in_sync: Option<usize>,
+    /// `cleanup.policy` is known, and has `compact`.
+    pub is_compacted: bool,
 }
 
 impl TopicSettings {
@@ -29,6 +31,7 @@ impl TopicSettings {
             limit: Limit::Unknown,
             window: Window::default(),
             min_in_sync: None,
+            is_compacted: false,
         }
     }
 
@@ -171,6 +174,10 @@ impl SettingsCache {
         self.settings.min_in_sync
     }
 
+    pub fn is_compacted(&self) -> bool {
+        self.settings.is_compacted
+    }
+
     pub fn is_awaited(&self) -> bool {
         self.is_awaited
     }
@@ -207,8 +214,8 @@ impl SettingsCache {
         }
     }
 
-    /// Returns whether a record that is too large must wait for a new answer, so that its error
-    /// names the present limit.
+    /// Returns whether a record that these settings would refuse must wait for a new answer, as an
+    /// operator may just have changed them.
     pub fn renew(&mut self, now: Instant) -> bool {
         let is_old = |at| now.duration_since(at) > FRESH_FOR;
         if self.limit().known().is_some() && self.answered_at.is_some_and(is_old) {
@@ -230,8 +237,9 @@ impl SettingsCache {
 
     pub fn on_answer(&mut self, now: Instant, mut settings: TopicSettings) {
         (self.request, self.answered_at, self.is_awaited) = (Request::None, Some(now), false);
-        // A request without an answer takes back nothing that is known.
+        // A request without an answer takes back nothing that is known, except a reason to refuse records.
         if settings.limit == Limit::Unknown && self.settings.limit != Limit::Unasked {
+            self.settings.is_compacted = false;
             return;
         }
         // A topic that refused a record for its time would do so again.

@@ -1,12 +1,13 @@
 //! Kafka's transactions, for exactly-once delivery. One is open at a time. It withholds the reports of
-//! its acknowledged records until it is committed, together with its [receipt](crate::core::receipt).
+//! its acknowledged records until it is committed with its [receipt](crate::core::receipt), and the
+//! commit has passed its [check](commit_check).
 //!
 //! | state | takes records | ends when |
 //! |---|---|---|
 //! | `Idle` | yes | a record comes |
-//! | `Open` | yes | one is acknowledged, or the receipt is full |
+//! | `Open` | yes | one is acknowledged, or the transaction or its receipt is full |
 //! | `Closed` | no | all are acknowledged |
-//! | `Committing` | no | the commit succeeds, which makes the records durable |
+//! | `Committing` | no | the commit has passed its check, which makes the records durable |
 //! | `Resting` | no | [`INTERVAL`] has passed since the transaction began |
 //! | `Aborted`, `Replacing`, `Replaced` | no | there is a new producer, and the lease is in doubt |
 //! | `Broken` | no | the stream ends; the next start learns whether the commit took effect |
@@ -20,17 +21,25 @@
 //! - A producer whose commit may have been sent twice begins no other transaction.
 //! - A receipt is sent only after all records that it names are acknowledged.
 //!
-//! Kafka 4.4 drops the commit's marker for a partition that has no leader. The partition's next marker
-//! then decides about the committed records too, and an abort loses them. So a producer ends with its
-//! stream: when the brokers return, it would open a transaction that the next producer aborts.
+//! A producer ends with its stream. Otherwise it could begin a transaction behind an unchecked commit.
+
+pub mod commit_check;
+mod contents;
+mod fences;
+mod size_limit;
 
 use std::time::{Duration, Instant};
 
+use tracing::warn;
+
+use self::{contents::TransactionContents, fences::FenceCounter, size_limit::SizeLimit};
+use super::{Fatal, Settled};
 use crate::{
     core::{
         ledger::Seq,
-        receipt::{self, Chain},
-        sink::{Backlog, Notice, Report, Retry},
+        receipt::{self, Chain, offsets::FirstOffset},
+        record::mapper::Record,
+        sink::{Backlog, LaneId, Notice, Report, Retry},
     },
     fault,
 };
@@ -41,11 +50,8 @@ pub const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// A commit that took no longer was sent only once.
 pub const SENT_ONCE: Duration = Duration::from_millis(700);
 
-/// How long the records of a transaction may take, and how long its commit.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The shortest time between the beginnings of two transactions. Each costs the brokers several writes.
-const INTERVAL: Duration = Duration::from_millis(25);
+const INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long a transaction with a suspect stays open. Suspects go one by one, and a refused batch
 /// may have thousands.
@@ -55,24 +61,41 @@ const PROBING_FOR: Duration = Duration::from_millis(250);
 /// of all topics, so a run of them would let none through.
 const SPARED_FOR: Duration = Duration::from_millis(250);
 
-/// A commit that takes longer is reported as trouble.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
-
 /// Work for the I/O half. It drops the results of a stream that has ended, and its new producers.
 #[derive(Debug)]
 pub enum Step {
-    /// Send this receipt, await its acknowledgement, and commit.
-    Commit(Vec<u8>),
+    /// Send this receipt with the offsets in its header, await its acknowledgement, commit, and check the commit.
+    Commit {
+        receipt: Vec<u8>,
+        offsets: Vec<FirstOffset>,
+    },
     /// Answer with [`News::Rested`] after this time.
     Rest(Duration),
 }
 
 pub enum News<P> {
     /// A stream is about to begin with this producer, which has fenced all earlier ones.
-    Started(P, Chain),
-    /// The result of [`Step::Commit`]: how long the request to commit took, or why it failed.
-    Committed(Result<Duration, String>),
+    Started {
+        producer: P,
+        chain: Chain,
+        /// The producer's `transaction.timeout.ms`.
+        timeout: Duration,
+    },
+    /// [`Step::Commit`] is slow, and waits for this.
+    Delayed(String),
+    Committed(CommitOutcome),
     Rested,
+}
+
+/// The result of [`Step::Commit`].
+#[derive(Debug)]
+pub enum CommitOutcome {
+    /// The commit has passed its check. The request to commit took this long.
+    Arrived(Duration),
+    /// The commit may or may not be decided.
+    Failed(String),
+    /// The commit is decided, and has not passed its check.
+    Unchecked(String),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -91,11 +114,13 @@ enum State {
 pub struct Transactions {
     chain: Chain,
     state: State,
-    /// The most records of a transaction.
-    capacity: usize,
+    /// The bytes that a receipt has for names and offsets.
+    receipt_room: usize,
+    timeout: Duration,
+    size_limit: SizeLimit,
+    fences: FenceCounter,
     began: Instant,
-    accepted: usize,
-    acknowledged: Vec<Seq>,
+    contents: TransactionContents,
     has_suspect: bool,
     /// A suspect of the present producer was refused.
     has_refusal: bool,
@@ -103,15 +128,25 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// `largest`: the producer's limit for a record, in bytes.
-    pub fn new(now: Instant, chain: Chain, largest: usize) -> Self {
+    /// `largest`: the producer's limit for a record, in bytes. `earlier`: those of the last stream.
+    pub fn new(
+        now: Instant,
+        chain: Chain,
+        timeout: Duration,
+        largest: usize,
+        earlier: Option<&Self>,
+    ) -> Self {
+        let mut size_limit = earlier.map(|it| it.size_limit).unwrap_or_default();
+        size_limit.restart();
         let mut transactions = Transactions {
             chain,
             state: State::Idle,
-            capacity: receipt::capacity(largest),
+            receipt_room: receipt::room(largest),
+            timeout,
+            size_limit,
+            fences: earlier.map(|it| it.fences).unwrap_or_default(),
             began: now,
-            accepted: 0,
-            acknowledged: Vec::new(),
+            contents: TransactionContents::default(),
             has_suspect: false,
             has_refusal: false,
             takes_suspects_from: now,
@@ -121,7 +156,7 @@ impl Transactions {
     }
 
     fn prepare_next(&mut self) {
-        (self.accepted, self.has_suspect) = (0, false);
+        self.has_suspect = false;
         self.state = if self.chain.needs_first() {
             State::Closed
         } else {
@@ -138,19 +173,30 @@ impl Transactions {
         now >= self.takes_suspects_from
     }
 
-    pub fn on_accepted(&mut self, now: Instant, is_suspect: bool) {
+    /// `record` names its partition.
+    pub fn on_accepted(
+        &mut self,
+        now: Instant,
+        lane: LaneId,
+        record: &Record<'_>,
+        is_suspect: bool,
+    ) {
         if self.state == State::Idle {
-            (self.state, self.began) = (State::Open, now);
+            self.state = State::Open;
+            self.began = now;
         }
-        self.accepted += 1;
+        let partition = record.partition.expect("the sink chooses the partition");
+        self.contents.add(lane, partition, record);
         self.has_suspect |= is_suspect;
-        if self.accepted == self.capacity {
+        if self.size_limit.is_reached(self.contents.bytes())
+            || !self.contents.fits_another(self.receipt_room)
+        {
             self.state = State::Closed;
         }
     }
 
-    pub fn on_acknowledged(&mut self, now: Instant, seq: Seq) {
-        self.acknowledged.push(seq);
+    pub fn on_acknowledged(&mut self, now: Instant, lane: LaneId, settled: &Settled) {
+        self.contents.acknowledge(lane, settled);
         let is_probing = self.has_suspect && now.duration_since(self.began) < PROBING_FOR;
         if self.state == State::Open && !is_probing {
             self.state = State::Closed;
@@ -165,13 +211,13 @@ impl Transactions {
         matches!(self.state, State::Open | State::Closed)
     }
 
-    /// Returns whether records are unacknowledged for so long that the brokers abort the transaction.
-    pub fn is_overdue(&self, now: Instant) -> bool {
-        self.is_sending() && self.accepted > 0 && now.duration_since(self.began) >= TIMEOUT
+    fn has_timed_out(&self, now: Instant) -> bool {
+        self.contents.records() > 0 && now.duration_since(self.began) >= self.timeout
     }
 
-    pub fn is_commit_stalled(&self, now: Instant) -> bool {
-        self.state == State::Committing && now.duration_since(self.began) >= STALLED_AFTER
+    /// Returns whether records are unacknowledged for so long that the brokers abort the transaction.
+    pub fn is_overdue(&self, now: Instant) -> bool {
+        self.is_sending() && self.has_timed_out(now)
     }
 
     /// Returns the commit once it is due. Only for a producer that has not failed.
@@ -181,36 +227,68 @@ impl Transactions {
         reports: &mut Vec<Report>,
     ) -> Option<Step> {
         let is_early = self.state == State::Closed && fault!(CommitUnacknowledged);
-        if !self.is_sending() || (self.acknowledged.len() < self.accepted && !is_early) {
+        if !self.is_sending() || (self.contents.unacknowledged() > 0 && !is_early) {
             return None;
         }
         self.state = State::Committing;
-        // The ledger settles its oldest row most quickly.
-        self.acknowledged.sort();
         let name = |seq: &Seq| backlog.name(*seq, self.chain.generation());
-        let names = self.acknowledged.iter().filter_map(name).collect();
+        let names = self.contents.sorted().iter().filter_map(name).collect();
+        let offsets = self.contents.take_offsets();
         if fault!(DurableUncommitted) {
-            reports.extend(self.acknowledged.drain(..).map(Report::Durable));
+            reports.extend(self.contents.drain().map(Report::Durable));
         }
-        Some(Step::Commit(self.chain.write(names, backlog.read_to())))
+        let receipt = self.chain.write(names, backlog.read_to());
+        Some(Step::Commit { receipt, offsets })
     }
 
     /// Reports the records as durable. Returns the pause before the next transaction, if it needs one.
-    pub fn on_committed(&mut self, now: Instant, reports: &mut Vec<Report>) -> Option<Step> {
+    pub fn on_arrived(&mut self, now: Instant, reports: &mut Vec<Report>) -> Option<Step> {
         assert_eq!(self.state, State::Committing);
-        reports.extend(self.acknowledged.drain(..).map(Report::Durable));
+        let took = now.duration_since(self.began);
+        if self.contents.records() > 0 {
+            self.size_limit
+                .on_committed(self.contents.bytes(), took, self.timeout);
+        }
+        reports.extend(self.contents.drain().map(Report::Durable));
         self.prepare_next();
-        let rest = INTERVAL.checked_sub(now.duration_since(self.began))?;
+        let rest = INTERVAL.checked_sub(took)?;
         self.state = State::Resting;
         Some(Step::Rest(rest))
     }
 
-    pub fn on_commit_failed(&mut self, reason: String) {
+    /// Ends the stream, after a commit that is not known to have arrived.
+    pub fn on_broken(&mut self, reason: &str) {
         self.state = if fault!(RepeatFailedCommit) {
             State::Closed
         } else {
-            State::Broken(reason)
+            State::Broken(format!("kafka did not confirm a commit: {reason}"))
         };
+    }
+
+    /// Learns from a producer that has ended before its transaction was decided. `fatal`: its own error, if it has one.
+    pub fn on_failed(&mut self, now: Instant, fatal: Option<&Fatal>) {
+        self.size_limit.restart();
+        // The coordinator ends a transaction that has timed out by fencing its producer.
+        if self.has_timed_out(now) {
+            self.size_limit.on_timed_out(self.contents.bytes());
+            let next = if self.contents.records() > 1 {
+                "its records are sent again in smaller transactions"
+            } else {
+                "it has a single record, so raise that property if the brokers are only slow"
+            };
+            warn!(
+                records = self.contents.records(),
+                unacknowledged = self.contents.unacknowledged(),
+                bytes = self.contents.bytes(),
+                "a transaction took longer than transaction.timeout.ms ({} ms); {next}",
+                self.timeout.as_millis()
+            );
+        } else if fatal.is_some_and(|fatal| fatal.is_fenced) && self.fences.count(now) {
+            warn!(
+                "another publisher uses the same transactional id, and fences this one again and again. A copy of the \
+                 database server has the id of its original: give the copy its own `delivery.transactional_id`"
+            );
+        }
     }
 
     pub fn on_rested(&mut self) {
@@ -228,7 +306,7 @@ impl Transactions {
     pub fn abort(&mut self, reports: &mut Vec<Report>) {
         assert!(self.may_abort(), "{:?}", self.state);
         self.state = State::Aborted;
-        reports.extend(self.acknowledged.drain(..).map(|seq| Report::Returned {
+        reports.extend(self.contents.drain().map(|seq| Report::Returned {
             seq,
             retry: Retry::AfterRewind,
             isolate: false,

@@ -1,0 +1,116 @@
+//! The records of one transaction, and what its receipt must say about them.
+
+use std::collections::BTreeMap;
+
+use crate::core::{
+    ledger::Seq,
+    receipt::{
+        RUN_BYTES,
+        offsets::{ENTRY_BYTES, FirstOffset, MAX_ENTRY_BYTES},
+    },
+    record::mapper::Record,
+    sink::{LaneId, kafka::Settled},
+};
+
+#[derive(Default)]
+pub struct TransactionContents {
+    records: usize,
+    record_bytes: usize,
+    /// At most so many bytes of the receipt name these records and their partitions.
+    receipt_bytes: usize,
+    acknowledged: Vec<Seq>,
+    /// Each offset is the lowest one that was acknowledged so far.
+    partitions: BTreeMap<(LaneId, i32), FirstOffset>,
+}
+
+impl TransactionContents {
+    pub fn records(&self) -> usize {
+        self.records
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.record_bytes
+    }
+
+    pub fn unacknowledged(&self) -> usize {
+        self.records - self.acknowledged.len()
+    }
+
+    /// Returns whether any further record could be named in a receipt with so much room.
+    pub fn fits_another(&self, room: usize) -> bool {
+        self.receipt_bytes + RUN_BYTES + MAX_ENTRY_BYTES <= room
+    }
+
+    pub fn add(&mut self, lane: LaneId, partition: i32, record: &Record<'_>) {
+        self.records += 1;
+        self.record_bytes += record.size();
+        self.receipt_bytes += RUN_BYTES;
+        self.partitions.entry((lane, partition)).or_insert_with(|| {
+            self.receipt_bytes += ENTRY_BYTES + record.topic.len();
+            FirstOffset {
+                topic: record.topic.to_owned(),
+                partition,
+                offset: i64::MAX,
+            }
+        });
+    }
+
+    pub fn acknowledge(&mut self, lane: LaneId, settled: &Settled) {
+        self.acknowledged.push(settled.seq);
+        let first = self.partitions.get_mut(&(lane, settled.partition));
+        let first = first.expect("a record goes to the partition that it names");
+        first.offset = first.offset.min(settled.offset);
+    }
+
+    /// Returns the acknowledged records, oldest first. The ledger settles its oldest row most quickly.
+    pub fn sorted(&mut self) -> &[Seq] {
+        self.acknowledged.sort();
+        &self.acknowledged
+    }
+
+    /// Gives up the first offsets, which are final once all records are acknowledged.
+    pub fn take_offsets(&mut self) -> Vec<FirstOffset> {
+        std::mem::take(&mut self.partitions).into_values().collect()
+    }
+
+    /// Empties the transaction, and returns its acknowledged records.
+    pub fn drain(&mut self) -> impl Iterator<Item = Seq> {
+        self.records = 0;
+        self.record_bytes = 0;
+        self.receipt_bytes = 0;
+        self.partitions.clear();
+        self.acknowledged.drain(..)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{receipt, record::headers::Headers};
+
+    #[test]
+    fn runs_and_offsets_fit_the_receipt_however_many_partitions_there_are() {
+        for (largest, topics, name_length) in
+            [(1000, 9, 249), (1 << 20, 9000, 249), (1 << 20, 1, 9)]
+        {
+            let room = receipt::room(largest);
+            let mut contents = TransactionContents::default();
+            while contents.fits_another(room) {
+                let lane = contents.records() % topics;
+                let record = Record {
+                    topic: &format!("{lane:0name_length$}"),
+                    key: None,
+                    headers: &mut Headers::default(),
+                    timestamp: 1,
+                    partition: None,
+                    payload: None,
+                };
+                let partition = contents.records() as i32 % 2000;
+                contents.add(LaneId::new(lane), partition, &record);
+            }
+            let header = receipt::offsets::to_header(&contents.take_offsets());
+            let bytes = header.len() + contents.records() * RUN_BYTES;
+            assert!(room / 2 < bytes && bytes <= room, "{bytes} of {room}");
+        }
+    }
+}
