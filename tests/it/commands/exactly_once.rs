@@ -47,7 +47,11 @@ fn assert_findings(walpost: &Walpost, expected: &[(&str, &str)]) {
 fn settings_that_break_the_mode_are_refused_only_with_it() {
     let scene = Scene::new();
     let (topic, long) = ("delivery.receipts_topic", "x".repeat(240) + "{slot}");
-    let cases: [(&str, Value, &str); 10] = [
+    let id = "delivery.transactional_id";
+    let cases: [(&str, Value, &str); 13] = [
+        (id, "".into(), "249"),
+        (id, "a b".into(), "249"),
+        (id, "{system}".into(), "placeholders"),
         ("kafka.max_producers", 8.into(), "one producer"),
         ("kafka.properties.retry.backoff.ms", 5.into(), "pause"),
         (
@@ -70,6 +74,10 @@ fn settings_that_break_the_mode_are_refused_only_with_it() {
         walpost.environment("WALPOST_DELIVERY__GUARANTEE", "exactly-once");
         walpost.command(&["run"]).expect(2, &[words]);
     }
+    let mut shard = scene.walpost();
+    shard.set("delivery.guarantee", "exactly-once");
+    shard.set("postgres.shard", "1/2").set(id, "one-for-all");
+    shard.command(&["run"]).expect(2, &[id, "{slot}"]);
 }
 
 #[test]
@@ -181,4 +189,22 @@ fn readers_take_neither_aborted_records_nor_receipts_for_events() {
             .number("SELECT count(*) FROM walpost.consumer_dead_letter"),
         0
     );
+}
+
+#[test]
+fn recover_names_the_transactional_id_of_a_new_server_unless_it_is_chosen() {
+    let scene = Scene::new();
+    let mut walpost = ready(&scene);
+    let recover = |walpost: &Walpost| {
+        scene.drop_slot();
+        scene
+            .sql
+            .run("UPDATE walpost.slot SET system_identifier = '1'");
+        let done = walpost.command(&["recover", "--accept-gap"]).expect(0, &[]);
+        done.out + &done.err
+    };
+    let said = recover(&walpost);
+    assert!(said.contains("id changes from walpost.1."), "{said}");
+    let said = recover(walpost.set("delivery.transactional_id", "team.{slot}"));
+    assert!(!said.contains("transactional id"), "{said}");
 }

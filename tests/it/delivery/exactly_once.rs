@@ -2,6 +2,8 @@
 
 mod brokers;
 mod client;
+mod markers;
+mod progress;
 mod rights;
 
 use std::{collections::HashSet, time::Duration};

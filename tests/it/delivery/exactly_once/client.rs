@@ -16,7 +16,17 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns a producer that has fenced all earlier ones with this id.
 pub fn producer(brokers: &str, id: &str) -> BaseProducer {
-    let mut config = settings::main_producer(brokers, &[], &Delivery::default(), id);
+    producer_with(brokers, id, &[])
+}
+
+/// The same with transactions that the brokers leave open for longer than any test lasts.
+pub fn patient_producer(brokers: &str, id: &str) -> BaseProducer {
+    let timeout = ("transaction.timeout.ms".into(), "900000".into());
+    producer_with(brokers, id, &[timeout])
+}
+
+fn producer_with(brokers: &str, id: &str, properties: &[(String, String)]) -> BaseProducer {
+    let mut config = settings::main_producer(brokers, properties, &Delivery::default(), id);
     settings::make_transactional(&mut config, id);
     let producer: BaseProducer = config.create().expect("a producer");
     producer.init_transactions(LIMIT).expect("fence");

@@ -29,6 +29,10 @@ fn install_tools(folder: &Path) -> String {
         ("kafka-topics.sh", "org.apache.kafka.tools.TopicCommand"),
         ("kafka-acls.sh", "org.apache.kafka.tools.AclCommand"),
         ("kafka-configs.sh", "org.apache.kafka.tools.ConfigCommand"),
+        (
+            "kafka-transactions.sh",
+            "org.apache.kafka.tools.TransactionsCommand",
+        ),
     ] {
         let script = folder.join(name);
         fs::write(
