@@ -10,7 +10,7 @@ DISTANT = [*PAIRED, "memory", "steady"]
 CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline", "scale", "settings", "unrelated"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
-    "exactly-once": ["memory", "drain", "latency", "replicated"],
+    "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
 }
 # Where the defaults of a case differ.
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
@@ -81,7 +81,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
     "runs": (without(CASES, "audit", "cleanup"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
-    "against": (PAIRED, None, {"type": program}),
+    "against": ([*PAIRED, "exactly-once"], None, {"type": program}),
     "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": (DISTANT, 0, {"type": milliseconds}),
@@ -151,4 +151,5 @@ def parse() -> argparse.Namespace:
 
 if __name__ == "__main__":
     options = parse()
-    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if options.round_trip else "")
+    is_proxied = options.round_trip or "slow-link" in (options.parts or [])
+    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "")

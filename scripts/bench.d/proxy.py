@@ -1,7 +1,7 @@
 """A TCP proxy on loopback that delivers all bytes half a round trip late, in each direction.
 
 It runs as a process of its own, so that the benchmark's threads cannot delay it and its CPU can be read. It models
-distance alone: a connection has no handshake time, slow start or loss.
+distance, and can limit the rate of each connection. A connection has no handshake time, slow start or loss.
 """
 
 import json
@@ -39,9 +39,9 @@ class Turns:
 CONNECTIONS: list[Turns] = []
 
 
-def carry(source: socket.socket, sink: socket.socket, delay: float, on_delivery: Callable[[], None]) -> None:
+def carry(source: socket.socket, sink: socket.socket, delay: float, rate: int, on_delivery: Callable[[], None]) -> None:
     """Copies one direction until it ends. Reading goes on while earlier bytes wait, so the delay does not limit the rate."""
-    buffer = memoryview(bytearray(1 << 20))
+    buffer = memoryview(bytearray(rate // 20 if rate else 1 << 20))
     waiting: deque[tuple[float, bytes]] = deque()
     held, next_read, is_open = 0, 0.0, True
     while is_open or waiting:
@@ -61,13 +61,13 @@ def carry(source: socket.socket, sink: socket.socket, delay: float, on_delivery:
         if select.select([source] if may_read else [], [], [], min(wakes) - now if wakes else None)[0]:
             now, size = time.monotonic(), source.recv_into(buffer)
             waiting.append((now + delay, bytes(buffer[:size])))
-            held, next_read, is_open = held + size, now + GATHER, size > 0
+            held, next_read, is_open = held + size, now + (size / rate if rate else GATHER), size > 0
     sink.shutdown(socket.SHUT_WR)
 
 
-def carry_or_reset(source: socket.socket, sink: socket.socket, delay: float, on_delivery: Callable[[], None]) -> None:
+def carry_or_reset(source: socket.socket, sink: socket.socket, delay: float, rate: int, on_delivery: Callable[[], None]) -> None:
     try:
-        carry(source, sink, delay, on_delivery)
+        carry(source, sink, delay, rate, on_delivery)
     except OSError:
         # This ends the other direction too.
         for end in (source, sink):
@@ -75,38 +75,38 @@ def carry_or_reset(source: socket.socket, sink: socket.socket, delay: float, on_
                 end.shutdown(socket.SHUT_RDWR)
 
 
-def serve(client: socket.socket, port: int, delay: float) -> None:
+def serve(client: socket.socket, port: int, delay: float, rate: int) -> None:
     with client, suppress(ConnectionError), socket.create_connection((HOST, port)) as server:
         for end in (client, server):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         turns = Turns(client.getsockname()[1])
         CONNECTIONS.append(turns)
-        answers = threading.Thread(target=carry_or_reset, args=(server, client, delay, turns.answer), daemon=True)
+        answers = threading.Thread(target=carry_or_reset, args=(server, client, delay, rate, turns.answer), daemon=True)
         answers.start()
-        carry_or_reset(client, server, delay, turns.ask)
+        carry_or_reset(client, server, delay, rate, turns.ask)
         answers.join()
 
 
-def accept(descriptor: int, port: int, delay: float) -> None:
+def accept(descriptor: int, port: int, delay: float, rate: int) -> None:
     listener = socket.socket(fileno=descriptor)
     while True:
-        threading.Thread(target=serve, args=(listener.accept()[0], port, delay), daemon=True).start()
+        threading.Thread(target=serve, args=(listener.accept()[0], port, delay, rate), daemon=True).start()
 
 
 class Proxy:
     """The routes, and the process that serves them until the benchmark ends."""
 
     def __init__(self) -> None:
-        self.routes: list[tuple[int, int, float]] = []
+        self.routes: list[tuple[int, int, float, int]] = []
         self.process: subprocess.Popen[bytes] | None = None
 
-    def route(self, port: int, round_trip_ms: float, listen: int = 0) -> int:
-        """Returns the port at which the server of `port` is that far away."""
-        if not round_trip_ms:
+    def route(self, port: int, round_trip_ms: float, listen: int = 0, rate: int = 0) -> int:
+        """Returns the port at which the server of `port` is that far away. `rate`: bytes a second in each direction, or 0 for any."""
+        if not round_trip_ms and not rate:
             return port
         listener = socket.create_server((HOST, listen))
         listen = listener.getsockname()[1]
-        self.routes.append((listener.detach(), port, round_trip_ms / 2000))
+        self.routes.append((listener.detach(), port, round_trip_ms / 2000, rate))
         return listen
 
     def start(self) -> None:

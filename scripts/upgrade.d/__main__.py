@@ -1,20 +1,23 @@
 """The steps of scripts/upgrade, whose head is the help."""
 
 import copy
+import re
 import secrets
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType  # type: ignore[attr-defined]
 
-from harness.checks import LIMIT, exit_with, expect
+from harness.checks import LIMIT, exit_with, expect, wait_until
+from harness.database import Database
 from harness.deployment import Deployment, Service
 from harness.load import WRITE
 from harness.processes import BINARY, free_port
 from harness.topics import CLIENT
 
 OLD, NEW = sys.argv[1], BINARY
+IS_EXACTLY_ONCE = sys.argv[2] == "exactly-once"
 # Two of the load's keys: Kafka refuses an event of the first, and the consumer's function those of the second.
 HELD = TOO_LARGE, REFUSED = "0", "1"
 # No automatic retry, so that the dead letters wait for their replay.
@@ -81,6 +84,30 @@ def roll(deployment: Deployment, binary: str, step: str) -> None:
         expect_work(deployment, step)
 
 
+def kill_into(deployment: Deployment, binary: str) -> None:
+    """Kills the publisher, so that a standby with this binary has to skip what the other's receipts name."""
+    publisher, standby = deployment.roles()
+    standby.stop()
+    standby.binary = binary
+    standby.start()
+    deployment.wait("the standby waits", lambda: standby.has_role("standby"))
+    logged = len(standby.log.read_text())
+    # The lock keeps the publisher from recording its position, and so from confirming what it publishes meanwhile.
+    with closing(Database(deployment.source.url)) as session:
+        session.sql("BEGIN")
+        session.sql("SELECT FROM walpost.slot FOR UPDATE")
+        published = publisher.metric("walpost_events_published_total")
+        deployment.wait("more events are published", lambda: publisher.metric("walpost_events_published_total") > published + 20)
+        publisher.process.kill()
+        publisher.process.wait()
+    wait_until("the standby takes over", lambda: standby.has_role("publisher"))
+    log = standby.log.read_text()[logged:]
+    skipped = re.search(r"receipts read.* skipped=([1-9][0-9]*)", log)
+    expect(skipped and "may arrive twice" not in log, f"the standby did not use the receipts; see {standby.log}")
+    publisher.start()
+    expect_work(deployment, f"kill, with {skipped and skipped[1]} events skipped")
+
+
 def migrate(deployment: Deployment) -> None:
     sides = [(beside(deployment.publishers[0], NEW), deployment.source), (beside(deployment.consumers[0], NEW), deployment.target)]
     is_refused = sides[0][0].command("status", codes=(0, WRONG_SCHEMA)).returncode != 0
@@ -99,13 +126,17 @@ def migrate(deployment: Deployment) -> None:
 
 def main() -> bool:
     with ExitStack() as cleanup:
-        deployment = Deployment(cleanup, OLD, 2, SETTINGS, SETTINGS)
+        deployment = Deployment(cleanup, OLD, 2, SETTINGS, SETTINGS, is_exactly_once=IS_EXACTLY_ONCE)
         with deployment.load.writing():
             expect_work(deployment, "start")
             with keys_held(deployment):
                 migrate(deployment)
+                if IS_EXACTLY_ONCE:
+                    kill_into(deployment, NEW)
                 roll(deployment, NEW, "upgrade")
             with keys_held(deployment):
+                if IS_EXACTLY_ONCE:
+                    kill_into(deployment, OLD)
                 roll(deployment, OLD, "back after the migration")
                 # The way back needs no init, but a deployment may run it at each start.
                 deployment.publishers[0].command("init")

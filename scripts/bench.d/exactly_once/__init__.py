@@ -10,11 +10,13 @@ from typing import Any
 import pairs
 import report
 
-from . import drains, latencies, peaks
+from . import drains, latencies, peaks, starts
 
 
 def run(bench: Any) -> None:
     parts = bench.options.parts
+    # The other listener may advertise the proxy of the slow link.
+    bench.kafka.brokers = bench.kafka.direct
     collected = bench.work / "exactly-once.json"
     if len(bench.kafka.folders) == 1:
         bench.result["pairs"] = {}
@@ -25,6 +27,10 @@ def run(bench: Any) -> None:
             bench.result["memory"] = peaks.measure_all(bench)
         if "latency" in parts:
             bench.result["pairs"]["to a read_committed reader"] = latencies.compare(bench)
+        if "start" in parts:
+            bench.result["pairs"][f"start after a kill, {starts.PARTITIONS} partitions"] = starts.compare(bench)
+        if "slow-link" in parts:
+            bench.result["pairs"][f"drain at {drains.SLOW_LINK // 1000} kB/s"] = drains.compare_on_slow_link(bench)
         report.save(bench.result, collected)
     else:
         bench.result = json.loads(collected.read_text())

@@ -12,6 +12,11 @@ import processes
 from .connect import Connect
 from .mode import EXACTLY_ONCE, Stream, verify
 
+PEER = "debezium-tuned"
+# The peer is warm once two runs in a row have not beaten its best median by this share. It gets at most so many runs.
+WARM_WITHIN = 0.03
+MOST_WARM_UPS = 20
+
 
 @contextmanager
 def running(walpost: Any) -> Iterator[int]:
@@ -21,18 +26,18 @@ def running(walpost: Any) -> Iterator[int]:
 
 
 @contextmanager
-def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tuple[int, latency.Reader]]:
-    """Runs a publisher on a new database until a reader has the `rows` that the caller commits. Yields its process id and the reader."""
+def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tuple[int, latency.Reader, Stream]]:
+    """Runs a publisher on a new database until a reader has the `rows` that the caller commits. Yields its process id, the reader and the stream."""
     bench.postgres.fresh()
-    stream = Stream(bench)
+    stream = Stream(bench, EXACTLY_ONCE, pairs.builds(bench).get(who))
     bench.kafka.make(stream.topic)
     # One more row shows when the publisher is ready. The reader has librdkafka's default isolation level, read_committed.
     reader = latency.Reader(bench.kafka, stream.topic, 1 + rows)
     reader.start()
-    with running(stream.walpost) if who == "walpost" else connect.publishing(stream.walpost.slot, stream.topic) as pid:
+    with connect.publishing(stream.walpost.slot, stream.topic) if who == PEER else running(stream.walpost) as pid:
         headline.commit(bench, 1, bench.options.rate)
         reader.wait_for(1)
-        yield pid, reader
+        yield pid, reader, stream
         reader.wait_for(1 + rows)
         reader.join(30)
     verify(bench.kafka, stream.topic, 1 + rows, EXACTLY_ONCE)
@@ -42,7 +47,7 @@ def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tu
 def measure(bench: Any, connect: Connect, who: str) -> pairs.Figures:
     rate = bench.options.rate
     skipped, rows = rate * latency.SKIPPED_SECONDS, rate * bench.options.seconds
-    with publishing(bench, connect, who, skipped + rows) as (pid, reader):
+    with publishing(bench, connect, who, skipped + rows) as (pid, reader, stream):
         # The latency includes the commit's write to the disk.
         bench.postgres.set(fsync="on", synchronous_commit="on")
         bench.quiet()
@@ -53,7 +58,9 @@ def measure(bench: Any, connect: Connect, who: str) -> pairs.Figures:
         peak = processes.peak(pid)
         bench.postgres.set(fsync="off")
     seconds = latency.shares(reader.ages[-rows:])
-    return {
+    # The whole run counts. Debezium has no receipts.
+    transactions = {} if who == PEER else {"transactions/s": len(stream.receipts()) / (latency.SKIPPED_SECONDS + bench.options.seconds)}
+    return transactions | {
         "p50, ms": seconds["p50"] * 1000,
         "p99, ms": seconds["p99"] * 1000,
         "events/s": rows / used["seconds"],
@@ -63,11 +70,22 @@ def measure(bench: Any, connect: Connect, who: str) -> pairs.Figures:
     }
 
 
+def warm(bench: Any, connect: Connect) -> None:
+    # Two JVMs have code to compile here, and on few cores they take turns.
+    commits = 2 * bench.options.warm_up
+    with publishing(bench, connect, PEER, commits):
+        headline.commit(bench, commits, headline.WARM_UP_RATE)
+    medians: list[float] = []
+    while len(medians) < 3 or min(medians[-2:]) < min(medians[:-2]) * (1 - WARM_WITHIN):
+        if len(medians) == MOST_WARM_UPS:
+            raise SystemExit(f"bench: Debezium's median still falls after {MOST_WARM_UPS} runs")
+        figures = measure(bench, connect, PEER)
+        medians.append(figures["p50, ms"])
+        bench.say(f"  {PEER}, warm-up {len(medians)}: {pairs.describe(figures)}")
+
+
 def compare(bench: Any) -> pairs.Runs:
     bench.say("latency: starting Kafka Connect, and warming it and the broker")
     with closing(Connect(bench)) as connect:
-        # Two JVMs have code to compile here, and on few cores they take turns.
-        commits = 2 * bench.options.warm_up
-        with publishing(bench, connect, "debezium-tuned", commits):
-            headline.commit(bench, commits, headline.WARM_UP_RATE)
-        return pairs.alternate(bench, list(headline.PUBLISHERS), lambda who: measure(bench, connect, who), warm_up=False)
+        warm(bench, connect)
+        return pairs.alternate(bench, [*pairs.builds(bench), PEER], lambda who: measure(bench, connect, who))

@@ -63,7 +63,7 @@ def verify(kafka: Any, topic: str, rows: int, guarantee: str) -> None:
 class Stream:
     """Creates the slot at once, so that several streams can drain one backlog."""
 
-    def __init__(self, bench: Any, guarantee: str = EXACTLY_ONCE) -> None:
+    def __init__(self, bench: Any, guarantee: str = EXACTLY_ONCE, binary: str | None = None) -> None:
         self.bench, self.guarantee = bench, guarantee
         self.topic = bench.new_topic()
         self.receipts_topic = f"{self.topic}-receipts"
@@ -71,7 +71,7 @@ class Stream:
         if guarantee == EXACTLY_ONCE:
             delivery += f'receipts_topic = "{self.receipts_topic}"\n'
         slot = self.topic.replace("-", "_")
-        self.walpost: Any = Walpost(bench.work, bench.postgres, bench.kafka, slot, self.topic, bench.properties, more=delivery)
+        self.walpost: Any = Walpost(bench.work, bench.postgres, bench.kafka, slot, self.topic, bench.properties, more=delivery, binary=binary)
         self.walpost.init()
 
     def start_once(self) -> None:
@@ -83,6 +83,9 @@ class Stream:
 
     def receipts(self) -> list[bytes]:
         return [record.value() for record in committed(self.bench.kafka, self.receipts_topic, partitions=1)]
+
+    def seconds_to_stream(self, launched: float) -> float:
+        return datetime.fromisoformat(self.expect_log(STREAM_STARTED).split()[0]).timestamp() - launched
 
     def expect_log(self, pattern: str) -> str:
         """Returns the first line of the last run's log that matches."""
@@ -98,7 +101,7 @@ class Stream:
         self.bench.quiet()
         launched = time.time()
         figures = drain.timed(self.bench, self.walpost, rows, end)
-        start_up = datetime.fromisoformat(self.expect_log(STREAM_STARTED).split()[0]).timestamp() - launched
+        start_up = self.seconds_to_stream(launched)
         verify(kafka, self.topic, rows, self.guarantee)
         kafka.drop(self.topic)
         return {
