@@ -191,10 +191,11 @@ mod tests {
     #[test]
     fn the_readme_and_the_list_have_the_same_groups() {
         for (group, pages) in GROUPS {
-            let link = |page: &Page| format!("[{0}](docs/{0}.md)", page.name());
-            let links: Vec<_> = pages.iter().map(link).collect();
-            let row = format!("| {group} | {} |", links.join(", "));
-            assert!(README.contains(&row), "{row}");
+            let (_, row) = README.split_once(&format!("| {group} | ")).expect(group);
+            let links = row.lines().next().expect(group).split("](docs/").skip(1);
+            let linked = links.filter_map(|link| link.split_once(".md)"));
+            let names = pages.iter().map(|page| page.name().to_string());
+            assert!(linked.map(|(name, _)| name).eq(names), "{group}");
             let head = format!("{group}\n  {} ", pages[0].name());
             assert!(list().contains(&head), "{head}");
         }
