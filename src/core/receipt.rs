@@ -17,7 +17,8 @@
 //! | 29 each | runs: generation, commit LSN, commit time, first and last ordinal, 1 for dead letters |
 //! | 8 | the beginning of the SHA-256 of all bytes before |
 //!
-//! That is the record's value. A header has the transaction's [`offsets`].
+//! That is the record's value. A header has the transaction's [`offsets`]. An empty receipt without
+//! that header may precede it in the transaction.
 
 mod delivered;
 pub mod offsets;
@@ -44,7 +45,7 @@ const HEAD_BYTES: usize = 25;
 pub const RUN_BYTES: usize = 29;
 const CHECKSUM_BYTES: usize = 8;
 
-/// What Kafka and the header's name add to a batch of one record, rounded up.
+/// What a receipt's batch has besides its value and offsets, rounded up: Kafka's fields, the header's name, and an empty receipt.
 const BATCH_BYTES: usize = 200;
 
 /// The most events of one transaction.
@@ -229,6 +230,17 @@ impl Chain {
     /// Returns whether the next receipt is the empty one at which later searches end.
     pub fn needs_first(&self) -> bool {
         self.reach.is_none() && !fault!(NoFirstReceipt)
+    }
+
+    /// Returns a receipt that names nothing and keeps the reach, so it changes no search. `None` after a doubt.
+    pub fn empty(&self) -> Option<Vec<u8>> {
+        let receipt = Receipt {
+            scope: self.scope,
+            reach: self.reach?,
+            is_first: false,
+            runs: Vec::new(),
+        };
+        Some(receipt.to_bytes())
     }
 
     /// Returns the next receipt. `read_to`: the stream has read nothing beyond this position.

@@ -58,6 +58,11 @@ pub fn make_transactional(settings: &mut ClientConfig, id: &str) {
         // The duration of a commit then shows whether its request was repeated.
         .set("retry.backoff.ms", &backoff)
         .set("retry.backoff.max.ms", backoff);
+    // An empty receipt waits in the queue during each transaction, and must leave room for its events.
+    let queue = "queue.buffering.max.messages";
+    if let Some(rows) = settings.get(queue).and_then(|it| it.parse::<i32>().ok()) {
+        settings.set(queue, rows.saturating_add(1).to_string());
+    }
     // librdkafka refuses a request that may outlast its transaction.
     let longest = transaction_timeout(settings);
     if duration(settings, "socket.timeout.ms") > Some(longest) {

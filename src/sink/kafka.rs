@@ -16,6 +16,7 @@ mod open_transactions;
 mod poller;
 pub mod producer;
 mod profile;
+mod receipt_writer;
 mod receipts;
 mod throttle;
 mod topic_limits;

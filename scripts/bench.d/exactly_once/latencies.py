@@ -59,7 +59,7 @@ def measure(bench: Any, connect: Connect, who: str) -> pairs.Figures:
         bench.postgres.set(fsync="off")
     seconds = latency.shares(reader.ages[-rows:])
     # The whole run counts. Debezium has no receipts.
-    transactions = {} if who == PEER else {"transactions/s": len(stream.receipts()) / (latency.SKIPPED_SECONDS + bench.options.seconds)}
+    transactions = {} if who == PEER else {"transactions/s": stream.transactions() / (latency.SKIPPED_SECONDS + bench.options.seconds)}
     return transactions | {
         "p50, ms": seconds["p50"] * 1000,
         "p99, ms": seconds["p99"] * 1000,

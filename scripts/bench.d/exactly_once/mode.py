@@ -18,6 +18,7 @@ STREAM_STARTED = "replication started"
 RECEIPTS_READ = "receipts read"
 # The longest wait for a topic's next record.
 READ_SECONDS = 60
+EMPTY_RECEIPT_BYTES = 33
 
 
 def committed(kafka: Any, topic: str, partitions: int) -> Iterator[Any]:
@@ -83,6 +84,9 @@ class Stream:
 
     def receipts(self) -> list[bytes]:
         return [record.value() for record in committed(self.bench.kafka, self.receipts_topic, partitions=1)]
+
+    def transactions(self) -> int:
+        return sum(len(receipt) > EMPTY_RECEIPT_BYTES for receipt in self.receipts())
 
     def seconds_to_stream(self, launched: float) -> float:
         return datetime.fromisoformat(self.expect_log(STREAM_STARTED).split()[0]).timestamp() - launched

@@ -16,10 +16,13 @@ use super::{
 };
 use crate::{core::wal::position::Lsn, fault};
 
-/// The most runs that a stream keeps: 32 MB. An empty receipt counts as one.
+/// The most runs that a stream keeps: 32 MB.
 const MAX_RUNS: usize = 1_000_000;
 
-/// The offsets of the first range. A receipt takes two, with the marker of its transaction.
+/// The most receipts that a search needs. Those of a million transactions come with as many empty ones.
+const MAX_RECEIPTS: usize = 2 * MAX_RUNS;
+
+/// The offsets of the first range. A transaction takes up to three, with an empty receipt and its marker.
 const FIRST_RANGE: i64 = 16;
 
 /// Why the receipts cannot show which events Kafka has.
@@ -68,6 +71,8 @@ pub struct Search {
     unread: Range<i64>,
     range_length: i64,
     needed: Needed,
+    /// How many receipts were needed, or seemed to be.
+    receipts: usize,
     /// The length and the weight of `needed` before the present range.
     newer: (usize, usize),
     /// The highest reach of the ranges before the present one, and the last one of that.
@@ -96,6 +101,7 @@ impl Search {
             unread: offsets,
             range_length: FIRST_RANGE,
             needed: Needed::default(),
+            receipts: 0,
             newer: (0, 0),
             reaches: (None, None),
             newest_offsets: Vec::new(),
@@ -151,8 +157,9 @@ impl Search {
 
     fn keep(&mut self, runs: Vec<Run>) -> Result<(), Doubt> {
         let (subject, needed) = (&self.subject, &mut self.needed);
-        needed.weight += runs.len().max(1);
-        if needed.weight > MAX_RUNS {
+        needed.weight += runs.len();
+        self.receipts += 1;
+        if needed.weight > MAX_RUNS || self.receipts > MAX_RECEIPTS {
             return Err(Doubt::TooMany);
         }
         for run in runs {

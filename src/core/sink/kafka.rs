@@ -555,15 +555,8 @@ impl<P: Enqueue> KafkaSink<P> {
 
     fn on_transaction(&mut self, now: Instant, news: News<P>, reports: &mut Vec<Report>) {
         match (news, &mut self.transactions) {
-            (
-                News::Started {
-                    producer,
-                    chain,
-                    timeout,
-                },
-                _,
-            ) => {
-                self.start_transactions(now, producer, chain, timeout);
+            (News::Started(main, chain, timeout), _) => {
+                self.start_transactions(now, main, chain, timeout);
             }
             (_, None) => unreachable!("no transaction was begun"),
             (News::Rested, Some(transactions)) => transactions.on_rested(),
@@ -593,8 +586,8 @@ impl<P: Enqueue> KafkaSink<P> {
             return;
         };
         if self.producers.main().is_some() {
-            let commit = transactions.next_commit(backlog, reports);
-            self.commands.extend(commit.map(Command::Transaction));
+            let step = transactions.next_step(backlog, reports);
+            self.commands.extend(step.map(Command::Transaction));
         } else if self.may_send && transactions.request_producer() {
             // Without the lease it might fence the producer of a successor.
             self.make_producer(Source::Main);
@@ -604,13 +597,11 @@ impl<P: Enqueue> KafkaSink<P> {
     fn on_client(&mut self, now: Instant, report: ClientReport) {
         match report {
             ClientReport::Error(Source::Main) => {
-                let Some(Fatal {
-                    by_record, reason, ..
-                }) = self.main().and_then(P::fatal)
-                else {
+                let Some(fatal) = self.main().and_then(P::fatal) else {
                     return;
                 };
-                if by_record {
+                let reason = fatal.reason;
+                if fatal.by_record {
                     info!(reason, "the producer failed; creating a new one");
                 } else {
                     self.health.on_trouble(now, Trouble::ProducerEnded, &reason);

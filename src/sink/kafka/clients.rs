@@ -156,7 +156,9 @@ impl Recipe {
     }
 
     pub fn admin(&self) -> anyhow::Result<Client<AdminClient<DefaultClientContext>>> {
-        let settings = settings::reader(self.brokers(), &self.properties()?, &self.client_id());
+        let mut settings = settings::reader(self.brokers(), &self.properties()?, &self.client_id());
+        // Asking for a topic's metadata must not create it.
+        settings.set("allow.auto.create.topics", "false");
         let admin = self.factory(settings).create(DefaultClientContext);
         admin.map_err(no_producer)
     }

@@ -6,31 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::anyhow;
-use rdkafka::{
-    bindings::rd_kafka_flush,
-    message::{Header, OwnedHeaders},
-    producer::{BaseProducer, BaseRecord, Producer as _},
-};
+use rdkafka::producer::{BaseProducer, Producer as _};
 use tracing::warn;
 
-use super::{
-    context::{Context, RECEIPT},
-    markers,
-    transactions::Setup,
-};
+use super::{context::Context, markers, receipt_writer::ReceiptWriter, transactions::Setup};
 use crate::{
     core::{
-        receipt::offsets::{FirstOffset, HEADER, to_header},
-        sink::kafka::{
-            Outcome,
-            transaction::{
-                CommitOutcome,
-                commit_check::{CheckResult, CommitCheck, PATIENCE},
-            },
+        receipt::offsets::FirstOffset,
+        sink::kafka::transaction::{
+            CommitOutcome,
+            commit_check::{CheckResult, CommitCheck, PATIENCE},
         },
     },
-    kafka::{Client, code_name},
+    kafka::Client,
 };
 
 /// A commit that takes longer is reported as trouble.
@@ -120,55 +108,18 @@ impl Commit {
     ) -> anyhow::Result<(FirstOffset, Duration)> {
         self.progress.enter(Stage::Receipt);
         let deadline = Instant::now() + self.setup.timeout;
-        let receipt_offset = self.send_receipt(receipt, offsets, deadline)?;
+        let writer = ReceiptWriter {
+            producer: &self.client,
+            topic: &self.setup.topic,
+        };
+        let receipt_offset = writer.send(receipt, offsets, deadline)?;
         self.progress.enter(Stage::Decision);
         let requested = Instant::now();
         self.client.commit_transaction(deadline - requested)?;
         let took = requested.elapsed();
         self.client.begin_transaction()?;
+        writer.set_paused(true);
         Ok((receipt_offset, took))
-    }
-
-    fn send_receipt(
-        &self,
-        receipt: &[u8],
-        offsets: &[FirstOffset],
-        deadline: Instant,
-    ) -> anyhow::Result<FirstOffset> {
-        let client = self.client.client();
-        let topic = &self.setup.topic;
-        // rdkafka's own `flush` would poll beside the poller, in steps of 100 ms.
-        let flush = || {
-            let left = (deadline - Instant::now()).as_millis() as i32;
-            // SAFETY: the client is alive.
-            unsafe { rd_kafka_flush(client.native_ptr(), left) }
-        };
-        let refused = |why: String| {
-            let why = client.fatal_error().map_or(why, |(_, reason)| reason);
-            anyhow!("topic {topic} did not take the receipt: {why}")
-        };
-        // Reported records leave the queue a moment later, and may have filled it.
-        flush();
-        let headers = OwnedHeaders::new().insert(Header {
-            key: HEADER,
-            value: Some(&to_header(offsets)),
-        });
-        // Without a key, so that a compacted topic refuses it.
-        let record = BaseRecord::<(), _, _>::with_opaque_to(topic, RECEIPT);
-        let record = record.partition(0).payload(receipt).headers(headers);
-        let sent = self.client.send(record);
-        sent.map_err(|(error, _)| refused(error.to_string()))?;
-        flush();
-        match self.client.context().take_receipt() {
-            Some((Outcome::Delivered, offset @ 0..)) => Ok(FirstOffset {
-                topic: topic.clone(),
-                partition: 0,
-                offset,
-            }),
-            Some((Outcome::Delivered, _)) => Err(refused("its offset is unknown".into())),
-            Some((Outcome::Failed(code), _)) => Err(refused(code_name(code))),
-            None => Err(refused("no answer within transaction.timeout.ms".into())),
-        }
     }
 
     fn check(&self, offsets: Vec<FirstOffset>, took: Duration) -> CommitOutcome {

@@ -21,7 +21,7 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::throttle;
+use super::{receipt_writer::QueuedReceipts, throttle};
 use crate::{
     core::{
         ledger::Seq,
@@ -126,7 +126,7 @@ pub struct Context {
     deliveries: Arc<Deliveries>,
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
-    receipt: Mutex<Option<(Outcome, i64)>>,
+    receipts: QueuedReceipts,
 }
 
 impl Context {
@@ -135,7 +135,7 @@ impl Context {
             source,
             deliveries,
             lent: Mutex::default(),
-            receipt: Mutex::default(),
+            receipts: QueuedReceipts::default(),
         }
     }
 
@@ -159,13 +159,8 @@ impl Context {
         }
     }
 
-    /// Returns the outcome and the offset of the last receipt, once.
-    pub fn take_receipt(&self) -> Option<(Outcome, i64)> {
-        self.receipt().take()
-    }
-
-    fn receipt(&self) -> MutexGuard<'_, Option<(Outcome, i64)>> {
-        self.receipt.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn receipts(&self) -> &QueuedReceipts {
+        &self.receipts
     }
 
     fn lent(&self) -> MutexGuard<'_, Vec<Bytes>> {
@@ -260,8 +255,7 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             }
         };
         if seq == RECEIPT {
-            *self.receipt() = Some((outcome, message.offset()));
-            return;
+            return self.receipts.on_report(outcome, message.offset());
         }
         if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
             self.take_back(value);

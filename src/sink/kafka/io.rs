@@ -215,11 +215,8 @@ impl SinkIo for KafkaIo {
         let started = started.await??;
         self.transactions = Some(transactions);
         self.open_transactions.watch(started.may_be_open, recipe);
-        let news = News::Started {
-            producer: Pool::new(vec![started.producer]),
-            chain: started.found.chain.clone(),
-            timeout,
-        };
+        let producer = Pool::new(vec![started.producer]);
+        let news = News::Started(producer, started.found.chain.clone(), timeout);
         Ok((Event::Transaction(Box::new(news)), started.found))
     }
 

@@ -24,7 +24,7 @@ use crate::{
 /// How long one question waits. It is short, so that metadata is fetched while a restarting broker leads nothing.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks until the check has a result, or the stream has ended. Calls `on_wait` before each pause.
+/// Asks until the check has a result, or the stream has ended. Calls `on_wait` after each answer that brings none.
 pub fn run(
     check: &mut CommitCheck,
     client: &Client<impl ClientContext>,
@@ -32,6 +32,8 @@ pub fn run(
     on_wait: impl Fn(&CommitCheck),
 ) -> CheckResult {
     loop {
+        // Also before the first question, which would otherwise overtake the markers.
+        thread::sleep(check.pause(Instant::now()));
         let asked_at = Instant::now();
         let answers = stable_offsets(client, check.pending());
         let pending = check.pending().iter().zip(&answers);
@@ -49,7 +51,6 @@ pub fn run(
             return CheckResult::Unanswered;
         }
         on_wait(check);
-        thread::sleep(check.pause(Instant::now()));
     }
 }
 

@@ -12,11 +12,13 @@ use tokio::{
     time::sleep,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 use super::{
     clients::{Recipe, discard},
     commit::{Commit, CommitProgress},
     producer::Producer,
+    receipt_writer::ReceiptWriter,
 };
 use crate::{
     core::sink::kafka::{
@@ -74,8 +76,14 @@ impl Setup {
     pub fn fence(&self, producer: &Producer, scan: &mut Scan) -> anyhow::Result<()> {
         self.init_transactions(producer)?;
         // Nothing tells which partitions an aborted transaction had, and any without a leader has missed the abort.
-        let leaderless = scan.leaderless()?;
-        self.leaderless().on_fence(leaderless);
+        match scan.leaderless() {
+            Ok(leaderless) => self.leaderless().on_fence(leaderless),
+            Err(error) if self.ended.is_cancelled() => return Err(error),
+            // The metadata of a large cluster may never arrive in time on a slow link, and it prevents no loss.
+            Err(error) => warn!(
+                "cannot list the partitions without a leader, whose aborted events could be repeated unannounced: {error:#}"
+            ),
+        }
         Ok(())
     }
 
@@ -154,6 +162,14 @@ impl Transactions {
     pub fn execute(&mut self, main: Option<&Pool<Producer>>, step: Step) {
         let event = |news| Event::Transaction(Box::new(news));
         match step {
+            Step::Begin(empty_receipt) => {
+                let main = main.expect("a producer that has failed begins nothing");
+                let writer = ReceiptWriter {
+                    producer: main.members()[0].client(),
+                    topic: &self.setup.topic,
+                };
+                return writer.add_partition(&empty_receipt);
+            }
             Step::Commit { receipt, offsets } => {
                 let main = main.expect("a producer that has failed commits nothing");
                 let commit = Commit {

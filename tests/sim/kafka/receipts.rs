@@ -12,6 +12,8 @@ use crate::dice::Dice;
 pub struct Receipt {
     pub bytes: Vec<u8>,
     pub header: Vec<u8>,
+    /// An empty receipt that is written just before it.
+    pub empty: Option<Vec<u8>>,
     /// Set for the first one after a doubt: its stream and its cluster.
     pub opens: Option<(Subject, usize)>,
 }
@@ -39,7 +41,15 @@ pub struct Receipts {
 }
 
 impl Receipts {
-    pub(super) fn append(&mut self, receipt: Receipt) {
+    pub(super) fn append(&mut self, mut receipt: Receipt) {
+        if let Some(bytes) = receipt.empty.take() {
+            self.append(Receipt {
+                bytes,
+                header: Vec::new(),
+                empty: None,
+                opens: None,
+            });
+        }
         self.is_in_transaction = true;
         self.log.push(Some(Stored {
             receipt,

@@ -42,6 +42,8 @@ pub struct Transactions {
     opens: Option<(Subject, usize)>,
     /// Of the transaction that is being committed.
     offsets: Vec<FirstOffset>,
+    /// It waits in the producer until the commit.
+    empty_receipt: Option<Vec<u8>>,
     /// With the times from which they go on.
     tasks: Vec<(Task, Duration)>,
 }
@@ -82,6 +84,7 @@ impl Transactions {
             epoch,
             opens,
             offsets: Vec::new(),
+            empty_receipt: None,
             tasks: Vec::new(),
         }
     }
@@ -89,11 +92,7 @@ impl Transactions {
     pub fn started(&self, outside: &Outside, chain: Chain) -> SinkEvent {
         let producer = self.producer(outside, Order::first(Source::Main));
         let timeout = outside.kafka.borrow().coordinator.timeout;
-        event(News::Started {
-            producer,
-            chain,
-            timeout,
-        })
+        event(News::Started(producer, chain, timeout))
     }
 
     fn producer(&self, outside: &Outside, order: Order) -> Pool<Handle> {
@@ -111,6 +110,7 @@ impl Transactions {
     }
 
     pub fn replace_producer(&mut self, order: Order, at: Duration) {
+        self.empty_receipt = None;
         self.tasks.push((Task::Fence(order), at));
     }
 
@@ -122,11 +122,13 @@ impl Transactions {
     ) {
         let clock = outside.clock;
         self.tasks.push(match step {
+            Step::Begin(empty) => return self.empty_receipt = Some(empty),
             Step::Commit { receipt, offsets } => {
                 let receipt = Receipt {
                     bytes: receipt,
                     header: to_header(&offsets),
                     opens: self.opens.take(),
+                    empty: self.empty_receipt.take(),
                 };
                 for first in offsets.iter().filter(|first| leaderless.take_abort(first)) {
                     outside.kafka.borrow_mut().warn_of_aborted(first);
@@ -194,7 +196,9 @@ impl Transactions {
                     self.offsets.push(FirstOffset {
                         topic: "receipts".into(),
                         partition: 0,
-                        offset: kafka.receipts.end_offset() - 1,
+                        offset: kafka.receipts.end_offset()
+                            - 1
+                            - i64::from(receipt.empty.is_some()),
                     });
                     (Task::Commit, clock)
                 }

@@ -64,6 +64,8 @@ const SPARED_FOR: Duration = Duration::from_millis(250);
 /// Work for the I/O half. It drops the results of a stream that has ended, and its new producers.
 #[derive(Debug)]
 pub enum Step {
+    /// A transaction has its first record. This receipt names nothing, and may be written before the real one.
+    Begin(Vec<u8>),
     /// Send this receipt with the offsets in its header, await its acknowledgement, commit, and check the commit.
     Commit {
         receipt: Vec<u8>,
@@ -74,13 +76,9 @@ pub enum Step {
 }
 
 pub enum News<P> {
-    /// A stream is about to begin with this producer, which has fenced all earlier ones.
-    Started {
-        producer: P,
-        chain: Chain,
-        /// The producer's `transaction.timeout.ms`.
-        timeout: Duration,
-    },
+    /// A stream is about to begin with this producer, which has fenced all earlier ones and has this
+    /// `transaction.timeout.ms`.
+    Started(P, Chain, Duration),
     /// [`Step::Commit`] is slow, and waits for this.
     Delayed(String),
     Committed(CommitOutcome),
@@ -121,6 +119,8 @@ pub struct Transactions {
     fences: FenceCounter,
     began: Instant,
     contents: TransactionContents,
+    /// [`Step::Begin`] is due.
+    is_new: bool,
     has_suspect: bool,
     /// A suspect of the present producer was refused.
     has_refusal: bool,
@@ -147,6 +147,7 @@ impl Transactions {
             fences: earlier.map(|it| it.fences).unwrap_or_default(),
             began: now,
             contents: TransactionContents::default(),
+            is_new: false,
             has_suspect: false,
             has_refusal: false,
             takes_suspects_from: now,
@@ -156,6 +157,7 @@ impl Transactions {
     }
 
     fn prepare_next(&mut self) {
+        self.is_new = false;
         self.has_suspect = false;
         self.state = if self.chain.needs_first() {
             State::Closed
@@ -184,6 +186,7 @@ impl Transactions {
         if self.state == State::Idle {
             self.state = State::Open;
             self.began = now;
+            self.is_new = true;
         }
         let partition = record.partition.expect("the sink chooses the partition");
         self.contents.add(lane, partition, record);
@@ -220,12 +223,11 @@ impl Transactions {
         self.is_sending() && self.has_timed_out(now)
     }
 
-    /// Returns the commit once it is due. Only for a producer that has not failed.
-    pub fn next_commit(
-        &mut self,
-        backlog: &impl Backlog,
-        reports: &mut Vec<Report>,
-    ) -> Option<Step> {
+    /// Returns the step that is due. Only for a producer that has not failed.
+    pub fn next_step(&mut self, backlog: &impl Backlog, reports: &mut Vec<Report>) -> Option<Step> {
+        if std::mem::take(&mut self.is_new) && self.contents.unacknowledged() > 0 {
+            return self.chain.empty().map(Step::Begin);
+        }
         let is_early = self.state == State::Closed && fault!(CommitUnacknowledged);
         if !self.is_sending() || (self.contents.unacknowledged() > 0 && !is_early) {
             return None;

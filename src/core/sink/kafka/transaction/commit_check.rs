@@ -45,7 +45,7 @@ pub const HIDDEN_FOR: Duration = Duration::from_millis(50);
 
 /// The pause between two questions is this fraction of the wait so far, within these bounds.
 const PAUSE_DIVISOR: u32 = 4;
-const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
+const PAUSE: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(250));
 
 /// What the brokers say of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,7 +34,7 @@ impl SizeLimit {
     /// Learns from a committed transaction of so many bytes. One that was not full shows nothing about larger ones.
     pub fn on_committed(&mut self, bytes: usize, took: Duration, timeout: Duration) {
         if took > timeout / SLOW_DIVISOR {
-            self.bytes = self.bytes.min(bytes / 2);
+            self.bytes = self.bytes.min(bytes) / 2;
         } else if took < timeout / QUICK_DIVISOR && self.is_reached(bytes) {
             self.bytes = bytes.saturating_mul(2);
         }
@@ -48,7 +48,7 @@ impl SizeLimit {
     /// Makes the next transaction smaller than one of so many bytes, which took too long.
     pub fn on_timed_out(&mut self, bytes: usize) {
         if !fault!(KeepSize) {
-            self.bytes = self.bytes.min(bytes / 4);
+            self.bytes = self.bytes.min(bytes) / 4;
         }
     }
 }
@@ -88,6 +88,13 @@ mod tests {
         send(&mut limit, 50e6, 20);
         let seconds = send(&mut limit, 150e3, 20);
         assert!(seconds[0] > 60.0 && seconds[1..].iter().all(|one| *one <= 15.0));
+    }
+
+    #[test]
+    fn a_record_that_is_too_slow_is_soon_sent_alone() {
+        let mut limit = SizeLimit::default();
+        (0..5).for_each(|_| limit.on_timed_out(50 << 20));
+        assert!(limit.is_reached(100));
     }
 
     #[test]
