@@ -37,7 +37,8 @@ pub(super) fn check(config: &Config, settings: &[Setting]) -> Result<(), Problem
         );
         return Err(Problem::new(format!("kafka.{table}.{name}"), why));
     }
-    if let Some(id) = &config.delivery.transactional_id {
+    let id = &config.delivery.transactional_id;
+    if !id.is_empty() {
         check_name(config, "delivery.transactional_id", id, "id")?;
     }
     check_topic(config)

@@ -119,8 +119,8 @@ impl Config {
     /// Returns the id by which each publisher of the slot fences the one before.
     pub fn transactional_id(&self, system_identifier: &str, database: &str) -> String {
         let default = format!("walpost.{system_identifier}.{{database}}.{{slot}}");
-        let chosen = self.delivery.transactional_id.as_ref();
-        self.fill_in(chosen.unwrap_or(&default), database)
+        let chosen = &self.delivery.transactional_id;
+        self.fill_in(if chosen.is_empty() { &default } else { chosen }, database)
     }
 
     fn fill_in(&self, template: &str, database: &str) -> String {
@@ -293,8 +293,8 @@ pub struct Delivery {
     pub guarantee: Guarantee,
     /// Where exactly-once delivery keeps its receipts. May have `{database}` and `{slot}`.
     pub receipts_topic: String,
-    /// With the same placeholders. `None`: an id with the server's system identifier.
-    pub transactional_id: Option<String>,
+    /// With the same placeholders. Empty: an id with the server's system identifier.
+    pub transactional_id: String,
     /// Rows read and not yet settled; at this many, reading pauses. At least 1.
     pub in_flight_rows: usize,
     /// Bytes of those rows; a larger row is sent alone. At least 1.
@@ -327,7 +327,7 @@ impl Default for Delivery {
         Delivery {
             guarantee: Guarantee::AtLeastOnce,
             receipts_topic: format!("{RECEIPTS_PREFIX}{{database}}.{{slot}}"),
-            transactional_id: None,
+            transactional_id: String::new(),
             in_flight_rows: 20_000,
             in_flight_bytes: 16 << 20,
             setup_retry_for: Duration::from_secs(300),

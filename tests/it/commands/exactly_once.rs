@@ -48,8 +48,7 @@ fn settings_that_break_the_mode_are_refused_only_with_it() {
     let scene = Scene::new();
     let (topic, long) = ("delivery.receipts_topic", "x".repeat(240) + "{slot}");
     let id = "delivery.transactional_id";
-    let cases: [(&str, Value, &str); 13] = [
-        (id, "".into(), "249"),
+    let cases: [(&str, Value, &str); 12] = [
         (id, "a b".into(), "249"),
         (id, "{system}".into(), "placeholders"),
         ("kafka.max_producers", 8.into(), "one producer"),
