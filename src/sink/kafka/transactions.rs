@@ -168,7 +168,7 @@ impl Transactions {
                     producer: main.members()[0].client(),
                     topic: &self.setup.topic,
                 };
-                return writer.add_partition(&empty_receipt);
+                writer.add_partition(&empty_receipt);
             }
             Step::Commit { receipt, offsets } => {
                 let main = main.expect("a producer that has failed commits nothing");
@@ -178,13 +178,15 @@ impl Transactions {
                     progress: self.progress.clone(),
                 };
                 self.tasks
-                    .spawn_blocking(move || event(News::Committed(commit.run(&receipt, offsets))))
+                    .spawn_blocking(move || event(News::Committed(commit.run(&receipt, offsets))));
             }
-            Step::Rest(time) => self.tasks.spawn(async move {
-                sleep(time).await;
-                event(News::Rested)
-            }),
-        };
+            Step::Rest(time) => {
+                self.tasks.spawn(async move {
+                    sleep(time).await;
+                    event(News::Rested)
+                });
+            }
+        }
     }
 
     /// Waits for the next result, or for ever if there are no transactions. Cancel-safe.

@@ -87,6 +87,7 @@ impl Kafka {
         for place in places() {
             let log = self.log(place);
             log.marker = log.has_records().then_some((end, clock));
+            self.was_silent &= self.log(place).marker != Some((End::Commit, clock));
         }
     }
 
@@ -173,6 +174,7 @@ impl Kafka {
     /// As `stable_offsets` in `src/sink/kafka/markers.rs`.
     pub fn stable_offset(&mut self, process: usize, first: &FirstOffset) -> StableOffset {
         if !self.is_reachable() {
+            self.was_silent = true;
             return StableOffset::Unknown;
         }
         let Some(place) = place_of(first) else {
@@ -190,6 +192,7 @@ impl Kafka {
             if !log.witnesses.contains(&process) {
                 log.witnesses.push(process);
             }
+            self.was_silent = true;
             return StableOffset::NoLeader;
         }
         // No publisher can find a dropped marker behind another open transaction without having seen the outage.
@@ -202,9 +205,10 @@ impl Kafka {
 
     /// Returns whether a check of the transaction that begins here may fail.
     pub fn may_be_open(&self, first: &FirstOffset) -> bool {
-        place_of(first).is_some_and(|(topic, partition)| {
-            self.topics[topic].logs[partition].lost_leader_at > first.offset
-        })
+        self.was_silent
+            || place_of(first).is_some_and(|(topic, partition)| {
+                self.topics[topic].logs[partition].lost_leader_at > first.offset
+            })
     }
 
     /// As `Scan::leaderless`.

@@ -11,7 +11,7 @@
 //! | is beyond our first offset | the marker is there | is done with this partition |
 //! | equals it | our transaction is open | waits, and then fails |
 //! | is before it | another producer's transaction hides ours | waits for [`HIDDEN_FOR`], and then succeeds |
-//! | is before it, and the partition has lacked a leader | the marker may have been dropped | waits, and then fails |
+//! | is before it, and the partition has lacked a leader or was long silent | the marker may have been dropped | waits, and then fails |
 //! | is unknown | nothing | waits, and then fails |
 //!
 //! # Invariant
@@ -147,6 +147,10 @@ impl CommitCheck {
             Some(worst) => self.wait_for(asked_at, worst)?,
             None => CheckResult::Arrived,
         };
+        // After so long a silence, nothing shows that the partitions have kept their leaders.
+        if result == CheckResult::Unanswered {
+            leaderless.after_commit.extend(self.pending.iter().cloned());
+        }
         if result == CheckResult::Arrived || fault!(ForgetLeaderless) {
             leaderless.after_commit.clear();
         }
@@ -266,6 +270,8 @@ mod tests {
         assert_eq!(run(&hidden, &mut leaderless), None);
         assert_eq!(run(&[(0, At(71))], &mut leaderless), Some(Arrived));
         assert_eq!(run(&hidden, &mut leaderless), Some(Arrived));
+        run(&[(0, Unknown), (30_000, Unknown)], &mut leaderless);
+        assert_eq!(run(&hidden, &mut leaderless), None);
     }
 
     #[test]
