@@ -108,9 +108,10 @@ impl ReceiptWriter<'_> {
 
     /// Holds back the partition's records, or lets them go with the next flush. Blocks.
     pub fn set_paused(&self, is_paused: bool) {
-        if std::mem::replace(&mut self.queued().is_paused, is_paused) == is_paused {
+        if self.queued().is_paused == is_paused {
             return;
         }
+        self.queued().is_paused = is_paused;
         let mut partition = TopicPartitionList::new();
         partition.add_partition(self.topic, 0);
         let call = if is_paused {

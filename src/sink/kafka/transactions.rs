@@ -122,7 +122,8 @@ impl Setup {
         // A client that is not connected looks for its coordinator only twice a second.
         let asked = producer.inquiry().ask(&self.topic, ANSWER_TIMEOUT);
         asked.context("no broker answers")?;
-        self.fence(&producer, &mut self.scan()?)?;
+        let mut scan = self.scan()?;
+        self.fence(&producer, &mut scan)?;
         Ok(Pool::new(vec![producer]))
     }
 }
