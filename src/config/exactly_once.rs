@@ -53,7 +53,7 @@ fn check_name(config: &Config, key: &str, template: &str, kind: &str) -> Result<
     }
     if !is_valid_topic(&name) {
         return refuse(&format!(
-            "the {kind}'s name has {TOPIC_NAMES}; {{database}} counts as {LONGEST_DATABASE}"
+            "{template:?} is no valid {kind}: a name has {TOPIC_NAMES}; {{database}} counts as {LONGEST_DATABASE}"
         ));
     }
     let has_others = config.postgres.shard.is_some() || !config.postgres.group.is_empty();

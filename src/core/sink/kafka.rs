@@ -570,8 +570,8 @@ impl<P: Enqueue> KafkaSink<P> {
                 }
             }
             (News::Committed(CommitOutcome::Failed(reason)), Some(transactions)) => {
-                transactions.on_failed(now, self.producers.main_fatal().as_ref());
-                transactions.on_broken(&reason);
+                let cause = transactions.on_failed(now, self.producers.main_fatal().as_ref());
+                transactions.on_broken(cause.unwrap_or(&reason));
                 self.producers.abandon_main();
             }
             (News::Committed(CommitOutcome::Unchecked(reason)), Some(transactions)) => {
@@ -687,12 +687,12 @@ impl<P: Enqueue> KafkaSink<P> {
             return;
         };
         let fatal = old.fatal();
-        if let Some(transactions) = &mut self.transactions {
-            transactions.on_failed(now, fatal.as_ref());
-        }
+        let transactions = self.transactions.as_mut();
+        let cause = transactions.and_then(|it| it.on_failed(now, fatal.as_ref()));
         // A record's failure may have ended it before its own error was reported.
         if let Some(Fatal { reason, .. }) = fatal.filter(|fatal| !fatal.by_record) {
-            self.health.on_trouble(now, Trouble::ProducerEnded, &reason);
+            let reason = cause.unwrap_or(&reason);
+            self.health.on_trouble(now, Trouble::ProducerEnded, reason);
         }
         self.counters.restarts += u64::from(!self.producers.is_retiring());
         self.commands.push(Command::EndProducer(Source::Main, old));

@@ -49,7 +49,7 @@ fn settings_that_break_the_mode_are_refused_only_with_it() {
     let (topic, long) = ("delivery.receipts_topic", "x".repeat(240) + "{slot}");
     let id = "delivery.transactional_id";
     let cases: [(&str, Value, &str); 12] = [
-        (id, "a b".into(), "249"),
+        (id, "shop\r".into(), r#""shop\r" is no valid id"#),
         (id, "{system}".into(), "placeholders"),
         ("kafka.max_producers", 8.into(), "one producer"),
         ("kafka.properties.retry.backoff.ms", 5.into(), "pause"),

@@ -61,6 +61,10 @@ const PROBING_FOR: Duration = Duration::from_millis(250);
 /// of all topics, so a run of them would let none through.
 const SPARED_FOR: Duration = Duration::from_millis(250);
 
+const TIMED_OUT: &str = "a transaction took longer than transaction.timeout.ms";
+const SHARED_ID: &str = "another publisher uses the same transactional id, and fences this one again and again: \
+    give each its own `delivery.transactional_id`";
+
 /// Work for the I/O half. It drops the results of a stream that has ended, and its new producers.
 #[derive(Debug)]
 pub enum Step {
@@ -268,7 +272,8 @@ impl Transactions {
     }
 
     /// Learns from a producer that has ended before its transaction was decided. `fatal`: its own error, if it has one.
-    pub fn on_failed(&mut self, now: Instant, fatal: Option<&Fatal>) {
+    /// Returns the cause, if that error would hide it.
+    pub fn on_failed(&mut self, now: Instant, fatal: Option<&Fatal>) -> Option<&'static str> {
         self.size_limit.restart();
         // The coordinator ends a transaction that has timed out by fencing its producer.
         if self.has_timed_out(now) {
@@ -279,18 +284,19 @@ impl Transactions {
                 "it has a single record, so raise that property if the brokers are only slow"
             };
             warn!(
+                timeout_ms = self.timeout.as_millis(),
                 records = self.contents.records(),
                 unacknowledged = self.contents.unacknowledged(),
                 bytes = self.contents.bytes(),
-                "a transaction took longer than transaction.timeout.ms ({} ms); {next}",
-                self.timeout.as_millis()
+                "{TIMED_OUT}; {next}"
             );
-        } else if fatal.is_some_and(|fatal| fatal.is_fenced) && self.fences.count(now) {
-            warn!(
-                "another publisher uses the same transactional id, and fences this one again and again. A copy of the \
-                 database server has the id of its original: give the copy its own `delivery.transactional_id`"
-            );
+            return Some(TIMED_OUT);
         }
+        let is_repeated = fatal?.is_fenced && self.fences.count(now);
+        if is_repeated && self.fences.take_warning(now) {
+            warn!("{SHARED_ID}. A copy of a database server has the default id of its original");
+        }
+        is_repeated.then_some(SHARED_ID)
     }
 
     pub fn on_rested(&mut self) {

@@ -20,14 +20,22 @@ pub struct FenceCounter {
 }
 
 impl FenceCounter {
-    /// Counts a fence of our producer. Returns whether a warning is due.
+    /// Counts a fence of our producer. Returns whether it is one of several in a row.
     pub fn count(&mut self, now: Instant) -> bool {
-        let is_within = |at: Option<Instant>, time| at.is_some_and(|at| now < at + time);
-        if !is_within(self.last_at.replace(now), WITHIN) {
+        if self
+            .last_at
+            .replace(now)
+            .is_none_or(|at| now >= at + WITHIN)
+        {
             self.count = 0;
         }
         self.count = self.count.saturating_add(1);
-        let is_due = self.count >= REPEATED && !is_within(self.warned_at, WARN_AGAIN);
+        self.count >= REPEATED
+    }
+
+    /// Returns whether a warning is due, and assumes that it is given.
+    pub fn take_warning(&mut self, now: Instant) -> bool {
+        let is_due = self.warned_at.is_none_or(|at| now >= at + WARN_AGAIN);
         if is_due {
             self.warned_at = Some(now);
         }
@@ -44,7 +52,10 @@ mod tests {
         let start = Instant::now();
         let mut fences = FenceCounter::default();
         let mut seconds = vec![0, 700, 1400, 1405, 1410, 1415, 2000, 2010];
-        seconds.retain(|second| fences.count(start + Duration::from_secs(*second)));
+        seconds.retain(|second| {
+            let now = start + Duration::from_secs(*second);
+            fences.count(now) && fences.take_warning(now)
+        });
         assert_eq!(seconds, [1410, 2010]);
     }
 }
