@@ -13,9 +13,12 @@ from .connect import Connect
 from .mode import EXACTLY_ONCE, Stream, verify
 
 PEER = "debezium-tuned"
-# The peer is warm once two runs in a row have not beaten its best median by this share. It gets at most so many runs.
+# The peer is warm once so many runs in a row have lowered neither of these figures by this share. Its median can rest for
+# several runs while the JVM still compiles, which only its CPU shows.
+WARM_FIGURES = ["p50, ms", "its CPU, µs/event"]
+WARM_RUNS = 3
 WARM_WITHIN = 0.03
-MOST_WARM_UPS = 20
+MOST_WARM_UPS = 30
 
 
 @contextmanager
@@ -75,13 +78,17 @@ def warm(bench: Any, connect: Connect) -> None:
     commits = 2 * bench.options.warm_up
     with publishing(bench, connect, PEER, commits):
         headline.commit(bench, commits, headline.WARM_UP_RATE)
-    medians: list[float] = []
-    while len(medians) < 3 or min(medians[-2:]) < min(medians[:-2]) * (1 - WARM_WITHIN):
-        if len(medians) == MOST_WARM_UPS:
-            raise SystemExit(f"bench: Debezium's median still falls after {MOST_WARM_UPS} runs")
-        figures = measure(bench, connect, PEER)
-        medians.append(figures["p50, ms"])
-        bench.say(f"  {PEER}, warm-up {len(medians)}: {pairs.describe(figures)}")
+    runs: list[pairs.Figures] = []
+
+    def improves(figure: str) -> bool:
+        values = [run[figure] for run in runs]
+        return len(values) <= WARM_RUNS or min(values[-WARM_RUNS:]) < min(values[:-WARM_RUNS]) * (1 - WARM_WITHIN)
+
+    while any(improves(figure) for figure in WARM_FIGURES):
+        if len(runs) == MOST_WARM_UPS:
+            raise SystemExit(f"bench: Debezium still improves after {MOST_WARM_UPS} runs")
+        runs.append(measure(bench, connect, PEER))
+        bench.say(f"  {PEER}, warm-up {len(runs)}: {pairs.describe(runs[-1])}")
 
 
 def compare(bench: Any) -> pairs.Runs:

@@ -178,7 +178,7 @@ impl Kafka {
             return StableOffset::Unknown;
         }
         let Some(place) = place_of(first) else {
-            return StableOffset::At(self.receipts.stable_offset());
+            return self.receipts.answer();
         };
         let topic = &self.topics[place.0];
         let is_denied = topic.state == TopicState::Denied && place.0 != HIDES_RIGHTS;

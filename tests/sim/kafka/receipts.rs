@@ -1,7 +1,10 @@
 //! The receipts' topic. Beside each record it keeps what the verdict needs to know whether a doubt has a cause.
 
 use walpost::{
-    core::receipt::{Doubt, Search, Subject},
+    core::{
+        receipt::{Doubt, Search, Subject},
+        sink::kafka::transaction::commit_check::StableOffset,
+    },
     fault,
 };
 
@@ -35,6 +38,8 @@ pub struct Receipts {
     pub cluster: usize,
     /// The partition has no leader at its next marker.
     pub drops_marker: bool,
+    /// It still has none when it is next asked.
+    lacks_leader: bool,
     is_in_transaction: bool,
     /// What was decided for the receipts that are open for that reason.
     dropped: Option<End>,
@@ -63,7 +68,8 @@ impl Receipts {
             return;
         }
         self.dropped = Some(end);
-        if !std::mem::take(&mut self.drops_marker) {
+        self.lacks_leader = std::mem::take(&mut self.drops_marker);
+        if !self.lacks_leader {
             self.repair();
         }
     }
@@ -83,7 +89,14 @@ impl Receipts {
         self.log.len() as i64
     }
 
-    pub fn stable_offset(&self) -> i64 {
+    pub(super) fn answer(&mut self) -> StableOffset {
+        if std::mem::take(&mut self.lacks_leader) {
+            return StableOffset::NoLeader;
+        }
+        StableOffset::At(self.stable_offset())
+    }
+
+    fn stable_offset(&self) -> i64 {
         let open = self.log.iter().rev().take_while(|it| it.is_some());
         self.end_offset() - open.count() as i64
     }
