@@ -12,7 +12,7 @@ from .mode import AT_LEAST_ONCE, EXACTLY_ONCE, RECEIPTS_READ, Stream
 
 # In bytes a second. That link takes longer than Kafka's default timeout of a transaction for so many rows.
 SLOW_LINK = 150_000
-SLOW_LINK_ROWS = 20_000
+SLOW_LINK_ROWS = 40_000
 TRANSACTION_LOG = "__transaction_state"
 # As transaction.state.log.num.partitions in scripts/kafka/server.properties.
 TRANSACTION_LOG_PARTITIONS = 4

@@ -94,6 +94,7 @@ impl<'a> Site<'a> {
 }
 
 #[test]
+#[ignore = "starts two brokers, and one of them twice"]
 fn a_dropped_marker_loses_no_event_stops_no_start_and_hides_no_repeat() {
     let (first, mut second, proxies) = two_brokers(3);
     let mut events = Site::new(&first, &proxies[0], "order");

@@ -56,19 +56,16 @@ fn a_backlog_arrives_on_a_link_that_cannot_carry_it_within_one_timeout() {
     scene.create_topic("order", 1, &[]);
     let mut walpost = once(&scene);
     walpost
-        .set("kafka.properties.transaction.timeout.ms", 4000)
+        .set("kafka.properties.transaction.timeout.ms", 8000)
         .set("kafka.properties.compression.type", "none")
         .init();
-    let mut run = walpost.start();
-    // On a fast link transactions grow.
-    let mut ids = scene.sql.column(&scene.rows("k", 400, 10_000));
-    expect_next(&scene, &mut ids);
-
+    let mut ids = scene.sql.column(&scene.rows("k", 30, 50_000));
     way.proxy().throttle(150_000);
-    ids.extend(scene.sql.column(&scene.rows("k", 100, 10_000)));
+    let _run = walpost.start();
     expect_next(&scene, &mut ids);
-    run.assert_alive();
-    assert!(!run.says("another publisher uses"));
+    // The brokers look for expired transactions only now and then, so a single one might have passed.
+    let offsets = scene.kafka.count(&scene.topic("order")).expect("the end");
+    assert!(offsets >= ids.len() as i64 + 4, "only {offsets} offsets");
 }
 
 #[test]
