@@ -10,7 +10,7 @@ from proxy import Proxy
 
 from .mode import AT_LEAST_ONCE, EXACTLY_ONCE, RECEIPTS_READ, Stream
 
-# In bytes a second. That link takes longer than Kafka's default timeout of a transaction for so many rows.
+# In bytes a second. That link takes longer than Kafka's default timeout of a transaction for these rows.
 SLOW_LINK = 150_000
 SLOW_LINK_ROWS = 40_000
 TRANSACTION_LOG = "__transaction_state"
@@ -27,7 +27,7 @@ def replicate_transaction_log(kafka: Any) -> None:
 
 
 def load(bench: Any, rows: int, builds: dict[str, str], runs: int) -> tuple[dict[str, list[Stream]], str]:
-    """Returns streams for so many runs of each build with exactly-once, and of ours without. They share a backlog, which ends at the LSN."""
+    """Returns a stream for each run of each build with exactly-once, and of ours without. They share a backlog, which ends at the LSN."""
     bench.postgres.fresh()
     streams = {name: [Stream(bench, EXACTLY_ONCE, binary) for _ in range(runs)] for name, binary in builds.items()}
     for of_build in streams.values():

@@ -13,7 +13,7 @@ from .connect import Connect
 from .mode import EXACTLY_ONCE, Stream, verify
 
 PEER = "debezium-tuned"
-# The peer is warm once so many runs in a row have lowered neither of these figures by this share. Its median can rest for
+# The peer is warm once WARM_RUNS runs in a row have lowered neither of these figures by this share. Its median can rest for
 # several runs while the JVM still compiles, which only its CPU shows.
 WARM_FIGURES = ["p50, ms", "its CPU, µs/event"]
 WARM_RUNS = 3

@@ -3,7 +3,7 @@
 //! librdkafka adds a partition to a transaction 1 ms after its first record is queued, and sends the record only after
 //! the coordinator's answer. For a receipt that would be a quarter of the transaction's time. So the partition is paused
 //! between commits, and an empty receipt is queued together with the first event. That adds the partition early, and still
-//! writes nothing to it before all events are acknowledged.
+//! writes nothing to it before all events are acknowledged. No promise depends on the pause: an empty receipt names nothing.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

@@ -16,7 +16,7 @@ use crate::core::{
 pub struct TransactionContents {
     records: usize,
     record_bytes: usize,
-    /// At most so many bytes of the receipt name these records and their partitions.
+    /// An upper bound for the bytes with which the receipt names these records and their partitions.
     receipt_bytes: usize,
     acknowledged: Vec<Seq>,
     /// Each offset is the lowest one that was acknowledged so far.
@@ -36,7 +36,7 @@ impl TransactionContents {
         self.records - self.acknowledged.len()
     }
 
-    /// Returns whether any further record could be named in a receipt with so much room.
+    /// Returns whether any further record could be named in a receipt that has `room` bytes for that.
     pub fn fits_another(&self, room: usize) -> bool {
         self.receipt_bytes + RUN_BYTES + MAX_ENTRY_BYTES <= room
     }

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-/// So many fences are a pattern, if none follows the last by more than this time.
+/// The number of fences that is a pattern, and the longest time between two of them.
 const REPEATED: u32 = 3;
 const WITHIN: Duration = Duration::from_secs(600);
 

@@ -31,7 +31,7 @@ impl SizeLimit {
         bytes >= self.bytes
     }
 
-    /// Learns from a committed transaction of so many bytes. One that was not full shows nothing about larger ones.
+    /// Learns from a committed transaction of this size. One that was not full shows nothing about larger ones.
     pub fn on_committed(&mut self, bytes: usize, took: Duration, timeout: Duration) {
         if took > timeout / SLOW_DIVISOR {
             self.bytes = self.bytes.min(bytes) / 2;
@@ -45,7 +45,7 @@ impl SizeLimit {
         self.bytes = self.bytes.min(FIRST_BYTES);
     }
 
-    /// Makes the next transaction smaller than one of so many bytes, which took too long.
+    /// Makes the next transaction smaller than one of this size, which took too long.
     pub fn on_timed_out(&mut self, bytes: usize) {
         if !fault!(KeepSize) {
             self.bytes = self.bytes.min(bytes) / 4;
