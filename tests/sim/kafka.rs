@@ -178,8 +178,8 @@ pub struct Kafka {
     pub outage: Outage,
     /// Set for a slow link: the time from which it carries the next request.
     pub link_is_free_at: Option<Duration>,
-    /// A check has had no answer since the last commit of events.
-    was_silent: bool,
+    /// The publishers whose checks have met an outage since a commit last passed one.
+    saw_silence: BTreeSet<usize>,
     pub coordinator: Coordinator,
     pub receipts: Receipts,
     pub once: Promise,
@@ -291,7 +291,7 @@ impl Kafka {
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
             link_is_free_at: None,
-            was_silent: false,
+            saw_silence: BTreeSet::new(),
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
             once: Promise::default(),

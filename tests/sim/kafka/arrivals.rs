@@ -97,12 +97,10 @@ impl Kafka {
     /// A commit also shows a record whose own marker was dropped. Its event may be sent again, or was.
     pub(super) fn reveal_left(&mut self, mut sent: Sent, partition: usize, was_committed: bool) {
         self.tell(|| format!("reveals event {} of an earlier transaction", sent.event));
-        let is_timely = |earlier: &Arrival| earlier.event == sent.event && !earlier.is_late;
-        let is_late = !was_committed || self.arrivals.iter().any(is_timely);
         // It was sent before its repeat could fail, and be ignored.
         self.requested_again.insert(sent.event);
         sent.term = self.term;
-        self.append(&sent, partition, is_late);
+        self.append(&sent, partition, !was_committed);
         self.once.doubted.insert(sent.event);
     }
 

@@ -87,7 +87,6 @@ impl Kafka {
         for place in places() {
             let log = self.log(place);
             log.marker = log.has_records().then_some((end, clock));
-            self.was_silent &= self.log(place).marker != Some((End::Commit, clock));
         }
     }
 
@@ -174,7 +173,7 @@ impl Kafka {
     /// As `stable_offsets` in `src/sink/kafka/markers.rs`.
     pub fn stable_offset(&mut self, process: usize, first: &FirstOffset) -> StableOffset {
         if !self.is_reachable() {
-            self.was_silent = true;
+            self.saw_silence.insert(process);
             return StableOffset::Unknown;
         }
         let Some(place) = place_of(first) else {
@@ -192,7 +191,7 @@ impl Kafka {
             if !log.witnesses.contains(&process) {
                 log.witnesses.push(process);
             }
-            self.was_silent = true;
+            self.saw_silence.insert(process);
             return StableOffset::NoLeader;
         }
         // No publisher can find a dropped marker behind another open transaction without having seen the outage.
@@ -203,9 +202,14 @@ impl Kafka {
         StableOffset::At(self.log(place).stable_offset())
     }
 
-    /// Returns whether a check of the transaction that begins here may fail.
-    pub fn may_be_open(&self, first: &FirstOffset) -> bool {
-        self.was_silent
+    /// A commit has passed the check of this publisher.
+    pub fn on_arrived(&mut self, process: usize) {
+        self.saw_silence.remove(&process);
+    }
+
+    /// Returns whether a publisher's check of the transaction that begins here may fail.
+    pub fn may_be_open(&self, process: usize, first: &FirstOffset) -> bool {
+        self.saw_silence.contains(&process)
             || place_of(first).is_some_and(|(topic, partition)| {
                 self.topics[topic].logs[partition].lost_leader_at > first.offset
             })
@@ -225,6 +229,7 @@ impl Kafka {
 
     /// A process takes what it has seen with it.
     pub(super) fn forget_witness(&mut self, process: usize) {
+        self.saw_silence.remove(&process);
         for place in places() {
             let log = self.log(place);
             log.witnesses.retain(|witness| *witness != process);

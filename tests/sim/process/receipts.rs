@@ -94,7 +94,7 @@ impl Process {
         };
         let kafka = outside.kafka.borrow();
         let mut newest = search.newest_offsets().iter();
-        let may_be_open = newest.any(|first| kafka.may_be_open(first));
+        let may_be_open = newest.any(|first| kafka.may_be_open(self.number, first));
         let found = search.finish();
         let has_cause = found.doubt.is_none_or(|doubt| match doubt {
             Doubt::Unmarked => may_be_open,

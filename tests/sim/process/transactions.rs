@@ -74,6 +74,9 @@ pub(super) fn ask_offsets(
     if let Some(result) = result {
         kafka.tell(|| format!("answers {answers:?} to publisher {process}: {result:?}"));
     }
+    if result == Some(CheckResult::Arrived) {
+        kafka.on_arrived(process);
+    }
     result.ok_or_else(|| kafka.clock + check.pause(now))
 }
 

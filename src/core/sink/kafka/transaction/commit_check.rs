@@ -76,13 +76,17 @@ enum Obstacle {
     NoLeader,
 }
 
-/// The partitions that had no leader when they were due a marker. It outlives each stream.
+/// The partitions that had no leader when they were due a marker, by topic and number. It outlives each stream.
 #[derive(Default)]
 pub struct LeaderlessPartitions {
-    /// Since the commit that is not checked yet.
-    after_commit: BTreeSet<FirstOffset>,
-    /// When a new producer aborted the open transaction, by topic and partition.
+    /// Since a commit last passed its check. Another publisher may have committed meanwhile, during the same outage.
+    after_commit: BTreeSet<(String, i32)>,
+    /// When a new producer aborted the open transaction.
     at_abort: BTreeSet<(String, i32)>,
+}
+
+fn partition_of(first: &FirstOffset) -> (String, i32) {
+    (first.topic.clone(), first.partition)
 }
 
 impl LeaderlessPartitions {
@@ -94,9 +98,7 @@ impl LeaderlessPartitions {
     /// Returns, once, whether a commit in this partition may also reveal records that were aborted.
     pub fn take_abort(&mut self, first: &FirstOffset) -> bool {
         !self.at_abort.is_empty()
-            && self
-                .at_abort
-                .remove(&(first.topic.clone(), first.partition))
+            && self.at_abort.remove(&partition_of(first))
             && !fault!(HideRevealed)
     }
 }
@@ -149,7 +151,9 @@ impl CommitCheck {
         };
         // After so long a silence, nothing shows that the partitions have kept their leaders.
         if result == CheckResult::Unanswered {
-            leaderless.after_commit.extend(self.pending.iter().cloned());
+            leaderless
+                .after_commit
+                .extend(self.pending.iter().map(partition_of));
         }
         if result == CheckResult::Arrived || fault!(ForgetLeaderless) {
             leaderless.after_commit.clear();
@@ -190,19 +194,23 @@ impl CommitCheck {
 fn judge(
     first: &FirstOffset,
     answer: StableOffset,
-    leaderless: &mut BTreeSet<FirstOffset>,
+    leaderless: &mut BTreeSet<(String, i32)>,
 ) -> Option<Obstacle> {
     Some(match answer {
         StableOffset::At(stable) if stable > first.offset => return None,
         StableOffset::At(_) if fault!(TrustCommit) => return None,
         StableOffset::At(stable) if stable == first.offset => Obstacle::Open,
-        StableOffset::At(_) if leaderless.contains(first) && !fault!(TrustHidden) => Obstacle::Open,
+        StableOffset::At(_)
+            if leaderless.contains(&partition_of(first)) && !fault!(TrustHidden) =>
+        {
+            Obstacle::Open
+        }
         StableOffset::At(_) if fault!(WaitForOthers) => Obstacle::Open,
         StableOffset::At(_) => Obstacle::Hidden,
         StableOffset::Gone => return None,
         StableOffset::NoLeader | StableOffset::Unknown if fault!(TrustSilence) => return None,
         StableOffset::NoLeader => {
-            leaderless.insert(first.clone());
+            leaderless.insert(partition_of(first));
             Obstacle::NoLeader
         }
         StableOffset::Unknown => Obstacle::NoAnswer,
@@ -272,6 +280,20 @@ mod tests {
         assert_eq!(run(&hidden, &mut leaderless), Some(Arrived));
         run(&[(0, Unknown), (30_000, Unknown)], &mut leaderless);
         assert_eq!(run(&hidden, &mut leaderless), None);
+    }
+
+    #[test]
+    fn a_missing_leader_also_counts_for_a_later_commit_to_the_partition() {
+        let mut leaderless = LeaderlessPartitions::default();
+        assert_eq!(run(&[(0, NoLeader)], &mut leaderless), None);
+        let later = FirstOffset {
+            offset: 75,
+            ..first(0)
+        };
+        let (mut check, start) = (CommitCheck::new(vec![later], PATIENCE), Instant::now());
+        let mut ask = |after| check.on_answers(start + after, &[At(70)], &mut leaderless);
+        let results = [Duration::ZERO, HIDDEN_FOR, PATIENCE].map(&mut ask);
+        assert_eq!(results, [None, None, Some(Open)]);
     }
 
     #[test]
