@@ -54,9 +54,16 @@ pub async fn init(
         names_shard,
         force: flags.force,
     };
-    let setup = Setup::open(names, conninfo, flags.timeout, "walpost init", out.say())
-        .await
-        .inspect_err(|error| out.print_steps(error))?;
+    let setup = Setup::open(
+        config,
+        names,
+        conninfo,
+        flags.timeout,
+        "walpost init",
+        out.say(),
+    )
+    .await
+    .inspect_err(|error| out.print_steps(error))?;
     let mut report = slot::init(&setup, config, &options)
         .await
         .inspect_err(|error| out.print_steps(error))?;

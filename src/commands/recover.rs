@@ -32,9 +32,16 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
         dry_run: flags.dry_run,
         force: flags.force,
     };
-    let setup = Setup::open(names, conninfo, flags.timeout, "walpost recover", out.say())
-        .await
-        .inspect_err(|error| out.print_steps(error))?;
+    let setup = Setup::open(
+        config,
+        names,
+        conninfo,
+        flags.timeout,
+        "walpost recover",
+        out.say(),
+    )
+    .await
+    .inspect_err(|error| out.print_steps(error))?;
     let done = slot::recover(&setup, config, options)
         .await
         .inspect_err(|error| out.print_steps(error))?;

@@ -720,6 +720,11 @@ impl DeadLetters {
                 continue;
             };
             self.on_settled(&row, pending.key.as_ref(), write);
+            if let (Write::Resolve { id }, Some(letter)) = (write, &row.letter)
+                && letter.resend
+            {
+                self.schedule.track(cx.now, *id);
+            }
             if let Some(noted) = noted.filter(|_| self.settings.copies) {
                 let copy = Copy::of_write(cx.mapper, write, &row, noted);
                 handled.copies.extend(copy);

@@ -4,5 +4,6 @@
 pub(crate) mod of_event;
 pub(crate) mod operator;
 pub(crate) mod operator_session;
+pub(crate) mod replaced_table;
 pub mod store;
 pub(crate) mod writer;

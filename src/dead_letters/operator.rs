@@ -24,7 +24,7 @@ pub use count::{
     Counted, LetterOrder, Sizes, count, holding, ignored_events, letter_order, open, open_of, sizes,
 };
 pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
-pub use fate::{Fared, fared, held_behind, is_read, resends};
+pub use fate::{Fared, Resend, fared, held_behind, in_event_order, is_read, resends};
 pub use reach::{NEEDS_DECISION, Reach, replay_risk};
 pub use review::{AuditEntry, Summary, audit_log, summaries};
 pub use select::{

@@ -69,6 +69,11 @@ const COLUMNS: &str = "d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::t
 const SIZE: &str = "(coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)
     + coalesce(pg_catalog.length(headers::text), 0) + coalesce(pg_catalog.length(raw::text), 0))::bigint";
 
+/// Dead letter `d` gives way to its resend. After that has failed, only a held one goes on waiting: nobody has asked for it.
+const AWAITS_RESEND: &str = "EXISTS (SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id OFFSET 0) r
+    WHERE d.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > d.id AND r.slot = d.slot AND r.outbox IN (d.outbox, '')
+      AND (r.status IN ('pending', 'replaying', 'held') OR r.status = 'dead' AND d.status = 'held'))";
+
 /// Which commits wait for a synchronous standby: those that let the slot pass a row. Any other one would
 /// only stand still with the standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

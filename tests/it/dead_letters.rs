@@ -12,6 +12,7 @@ mod races;
 mod rejected;
 mod released;
 mod remapped;
+mod resends;
 mod servers;
 mod states;
 mod unwritten;

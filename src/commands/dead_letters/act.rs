@@ -1,22 +1,17 @@
-//! `walpost dead-letters replay`, `ignore` and `resend`.
+//! `walpost dead-letters replay` and `ignore`.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     io::{self, IsTerminal as _},
 };
 
-use super::{
-    Operator,
-    choose::{choose_letters, no_letter},
-    fates::report_fates,
-    report::Report,
-};
+use super::{Operator, choose::choose_letters, fates::report_fates, report::Report};
 use crate::{
     base::{
         command_line::{shell_word, walpost},
         error::Exit,
     },
-    cli::dead_letters::{Ignore, Replay, Resend},
+    cli::dead_letters::{Ignore, Replay},
     commands::{
         output::{Out, agreed},
         progress::Progress,
@@ -25,12 +20,11 @@ use crate::{
     consume::{core::VersionGaps, subscription::Subscription},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
-        Acted, BatchVerb, Batches, Book, Candidate, Outcome, Reach, Refusal, Verb, act,
-        count_undecided, held_behind, one, resend_from_table, resends,
+        Acted, BatchVerb, Batches, Book, Candidate, Outcome, Reach, Refusal, Resend,
+        count_undecided, held_behind, resends,
     },
     os::terminal::quantity,
     stop,
-    tools::audit::resend_refusal,
 };
 
 /// Ids in an advised command, at most.
@@ -65,8 +59,7 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
             _ => replayed.push(letter.id),
         }
     }
-    report_fates(operator, replayed.clone(), &behind, &mut report).await?;
-    advise_closing(operator, &replayed).await?;
+    report_fates(operator, replayed, &behind, &mut report).await?;
     report.end()
 }
 
@@ -126,10 +119,13 @@ pub(super) async fn ignore(
     let is_any_ignored = results
         .iter()
         .any(|it| matches!(it.outcome, Outcome::Done { .. }));
+    let resends = resends(&operator.client, &operator.book, &ids).await;
+    let resends = resends.map_err(|error| operator.trouble(error))?;
+    let resent: HashSet<_> = resends.iter().map(|resend| resend.original).collect();
     let mut never_failed = Vec::new();
     for acted in results.into_iter().rev() {
         match acted.outcome {
-            Outcome::Done { id, status } if acted.has_never_failed => {
+            Outcome::Done { id, status } if acted.has_never_failed && !resent.contains(&id) => {
                 never_failed.push(id);
                 report.add(id, status, "ignored; it never failed")?;
             }
@@ -143,7 +139,7 @@ pub(super) async fn ignore(
     if !never_failed.is_empty() {
         out.print_line(&advise_undo(&operator.book, &never_failed))?;
     }
-    warn_of_open_resends(operator, &ids).await?;
+    warn_of_open_resends(&resends);
     if is_any_ignored && holds_gaps(config, &operator.book) {
         out.print_line(
             "an ignored version does not count as applied, so its key still waits for it (version_gap). \
@@ -200,99 +196,14 @@ fn holds_gaps(config: &Config, book: &Book) -> bool {
     consumer.is_some_and(|it| it.settings.version_gaps != VersionGaps::Allow)
 }
 
-pub(super) async fn resend(
-    operator: &Operator,
-    config: &Config,
-    options: &Resend,
-) -> anyhow::Result<Exit> {
-    let mut report = Report::new(options.json);
-    let mut created = Vec::new();
-    if options.from_table {
-        let set = resend_from_table(&operator.client).await;
-        set.map_err(|error| operator.trouble(error))?;
-    }
-    let resend = async |event_id: &str, outbox: &str, id, report: &mut Report| {
-        if !options.force
-            && let Some(why) = resend_refusal(config, &operator.info, event_id, outbox).await
-        {
-            report.refused(id, why);
-            return Ok(None);
-        }
-        request(operator, Verb::Resend { event_id, outbox }, id, report).await
-    };
-    for &id in &options.ids {
-        let found = one(&operator.client, &operator.book, id, false).await;
-        let Some(found) = found.map_err(|error| operator.trouble(error))? else {
-            report.refused(Some(id), no_letter(operator, id));
-            continue;
-        };
-        let Some(event_id) = &found.letter.event_id else {
-            let error = format!("dead letter {id} cannot be resent: its event has no id");
-            report.refused(Some(id), error);
-            continue;
-        };
-        let copy = resend(event_id, &found.letter.outbox, Some(id), &mut report).await?;
-        created.extend(copy);
-    }
-    if let Some(event_id) = &options.event_id {
-        let outbox = options.table.as_deref().unwrap_or_default();
-        created.extend(resend(event_id, outbox, None, &mut report).await?);
-    }
-    report_fates(operator, created.clone(), &HashMap::new(), &mut report).await?;
-    advise_closing(operator, &created).await?;
-    report.end()
-}
-
-/// Names the dead letters that still hold their keys after these requests, unless a request has failed.
-async fn advise_closing(operator: &Operator, requests: &[i64]) -> anyhow::Result<()> {
-    let found = resends(&operator.client, &operator.book, requests).await;
-    for resend in found.map_err(|error| operator.trouble(error))? {
-        let has_failed = matches!(resend.request_status, Status::Dead | Status::Ignored);
-        if has_failed
-            || !resend.original_status.allows(Change::Replay)
-            || !requests.contains(&resend.request)
-        {
-            continue;
-        }
-        let id = resend.original;
-        tracing::warn!(
-            "dead letter {id} stays {}, because resend publishes a copy. Once that is published, close it with `{}`. To retry \
-             the dead letter itself, use `{}`",
-            resend.original_status.name(),
-            walpost(&format!("dead-letters ignore {id} --reason resent")),
-            walpost(&format!("dead-letters replay {id}"))
-        );
-    }
-    Ok(())
-}
-
-async fn warn_of_open_resends(operator: &Operator, ignored: &[i64]) -> anyhow::Result<()> {
-    let found = resends(&operator.client, &operator.book, ignored).await;
-    for resend in found.map_err(|error| operator.trouble(error))? {
+fn warn_of_open_resends(resends: &[Resend]) {
+    for resend in resends {
         if resend.original_status == Status::Ignored && resend.request_status.is_open() {
             tracing::warn!(
                 "the resend of dead letter {} is not published yet, so later events of its key can pass it: see `{}`",
                 resend.original,
                 walpost(&format!("dead-letters show {}", resend.request))
             );
-        }
-    }
-    Ok(())
-}
-
-/// Returns the dead letter that the publisher is to send, or reports the refusal under `id`.
-async fn request(
-    operator: &Operator,
-    verb: Verb<'_>,
-    id: Option<i64>,
-    report: &mut Report,
-) -> anyhow::Result<Option<i64>> {
-    let outcome = act(&operator.client, &operator.book, verb).await;
-    match outcome.map_err(|error| operator.trouble(error))? {
-        Outcome::Done { id, .. } => Ok(Some(id)),
-        Outcome::Refused(refusal) => {
-            report.refused(id, refusal.text);
-            Ok(None)
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Which dead letters the selectors of `replay` and `ignore` mean.
 
+use std::collections::HashSet;
+
 use super::{Operator, report::Report};
 use crate::{
     base::error::{Exit, Stop},
     cli::dead_letters::Selectors,
-    core::dead_letter::state::Change,
-    dead_letters::operator::{Book, Candidate, Selection, candidates},
+    core::dead_letter::state::{Change, Status},
+    dead_letters::operator::{Book, Candidate, Selection, candidates, resends},
     stop,
 };
 
@@ -37,6 +39,9 @@ pub(super) async fn choose_letters(
         }
         return Ok(found);
     }
+    if found.is_empty() && selectors.ids.is_empty() && change == Change::Ignore {
+        found = closed_by_resends(operator, selection.clone()).await?;
+    }
     if found.is_empty() && !named {
         selection.statuses = None;
         found = select(operator, &selection, change).await?;
@@ -55,6 +60,24 @@ pub(super) async fn choose_letters(
         let book = &operator.book;
         return Err(stop!(Exit::Error, "{book} has no matching dead letter").into());
     }
+    Ok(found)
+}
+
+/// Returns the selected dead letters that their resends have closed. A script may still ignore them.
+async fn closed_by_resends(
+    operator: &Operator,
+    mut selection: Selection,
+) -> anyhow::Result<Vec<Candidate>> {
+    selection.statuses = Some(vec![Status::Ignored]);
+    let mut found = select(operator, &selection, Change::Ignore).await?;
+    let ids = Vec::from_iter(found.iter().map(|letter| letter.id));
+    let all = resends(&operator.client, &operator.book, &ids).await;
+    let all = all.map_err(|error| operator.trouble(error))?;
+    let published = all
+        .iter()
+        .filter(|it| it.request_status == Status::Resolved);
+    let originals: HashSet<_> = published.map(|resend| resend.original).collect();
+    found.retain(|letter| originals.contains(&letter.id));
     Ok(found)
 }
 

@@ -56,14 +56,22 @@ pub(super) async fn report_fates(
     let trouble = |error| operator.trouble(error);
     let is_read = is_read(client, book).await.map_err(trouble)?;
     let (mut waiting, mut fates) = (BTreeSet::from_iter(ids), Vec::new());
+    let mut held = BTreeSet::new();
     if is_read {
         wait(waiting.len() as u64, "dead letters", async || {
             let ids: Vec<_> = waiting.iter().copied().collect();
+            held.clear();
             for letter in fared(client, book, &ids).await.map_err(trouble)? {
-                waiting.remove(&letter.id);
-                fates.push(letter);
+                if letter.is_resend && letter.status == "held" {
+                    held.insert(letter.id);
+                } else {
+                    waiting.remove(&letter.id);
+                    fates.push(letter);
+                }
             }
-            Ok(waiting.len() as u64)
+            // Held resends follow the earlier ones of their keys, unless one of those has failed.
+            let has_failed = fates.iter().any(|letter| letter.status == "dead");
+            Ok((waiting.len() - if has_failed { held.len() } else { 0 }) as u64)
         })
         .await?;
     }
@@ -93,7 +101,15 @@ pub(super) async fn report_fates(
         }
     };
     for id in waiting {
-        report.add(id, "replaying".into(), &text)?;
+        if held.contains(&id) {
+            report.add(
+                id,
+                "held".into(),
+                "held; it follows the earlier events of its key",
+            )?;
+        } else {
+            report.add(id, "replaying".into(), &text)?;
+        }
     }
     if released == 0 {
         return report.summarize(book.done(), "");
@@ -156,17 +172,17 @@ fn failure(book: &Book, letter: &Fared) -> String {
     } else if letter.is_mismatch {
         format!(
             "dead letter {id} failed again: {text}. Register a version of the schema that it fits, or correct the schema's file, and replay it again. \
-             Or correct the row in its table, run `{resend}`, then `{ignore} --reason resent`"
+             Or correct the row in its table, and run `{resend}`"
         )
     } else if letter.is_unmapped {
         format!(
             "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
-             `{resend}`, then `{ignore} --reason resent`. Otherwise see `walpost docs dead-letters`"
+             `{resend}`. Otherwise see `walpost docs dead-letters`"
         )
     } else if book.consumer().is_none() {
         format!(
             "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`. To publish the row \
-             as it is in its table now, run `{resend} --from-table`, then `{ignore} --reason resent`"
+             as it is in its table now, run `{resend} --from-table`"
         )
     } else {
         format!(

@@ -6,6 +6,7 @@ mod choose;
 mod fates;
 mod list;
 mod report;
+mod resend;
 mod show;
 
 use tokio_postgres::Client;
@@ -69,7 +70,7 @@ pub async fn dead_letters(
         Verb::Show(options) => show::show(&operator, options).await,
         Verb::Replay(options) => act::replay(&operator, options).await,
         Verb::Ignore(options) => act::ignore(&operator, config, options).await,
-        Verb::Resend(options) => act::resend(&operator, config, options).await,
+        Verb::Resend(options) => resend::resend(&operator, config, options).await,
     }
 }
 

@@ -184,7 +184,11 @@ impl Reread {
         if self.stored.events.is_empty() || fault!(SendLeft) {
             return None;
         }
-        self.stored.events.of(&OutboxRow::new(shape, tuple).ok()?)
+        let row = OutboxRow::new(shape, tuple).ok()?;
+        match self.phase {
+            RereadPhase::Table { .. } => self.stored.events.of(&row),
+            RereadPhase::Stream | RereadPhase::Repeat(_) => self.stored.events.of_streamed(&row),
+        }
     }
 
     /// Returns the table whose rows are read instead of the stream.

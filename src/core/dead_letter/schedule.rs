@@ -211,9 +211,14 @@ impl Schedule {
     pub fn on_action(&mut self, now: Now, content: &[u8]) {
         self.is_poll_requested = true;
         self.follow_ups = FOLLOW_UPS.map(|delay| Some(now.instant + delay));
-        if let Ok(Action { id }) = serde_json::from_slice(content)
-            && self.actions.len() < MAX_ACTIONS
-        {
+        if let Ok(Action { id }) = serde_json::from_slice(content) {
+            self.track(now, id);
+        }
+    }
+
+    /// Lets the next polls look whether this dead letter, or the original of this resend, is ignored now.
+    pub fn track(&mut self, now: Now, id: i64) {
+        if self.actions.len() < MAX_ACTIONS {
             self.actions.push((id, now.instant));
         }
     }

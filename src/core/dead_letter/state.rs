@@ -5,7 +5,7 @@
 //! | Replay | `pending`, `dead` | `replaying` | an operator replays it |
 //! | Reopen | `ignored` | `replaying` | consumer: an operator replays it by its id. With code `version_gap` it is first `pending`, and due |
 //! | Ignore | `pending`, `held`, `dead` | `ignored` | an operator gives it up |
-//! | IgnoreStuck | `pending`, `replaying`, `held`, `dead` | `ignored` | the same, a minute or more after its last change |
+//! | IgnoreStuck | `pending`, `replaying`, `held`, `dead` | `ignored` | the same, a minute or more after its last change; publisher: its resend is published |
 //! | Due | `pending` | `replaying` | the time of its next attempt has come |
 //! | Release | `held` | `replaying` | it is next in its key |
 //! | Resolve | `replaying` | `resolved` | Kafka acknowledges it, or the handler applies it |
@@ -16,8 +16,8 @@
 //! | FailAgain | `resolved` | `pending` | publisher: its row is read again and fails |
 //! | HoldAgain | `resolved` | `held` | publisher: its row is read again while its key is held |
 //!
-//! A letter begins as [`rule::first_status`](super::rule::first_status) says. That of a resend begins as `replaying`, that of a
-//! skipped transaction as `ignored`.
+//! A letter begins as [`rule::first_status`](super::rule::first_status) says. That of a resend begins as `replaying`, or as `held`
+//! behind another resend of its key, and that of a skipped transaction as `ignored`.
 //!
 //! Statements take their conditions and targets from here through `postgres::letter_status`. Functions and indexes in `sql/` are
 //! static text: `tests/it/dead_letters/states.rs` compares them with this table.

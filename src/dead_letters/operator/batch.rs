@@ -15,13 +15,14 @@ use tokio_postgres::{
 use super::{
     act::{Actor, Outcome, Refusal, Standing, begin_for, end_for},
     book::Book,
+    fate::WAS_RESENT,
     reach::{NEEDS_DECISION, NEVER_FAILED, Reach},
 };
 use crate::{
     core::dead_letter::state::Change,
     postgres::{
         client::sql::FromJson,
-        slot::letter_status::{REPLAYING, allows},
+        slot::letter_status::{IGNORED, REPLAYING, allows},
     },
 };
 
@@ -134,7 +135,11 @@ impl<'a> Batches<'a> {
     /// Returns the condition under which the function is called. The function has the last word.
     fn may_act(&self) -> String {
         let BatchVerb::Replay(reach) = self.verb else {
-            return allows(Change::IgnoreStuck).to_string();
+            let ignore = allows(Change::IgnoreStuck);
+            return match self.book {
+                Book::Slot(_) => format!("{ignore} OR {IGNORED} AND {WAS_RESENT}"),
+                Book::Consumer(_) => ignore.to_string(),
+            };
         };
         let (replay, reopen) = (allows(Change::Replay), allows(Change::Reopen));
         // Accepting a version a second time is no error.

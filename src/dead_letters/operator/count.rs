@@ -6,6 +6,7 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
+use super::fate::WAS_RESENT;
 use crate::{
     config::Config,
     core::{dead_letter::messages::DeadLetterCounts, record::mapping::OnPoison},
@@ -133,14 +134,14 @@ pub async fn sizes(client: &Client) -> Result<Sizes, Error> {
     })
 }
 
-/// Returns the table and the event id of the slot's newest ignored dead letters.
+/// Returns the table and the event id of the slot's newest ignored dead letters, except those that were resent.
 pub async fn ignored_events(
     client: &Client,
     slot: &str,
     limit: i64,
 ) -> Result<Vec<(String, String)>, Error> {
     let text = format!(
-        "SELECT outbox, event_id FROM walpost.dead_letter WHERE slot = $1 AND {IGNORED} AND event_id IS NOT NULL
+        "SELECT outbox, event_id FROM walpost.dead_letter l WHERE slot = $1 AND {IGNORED} AND event_id IS NOT NULL AND NOT {WAS_RESENT}
          ORDER BY id DESC LIMIT {limit}"
     );
     let rows = client.query_typed(&text, &[(&slot, Type::TEXT)]).await?;

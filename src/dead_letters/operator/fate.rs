@@ -11,6 +11,10 @@ use crate::postgres::slot::{
     lock,
 };
 
+/// As SQL: a resend was published in the place of the publisher's dead letter `l`.
+pub(super) const WAS_RESENT: &str = "EXISTS (SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = l.event_id OFFSET 0) r
+    WHERE l.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > l.id AND r.slot = l.slot AND r.outbox IN (l.outbox, '') AND r.status = 'resolved')";
+
 /// A letter that was sent, or that somebody else acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fared {
@@ -89,6 +93,16 @@ pub async fn resends(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Re
     Ok(resends)
 }
 
+/// Sorts dead letters into the order of their events. Resends and unknown ids come last, and repeated ids once.
+pub async fn in_event_order(client: &Client, ids: &[i64]) -> Result<Vec<i64>, Error> {
+    let text = "SELECT id FROM (SELECT DISTINCT id FROM pg_catalog.unnest($1) AS id) wanted LEFT JOIN walpost.dead_letter USING (id)
+        ORDER BY life, position_lsn, position_ordinal, id";
+    let rows = client
+        .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
+        .await?;
+    rows.iter().map(|row| row.try_get("id")).collect()
+}
+
 /// How many events wait behind each of these letters.
 pub async fn held_behind(
     client: &Client,
@@ -98,7 +112,7 @@ pub async fn held_behind(
     let letters = book.letters();
     let text = format!(
         "SELECT held_behind, pg_catalog.count(*) FROM {letters}
-        WHERE slot = $1 AND {HELD} AND held_behind = ANY ($2) GROUP BY held_behind"
+        WHERE slot = $1 AND {HELD} AND held_behind = ANY ($2) AND error_class IS DISTINCT FROM 'resend' GROUP BY held_behind"
     );
     let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
         &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];

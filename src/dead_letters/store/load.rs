@@ -242,7 +242,9 @@ async fn load_events(
     let page = |slots: &str, which: Condition| {
         format!(
             "(SELECT id, outbox, coalesce(event_id, CASE WHEN outbox = ANY ($4) THEN order_by END), order_by, record_ms,
-                (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, {IGNORED}
+                (extract(epoch FROM committed_at) * 1000000)::bigint - 946684800000000, {IGNORED},
+                {IGNORED} AND EXISTS (SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id AND id > d.id AND outbox IN (d.outbox, '') OFFSET 0) d
+                  WHERE position_lsn IS NULL AND status = 'resolved' AND {IS_OWN_LETTER}) AS is_resent
               FROM walpost.dead_letter d WHERE {slots} AND {which} AND id > $2 AND position_lsn IS NOT NULL ORDER BY id LIMIT $3)"
         )
     };
@@ -273,6 +275,7 @@ async fn load_events(
         };
         let known = Known {
             left: match row.try_get(6)? {
+                true if row.try_get("is_resent")? => Left::Resent,
                 true => Left::Ignored,
                 false => Left::Open(loading.after),
             },

@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::{try_join, try_join5};
+use futures_util::future::{try_join3, try_join5};
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
-use super::{BY_POSITION, Commit, Refused, Values, begin, place, regroup::awaited};
+use super::{AWAITS_RESEND, BY_POSITION, Commit, Refused, Values, begin, place, regroup::awaited};
 use crate::{
     core::dead_letter::{
         messages::{DeadLetterCounts, Owner, Poll, Polled, Wanted},
@@ -107,8 +107,8 @@ pub async fn poll(
 /// Returns the next page of replays.
 async fn read_replaying(client: &Client, slot: &str, poll: &Poll) -> Result<Vec<Wanted>, Error> {
     let text = statement!(
-        "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
-        WHERE slot = $1 AND {REPLAYING} AND id > $2 AND id <> ALL ($3) ORDER BY id LIMIT $4"
+        "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter d
+        WHERE slot = $1 AND {REPLAYING} AND id > $2 AND id <> ALL ($3) AND NOT {AWAITS_RESEND} ORDER BY id LIMIT $4"
     );
     let values: Values = &[
         (&slot, Type::TEXT),
@@ -145,11 +145,13 @@ async fn read_first_held(client: &Client, slot: &str, poll: &Poll) -> Result<Vec
     rows.iter().map(wanted).collect()
 }
 
-/// Returns the dead letters that operators have just ignored.
+/// Returns the dead letters that operators have just ignored, or that resends have closed.
 async fn read_ignored(client: &Client, slot: &str, poll: &Poll) -> Result<Vec<Wanted>, Error> {
     let text = statement!(
         "SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal FROM walpost.dead_letter
-        WHERE slot = $1 AND id = ANY ($2) AND {IGNORED} AND key IS NOT NULL AND position_lsn IS NOT NULL"
+        WHERE slot = $1 AND id = ANY ($2 || ARRAY(SELECT o.id FROM walpost.dead_letter r, LATERAL (SELECT id FROM walpost.dead_letter WHERE event_id = r.event_id OFFSET 0) o
+            WHERE r.id = ANY ($2) AND r.position_lsn IS NULL AND r.status = 'resolved'))
+          AND {IGNORED} AND key IS NOT NULL AND position_lsn IS NOT NULL"
     );
     let values: Values = &[(&slot, Type::TEXT), (&poll.acted_on, Type::INT8_ARRAY)];
     let rows = client.query_typed(text, values).await?;
@@ -213,7 +215,9 @@ async fn make_due(client: &mut Client, owner: &Owner) -> Result<Option<Duration>
         from = allows(Change::Due)
     );
     let values: Values = &[(&owner.slot, Type::TEXT), (&DUE, Type::INT8)];
-    let (changed, row) = try_join(
+    let release = include_str!("../../../sql/queries/dead_letters/release_resends.sql");
+    let (_, changed, row) = try_join3(
+        transaction.execute_typed(release, &values[..1]),
         transaction.execute_typed(due, values),
         transaction.query_typed_one(next, &values[..1]),
     )
@@ -284,6 +288,9 @@ pub async fn retire(
         "WITH page AS MATERIALIZED (SELECT id, greatest(acted_at, last_failed_at, committed_at) < pg_catalog.now() - $2::float8 * interval '1 second' AS is_old
           FROM walpost.dead_letter WHERE id > $3 ORDER BY id LIMIT $4),
         gone AS (DELETE FROM walpost.dead_letter d USING page p WHERE d.id = p.id AND p.is_old AND d.slot = $1 AND d.{CLOSED}
+          -- A published resend shows that its ignored original was not given up.
+          AND NOT (d.position_lsn IS NULL AND d.status = 'resolved' AND EXISTS (
+            SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id OFFSET 0) o WHERE o.id < d.id AND o.position_lsn IS NOT NULL AND o.{IGNORED}))
           -- Its event cannot come again: after a crash the slot may stand as far back as restart_lsn, what was read from
           -- a table comes from the slot once more, and should the slot be lost, rows come again from a mark on.
           AND (d.position_lsn IS NULL OR EXISTS (SELECT FROM pg_catalog.pg_replication_slots r JOIN walpost.slot s ON s.slot = r.slot_name

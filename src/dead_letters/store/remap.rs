@@ -175,7 +175,7 @@ impl Remapping {
         if page.is_empty() && self.stranded > 0 {
             warn!(
                 letters = self.stranded,
-                "dead letters cannot follow the present mapping, and the events behind them keep waiting: resend each one, then ignore it"
+                "dead letters cannot follow the present mapping, and the events behind them keep waiting: give all their ids to `walpost dead-letters resend`"
             );
         }
         let transaction = begin(client, owner, Commit::Local).await?;

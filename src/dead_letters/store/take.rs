@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, Error, Transaction, types::Type};
 
 use super::{
-    BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin, fetch::letters, place,
-    regroup::awaited,
+    AWAITS_RESEND, BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin,
+    fetch::letters, place, regroup::awaited,
 };
 use crate::{
     core::dead_letter::{
@@ -75,7 +75,7 @@ async fn lock_open(
              ORDER BY {BY_POSITION} LIMIT k.max_rows) o
            LEFT JOIN LATERAL (
              SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed, {SIZE} AS bytes,
-               {awaited} IS NOT NULL AS waits
+               {awaited} IS NOT NULL OR {AWAITS_RESEND} AS waits
              FROM walpost.dead_letter d WHERE d.id = o.id FOR UPDATE SKIP LOCKED) l ON true",
         awaited = awaited("d")
     );
@@ -106,7 +106,7 @@ async fn lock_open(
             open.first.push(Candidate {
                 id: row.try_get("id")?,
                 place,
-                // It waits for an operator, as the one before it does.
+                // It waits for its resend, or for an operator as the one before it does.
                 status: if row.try_get("waits")? {
                     Status::Dead
                 } else {

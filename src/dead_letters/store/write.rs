@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use serde_json::Value;
 use tokio_postgres::{
     Client, Row, Statement, Transaction,
@@ -105,8 +105,11 @@ async fn write_all(
                 }
                 Write::Resolve { .. } => {
                     let ids: Vec<i64> = run.iter().filter_map(resolved).collect();
-                    transaction
-                        .execute_typed(resolve(), &[(&ids, Type::INT8_ARRAY)])
+                    let values: Values = &[(&ids, Type::INT8_ARRAY)];
+                    let close =
+                        include_str!("../../../sql/queries/dead_letters/close_originals.sql");
+                    let resolved = transaction.execute_typed(resolve(), values);
+                    try_join(resolved, transaction.execute_typed(close, values))
                         .await
                         .map(|_| None)
                 }

@@ -12,7 +12,10 @@ use super::{
     take_over::{IDLE_TIMEOUT, Owned},
 };
 use crate::{
-    base::error::{Exit, Failure, Stop},
+    base::{
+        error::{Exit, Failure, Stop},
+        fix::{Fix, FixId},
+    },
     core::{
         Start,
         dead_letter::messages::Owner,
@@ -27,8 +30,8 @@ use crate::{
     },
     postgres::{
         outbox::{
-            columns::known_tables, extent::Pass, ranges, reader::Reader, selection::Selection,
-            table::known_types,
+            columns::known_tables, extent::Pass, ranges, reader::Reader,
+            rewritten::begins_at_rewritten, selection::Selection, table::known_types,
         },
         slot::backfill::Work,
     },
@@ -168,7 +171,7 @@ impl Backfills {
                 .bound(selection.only_since_init(&slot.names().slot, gap))
                 .await?;
         }
-        let start = find_start(&mut selection, &work, table, limit).await?;
+        let start = find_start(&mut selection, &work, &slot.names().slot, table, limit).await?;
         Ok((selection, work, start))
     }
 }
@@ -192,6 +195,7 @@ async fn wait_for_open_transactions(work: &Work, limit: &TimeLimit) -> anyhow::R
 async fn find_start(
     selection: &mut Selection,
     work: &Work,
+    slot: &str,
     table: &str,
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::Start> {
@@ -216,6 +220,30 @@ async fn find_start(
         ranges::Start::At(first) => Some(first.as_str()),
         _ => None,
     };
+    // `recover` has judged the first row too, but an UPDATE may have committed since.
+    if let Some(first) = first
+        && work.since.may_begin_unasked(work.reason != Reread::Recover)
+        && limit
+            .bound(begins_at_rewritten(
+                selection.reader(),
+                slot,
+                work.since,
+                first,
+            ))
+            .await?
+    {
+        let fix = Fix::steps(FixId::Recover)
+            .text("Run ")
+            .walpost("recover")
+            .text(", which asks what to publish");
+        let stop = stop!(
+            Exit::Slot,
+            "the backfill of {table} would begin at an old row that was written again, as by an UPDATE, and publish old events \
+             after newer ones: its {} is {first}",
+            selection.reader().order_by().name
+        );
+        return Err(stop.with_fix(". ", fix).into());
+    }
     limit
         .bound(work.starts(first, last.as_deref(), rows))
         .await?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_postgres::{Client, types::Type};
 
 use crate::postgres::client::{error::explain, quote::literal};
@@ -18,20 +19,45 @@ pub async fn has_publisher(client: &Client, slot: &str) -> anyhow::Result<bool> 
     Ok(rows.map_err(explain)?[0].try_get(0)?)
 }
 
-/// Waits for the transactions of this database that have written something by now. The caller limits the time.
-pub async fn await_writers(client: &Client) -> anyhow::Result<()> {
-    let text = "SELECT array(SELECT xid FROM (
-          SELECT backend_xid::text, datname FROM pg_catalog.pg_stat_activity WHERE backend_xid IS NOT NULL
-          UNION ALL SELECT transaction::text, database FROM pg_catalog.pg_prepared_xacts) t (xid, database)
-        WHERE database = pg_catalog.current_database() AND ($1 IS NULL OR xid = ANY ($1)))";
+/// Whose transactions [`await_writers`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Databases {
+    This,
+    All,
+}
+
+/// Waits for the transactions that have written something by now. Describes those that are still open at the deadline.
+pub async fn await_writers(
+    client: &Client,
+    databases: Databases,
+    deadline: Instant,
+) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT xid, pid FROM (
+          SELECT backend_xid::text, pid, datname FROM pg_catalog.pg_stat_activity WHERE backend_xid IS NOT NULL
+          UNION ALL SELECT transaction::text, 0, database FROM pg_catalog.pg_prepared_xacts) t (xid, pid, database)
+        WHERE ($2 OR database = pg_catalog.current_database()) AND ($1 IS NULL OR xid = ANY ($1))";
+    let is_any_database = databases == Databases::All;
     let mut open: Option<Vec<String>> = None;
+    let mut log_at = Some(Instant::now() + Duration::from_secs(1));
     loop {
-        let row = client
-            .query_typed_one(text, &[(&open, Type::TEXT_ARRAY)])
-            .await;
-        if open.insert(row.map_err(explain)?.try_get(0)?).is_empty() {
-            return Ok(());
+        let values = [
+            (&open as _, Type::TEXT_ARRAY),
+            (&is_any_database as _, Type::BOOL),
+        ];
+        let rows = client.query_typed(text, &values).await.map_err(explain)?;
+        if rows.is_empty() {
+            return Ok(Vec::new());
         }
+        let now = Instant::now();
+        if now >= deadline || log_at.take_if(|at| now >= *at).is_some() {
+            let pids = Vec::from_iter(rows.iter().map(|row| row.get::<_, i32>("pid")));
+            let writers = sessions(client, &format!("SELECT unnest(ARRAY{pids:?})")).await?;
+            if now >= deadline {
+                return Ok(writers);
+            }
+            tracing::info!("waiting for older transactions to end{}", blamed(&writers));
+        }
+        open = Some(rows.iter().map(|row| row.get("xid")).collect());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

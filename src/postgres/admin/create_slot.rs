@@ -64,6 +64,15 @@ pub struct Within {
     pub command: &'static str,
 }
 
+impl Within {
+    /// Moves the deadline so that this much time is left.
+    #[must_use]
+    pub fn at_least(self, time: Duration) -> Within {
+        let deadline = self.deadline.max(Instant::now() + time);
+        Within { deadline, ..self }
+    }
+}
+
 async fn create(
     conninfo: &ConnInfo,
     client: &Client,

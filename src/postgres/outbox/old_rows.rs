@@ -1,5 +1,5 @@
-//! Rows from before the slot, in a table of which clean-up has removed newer ones. Such a row that is
-//! published comes without the later events of its key, and stays the last record.
+//! Rows from before the slot or their partition's attachment, in a table of which clean-up has removed newer ones.
+//! Such a row that is published comes without the later events of its key, and stays the last record.
 
 use std::time::Duration;
 
@@ -19,6 +19,15 @@ pub struct OldRows {
     /// Selects these rows, as SQL. `None`: values of `order_by` cannot show that there are any.
     pub condition: Option<String>,
 }
+
+/// As SQL, with the table in `$1` and its column `order_by` in `$2`: for each partition that was attached with rows, their highest
+/// value. A restore changes the OIDs, so a record counts unless it is known to be of another table.
+pub(super) const ATTACHED: &str = "SELECT r.partition, r.above, r.xmin AS recorded_by FROM walpost.covered_partition r
+    WHERE r.since_xid <> '0' AND r.above <> '' AND r.order_by = $2
+      AND EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname || '.' || c.relname = $1 AND c.relkind = 'p'
+          AND (c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors(r.partition))
+            OR NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = r.partition AND relispartition)))";
 
 /// Returns whether clean-up has removed rows of the table.
 pub async fn has_removed_rows(reader: &Reader) -> anyhow::Result<bool> {
@@ -49,7 +58,8 @@ pub async fn judge(
         "SELECT DISTINCT CASE WHEN v.order_by = $2 THEN v.above END, ({removed})::text
          FROM walpost.cleanup c LEFT JOIN walpost.covered v ON v.outbox = c.outbox
            AND (v.slot = $3 OR c.removed_to IS NOT NULL OR NOT EXISTS (SELECT FROM walpost.covered WHERE outbox = $1 AND slot = $3))
-         WHERE c.outbox = $1 AND c.removed_rows > 0 AND v.since_xid IS DISTINCT FROM '0' AND v.above IS DISTINCT FROM ''"
+         WHERE c.outbox = $1 AND c.removed_rows > 0 AND v.since_xid IS DISTINCT FROM '0' AND v.above IS DISTINCT FROM ''
+         UNION SELECT p.above, ({removed})::text FROM walpost.cleanup c, ({ATTACHED}) p WHERE c.outbox = $1 AND c.removed_rows > 0"
     );
     let (table, n) = (reader.table().name.to_string(), reader.order_by().quoted());
     let first = format!("{n} = {}", literal(first));
@@ -76,10 +86,11 @@ pub async fn first_time_after(reader: &Reader, slot: &str) -> anyhow::Result<Opt
     let Some(Ok(time)) = table.time_column.as_ref().map(|name| table.time(name)) else {
         return Ok(None);
     };
-    let bounds = "SELECT above FROM walpost.covered WHERE outbox = $1 AND order_by = $2 AND slot = $3 AND above <> ''
-        UNION SELECT removed_to::text FROM walpost.cleanup WHERE outbox = $1 AND order_by = $2 AND removed_to IS NOT NULL";
+    let bounds = format!("SELECT above FROM walpost.covered WHERE outbox = $1 AND order_by = $2 AND slot = $3 AND above <> ''
+        UNION SELECT removed_to::text FROM walpost.cleanup WHERE outbox = $1 AND order_by = $2 AND removed_to IS NOT NULL
+        UNION SELECT above FROM ({ATTACHED}) p");
     let mut is_later = "true".to_owned();
-    for row in query(reader, slot, bounds).await? {
+    for row in query(reader, slot, &bounds).await? {
         is_later += &format!(" AND {n} > {}", literal(row.try_get(0)?));
     }
     let text = format!(

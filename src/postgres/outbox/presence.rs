@@ -208,11 +208,13 @@ impl RowLookup {
         format!("({column} IN ({values}) OR {nulls})")
     }
 
-    /// Reads all events that meet `wanted`, in short transactions. More than `most` are an error.
+    /// Reads all events that meet `wanted`, in short transactions. `first` is the lowest value of `order_by` that any of them has.
+    /// More than `most` are an error.
     pub async fn read_all(
         &self,
         reader: &Reader,
         wanted: &str,
+        first: Option<&str>,
         most: u64,
     ) -> anyhow::Result<RowSet> {
         let mut all = RowSet::default();
@@ -226,7 +228,7 @@ impl RowLookup {
             Ok(())
         };
         let n = reader.order_by().quoted();
-        let mut left = format!("{n} IS NOT NULL");
+        let mut left = first.map_or("false".into(), |first| format!("{n} >= {}", literal(first)));
         let mut slices = Slices::new(reader, left.clone());
         while let Some(slice) = slices.next().await? {
             if let Some(last) = slice.last.as_deref().map(literal) {

@@ -22,7 +22,7 @@ use crate::{
         client::{
             conninfo::ConnInfo,
             error::{explain, row_security_fix},
-            quote::{ident, table},
+            quote::{ident, literal, table},
             sql,
         },
         slot::tables::no_table,
@@ -241,6 +241,15 @@ impl Reader {
             Order::None | Order::There => String::new(),
         };
         self.copy(&format!("{}{order} LIMIT {limit}", self.select_events()))
+            .await
+    }
+
+    /// Begins a transaction and reads the events that have one of these values of `order_by`.
+    pub async fn rows_at(&self, values: &[&str]) -> anyhow::Result<Rows> {
+        self.begin().await?;
+        let n = self.table.order_by.quoted();
+        let values = Vec::from_iter(values.iter().map(|value| literal(value))).join(", ");
+        self.copy(&format!("{} AND {n} IN ({values})", self.select_events()))
             .await
     }
 

@@ -18,7 +18,10 @@ use crate::postgres::{
         reader::Reader,
         sequence_gaps::removed_to,
     },
-    slot::horizon::{self, Horizon},
+    slot::{
+        backfill::Since,
+        horizon::{self, Horizon},
+    },
 };
 
 /// An application may take a number well before it inserts the row, and may backdate an event.
@@ -28,13 +31,33 @@ const TOLERATED_ROWS: i64 = 1000;
 /// More than the offset of any time zone, which a column without one hides.
 const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
 
-/// Whether the row with this value of `order_by`, which is recent by `horizon`, existed before
-/// the transaction in its `xmin`.
+/// Whether a backfill would begin at the row with the value `first` of `order_by` only because that row was written again.
+pub async fn begins_at_rewritten(
+    reader: &Reader,
+    slot: &str,
+    since: Since,
+    first: &str,
+) -> anyhow::Result<bool> {
+    let Some(xid) = since.transaction else {
+        return Ok(false);
+    };
+    if let Some(time) = since.time {
+        let (n, has_time) = (reader.order_by().quoted(), reader.table().since_time(time)?);
+        let row = format!("{n} = {} AND {has_time}", literal(first));
+        if exists(reader, &reader.table().events(&row)).await? {
+            return Ok(false);
+        }
+    }
+    is_rewritten(reader, slot, first, xid).await
+}
+
+/// Whether the row with this value of `order_by`, which transaction `xid` or a later one wrote, existed before the transaction
+/// in its `xmin`.
 pub async fn is_rewritten(
     reader: &Reader,
     slot: &str,
     value: &str,
-    horizon: &Horizon,
+    xid: u64,
 ) -> anyhow::Result<bool> {
     let row = reader.table().events(&format!(
         "{} = {}",
@@ -45,7 +68,7 @@ pub async fn is_rewritten(
         "SELECT pg_catalog.max({}) FROM {} WHERE {row} AND {}",
         horizon::writer("xmin"),
         reader.table().source(),
-        horizon.is_recent()
+        horizon::is_recent(xid)
     );
     let Some(writer) = reader.read_one(&text).await?.try_get::<_, Option<i64>>(0)? else {
         return Ok(false);
@@ -53,13 +76,13 @@ pub async fn is_rewritten(
     let sequence = column::facts(reader, &reader.order_by().name)
         .await?
         .sequence;
-    if let Some((column, above)) = left_out_up_to(reader, slot, writer).await? {
+    for (rows, column, above) in left_out_up_to(reader, slot, writer).await? {
         let is_void = column == reader.order_by().name
             && above
                 .parse()
                 .is_ok_and(|above| has_restarted(sequence.as_ref(), above));
         let is_left_out = format!(
-            "{row} AND ({} > {}) IS NOT TRUE",
+            "{row} AND {rows} AND ({} > {}) IS NOT TRUE",
             ident(&column),
             literal(&above)
         );
@@ -81,22 +104,33 @@ pub async fn is_rewritten(
     }
 }
 
-/// Returns the column that was `order_by` and its highest value from before the slot, if that was
-/// noted before this transaction. Filling a new `order_by` is a usual cause of rewritten rows.
+/// Returns what was noted before this transaction of the rows from before the slot, and of those of each attached partition: the SQL
+/// condition for the table or partition, the column that was `order_by`, and its highest value. Filling a new `order_by` is a usual
+/// cause of rewritten rows.
 async fn left_out_up_to(
     reader: &Reader,
     slot: &str,
     writer: i64,
-) -> anyhow::Result<Option<(String, String)>> {
+) -> anyhow::Result<Vec<(String, String, String)>> {
     let text = format!(
-        "SELECT coalesce(order_by, $2) AS name, above FROM walpost.covered
-         WHERE outbox = $1 AND slot = $3 AND above <> '' AND {} < {writer}",
-        horizon::writer("xmin")
+        "SELECT * FROM (
+           SELECT 'true' AS rows, coalesce(order_by, $2) AS name, above, xmin AS recorded_by FROM walpost.covered
+           WHERE outbox = $1 AND slot = $3 AND above <> ''
+           UNION ALL SELECT 'tableoid = ' || partition, $2, above, recorded_by FROM ({}) p) noted
+         WHERE {} < {writer}",
+        old_rows::ATTACHED,
+        horizon::writer("recorded_by")
     );
     let rows = old_rows::query(reader, slot, &text).await?;
-    rows.first()
-        .map(|row| Ok((row.try_get("name")?, row.try_get("above")?)))
-        .transpose()
+    rows.iter()
+        .map(|row| {
+            Ok((
+                row.try_get("rows")?,
+                row.try_get("name")?,
+                row.try_get("above")?,
+            ))
+        })
+        .collect()
 }
 
 pub(super) async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyhow::Result<bool> {

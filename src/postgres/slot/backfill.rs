@@ -52,6 +52,11 @@ impl Since {
         }
     }
 
+    /// Whether the rows may begin at one that only looks new. An operator who chose a position has asked for those too.
+    pub fn may_begin_unasked(self, is_chosen: bool) -> bool {
+        self.transaction.is_some() && (!is_chosen || self.time.is_some())
+    }
+
     /// Rows of both.
     pub fn and(self, other: Since) -> Since {
         fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {

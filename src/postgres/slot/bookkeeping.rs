@@ -163,31 +163,30 @@ pub async fn keep(
     execute(client, "COMMIT", &[]).await
 }
 
-/// Forgets how far clean-up was with the tables that others have replaced. Their numbers are not
-/// those of the new ones, unless a restore has replaced the horizons too, or they have become partitions.
-pub async fn forget_replaced(
+/// Tells clean-up of the tables whose names others have taken. Returns those whose values of `order_by` mean nothing in the new
+/// table. They still do after a restore, which has replaced the horizons too, and if the former table is now a partition.
+pub async fn record_replaced(
     client: &Client,
     facts: &SlotFacts,
     names: &Names,
-) -> anyhow::Result<()> {
-    for table in outboxes::former_tables(facts, names) {
-        if table.is_replaced && horizon::of_slot(client, facts, None).await?.is_some() {
-            let text = "DELETE FROM walpost.cleanup WHERE outbox = $1
-                AND NOT EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors($2) WHERE relid::pg_catalog.oid = ANY ($3))";
-            let oids = Vec::from_iter(facts.oids());
-            execute(
-                client,
-                text,
-                &[
-                    (&table.name, Type::TEXT),
-                    (&table.oid, Type::OID),
-                    (&oids, Type::OID_ARRAY),
-                ],
-            )
-            .await?;
+) -> anyhow::Result<Vec<String>> {
+    let mut former = outboxes::former_tables(facts, names);
+    former.retain(|table| table.is_replaced);
+    let mut renumbered = Vec::new();
+    if former.is_empty() || horizon::of_slot(client, facts, None).await?.is_none() {
+        return Ok(renumbered);
+    }
+    let oids = Vec::from_iter(facts.oids());
+    for table in former {
+        let text = include_str!("../../../sql/queries/slot/continue_coverage.sql");
+        let values = [(&table.oid as _, Type::OID), (&oids as _, Type::OID_ARRAY)];
+        if query(client, text, &values).await?.is_empty() {
+            let text = "DELETE FROM walpost.cleanup WHERE outbox = $1";
+            execute(client, text, &[(&table.name, Type::TEXT)]).await?;
+            renumbered.push(table.name);
         }
     }
-    Ok(())
+    Ok(renumbered)
 }
 
 /// Records the options of `init` that chose where the slot begins.
@@ -214,7 +213,6 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
         "confirmed_lsn": facts.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn),
     });
     audit(client, "accept-publication", &detail).await?;
-    forget_replaced(client, facts, names).await?;
     record_publication(client, facts, names, !has_kept_coverage(facts, names)).await
 }
 
@@ -282,12 +280,19 @@ pub(in crate::postgres) async fn execute(
     text: &str,
     values: &[(&(dyn ToSql + Sync), Type)],
 ) -> anyhow::Result<()> {
+    query(client, text, values).await.map(drop)
+}
+
+async fn query(
+    client: &Client,
+    text: &str,
+    values: &[(&(dyn ToSql + Sync), Type)],
+) -> anyhow::Result<Vec<tokio_postgres::Row>> {
     client.query_typed(text, values).await.map_err(|error| {
         unless_denied(error, "write to schema walpost", || {
             Fix::from(&format!(
                 "its owner is another role: let that role run this command, or {ASK_CHECK}"
             ))
         })
-    })?;
-    Ok(())
+    })
 }

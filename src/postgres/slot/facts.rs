@@ -439,6 +439,13 @@ impl Backfill {
         )
     }
 
+    /// Whether a publisher has yet to choose its first row, and would refuse one that was written again.
+    pub fn is_judged_at_start(&self) -> bool {
+        self.read_to.is_none()
+            && self.rows_sent == 0
+            && self.since().may_begin_unasked(self.is_chosen)
+    }
+
     /// Where its rows begin.
     pub fn since(&self) -> Since {
         Since {

@@ -21,6 +21,7 @@ use crate::{
             outboxes::{former_tables, left_out, table_change},
             publication::{columns_are_there, covers, create_publication, wider},
             schema_version,
+            tables::is_table,
         },
     },
     stop,
@@ -299,13 +300,16 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
     ))
 }
 
-/// Each configured table exists.
+/// Each configured table exists, and is a table. A view often keeps the name of one that was renamed.
 pub fn tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let mut tables = names.tables.iter().zip(&facts.tables);
-    match tables.find(|(_, found)| found.table.is_none()) {
-        None => Ok(()),
-        Some((outbox, _)) => Err(missing_table(&outbox.table)),
+    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+        let found = found.table.as_ref();
+        is_table(
+            found.ok_or_else(|| missing_table(&outbox.table))?,
+            &outbox.table,
+        )?;
     }
+    Ok(())
 }
 
 /// The configuration has each table that the slot publishes.

@@ -148,6 +148,11 @@ pub async fn of_slot(
     newest(client, chosen.or(lost).unwrap_or(Lsn::ZERO)).await
 }
 
+/// The newest horizon from which on the rows of this transaction count as recent.
+pub async fn of_transaction(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("xid <= '{xid}'")).await
+}
+
 /// The newest horizon that was written before this transaction wrote anything.
 pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
     read(client, &format!("written_by < '{xid}'")).await
@@ -248,25 +253,27 @@ pub async fn forget_unreached(client: &Client) -> anyhow::Result<()> {
 pub struct PendingHorizon {
     lsn: Lsn,
     xid: u64,
+    /// As `xid`, among the transactions that can write into this database.
+    own_xid: u64,
 }
 
 impl PendingHorizon {
     /// Queries the end of the WAL and the oldest transaction that is open there.
     pub async fn current(client: &Client) -> Result<Self, tokio_postgres::Error> {
-        let text =
-            "SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint,
-            pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint";
+        let text = include_str!("../../../sql/queries/slot/current_horizon.sql");
         let row = client.query_typed_one(text, &[]).await?;
+        let number = |name| row.try_get(name).map(i64::cast_unsigned);
         Ok(PendingHorizon {
-            lsn: Lsn::new(row.try_get::<_, i64>(0)?.cast_unsigned()),
-            xid: row.try_get::<_, i64>(1)?.cast_unsigned(),
+            lsn: Lsn::new(number("lsn")?),
+            xid: number("xid")?,
+            own_xid: number("own_xid")?,
         })
     }
 
     /// Writes it with the sequence values of the previous horizon, which can only overstate the
     /// number of deleted rows.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let PendingHorizon { lsn, xid } = self;
+        let PendingHorizon { lsn, xid, .. } = self;
         let text = format!(
             "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
                (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
@@ -301,9 +308,9 @@ impl PendingHorizons {
         }
     }
 
-    /// Returns the oldest transaction that was open at the last check.
+    /// Returns the oldest transaction of this database that was open at the last check.
     pub fn newest_xid(&self) -> Option<u64> {
-        Some(self.0.back()?.xid)
+        Some(self.0.back()?.own_xid)
     }
 
     pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {

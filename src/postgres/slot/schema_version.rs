@@ -41,6 +41,10 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/migrations/7r-recovery.sql"),
         include_str!("../../../sql/migrations/7s-receipts.sql"),
     ),
+    concat!(
+        include_str!("../../../sql/migrations/8a-version.sql"),
+        include_str!("../../../sql/migrations/8b-resend.sql"),
+    ),
 ];
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.

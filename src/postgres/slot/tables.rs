@@ -3,6 +3,7 @@
 use super::{
     condition,
     facts::{Names, SlotFacts, Table},
+    health::MissingTableOrColumn,
     publication::columns_are_there,
 };
 use crate::{
@@ -11,7 +12,6 @@ use crate::{
         table_name::TableName,
     },
     postgres::client::quote::table,
-    stop,
 };
 
 /// Each table that is there can be published from and has every column that becomes something.
@@ -33,10 +33,9 @@ pub fn is_table(found: &Table, outbox: &TableName) -> Result<(), Stop> {
 }
 
 pub fn no_table(outbox: &TableName) -> Stop {
-    stop!(
-        Exit::Usage,
+    let text = format!(
         "{} is not a table, so it has no rows in the WAL",
         table(outbox)
-    )
-    .with_fix(": ", "set `outbox.table`")
+    );
+    Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", "set `outbox.table`")
 }

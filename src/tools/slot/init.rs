@@ -67,7 +67,7 @@ pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::
         options,
     };
     let report = init.run().await?;
-    setup.note_before(config).await?;
+    setup.note_before().await?;
     Ok(report)
 }
 
@@ -143,7 +143,7 @@ impl Init<'_> {
         let (setup, names, options) = (self.setup, self.setup.names(), self.options);
         // A table that cannot be backfilled is refused before the slot is created.
         let readers = if options.include_existing {
-            Some(setup.readers(self.config).await?)
+            Some(setup.readers().await?)
         } else {
             None
         };

@@ -5,6 +5,8 @@ mod deletions;
 mod inspection;
 mod start;
 
+use std::time::{Duration, Instant};
+
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -22,16 +24,22 @@ use super::{
     setup::{Setup, possible, warn_all},
 };
 use crate::{
+    base::error::Exit,
     config::{Config, mappings},
     core::wal::position::Lsn,
     os::terminal::quantity,
     postgres::{
+        admin::activity::{Databases, await_writers, blamed},
         client::error::explain,
         outbox::{event_ids, reader::Reader, replaced},
         slot::{backfill::Request, facts::SlotFacts, horizon, publication},
     },
     sink::profile::Profile,
+    stop,
 };
+
+/// The application's own transactions end within this time. They get it even after `--timeout`, and are no reason to plan again.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 pub async fn recover<'a>(
     setup: &'a Setup,
@@ -47,6 +55,7 @@ pub async fn recover<'a>(
     let gap = planning::gap(&facts, setup.names())?;
     let done = if gap.is_none() && !options.rows.are_chosen() {
         let slot = &setup.names().slot;
+        start::judge_unstarted(setup, &facts).await?;
         let left = facts
             .to_publish()
             .map(|request| format!("; {}", request.progress()));
@@ -58,7 +67,15 @@ pub async fn recover<'a>(
         let start = match options.rows {
             Rows::SincePosition(at) => horizon::of_slot(client, &facts, Some(at)).await?,
             _ if gap.is_some() => horizon::of_slot(client, &facts, None).await?,
-            _ => None,
+            // A chosen time may leave out rows of the gap that an earlier command has requested.
+            _ => match facts
+                .unfinished()
+                .filter_map(|it| it.since().transaction)
+                .min()
+            {
+                Some(xid) => horizon::of_transaction(client, xid).await?,
+                None => None,
+            },
         };
         let marks = Marks {
             continued: replaced::continued(client, &facts, setup.names(), start.as_ref()).await?,
@@ -72,6 +89,7 @@ pub async fn recover<'a>(
             facts: &facts,
             gap,
             marks,
+            has_open_writers: false,
         };
         if options.rows == Rows::None {
             recovery.accept_gap().await?
@@ -87,7 +105,7 @@ pub async fn recover<'a>(
             "the publisher is stopped at an event: `walpost status` shows why, and `walpost resume` lets it go on after the repair"
         );
     }
-    setup.note_before(config).await?;
+    setup.note_before().await?;
     Ok(done)
 }
 
@@ -169,6 +187,8 @@ struct Recovery<'a, 'b> {
     facts: &'b SlotFacts,
     gap: Option<Gap>,
     marks: Marks,
+    /// `--force` goes on although transactions have outlasted the wait, so their rows are unknown.
+    has_open_writers: bool,
 }
 
 impl<'a> Recovery<'a, '_> {
@@ -185,7 +205,56 @@ impl<'a> Recovery<'a, '_> {
         let Some(requests) = self.requests() else {
             return Err(start::without_mark(self.setup, readers).await?.into());
         };
-        Starts::find(readers, requests).await
+        let (slot, rows) = (&self.setup.names().slot, self.options.rows);
+        Starts::find(readers, slot, requests, rows, self.compares_rows()).await
+    }
+
+    /// Whether the slot may have every row of the gap, which only a comparison can show.
+    fn compares_rows(&self) -> bool {
+        let may_be_whole = |gap: Gap| gap.valid_from.is_some() && !gap.is_intact;
+        self.options.rows != Rows::None && self.gap.is_some_and(may_be_whole)
+    }
+
+    /// Fails unless the transactions that have written by now end in time. `why`: what depends on them.
+    async fn await_writers(&self, databases: Databases, why: &str) -> anyhow::Result<()> {
+        let within = self.setup.within().at_least(SHORT_WAIT);
+        let open = await_writers(self.setup.client(), databases, within.deadline).await?;
+        if open.is_empty() {
+            return Ok(());
+        }
+        Err(stop!(
+            Exit::Grace,
+            "slot {} was not recovered within {:?}: {why}{}. Nothing was changed; end them or wait, then run `{}` again, with a \
+             longer `--timeout` if needed",
+            self.setup.names().slot,
+            within.timeout,
+            blamed(&open),
+            within.command
+        )
+        .into())
+    }
+
+    /// Plans, and then waits until a plan that drops a sound slot can also create the new one.
+    async fn prepare(
+        &self,
+        readers: &[Reader],
+        starts: Option<&Starts<'_>>,
+        deleted: Vec<Cost>,
+    ) -> anyhow::Result<Plan> {
+        let plan = self.plan(readers, starts, deleted.clone()).await?;
+        let is_sound = self.gap.is_some_and(|gap| gap.valid_from.is_some());
+        let is_applied = !self.options.dry_run && plan.admit(self.options.force).is_ok();
+        if !(is_sound && is_applied && plan.steps.contains(&Step::DropOld)) {
+            return Ok(plan);
+        }
+        let began = Instant::now();
+        let why = "a new slot waits for the older transactions of all databases";
+        self.await_writers(Databases::All, why).await?;
+        if began.elapsed() < SHORT_WAIT {
+            return Ok(plan);
+        }
+        // The slot may have got the only copy of an event meanwhile.
+        self.plan(readers, starts, deleted).await
     }
 
     /// Only a gap can have lost rows.
@@ -214,8 +283,8 @@ impl<'a> Recovery<'a, '_> {
                 .as_ref()
                 .filter(|_| self.options.rows == Rows::OfGap);
             let streamed = record.and_then(|record| record.streamed_xid());
-            let wanted = match starts.filter(|_| !gap.is_intact) {
-                Some(starts) => starts.conditions(streamed)?,
+            let wanted = match starts.filter(|_| self.compares_rows() && !self.has_open_writers) {
+                Some(starts) => starts.wanted_rows(streamed)?,
                 None => Vec::new(),
             };
             let inspector = Inspector {
@@ -226,6 +295,9 @@ impl<'a> Recovery<'a, '_> {
                 readers,
             };
             survey.inspection = inspector.inspect(&wanted).await;
+            survey.inspection.is_cut_short |= self.has_open_writers;
+            let tied = readers.iter().filter(|it| !it.order_by().is_unique);
+            survey.tables_with_ties = tied.map(|it| it.table().quoted()).collect();
             let former = publication::former_name(setup.client(), setup.names()).await;
             survey.former_publication =
                 former.map_err(explain)?.filter(|_| facts.foreign.is_none());
@@ -236,7 +308,8 @@ impl<'a> Recovery<'a, '_> {
             });
             survey.old_rows = surveyor.old_rows(readers, firsts).await?;
         }
-        let requested = (self.gap, &self.marks, self.requests().unwrap_or_default());
+        let requests = starts.map_or_else(Vec::new, |starts| starts.requests().to_vec());
+        let requested = (self.gap, &self.marks, requests);
         let (names, rows) = (self.setup.names(), self.options.rows);
         let mut plan = planning::plan(facts, names, rows, requested, (&survey, deleted))?;
         if self
@@ -262,16 +335,28 @@ impl<'a> Recovery<'a, '_> {
     }
 
     /// Requests the rows, and repairs the slot if there is a gap.
-    async fn request_rows(&self) -> anyhow::Result<Recovered<'a>> {
-        let (setup, mark) = (self.setup, self.marks.start.as_ref());
-        let readers = setup.readers(self.config).await?;
+    async fn request_rows(mut self) -> anyhow::Result<Recovered<'a>> {
+        let setup = self.setup;
+        let readers = setup.readers().await?;
+        if self.compares_rows() && self.requests().is_some() {
+            let why = "it may lack the rows of older transactions, which are still open";
+            match self.await_writers(Databases::This, why).await {
+                Err(error) if self.options.force && Exit::of(&error) == Exit::Grace => {
+                    self.has_open_writers = true;
+                }
+                waited => waited?,
+            }
+        }
+        let mark = self.marks.start.as_ref();
         let starts = self.starts(&readers).await?;
-        if let Some(mark) = mark.filter(|_| self.options.rows == Rows::OfGap) {
+        if self.options.rows == Rows::OfGap {
             starts.refuse_rewritten(setup, self.facts, mark).await?;
         }
         // Before the slot is made: if this command fails after that, the next one finds nothing to recover.
         let before = self.deletions(&readers).await?;
-        let plan = self.plan(&readers, Some(&starts), before.costs()).await?;
+        let plan = self
+            .prepare(&readers, Some(&starts), before.costs())
+            .await?;
         let mut done = self.report(Outcome::Requested);
         done.since = mark.map(|mark| SinceHorizon {
             lsn: mark.lsn,
@@ -347,12 +432,12 @@ impl<'a> Recovery<'a, '_> {
     /// Repairs the slot, and leaves the rows of the gap unpublished. It needs no right on the tables.
     async fn accept_gap(&self) -> anyhow::Result<Recovered<'a>> {
         let (setup, names) = (self.setup, self.setup.names());
-        let plan = self.plan(&[], None, Vec::new()).await?;
+        let plan = self.prepare(&[], None, Vec::new()).await?;
         let mut done = self.report(Outcome::GapAccepted);
         done.consistent_point = setup.apply(self.facts, &plan, self.options.force).await?;
         done.gives_up = plan.costs;
         let counted = async {
-            let readers = setup.readers(self.config).await?;
+            let readers = setup.readers().await?;
             let deletions = self.deletions(&readers).await?;
             for cost in deletions.costs() {
                 setup.say(&cost.what)?;

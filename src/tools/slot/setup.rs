@@ -1,6 +1,6 @@
 //! The session of `walpost init` and `walpost recover`, which applies the steps of their plans.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -18,7 +18,8 @@ use crate::{
         problem::Problem,
     },
     config::{Config, mappings},
-    core::wal::position::Lsn,
+    core::{record::mapping::Mapping, wal::position::Lsn},
+    dead_letters::replaced_table,
     postgres::{
         admin::{
             activity::{blamed, blockers},
@@ -54,6 +55,7 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The session of a command that creates the slot.
 pub struct Setup {
     names: Names,
+    mappings: Vec<Arc<Mapping>>,
     conninfo: ConnInfo,
     client: Client,
     within: Within,
@@ -63,6 +65,7 @@ pub struct Setup {
 impl Setup {
     /// Connects. `command` is what messages ask the operator to run again.
     pub async fn open(
+        config: &Config,
         names: Names,
         conninfo: ConnInfo,
         timeout: Duration,
@@ -74,6 +77,7 @@ impl Setup {
         sql::without_time_limits(&client).await.map_err(explain)?;
         Ok(Setup {
             names,
+            mappings: mappings(config)?,
             conninfo,
             client,
             within: Within {
@@ -164,11 +168,11 @@ impl Setup {
 
     /// Opens a reader for each table, all on one connection. Refuses those that cannot be read in the
     /// order of their events.
-    pub async fn readers(&self, config: &Config) -> anyhow::Result<Vec<Reader>> {
+    pub async fn readers(&self) -> anyhow::Result<Vec<Reader>> {
         let application = self.within.command.replace(' ', ":");
         let mut readers = Vec::new();
         let client = Reader::connect(&self.conninfo, &application).await?;
-        for mapping in &mappings(config)? {
+        for mapping in &self.mappings {
             let reader = Reader::describe_on(client.clone(), mapping).await?;
             reader.check(&self.conninfo.user).await?;
             warn_all(order_by::check(&reader, true).await?);
@@ -206,10 +210,23 @@ impl Setup {
         horizon::forget_unreached(&self.client).await?;
         let before = self.facts().await?;
         self.check_coverage(&before)?;
-        bookkeeping::forget_replaced(&self.client, &before, &self.names).await?;
+        self.record_replaced(&before).await?;
         // While the slots of an earlier release still show which layout has the turn.
         record_turn(&self.client, &self.names, &before).await?;
         Ok(before)
+    }
+
+    /// Keeps clean-up and dead letters from comparing the numbers of a replaced table with those of the new one.
+    async fn record_replaced(&self, facts: &SlotFacts) -> anyhow::Result<()> {
+        let renumbered = bookkeeping::record_replaced(&self.client, facts, &self.names).await?;
+        let application = self.within.command.replace(' ', ":");
+        for mapping in &self.mappings {
+            if renumbered.iter().any(|name| mapping.table.is(name)) {
+                let table = Reader::describe(&self.conninfo, mapping, &application).await?;
+                replaced_table::forget_order(&self.client, &self.names.slot, &table).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the publication exists and covers the tables.
@@ -255,6 +272,7 @@ impl Setup {
             database: &facts.database,
         };
         let (mut before, mut begins) = (facts.clone(), None);
+        let mut within = self.within;
         for step in &plan.steps {
             match step {
                 Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
@@ -264,8 +282,12 @@ impl Setup {
                 Step::MarkCreating(requests) => {
                     bookkeeping::creating(client, &self.names, requests.as_deref()).await?;
                 }
-                Step::DropOld => self.drop_old().await?,
-                Step::CreateSlot => begins = Some(self.create_or_undo(facts).await?),
+                Step::DropOld => {
+                    self.drop_old().await?;
+                    // Until the new slot exists, nothing keeps the events of rows that are deleted.
+                    within = within.at_least(within.timeout);
+                }
+                Step::CreateSlot => begins = Some(self.create_or_undo(facts, within).await?),
                 Step::RecordReady(kept) => {
                     let at = kept
                         .or(begins)
@@ -296,7 +318,10 @@ impl Setup {
                     begins = Some(*at);
                 }
                 Step::BeginAnew => bookkeeping::begin_anew(client, slot).await?,
-                Step::AcceptPublication => bookkeeping::accept(client, facts, &self.names).await?,
+                Step::AcceptPublication => {
+                    self.record_replaced(facts).await?;
+                    bookkeeping::accept(client, facts, &self.names).await?;
+                }
                 Step::EnableFailover => self.enable_failover(facts).await?,
             }
         }
@@ -328,9 +353,9 @@ impl Setup {
     }
 
     /// Records for clean-up which rows are older than the slot. If that fails, clean-up does it later.
-    pub async fn note_before(&self, config: &Config) -> anyhow::Result<()> {
+    pub async fn note_before(&self) -> anyhow::Result<()> {
         let application = self.within.command.replace(' ', ":");
-        let noted = cleanup::note_before(&self.conninfo, &mappings(config)?, &application).await;
+        let noted = cleanup::note_before(&self.conninfo, &self.mappings, &application).await;
         if let Err(error) = noted {
             tracing::debug!("rows from before the slot are not known yet: {error:#}");
         }
@@ -368,9 +393,9 @@ impl Setup {
         })
     }
 
-    async fn create_or_undo(&self, facts: &SlotFacts) -> anyhow::Result<Lsn> {
+    async fn create_or_undo(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
         let (name, begun) = (&self.names.slot, facts.record.is_some());
-        match self.create(facts).await {
+        match self.create(facts, within).await {
             Ok(made) => Ok(made),
             Err(error) => {
                 let ended = Exit::of(&error) == Exit::Grace;
@@ -403,12 +428,12 @@ impl Setup {
         self.say(&format!("slot {name} is now a failover slot"))
     }
 
-    async fn create(&self, facts: &SlotFacts) -> anyhow::Result<Lsn> {
+    async fn create(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
         // A mark below the slot's first position lets `recover` leave out the rows from before it.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
         horizon::write(&self.client, &tables).await?;
-        let made = create_slot(&self.conninfo, &self.client, &self.names, self.within).await?;
+        let made = create_slot(&self.conninfo, &self.client, &self.names, within).await?;
         let (here, there) = (&facts.server.system_identifier, &made.system_identifier);
         anyhow::ensure!(
             here == there,

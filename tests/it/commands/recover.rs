@@ -5,6 +5,7 @@ mod columns;
 mod equal_times;
 mod evidence;
 mod rewritten;
+mod waiting;
 
 use std::thread;
 

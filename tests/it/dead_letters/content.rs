@@ -252,12 +252,8 @@ fn a_corrected_row_is_published_by_the_commands_that_a_failed_replay_names() {
         .id
         .to_string();
     scene.sql.run("UPDATE public.outbox SET headers = '{}'");
-    let advice = [
-        format!("resend {id} --config"),
-        format!("ignore {id} --config"),
-    ];
-    verb(&["replay", &id]).expect(1, &["stored copy", &advice[0], &advice[1]]);
-    verb(&["resend", &id]).expect(0, &[": published", &format!("replay {id} --config")]);
+    verb(&["replay", &id]).expect(1, &["stored copy", &format!("resend {id} --config")]);
+    verb(&["resend", &id]).expect(0, &[": published"]);
     verb(&["ignore", &id, "--reason", "resent"]).expect(0, &[]);
     let records = scene.wait_records(2);
     assert_eq!(records[0].event_id(), bad);
@@ -280,8 +276,7 @@ fn a_shortened_row_is_published_in_the_place_of_its_refused_record() {
     scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
     verb(&["replay", "1"]).expect(1, &["--from-table"]);
     verb(&["resend", "1"]).expect(1, &["--from-table"]);
-    verb(&["resend", "3", "--from-table"]).expect(0, &[": published", "ignore 1 "]);
-    wait_statuses(&scene, &["dead", "held", "ignored", "resolved"]);
+    verb(&["resend", "3", "--from-table"]).expect(0, &[": published"]);
     verb(&["ignore", "1", "--reason", "resent"]).expect(0, &[]);
     scene.wait_records(2);
     assert_eq!(super::seqs(&scene, "K"), [1, 2]);
@@ -318,27 +313,15 @@ fn an_event_is_sent_once_more_from_its_row_or_its_letter() {
     assert_eq!(content(&again), content(&first));
     assert_eq!(again.header("wal_position"), None);
     wait_statuses(&scene, &["resolved"]);
-    // From its letter, also when the row is gone: it overtakes nothing that is held.
+    // From its letter, also when the row is gone.
     let bad = large(&scene, "K");
     scene.insert("K", 1);
-    let held = until("its key is held", 60, || {
-        let all = letters(&scene);
-        (all.iter().filter(|l| l.status == "held").count() == 1).then_some(all)
-    });
+    wait_statuses(&scene, &["pending", "held", "resolved"]);
     scene.sql.run("DELETE FROM public.outbox");
     heal(&scene);
     act(&scene, &format!("resend('{bad}')"));
     resent(&scene, &bad);
-    let head = held.iter().find(|l| l.event_id == bad).expect("the head");
-    let status = |id| {
-        let query = format!("SELECT status FROM walpost.dead_letter WHERE id = {id}");
-        scene.sql.value(&query).unwrap_or_default()
-    };
-    assert_eq!(
-        status(head.id),
-        "pending",
-        "its own letter stays what it is"
-    );
+    wait_statuses(&scene, &["ignored", "resolved", "resolved", "resolved"]);
     // One that is nowhere.
     act(&scene, &format!("resend('{published}-')"));
     let nowhere = until("it is dead", 60, || {

@@ -18,6 +18,8 @@ pub struct WithDeadLetter(HashMap<Box<[u8]>, Vec<Known>>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
     Ignored,
+    /// A resend was published in its place. The row in the WAL is outdated, and the one in the table counts as published.
+    Resent,
     /// An open one, by its id.
     Open(i64),
 }
@@ -26,7 +28,7 @@ impl Left {
     pub fn open(self) -> Option<i64> {
         match self {
             Left::Open(id) => Some(id),
-            Left::Ignored => None,
+            Left::Ignored | Left::Resent => None,
         }
     }
 }
@@ -52,8 +54,13 @@ impl WithDeadLetter {
         self.0.is_empty()
     }
 
-    /// Returns the dead letter of the row's event.
+    /// Returns the dead letter that stands in for a row of the table.
     pub fn of(&self, row: &OutboxRow<'_>) -> Option<Left> {
+        self.of_streamed(row).filter(|left| *left != Left::Resent)
+    }
+
+    /// Returns the dead letter that stands in for a row of the stream.
+    pub fn of_streamed(&self, row: &OutboxRow<'_>) -> Option<Left> {
         if self.0.is_empty() {
             return None;
         }

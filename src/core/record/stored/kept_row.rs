@@ -21,7 +21,7 @@ use crate::core::{
 };
 
 /// The way out for a dead letter that cannot follow the mapping.
-pub const RESEND: &str = "publish its row with `walpost dead-letters resend ID`, then ignore it";
+pub const RESEND: &str = "publish its row with `walpost dead-letters resend ID`";
 
 /// The name that a column gets if no mapping may read it.
 const HIDDEN: &str = "";

@@ -32,6 +32,9 @@ use crate::{
 /// How far this machine's clock may be ahead of the server's.
 const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
+/// How to avoid a cost that only a time-out causes.
+const LONGER: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
+
 /// Which rows are published again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rows {
@@ -78,6 +81,8 @@ pub struct Inspection {
     pub redundant: u64,
     /// Each requested row that may be unpublished was found in the slot.
     pub has_all_rows: bool,
+    /// The time was over before the comparison. That shows nothing about the slot.
+    pub is_cut_short: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -238,6 +243,7 @@ pub fn plan(
         events,
         redundant,
         has_all_rows,
+        is_cut_short,
     } = survey.inspection;
     let is_needed = redundant < events || names.messages;
     // The operator may have chosen fewer rows than the slot has.
@@ -286,12 +292,20 @@ pub fn plan(
             what += ". Those rows then follow once more, which does not help a consumer that drops duplicates";
         }
         if !requests.is_empty() && (!ends_in_order || !is_whole || redundant < events) {
-            costs.push(Cost::new(CostKind::Order, what));
+            let may_be_spared = !is_whole || can_resume(facts, names, marks, survey);
+            let way = (is_cut_short && may_be_spared && !gap.is_intact).then(|| LONGER.to_owned());
+            costs.push(Cost::new(CostKind::Order, what).instead(way));
         }
         steps.extend([Step::Prepare, Step::Keep(at, requests, again)]);
     } else {
         let is_unread = gap.valid_from.is_some() && decoded != Decoded::Whole;
-        if is_unread && (is_needed || may_lack_rows || has_new_filters(facts)) {
+        if is_cut_short {
+            let what = format!(
+                "slot {} would be dropped, although it may have every event",
+                names.slot
+            );
+            costs.push(Cost::new(CostKind::Unchecked, what).instead(LONGER.to_owned()));
+        } else if is_unread && (is_needed || may_lack_rows || has_new_filters(facts)) {
             let what = format!(
                 "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
                 names.slot, names.publication
@@ -299,6 +313,15 @@ pub fn plan(
             // Who accepts the gap has asked for this.
             let way = save_slot(facts, names, survey).filter(|_| rows != Rows::None);
             costs.push(Cost::new(CostKind::Events, what).instead(way));
+        }
+        if decoded == Decoded::Whole && !requests.is_empty() && !survey.tables_with_ties.is_empty()
+        {
+            let what = format!(
+                "the order of a key may change: the slot has its events in commit order, but a backfill sorts the rows of {} by a \
+                 column that is not unique",
+                survey.tables_with_ties.join(", ")
+            );
+            costs.push(Cost::new(CostKind::Order, what));
         }
         steps.extend(new_slot::steps(facts, names, Some(requests))?);
     }

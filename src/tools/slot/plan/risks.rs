@@ -25,6 +25,8 @@ pub struct Survey {
     pub former_publication: Option<String>,
     /// The publication still has a table that the slot publishes and the configuration lacks.
     pub has_former_table: bool,
+    /// The tables whose rows may share a value of `order_by`.
+    pub tables_with_ties: Vec<String>,
     pub letters: LetterOrder,
     /// Tables whose chosen rows may begin before the slot, after clean-up has removed rows.
     pub old_rows: Vec<OldRows>,

@@ -82,7 +82,7 @@ fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
             decoded,
             events: 3,
             redundant: if has_only_copy { 2 } else { 3 },
-            has_all_rows: false,
+            ..Inspection::default()
         };
         recovery(
             facts,
@@ -108,6 +108,46 @@ fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
     is_refused(&unreadable(Rows::OfGap), "--accept-publication");
     let given_up = unreadable(Rows::None);
     assert!(given_up.admit(false).is_ok() && given_up.costs.len() == 1);
+}
+
+#[test]
+fn recover_takes_no_time_out_for_an_answer() {
+    let mut changed = healthy();
+    changed.record.as_mut().unwrap().publication = Some(json!({"reach": [1]}));
+    for (decoded, redundant) in [
+        (Decoded::Unknown, 0),
+        (Decoded::Whole, 2),
+        (Decoded::Whole, 3),
+    ] {
+        let inspection = Inspection {
+            decoded,
+            events: 3,
+            redundant,
+            has_all_rows: false,
+            is_cut_short: true,
+        };
+        let survey = Survey {
+            inspection,
+            ..Survey::default()
+        };
+        is_refused(
+            &recovery(&changed, Rows::OfGap, &survey),
+            "longer `--timeout`",
+        );
+    }
+}
+
+#[test]
+fn recover_says_that_a_column_with_ties_cannot_replace_the_commit_order() {
+    let mut changed = healthy();
+    changed.record.as_mut().unwrap().publication = Some(json!({"reach": [1]}));
+    let mut survey = Survey::default();
+    survey.inspection.decoded = Decoded::Whole;
+    (survey.inspection.events, survey.inspection.redundant) = (3, 3);
+    survey.tables_with_ties.push("t".into());
+    let plan = recovery(&changed, Rows::OfGap, &survey);
+    assert!(plan.steps.contains(&Step::DropOld) && plan.admit(false).is_ok());
+    assert_eq!(plan.costs[0].kind, CostKind::Order);
 }
 
 #[test]

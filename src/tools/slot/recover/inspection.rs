@@ -1,20 +1,19 @@
 //! Decodes a copy of the slot, and compares its events with the rows of the tables.
 //!
-//! The application goes on writing, so the order matters. First the open transactions end, because
-//! the publication may have left out their rows. Then the requested rows are read. Last the slot is
-//! decoded to the end of the WAL, which lies after each of those rows.
+//! The application goes on writing, so the order matters. First the caller waits for the open transactions, because the
+//! publication may have left out their rows. Then the requested rows are read. Last the slot is decoded to the end of the WAL,
+//! which lies after each of those rows.
 
 use std::collections::HashMap;
 
 use anyhow::Context as _;
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 use tracing::warn;
 
 use crate::{
     base::table_name::TableName,
     config::Config,
     postgres::{
-        admin::activity::await_writers,
         outbox::{
             presence::{RowLookup, RowSet},
             reader::Reader,
@@ -38,6 +37,14 @@ const MOST_ROWS: u64 = 1_000_000;
 
 const APPLICATION: &str = "walpost:recover";
 
+/// The requested rows of a table that the slot may lack.
+pub(super) struct WantedRows {
+    /// As SQL.
+    pub condition: String,
+    /// No wanted row has a lower value of `order_by`. `None`: none has a value.
+    pub first: Option<String>,
+}
+
 /// A time-out may leave a connection in a transaction, so each part opens one of its own.
 pub(super) struct Inspector<'a> {
     pub setup: &'a Setup,
@@ -49,18 +56,20 @@ pub(super) struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    /// Takes at most two thirds of `--timeout`. `wanted`: selects the rows of each table that the
-    /// slot may lack, as SQL.
-    pub async fn inspect(&self, wanted: &[String]) -> Inspection {
-        let limit = self.setup.within().timeout;
-        let rows = timeout(limit / 6, self.read_rows(wanted)).await;
-        let rows = rows.context("a transaction stays open, or the tables need a longer --timeout");
-        let mut unseen = rows.and_then(|rows| rows).unwrap_or_else(|error| {
-            warn!("cannot tell whether the slot has all rows of the gap: {error:#}");
-            HashMap::new()
-        });
+    /// Takes the rest of `--timeout`, and at least half of it. `wanted`: the rows of each table that the slot may lack.
+    pub async fn inspect(&self, wanted: &[WantedRows]) -> Inspection {
+        let within = self.setup.within();
+        let deadline = within.at_least(within.timeout / 2).deadline;
         let mut found = Inspection::default();
-        match timeout(limit / 2, self.decode(&mut unseen, &mut found)).await {
+        let mut unseen = HashMap::new();
+        match timeout_at(deadline, self.read_rows(wanted)).await {
+            Ok(Ok(rows)) => unseen = rows,
+            Ok(Err(error)) => {
+                warn!("cannot tell whether the slot has all rows of the gap: {error:#}")
+            }
+            Err(_) => found.is_cut_short = true,
+        }
+        match timeout_at(deadline, self.decode(&mut unseen, &mut found)).await {
             Ok(Ok(())) => {
                 found.decoded = Decoded::Whole;
                 found.has_all_rows = !unseen.is_empty() && unseen.values().all(|it| it.rows() == 0);
@@ -69,7 +78,7 @@ impl Inspector<'_> {
                 found.decoded = Decoded::LacksPublication
             }
             Ok(Err(error)) => warn!("cannot compare the slot with the tables: {error:#}"),
-            Err(_) => warn!("cannot compare the slot with the tables in half of --timeout"),
+            Err(_) => found.is_cut_short = true,
         }
         found
     }
@@ -88,14 +97,14 @@ impl Inspector<'_> {
         Ok(lookups)
     }
 
-    async fn read_rows(&self, wanted: &[String]) -> anyhow::Result<HashMap<TableName, RowSet>> {
+    async fn read_rows(&self, wanted: &[WantedRows]) -> anyhow::Result<HashMap<TableName, RowSet>> {
         let mut tables = HashMap::new();
         let mut room = MOST_ROWS;
         for ((reader, lookup), wanted) in self.lookups().await?.iter().zip(wanted) {
-            if tables.is_empty() {
-                await_writers(reader.client()).await?;
-            }
-            let rows = lookup.read_all(reader, wanted, room).await?;
+            let first = wanted.first.as_deref();
+            let rows = lookup
+                .read_all(reader, &wanted.condition, first, room)
+                .await?;
             room -= rows.rows();
             tables.insert(reader.table().name.clone(), rows);
         }

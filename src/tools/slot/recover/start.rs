@@ -3,13 +3,14 @@
 
 use jiff::Timestamp;
 
+use super::inspection::WantedRows;
 use crate::{
     base::{
         error::{Exit, Stop},
         fix::{Fix, FixId},
         time::in_utc,
     },
-    core::wal::position::Lsn,
+    core::{record::row::Reread, wal::position::Lsn},
     os::terminal::quantity,
     postgres::{
         client::quote::{literal, table},
@@ -19,7 +20,7 @@ use crate::{
             ranges::Start,
             reader::Reader,
             replaced::is_before_slot,
-            rewritten::is_rewritten,
+            rewritten::{begins_at_rewritten, is_rewritten},
         },
         slot::{
             backfill::{Request, Since},
@@ -29,7 +30,7 @@ use crate::{
         },
     },
     stop,
-    tools::slot::setup::Setup,
+    tools::slot::{plan::recover::Rows, setup::Setup},
 };
 
 /// The requests, and where the rows of each began when it was made.
@@ -40,12 +41,27 @@ pub(super) struct Starts<'a> {
 }
 
 impl<'a> Starts<'a> {
-    pub async fn find(readers: &'a [Reader], requests: Vec<Request>) -> anyhow::Result<Self> {
+    /// `must_be_exact`: an estimate from the ends of the index is not enough.
+    pub async fn find(
+        readers: &'a [Reader],
+        slot: &str,
+        mut requests: Vec<Request>,
+        rows: Rows,
+        must_be_exact: bool,
+    ) -> anyhow::Result<Self> {
         let mut firsts = Vec::new();
-        for (reader, request) in readers.iter().zip(&requests) {
-            // Only then does it harm to begin at an old row that the estimate has missed.
-            let exact = has_removed_rows(reader).await?;
-            firsts.push(find_start(reader, request.since, exact).await?);
+        for (reader, request) in readers.iter().zip(&mut requests) {
+            // After clean-up it harms to begin at an old row that the estimate has missed.
+            let exact = must_be_exact || has_removed_rows(reader).await?;
+            let mut start = find_start(reader, request.since, exact).await?;
+            // A chosen time is widened to the rows that are still due, but not to old rows that only look so.
+            if let (Rows::SinceTime(_), Some(Start::At(first))) = (rows, &start)
+                && begins_at_rewritten(reader, slot, request.since, first).await?
+            {
+                request.since.transaction = None;
+                start = find_start(reader, request.since, exact).await?;
+            }
+            firsts.push(start);
         }
         Ok(Starts {
             readers,
@@ -72,24 +88,31 @@ impl<'a> Starts<'a> {
         Ok(rows)
     }
 
-    /// Selects the requested rows of each table that the stream may lack, as SQL. It has those of
-    /// transactions before `streamed`.
-    pub fn conditions(&self, streamed: Option<u64>) -> Result<Vec<String>, Stop> {
-        let mut conditions = Vec::new();
+    /// Selects the requested rows of each table that the stream may lack. It has those of transactions before `streamed`. The
+    /// starts must be exact.
+    pub fn wanted_rows(&self, streamed: Option<u64>) -> Result<Vec<WantedRows>, Stop> {
+        let mut wanted = Vec::new();
         for ((reader, Request { since, .. }), start) in self.each() {
+            let first = match start {
+                Some(Start::At(first)) => Some(first.clone()),
+                _ => None,
+            };
             let xid = since.transaction.map(|xid| xid.max(streamed.unwrap_or(0)));
             let mut either =
                 vec![xid.map_or((*since == Since::ALL).to_string(), horizon::is_recent)];
             if let Some(time) = since.time {
                 let n = reader.order_by().quoted();
                 either.extend([reader.table().since_time(time)?, format!("{n} IS NULL")]);
-                if let Some(Start::At(first)) = start {
-                    either.push(format!("{n} >= {}", literal(first)));
-                }
+                either.extend(
+                    first
+                        .iter()
+                        .map(|first| format!("{n} >= {}", literal(first))),
+                );
             }
-            conditions.push(either.join(" OR "));
+            let condition = either.join(" OR ");
+            wanted.push(WantedRows { condition, first });
         }
-        Ok(conditions)
+        Ok(wanted)
     }
 
     /// Refuses to begin at a row that only looks unpublished because it was written again, or copied into a new table. Such a
@@ -98,27 +121,28 @@ impl<'a> Starts<'a> {
         &self,
         setup: &Setup,
         facts: &SlotFacts,
-        horizon: &Horizon,
+        mark: Option<&Horizon>,
     ) -> anyhow::Result<()> {
         let former = former_tables(facts, setup.names());
+        let slot = &setup.names().slot;
         for ((reader, request), start) in self.each() {
-            // The operator has already decided on an unfinished request.
-            let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
             let Some(Start::At(first)) = start else {
                 continue;
             };
+            let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
             let is_replaced = former.iter().any(|table| table.name == request.outbox);
-            let since = Horizon {
-                xid: request.since.transaction.unwrap_or(0),
-                ..horizon.clone()
+            let is_chosen = request.reason != Reread::Recover;
+            let is_old = if request.since == Since::ALL {
+                // The operator has already decided on an unfinished request for all rows.
+                is_replaced
+                    && !is_begun
+                    && (is_before_slot(reader, slot, first).await?
+                        || is_rewritten(reader, slot, first, 0).await?)
+            } else {
+                request.since.may_begin_unasked(is_chosen)
+                    && begins_at_rewritten(reader, slot, request.since, first).await?
             };
-            let slot = &setup.names().slot;
-            let is_whole = request.since == Since::ALL;
-            if is_begun || (is_whole && !is_replaced) {
-                continue;
-            }
-            let is_old = is_whole && is_before_slot(reader, slot, first).await?;
-            if !is_old && !is_rewritten(reader, slot, first, &since).await? {
+            if !is_old {
                 continue;
             }
             let mapping = &reader.shape().mapping;
@@ -127,17 +151,55 @@ impl<'a> Starts<'a> {
                 table(&mapping.table),
                 mapping.order_by
             );
-            // Rows of a transaction that was open at the horizon have an earlier time than it.
-            // Before the slot's first horizon there are only rows that were left out.
-            let began = facts.record.as_ref().and_then(|ours| ours.consistent_point);
-            let earlier = horizon::written_before(setup.client(), horizon.xid).await?;
-            let earlier = earlier.filter(|_| Some(horizon.lsn) > began);
-            let time = earlier.as_ref().unwrap_or(horizon).at;
-            let question = question(setup, &cause, self.readers, Some(time), Some(horizon.lsn));
+            let horizon = match request.since.transaction.filter(|_| is_begun) {
+                Some(xid) => horizon::of_transaction(setup.client(), xid).await?,
+                None => mark.cloned(),
+            };
+            let mut time = request.since.time;
+            if let Some(horizon) = &horizon {
+                // Rows of a transaction that was open at the horizon have an earlier time than it.
+                // Before the slot's first horizon there are only rows that were left out.
+                let began = facts.record.as_ref().and_then(|ours| ours.consistent_point);
+                let earlier = horizon::written_before(setup.client(), horizon.xid).await?;
+                let earlier = earlier.filter(|_| is_begun || Some(horizon.lsn) > began);
+                let at = earlier.as_ref().unwrap_or(horizon).at;
+                time = Some(time.map_or(at, |chosen| chosen.min(at)));
+            }
+            let position = horizon.map(|horizon| horizon.lsn);
+            let question = question(setup, &cause, self.readers, time, position);
             return Err(question.await?.into());
         }
         Ok(())
     }
+}
+
+/// Asks the operator if a publisher would refuse to begin one of the requested backfills.
+pub(super) async fn judge_unstarted(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<()> {
+    let unstarted = Vec::from_iter(facts.unfinished().filter(|it| it.is_judged_at_start()));
+    if unstarted.is_empty() {
+        return Ok(());
+    }
+    // The publisher reports a table that cannot be read.
+    let Ok(all) = setup.readers().await else {
+        return Ok(());
+    };
+    let mut readers = Vec::new();
+    let mut requests = Vec::new();
+    for reader in all {
+        if let Some(backfill) = unstarted
+            .iter()
+            .find(|it| reader.table().name.is(&it.outbox))
+        {
+            readers.push(reader);
+            requests.push(Request {
+                outbox: backfill.outbox.clone(),
+                reason: Reread::Recover,
+                since: backfill.since(),
+            });
+        }
+    }
+    let starts = Starts::find(&readers, &setup.names().slot, requests, Rows::OfGap, true).await?;
+    starts.refuse_rewritten(setup, facts, None).await
 }
 
 /// Nothing tells which rows were published: the operator decides.

@@ -107,6 +107,17 @@ fn a_small_gap_costs_one_pass_over_the_table() {
         Some(rows_read() - before).filter(|read| *read >= ROWS.into())
     });
     assert!(read < i64::from(ROWS) * 5 / 4, "{read} rows were read");
+
+    // The same holds if the slot is compared with the table.
+    scene.insert("a", 10);
+    let alter = format!("ALTER PUBLICATION {} SET (publish = 'insert')", scene.tag);
+    scene.sql.run(&alter);
+    let before = rows_read();
+    walpost.command(&["recover", "--dry-run"]).expect(0, &[]);
+    let read = until("the comparison is counted", 60, || {
+        Some(rows_read() - before).filter(|read| *read >= ROWS.into())
+    });
+    assert!(read < i64::from(ROWS) * 5 / 4, "{read} rows were compared");
 }
 
 #[test]
@@ -123,4 +134,64 @@ fn recover_asks_before_it_publishes_old_rows_that_were_numbered_for_a_new_order_
     walpost.command(&["recover"]).expect(2, &words);
     walpost.set("outbox.order_by", "aggregate_version");
     walpost.command(&["recover"]).expect(2, &words[..1]);
+}
+
+#[test]
+fn the_publisher_pauses_at_old_rows_that_were_rewritten_after_recover() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    insert_many(&scene, 2, "1 hour");
+    let settled = "SELECT 1 FROM outbox HAVING pg_snapshot_xmin(pg_current_snapshot())::text::bigint > max(xmin::text::bigint)";
+    until("older transactions are over", 120, || {
+        scene.sql.value(settled)
+    });
+    let walpost = scene.ready(1);
+    scene.drop_slot();
+    let late = scene.insert("a", 2);
+    walpost.command(&["recover"]).expect(0, &["at most 2 rows"]);
+    scene.sql.run("UPDATE outbox SET event_type = 'U'");
+    walpost
+        .run_to_end()
+        .expect(4, &["an old row", "walpost recover"]);
+    let asked = walpost
+        .command(&["recover"])
+        .expect(2, &["Old rows of public.outbox"]);
+    let done = walpost.command(&["recover", "--since", advised(&asked.err, false)]);
+    done.expect(0, &["at most 2 rows"]);
+    publish(&scene, &walpost);
+    assert_eq!(super::ids(&scene.records()), late);
+}
+
+#[test]
+fn rows_that_a_partition_brought_are_not_published_after_clean_up_has_removed_newer_ones() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.sql.run(&format!(
+        "SET ROLE {}; ALTER TABLE outbox RENAME TO history;
+         CREATE TABLE public.outbox (LIKE history INCLUDING DEFAULTS INCLUDING IDENTITY, PRIMARY KEY (seq)) PARTITION BY RANGE (seq);
+         CREATE TABLE public.recent PARTITION OF outbox FOR VALUES FROM (100) TO (MAXVALUE);
+         ALTER TABLE outbox ALTER seq RESTART 100; ALTER TABLE history ALTER seq DROP IDENTITY;
+         INSERT INTO history (seq, aggregate_type, aggregate_id, event_type) VALUES (1, 'order', 'k', 'Old'); RESET ROLE",
+        scene.server.publisher_name()
+    ));
+    let mut walpost = scene.ready(1);
+    walpost
+        .set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "");
+    scene
+        .sql
+        .run("ALTER TABLE outbox ATTACH PARTITION history FOR VALUES FROM (MINVALUE) TO (100)");
+    walpost
+        .command(&["init", "--accept-publication"])
+        .expect(0, &[]);
+    scene.insert("k", 1);
+    until("clean-up removes the new row", 90, || {
+        publish(&scene, &walpost);
+        walpost.command(&["cleanup"]).expect(0, &[]);
+        (scene.sql.number("SELECT count(*) FROM outbox") == 1).then_some(())
+    });
+    walpost
+        .command(&["recover", "--all"])
+        .expect(4, &["rows from before the slot", "seq <= '1'"]);
 }

@@ -1,9 +1,13 @@
 //! A team's routine against each way to run walpost. A test is a row of the matrix, and a [`Layout`] a
 //! column. The cells of a row are databases of one cluster.
 //!
+//! Each row also names the second [`Condition`]s that matter for its trouble. `WALPOST_TEST_CONDITION=HeldKey` gives all rows
+//! that one instead.
+//!
 //! No cell names its repair: the [`operator`] follows the first advice that is printed.
 
 mod cell;
+mod condition;
 mod operator;
 
 use std::{
@@ -11,14 +15,24 @@ use std::{
     thread,
 };
 
-use self::cell::{Cell, Layout};
+use self::{
+    cell::{Cell, Layout},
+    condition::Condition::{self, HeldKey, JobElsewhere, JobHere, Migration, Resent},
+    operator::Publisher,
+};
 use crate::harness::{postgres::Cluster, sql::Sql, until};
 
 /// More OIDs than the objects of one cell take.
 const OIDS_OF_A_CELL: i64 = 1000;
 
 /// Causes the trouble while events wait in each cell, repairs it, and judges the topics.
-fn row(trouble: impl FnOnce(&mut Cluster, &mut [Cell])) {
+fn row(conditions: &[Condition], trouble: impl FnOnce(&mut Cluster, &mut [Cell])) {
+    let chosen = std::env::var("WALPOST_TEST_CONDITION").ok().map(|name| {
+        let mut all = Condition::ALL.into_iter();
+        [all.find(|it| format!("{it:?}") == name)
+            .expect("a condition")]
+    });
+    let conditions = chosen.as_ref().map_or(conditions, |chosen| chosen);
     let mut cluster = Cluster::start(
         "autovacuum = off\nmax_logical_replication_workers = 6\nwal_retrieve_retry_interval = 100",
     );
@@ -27,7 +41,7 @@ fn row(trouble: impl FnOnce(&mut Cluster, &mut [Cell])) {
         oid += OIDS_OF_A_CELL;
         cluster.server.admin().run(&skip_to_oid(oid));
         switch_wal(&cluster, 1);
-        Cell::new(cluster.server.clone(), layout)
+        Cell::new(cluster.server.clone(), layout, conditions)
     });
     in_each(&mut cells, Cell::prepare);
     trouble(&mut cluster, &mut cells);
@@ -88,17 +102,19 @@ fn move_by_dump(cluster: &mut Cluster, cells: &mut [Cell], has_equal_oids: bool)
 
 #[test]
 fn a_dump_restored_in_another_cluster_with_equal_oids() {
-    row(|cluster, cells| move_by_dump(cluster, cells, true));
+    row(&[], |cluster, cells| move_by_dump(cluster, cells, true));
 }
 
 #[test]
 fn a_dump_restored_in_another_cluster_with_other_oids() {
-    row(|cluster, cells| move_by_dump(cluster, cells, false));
+    row(&[Resent], |cluster, cells| {
+        move_by_dump(cluster, cells, false)
+    });
 }
 
 #[test]
 fn a_dump_restored_in_place() {
-    row(|cluster, cells| {
+    row(&[], |cluster, cells| {
         for cell in cells {
             cluster.server.load(&cell.scene.tag, &cell.dump("--clean"));
         }
@@ -107,7 +123,7 @@ fn a_dump_restored_in_place() {
 
 #[test]
 fn a_dump_restored_into_a_database_that_was_created_again() {
-    row(|cluster, cells| {
+    row(&[], |cluster, cells| {
         for cell in cells {
             let dump = cell.dump("--create");
             cell.lose_slots();
@@ -119,7 +135,7 @@ fn a_dump_restored_into_a_database_that_was_created_again() {
 
 #[test]
 fn a_dump_that_lacks_published_events() {
-    row(|cluster, cells| {
+    row(&[], |cluster, cells| {
         let dumps = Vec::from_iter(cells.iter().map(|cell| cell.dump("--create")));
         in_each(cells, Cell::publish_past_the_dump);
         for (cell, dump) in cells.iter_mut().zip(dumps) {
@@ -133,7 +149,7 @@ fn a_dump_that_lacks_published_events() {
 /// The copy follows by logical replication, writes less WAL, and takes over while events wait.
 #[test]
 fn blue_green_from_a_physical_copy() {
-    row(|blue, cells| {
+    row(&[], |blue, cells| {
         for Cell { scene, .. } in &*cells {
             scene
                 .sql
@@ -180,7 +196,7 @@ fn in_each_publication(statement: &str) -> String {
 
 #[test]
 fn a_table_swapped_for_an_empty_one() {
-    row(|_, cells| {
+    row(&[JobHere], |_, cells| {
         for cell in cells {
             cell.as_owner(&format!(
                 "ALTER TABLE outbox RENAME TO old; CREATE TABLE public.outbox (LIKE old INCLUDING ALL);
@@ -193,9 +209,24 @@ fn a_table_swapped_for_an_empty_one() {
     });
 }
 
+/// Nothing waits, and the publication gets the new table only by the advice. So a backfill alone has its rows.
+#[test]
+fn a_table_swapped_for_one_that_counts_from_1() {
+    row(&[HeldKey], |_, cells| {
+        in_each(cells, |cell| {
+            cell.publishers.iter_mut().for_each(Publisher::publish);
+            cell.as_owner("ALTER TABLE outbox RENAME TO old; CREATE TABLE public.outbox (LIKE old INCLUDING ALL)");
+            if cell.layout == Layout::SerialIds {
+                cell.as_owner("SELECT setval(pg_get_serial_sequence('outbox', 'seq'), last_value) FROM outbox_seq_seq");
+            }
+            cell.first_table = "old";
+        });
+    });
+}
+
 #[test]
 fn a_table_that_becomes_a_partition() {
-    row(|_, cells| {
+    row(&[], |_, cells| {
         for cell in cells {
             let bound = cell.scene.sql.number("SELECT max(seq) + 4 FROM outbox");
             cell.as_owner(&format!(
@@ -206,6 +237,7 @@ fn a_table_that_becomes_a_partition() {
                  ALTER TABLE outbox ATTACH PARTITION old FOR VALUES FROM (MINVALUE) TO ({bound});
                  CREATE TABLE public.new PARTITION OF outbox FOR VALUES FROM ({bound}) TO (MAXVALUE)"
             ));
+            cell.cleans_waiting_rows = true;
         }
     });
 }
@@ -213,7 +245,7 @@ fn a_table_that_becomes_a_partition() {
 /// The publication is altered too, so that `recover` is the first to meet the new name.
 #[test]
 fn a_renamed_table() {
-    row(|_, cells| {
+    row(&[JobElsewhere], |_, cells| {
         for cell in cells {
             cell.as_owner(
                 "ALTER TABLE outbox RENAME TO events; CREATE VIEW public.outbox AS TABLE events",
@@ -231,7 +263,7 @@ fn a_renamed_table() {
 
 #[test]
 fn pg_upgrade() {
-    row(|cluster, cells| {
+    row(&[Migration], |cluster, cells| {
         // It discards the slots, or from version 17 on refuses those in which events wait.
         cells.iter_mut().for_each(Cell::lose_slots);
         cluster.upgrade();
@@ -240,7 +272,7 @@ fn pg_upgrade() {
 
 #[test]
 fn a_table_replaced_by_its_copy() {
-    row(|_, cells| {
+    row(&[], |_, cells| {
         for cell in cells {
             cell.as_owner(
                 "CREATE TABLE public.copy (LIKE outbox INCLUDING ALL); INSERT INTO copy SELECT * FROM outbox;
@@ -252,7 +284,7 @@ fn a_table_replaced_by_its_copy() {
 
 #[test]
 fn a_new_name_of_the_publication() {
-    row(|_, cells| {
+    row(&[], |_, cells| {
         for publisher in cells.iter_mut().flat_map(|cell| &mut cell.publishers) {
             publisher
                 .walpost
@@ -263,7 +295,7 @@ fn a_new_name_of_the_publication() {
 
 #[test]
 fn columns_renamed_dropped_and_added() {
-    row(|_, cells| {
+    row(&[], |_, cells| {
         for cell in cells {
             cell.as_owner("ALTER TABLE outbox DROP unused, ADD tenant text DEFAULT 'main'; ALTER TABLE outbox RENAME payload TO body");
             cell.payload_columns = &["body"];
@@ -281,7 +313,7 @@ fn columns_renamed_dropped_and_added() {
 
 #[test]
 fn a_payload_copied_to_a_new_column() {
-    row(|_, cells| {
+    row(&[], |_, cells| {
         for cell in cells {
             cell.as_owner("ALTER TABLE outbox ADD body jsonb NOT NULL DEFAULT '{}'; UPDATE outbox SET body = payload");
             cell.payload_columns = &["payload", "body"];

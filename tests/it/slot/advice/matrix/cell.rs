@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use super::operator::Publisher;
+use super::{
+    condition::{Condition, HELD},
+    operator::Publisher,
+};
 use crate::{
     checker::{Committed, consumer::as_consumer, judge},
     harness::{Scene, kafka::Kafka, postgres::Server, until, uuid},
@@ -34,7 +37,7 @@ impl Layout {
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Source {
+pub enum Source {
     Row,
     Emitted,
     DeletedRow,
@@ -52,6 +55,7 @@ struct Event {
 
 pub struct Cell {
     pub layout: Layout,
+    pub conditions: Vec<Condition>,
     pub publishers: Vec<Publisher>,
     /// The application writes the payload into each of them.
     pub payload_columns: &'static [&'static str],
@@ -59,6 +63,8 @@ pub struct Cell {
     pub has_whole_slots: bool,
     /// The database lacks events that are published, and the application waits for the repair.
     pub went_back: bool,
+    /// The rows that waited during the trouble are known to be published afterwards.
+    pub cleans_waiting_rows: bool,
     /// The table with the rows from before `init`.
     pub first_table: &'static str,
     /// All that were committed since `init`, in their order.
@@ -69,7 +75,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    pub fn new(server: Arc<Server>, layout: Layout) -> Cell {
+    pub fn new(server: Arc<Server>, layout: Layout, conditions: &[Condition]) -> Cell {
         let scene = Scene::on(server, Kafka::shared());
         scene.create_table("jsonb, unused boolean");
         scene.create_topic("order", 1, &[]);
@@ -103,10 +109,12 @@ impl Cell {
         }
         Cell {
             layout,
+            conditions: conditions.to_vec(),
             publishers,
             payload_columns: &["payload"],
             has_whole_slots: false,
             went_back: false,
+            cleans_waiting_rows: false,
             first_table: "outbox",
             events: Vec::new(),
             published: 0,
@@ -124,13 +132,20 @@ impl Cell {
         for publisher in &self.publishers {
             publisher.walpost.init();
         }
-        self.go_on();
+        self.write("Published");
+        self.publish_and_clean_up("Published");
+        self.meet_conditions();
+        self.leave_waiting();
     }
 
     /// Publishes all events and some more, and leaves further ones waiting.
     pub fn go_on(&mut self) {
         self.write("Published");
         self.publish_and_clean_up("Published");
+        self.leave_waiting();
+    }
+
+    fn leave_waiting(&mut self) {
         self.published = self.events.len();
         self.scene.wait_no_walsender();
         self.write("Waiting");
@@ -149,15 +164,20 @@ impl Cell {
         let in_gap = self.events.len();
         if !self.went_back {
             self.write("InGap");
+            if self.has(Condition::HeldKey) {
+                self.write_event("InGap", HELD, Source::Row);
+            }
         }
         if !self.has_whole_slots {
             self.allow_loss_from(in_gap);
         }
+        self.start_job();
         // Each one cleans up before the next is repaired.
         for publisher in &mut self.publishers {
             publisher.repair(&self.scene);
             publisher.walpost.command(&["cleanup"]).expect(0, &[]);
         }
+        self.release_held_key();
         // Now, because later events would hide an old one that has become the last of its key.
         if !self.went_back {
             self.judge();
@@ -165,6 +185,9 @@ impl Cell {
         self.write("Later");
         self.publish_and_clean_up("Later");
         self.judge();
+        if self.cleans_waiting_rows {
+            assert_eq!(self.rows("Waiting"), 0, "{}", self.transcript());
+        }
         let old = format!(
             "SELECT count(*) FROM {} WHERE event_type = 'Old'",
             self.first_table
@@ -178,7 +201,7 @@ impl Cell {
     }
 
     /// Commits an event of each key.
-    fn write(&mut self, kind: &str) {
+    pub(super) fn write(&mut self, kind: &str) {
         if self.layout == Layout::WithoutRows {
             self.write_event(kind, KEYS[0], Source::Emitted);
             self.write_event(kind, KEYS[1], Source::DeletedRow);
@@ -193,9 +216,20 @@ impl Cell {
         }
     }
 
-    fn write_event(&mut self, kind: &str, key: &'static str, source: Source) {
+    pub(super) fn write_event(&mut self, kind: &str, key: &'static str, source: Source) {
+        self.write_padded(kind, key, source, None);
+    }
+
+    pub(super) fn write_padded(
+        &mut self,
+        kind: &str,
+        key: &'static str,
+        source: Source,
+        pad: Option<&str>,
+    ) {
         let id = uuid();
-        let payload = format!("{{\"seq\": {}}}", self.events.len());
+        let pad = pad.map_or(String::new(), |pad| format!("\"pad\": \"{pad}\", "));
+        let payload = format!("{{{pad}\"seq\": {}}}", self.events.len());
         let insert = format!(
             "INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, {}) VALUES ('{id}', 'order', '{key}', '{kind}'{}) RETURNING seq",
             self.payload_columns.join(", "),

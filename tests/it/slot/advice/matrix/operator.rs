@@ -2,7 +2,8 @@
 
 use regex::Regex;
 
-use crate::harness::{Run, Scene, Walpost, until};
+use super::condition::HELD;
+use crate::harness::{Run, Scene, Walpost, sql::Sql, until};
 
 pub const NEW_PUBLICATION: &str = "renamed";
 
@@ -27,7 +28,18 @@ fn matches<'a>(pattern: &str, text: &'a str) -> Vec<&'a str> {
     pattern.find_iter(text).map(|one| one.as_str()).collect()
 }
 
+/// An open transaction. It commits when it is dropped.
+pub struct Job(pub Sql);
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        let _ = self.0.try_rows("COMMIT");
+    }
+}
+
 pub struct Publisher {
+    /// It outlasts the first `recover` that does not ask a question.
+    pub job: Option<Job>,
     pub walpost: Walpost,
     /// Its `[[outbox]]` before the trouble.
     outbox: String,
@@ -47,6 +59,7 @@ impl Publisher {
             .set("cleanup.keep", "0s")
             .set("cleanup.every", "");
         Publisher {
+            job: None,
             walpost,
             outbox,
             run: None,
@@ -87,7 +100,7 @@ impl Publisher {
         self.drain_and_stop();
     }
 
-    fn start(&mut self) {
+    pub fn start(&mut self) {
         let mut run = self.walpost.start();
         until("the publisher is ready, or has ended", 60, || {
             (self.walpost.ready() == Some(200) || !run.alive()).then_some(())
@@ -95,7 +108,7 @@ impl Publisher {
         self.run = Some(run);
     }
 
-    fn drain_and_stop(&mut self) {
+    pub fn drain_and_stop(&mut self) {
         let mut run = self.run.take().expect("a publisher");
         let drained = self.walpost.command(&["drain", "--timeout", "50s"]);
         assert_eq!(
@@ -121,12 +134,14 @@ impl Publisher {
             self.record("walpost status", &said, false);
             self.follow(scene, &said);
         }
+        self.job = None;
         let check = self.walpost.command(&["check", "--json"]).out;
         assert!(!check.contains("shard.differs"), "{check}");
         self.publish();
-        let errors =
-            "SELECT error_text FROM walpost.dead_letter WHERE status IN ('pending', 'dead')";
-        if let Some(error) = scene.sql.value(errors) {
+        let errors = format!(
+            "SELECT error_text FROM walpost.dead_letter WHERE status IN ('pending', 'dead') AND key <> '{HELD}'"
+        );
+        if let Some(error) = scene.sql.value(&errors) {
             assert!(error.contains("map the earlier column"), "{error}");
             self.map("");
             self.start();
@@ -166,7 +181,13 @@ impl Publisher {
             self.run.take().expect("a publisher").stop(0);
         } else if step.starts_with("`walpost ") {
             // This shell has neither the file nor the shard.
-            let output = Walpost::new().in_shell(step.trim_matches('`'));
+            let mut line = step.trim_matches('`').to_owned();
+            let meets_job = self.job.is_some() && line.starts_with("walpost recover");
+            if meets_job {
+                line += " --timeout 3s";
+            }
+            let output = Walpost::new().in_shell(&line);
+            self.job.take_if(|_| meets_job && output.code != Some(2));
             let (said, is_done) = (output.out + &output.err, output.code == Some(0));
             self.record(step, &said, is_done);
             if !is_done {

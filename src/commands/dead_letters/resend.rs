@@ -1,0 +1,115 @@
+//! `walpost dead-letters resend`.
+
+use std::collections::HashMap;
+
+use super::{Operator, choose::no_letter, fates::report_fates, report::Report};
+use crate::{
+    base::error::Exit,
+    cli::dead_letters::Resend,
+    config::Config,
+    dead_letters::operator::{Outcome, Verb, act, in_event_order, one, resend_from_table},
+    tools::audit::resend_refusal,
+};
+
+/// An event that the operator has named.
+struct Event {
+    id: String,
+    /// Empty: only one table has it.
+    outbox: String,
+    /// The dead letter by which it was named.
+    letter: Option<i64>,
+}
+
+pub(super) async fn resend(
+    operator: &Operator,
+    config: &Config,
+    options: &Resend,
+) -> anyhow::Result<Exit> {
+    let mut report = Report::new(options.json);
+    let mut events = Vec::new();
+    for event in find_events(operator, options, &mut report).await? {
+        if !options.force
+            && let Some(why) =
+                resend_refusal(config, &operator.info, &event.id, &event.outbox).await
+        {
+            report.refused(event.letter, why);
+        } else {
+            events.push(event);
+        }
+    }
+    let created = request(operator, &events, options.from_table, &mut report).await;
+    let created = created.map_err(|error| operator.trouble(error))?;
+    report_fates(operator, created, &HashMap::new(), &mut report).await?;
+    report.end()
+}
+
+/// Returns the events in their order, because a held one is accepted only after the first of its key.
+async fn find_events(
+    operator: &Operator,
+    options: &Resend,
+    report: &mut Report,
+) -> anyhow::Result<Vec<Event>> {
+    let trouble = |error| operator.trouble(error);
+    let ids = in_event_order(&operator.client, &options.ids).await;
+    let mut events = Vec::new();
+    for id in ids.map_err(trouble)? {
+        let found = one(&operator.client, &operator.book, id, false).await;
+        let Some(found) = found.map_err(trouble)? else {
+            report.refused(Some(id), no_letter(operator, id));
+            continue;
+        };
+        let Some(event_id) = found.letter.event_id else {
+            let error = format!("dead letter {id} cannot be resent: its event has no id");
+            report.refused(Some(id), error);
+            continue;
+        };
+        events.push(Event {
+            id: event_id,
+            outbox: found.letter.outbox,
+            letter: Some(id),
+        });
+    }
+    events.extend(options.event_id.iter().map(|id| Event {
+        id: id.clone(),
+        outbox: options.table.clone().unwrap_or_default(),
+        letter: None,
+    }));
+    Ok(events)
+}
+
+/// Returns the dead letters that the publisher is to send, and reports the refusals.
+///
+/// The resends of dead letters commit together. Otherwise the first of a key could be published before the second is requested,
+/// and the publisher would release the second one's original.
+async fn request(
+    operator: &Operator,
+    events: &[Event],
+    from_table: bool,
+    report: &mut Report,
+) -> Result<Vec<i64>, tokio_postgres::Error> {
+    let client = &operator.client;
+    if from_table {
+        resend_from_table(client).await?;
+    }
+    let mut created = Vec::new();
+    client.batch_execute("BEGIN; SAVEPOINT event").await?;
+    for event in events {
+        let verb = Verb::Resend {
+            event_id: &event.id,
+            outbox: &event.outbox,
+        };
+        let next = match act(client, &operator.book, verb).await? {
+            Outcome::Done { id, .. } => {
+                created.push(id);
+                "RELEASE event; SAVEPOINT event"
+            }
+            Outcome::Refused(refusal) => {
+                report.refused(event.letter, refusal.text);
+                "ROLLBACK TO event"
+            }
+        };
+        client.batch_execute(next).await?;
+    }
+    client.batch_execute("COMMIT").await?;
+    Ok(created)
+}

@@ -1,0 +1,82 @@
+//! A resend takes the place of its event's dead letter.
+
+use super::{act, heal, large, letters, seqs, small_topic, wait_statuses};
+use crate::harness::Scene;
+
+#[test]
+fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_version() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let verb = |line: &str| {
+        walpost.command(&Vec::from_iter(
+            ["dead-letters"].into_iter().chain(line.split(' ')),
+        ))
+    };
+    large(&scene, "K");
+    scene.insert("K", 1);
+    let third = large(&scene, "K");
+    scene.insert("K", 2);
+    wait_statuses(&scene, &["pending", "held", "held", "held", "held"]);
+    verb("resend 2 3").expect(1, &["is held and waits behind 1"]);
+    let shorten = "UPDATE outbox SET payload = payload - 'pad'";
+    scene
+        .sql
+        .run(&format!("{shorten} WHERE event_id <> '{third}'"));
+
+    // Event 4 is not resent, so its original goes between its neighbours.
+    verb("resend 5 3 2 1 --from-table").expect(1, &["was not resent", "held; it follows"]);
+    let originals = ["ignored", "ignored", "held", "held", "held"];
+    wait_statuses(
+        &scene,
+        &[&originals[..], &["resolved", "resolved", "dead", "held"]].concat(),
+    );
+    assert_eq!(seqs(&scene, "K"), [1, 2]);
+
+    scene.sql.run(shorten);
+    verb("resend 3 --from-table").expect(0, &[": published"]);
+    scene.wait_records(5);
+    for script in ["1 2 3", &format!("--event-id {third}"), "--key K"] {
+        verb(&format!("ignore {script} --reason resent")).expect(0, &[]);
+    }
+    assert_eq!(act(&scene, "ignore(1, 'resent')"), "ignored");
+    heal(&scene);
+    verb("replay 1").expect(1, &["it is ignored"]);
+    scene.insert("K", 1);
+    scene.wait_records(6);
+    assert_eq!(seqs(&scene, "K"), [1, 2, 3, 4, 5, 6]);
+    run.stop(0);
+}
+
+#[test]
+fn a_resent_event_is_not_hidden_from_replay_audit_or_a_backfill_but_an_ignored_one_is() {
+    let scene = Scene::new();
+    let mut walpost = small_topic(&scene);
+    // Retention deletes no resend before its original.
+    walpost.set("dead_letters.keep_resolved", "1h");
+    let mut run = scene.started(&walpost);
+    scene.insert("K", 1);
+    large(&scene, "K");
+    large(&scene, "L");
+    wait_statuses(&scene, &["pending", "pending"]);
+    scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
+    act(&scene, "ignore(2, 'not wanted')");
+    let resend = ["dead-letters", "resend", "1", "--from-table"];
+    walpost.command(&resend).expect(0, &[": published"]);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    scene
+        .sql
+        .run("UPDATE walpost.dead_letter SET acted_at = now() - interval '2 hours' WHERE id = 3");
+
+    let audited = &walpost.command(&["audit", "--json"]).json()["outboxes"][0];
+    assert_eq!([&audited["found"], &audited["with_letter"]], [2, 1]);
+    walpost.command(&["replay", "--key", "K"]).expect(0, &[]);
+    assert_eq!(seqs(&scene, "K"), [1, 2, 1, 2]);
+    walpost.command(&["recover", "--all"]).expect(0, &[]);
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    assert_eq!(seqs(&scene, "K"), [1, 2, 1, 2, 1, 2]);
+    assert_eq!((seqs(&scene, "L").len(), letters(&scene).len()), (0, 3));
+}
