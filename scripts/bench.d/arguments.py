@@ -11,6 +11,7 @@ CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline"
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
+    "unrelated": ["small", "batch-job"],
 }
 # Where the defaults of a case differ.
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
@@ -101,6 +102,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "backlog": (["memory"], 10_000_000, {"type": above_zero}),
     "stall": (["memory"], 60, {"type": above_zero}),
     "transactions": (["unrelated"], 200_000, {"type": above_zero}),
+    "batch-job": (["unrelated"], 3_000_000, {"type": above_zero}),
     "old": (["backfill", "cleanup"], 2_000_000, {"type": above_zero}),
     "audited": (["audit"], 5_000_000, {"type": above_zero}),
     "idle-wait": (without(CASES, "audit", "cleanup", "memory", "backfill"), 20, {"type": whole}),

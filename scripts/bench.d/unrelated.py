@@ -1,5 +1,7 @@
 """WAL of tables that are not published: what reading past it costs, and that the slot moves on."""
 
+import batch_job
+import pairs
 from processes import Watched
 from publisher import Walpost
 from drain import recvlogical
@@ -19,6 +21,13 @@ NEAR = 16 << 20
 
 
 def run(bench):
+    if "small" in bench.options.parts:
+        small_transactions(bench)
+    if "batch-job" in bench.options.parts:
+        bench.result["pairs"] = {"a batch job": batch_job.run(bench)}
+
+
+def small_transactions(bench):
     postgres, results = bench.postgres, {"ours": [], "peer": []}
     postgres.fresh()
     publishers = []
@@ -53,6 +62,10 @@ def run(bench):
 
 
 def table(result):
+    if "pairs" in result:
+        pairs.table(result)
+    if "unrelated" not in result:
+        return
     unrelated, rows = result["unrelated"], []
     for who, key in (("pg_recvlogical", "peer"), ("walpost", "ours")):
         runs = unrelated[key]

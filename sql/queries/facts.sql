@@ -30,6 +30,7 @@ SELECT pg_catalog.json_build_object(
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('max_slot_wal_keep_size')),
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_keep_size'))) END),
   'slot', (SELECT pg_catalog.to_json(s) FROM slot s),
+  'spilled_bytes', {spilled_bytes},
   -- Those that keep the most WAL. Column inactive_since exists from PostgreSQL 17 on.
   'other_slots', (SELECT coalesce(pg_catalog.json_agg(o ORDER BY o.restart_lsn), '[]') FROM (
       SELECT s.slot_name, s.plugin, s.active, s.restart_lsn, pg_catalog.age(s.catalog_xmin) AS catalog_xmin_age,

@@ -9,15 +9,16 @@ SELECT pg_catalog.json_build_object(
   'public_messages', (SELECT coalesce(pg_catalog.json_agg(p.oid::pg_catalog.regprocedure::text ORDER BY p.oid), '[]') FROM pg_catalog.pg_proc p
     WHERE p.proname = 'pg_logical_emit_message' AND p.pronamespace = 'pg_catalog'::pg_catalog.regnamespace
       AND pg_catalog.has_function_privilege('public', p.oid, 'EXECUTE')),
-  -- Outbox tables with rows that were updated.
-  'updated', (WITH RECURSIVE below AS (
-      SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) AS name, c.oid
-      FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) AS w (schema, name)
+  -- What the statistics count for each outbox table that exists, with its partitions.
+  'changes', (WITH RECURSIVE below AS (
+      SELECT w.number, c.oid FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) WITH ORDINALITY AS w (schema, name, number)
         JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-      UNION SELECT b.name, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
-    SELECT coalesce(pg_catalog.json_agg(u.name ORDER BY u.name), '[]') FROM (
-      SELECT name FROM below GROUP BY name HAVING pg_catalog.sum(pg_catalog.pg_stat_get_tuples_updated(oid)) > 0) u),
+      UNION SELECT b.number, i.inhrelid FROM below b JOIN pg_catalog.pg_inherits i ON i.inhparent = b.oid)
+    SELECT coalesce(pg_catalog.json_agg(t ORDER BY t.table), '[]') FROM (
+      SELECT number - 1 AS table, pg_catalog.sum(pg_catalog.pg_stat_get_tuples_updated(oid)) AS updated_rows,
+        pg_catalog.sum(pg_catalog.pg_stat_get_tuples_deleted(oid)) AS deleted_rows
+      FROM below GROUP BY number) t),
   -- Columns that partition an outbox table, at any level, and look as if they change. An UPDATE then moves a row, which the server counts and
   -- publishes as one more. A column of a partition key, also one in an expression, depends on its own table.
   'moving', (WITH RECURSIVE below AS (

@@ -162,6 +162,13 @@ impl Findings {
         );
     }
 
+    /// Warns that `what` could not be read, so that silence about it is not taken for a pass.
+    pub fn unread(&mut self, id: &'static str, subject: &str, what: &str, error: &impl ToProblem) {
+        let Problem { cause, fix, .. } = error.to_problem();
+        let fix = fix.unwrap_or_else(|| "repair that cause, and run `walpost check` again".into());
+        self.warn(id, subject, format!("cannot check {what}: {cause}"), fix);
+    }
+
     /// The error, or that all is well.
     pub fn judge<T, E: ToProblem>(
         &mut self,

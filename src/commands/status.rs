@@ -31,7 +31,7 @@ use crate::{
         delayed::DelayedStatus,
         remote::{ASK_TIMEOUT, ask, publisher},
         snapshot::ReceiptDoubt,
-        status::{RoleName, StatusObject, object},
+        status::{RoleName, StatusObject, WaitingTopic, object},
         wal::duration,
     },
     os::{env::Env, terminal::shown},
@@ -287,7 +287,9 @@ fn headline(o: &StatusObject) -> String {
             let is_stuck = o.delayed.iter().any(DelayedStatus::is_stuck);
             let stuck = is_stuck.then(|| "; delayed events are held up".to_owned());
             let stall = o.stall.as_ref().map(|stall| format!("; {stall}"));
-            let waiting: String = [behind, parked, stuck, stall]
+            let large = o.wal.large_transaction.as_ref();
+            let large = large.map(|text| format!("; {text}"));
+            let waiting: String = [behind, parked, stuck, stall, large]
                 .into_iter()
                 .flatten()
                 .collect();
@@ -298,11 +300,10 @@ fn headline(o: &StatusObject) -> String {
             }
         }
         Some(false) => {
-            let waits = o.waiting_topics.as_ref().is_some_and(|t| !t.is_empty());
-            let next = if waits {
-                "; `walpost check` prints the command that helps"
-            } else {
-                ""
+            let next = match o.waiting_topics.as_deref().unwrap_or_default() {
+                [] => String::new(),
+                [WaitingTopic { fix: Some(fix), .. }, ..] => format!("\nfix        {fix}"),
+                _ => "; `walpost check` prints the command that helps".into(),
             };
             format!("NOT READY  {reason}{next}")
         }
@@ -392,6 +393,9 @@ fn table(seen: &Seen) -> Table {
     }
     if let Some(cause) = &o.wal.cause {
         row("  because of", cause.clone());
+    }
+    if let Some(large) = &o.wal.large_transaction {
+        row("decoding", format!("{large}; see `walpost check`"));
     }
     row(
         "publisher",
@@ -568,11 +572,9 @@ mod tests {
             reason: "the topic does not exist".into(),
             rows: 2,
             since: jiff::Timestamp::UNIX_EPOCH,
+            fix: Some("kafka-topics.sh --create".into()),
         }]);
-        assert!(
-            headline(&object)
-                .ends_with("does not exist; `walpost check` prints the command that helps")
-        );
+        assert!(headline(&object).ends_with("does not exist\nfix        kafka-topics.sh --create"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::{
         cloudevents::RESERVED,
         mapping::{
             Additional, Encoding, Format, Mapping, OCCURRED_AT, PAYLOAD_BASE64, Placement, Preset,
-            Role, SINCE_LAYOUTS, TRACE_ID,
+            RESERVED_HEADERS, Role, SINCE_LAYOUTS, TRACE_ID,
         },
         own_messages::is_reserved,
         path::Path,
@@ -38,6 +38,8 @@ const CLOUDEVENTS: [&str; 10] = [
     "traceparent",
     "tracestate",
 ];
+
+const MAX_CONSTANT_HEADER_BYTES: usize = 16 << 10;
 
 /// The configured tables, in their order.
 pub fn mappings(config: &Config) -> Result<Vec<Arc<Mapping>>, Stop> {
@@ -107,6 +109,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         drop_empty_arrays: outbox.json_empty_arrays == Some(Fields::Drop),
         source,
         additional: outbox.additional.iter().map(named).collect(),
+        constant_headers: outbox.constant_headers.clone().into_iter().collect(),
         names_content_type: false,
         schemas: schemas::rules(outbox, &path)?,
     };
@@ -119,7 +122,9 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
 /// hash, which only has it make the same records again.
 fn fingerprint(outbox: &Outbox) -> i64 {
     let mut hasher = DefaultHasher::new();
-    hasher.write(format!("{outbox:?}").as_bytes());
+    // Dead letters of version 0.2.0 are recognised by the hash that it had, without this key.
+    let text = format!("{outbox:?}").replace(", constant_headers: {}", "");
+    hasher.write(text.as_bytes());
     hasher.finish().cast_signed()
 }
 
@@ -156,15 +161,19 @@ fn content_fingerprint(mapping: &Mapping) -> i64 {
         drop_empty_arrays,
         source,
         additional,
+        constant_headers,
         schemas,
     } = mapping;
     let source = mapping.is_cloudevents().then(|| source.parts());
     let schema_name = schema_name.as_ref().map(Template::parts);
     let has_schemas = schemas.is_some();
-    let text = format!(
+    let mut text = format!(
         "{preset:?} {roles:?} {timestamp:?} {tracing:?} {format:?} {value_encoding:?} {schema_name:?} {column_text:?} {decode_base64} \
          {tombstone_on_empty} {expand_json} {drop_nulls} {drop_empty_arrays} {source:?} {additional:?} {has_schemas}"
     );
+    if !constant_headers.is_empty() {
+        text = format!("{text} {constant_headers:?}");
+    }
     // FNV-1a: the standard library's hasher may change with the compiler.
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step).cast_signed()
@@ -236,6 +245,32 @@ fn check(mapping: &Mapping, outbox: &Outbox, path: &str) -> Result<(), Problem> 
     for (number, one) in mapping.additional.iter().enumerate() {
         check_additional(mapping, number, one)
             .or_else(|why| problem(&format!("additional.{number}"), &why))?;
+    }
+    check_constant_headers(mapping).or_else(|why| problem("constant_headers", &why))
+}
+
+fn check_constant_headers(mapping: &Mapping) -> Result<(), String> {
+    let mut bytes = 0;
+    for (name, value) in &mapping.constant_headers {
+        if name.trim().is_empty() {
+            return Err("a header's name is empty".into());
+        }
+        if mapping.is_built_in(name.as_bytes()) || name.starts_with(RESERVED_HEADERS) {
+            return Err(format!(
+                "header {name} is reserved for walpost itself: choose another name"
+            ));
+        }
+        if mapping.has_column(name.as_bytes()) {
+            return Err(format!(
+                "header {name} already comes from a column in `additional`: remove one of the two"
+            ));
+        }
+        bytes += name.len() + value.len();
+    }
+    if bytes > MAX_CONSTANT_HEADER_BYTES {
+        return Err(format!(
+            "names and values have {bytes} bytes, and at most {MAX_CONSTANT_HEADER_BYTES} are allowed, as each record carries them"
+        ));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 pub(super) mod delayed;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::{
     Deserialize, Deserializer,
@@ -132,6 +132,9 @@ pub struct Outbox {
     pub cloudevents_source: String,
     #[serde(default)]
     pub additional: Vec<Additional>,
+    /// Headers that each record gets, by name.
+    #[serde(default)]
+    pub constant_headers: BTreeMap<String, String>,
     #[serde(skip)]
     pub columns: Columns,
     #[serde(default, rename = "columns")]

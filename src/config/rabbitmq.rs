@@ -13,7 +13,10 @@ use self::url::AmqpUrl;
 use super::{Outbox, Problem, mapping, units};
 use crate::core::{
     record::mapping::Mapping,
-    sink::rabbitmq::{Routing, routing::RouteTemplate},
+    sink::rabbitmq::{
+        Routing,
+        routing::{RouteTemplate, SHORT_STRING},
+    },
 };
 
 /// The largest `max_message_size` that a broker can be given.
@@ -110,6 +113,16 @@ impl RabbitMq {
                     "RabbitMQ has no partitions: remove the column with placement `partition`";
                 return Err(Problem::new(format!("outbox.{index}.additional"), why));
             }
+            if let Some((name, _)) = mapping.constant_headers.iter().find(|it| is_refused(it)) {
+                let why = format!(
+                    "RabbitMQ would refuse header {name}: it reserves CC and BCC, and allows {SHORT_STRING} bytes for a name, an id, \
+                     a type or a content type"
+                );
+                return Err(Problem::new(
+                    format!("outbox.{index}.constant_headers"),
+                    why,
+                ));
+            }
             check_placeholders(&routing.exchange, &mapping)?;
             check_placeholders(&routing.routing_key, &mapping)?;
         }
@@ -156,7 +169,7 @@ fn check_placeholders(template: &RouteTemplate, mapping: &Mapping) -> Result<(),
     let is_header = |name: &str| {
         let mut roles = mapping.headers().iter();
         roles.any(|(role, header)| *header == name && mapping.column(*role).is_some())
-            || mapping.has_column(name.as_bytes())
+            || mapping.adds_header(name.as_bytes())
     };
     match template.headers().find(|name| !is_header(name)) {
         None => Ok(()),
@@ -168,6 +181,15 @@ fn check_placeholders(template: &RouteTemplate, mapping: &Mapping) -> Result<(),
             ),
         )),
     }
+}
+
+/// Whether RabbitMQ refuses every message with this header.
+fn is_refused((name, value): &(String, String)) -> bool {
+    let is_property =
+        ["content-type", "event_id", "id", "event_type", "ce_type"].contains(&&**name);
+    matches!(&**name, "CC" | "BCC")
+        || name.len() > SHORT_STRING
+        || (is_property && value.len() > SHORT_STRING)
 }
 
 fn problem(key: &str, why: impl Into<String>) -> Problem {

@@ -21,7 +21,9 @@ use crate::{
         start::{self, Topic},
         subscription::Subscription,
     },
-    kafka::{self, Cluster, Factory, Settings, reader::LastFailure, settings::main_producer},
+    kafka::{
+        self, Cluster, Factory, Settings, Tools, reader::LastFailure, settings::main_producer,
+    },
     postgres::client::conninfo::ConnInfo,
 };
 
@@ -84,7 +86,7 @@ pub async fn check(
         }
         let found = topic(config, &consumer).await;
         let topic = &consumer.topic;
-        let well = |found: &(Topic, Settings)| {
+        let well = |found: &(Topic, Option<Settings>)| {
             format!(
                 "consumer {name}: topic {topic} has {} partitions",
                 found.0.partitions.len()
@@ -93,6 +95,14 @@ pub async fn check(
         let Some((found, settings)) = findings.judge("consumer.topic", name, found, well) else {
             continue;
         };
+        let settings = settings.unwrap_or_else(|| {
+            let message = format!(
+                "consumer {name}: the settings of topic {topic} cannot be read, so its compaction and timestamps were not checked"
+            );
+            let fix = Tools::new(&config.kafka, 0).allow_topic_settings(topic);
+            findings.warn("consumer.settings", name, message, fix);
+            Settings::new()
+        });
         let has =
             |setting: &str, value: &str| settings.get(setting).is_some_and(|v| v.contains(value));
         if has("cleanup.policy", "compact") {
@@ -169,8 +179,8 @@ async fn ask<T: Send + 'static>(
     Ok(answer)
 }
 
-/// Where its partitions begin and end, and its settings as far as they may be asked for.
-async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, Settings)> {
+/// Where its partitions begin and end, and its settings if they can be read.
+async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, Option<Settings>)> {
     let (reader, name) = (reader(config, consumer)?, consumer.topic.clone());
     let topic = spawn_blocking(move || start::query_topic(&reader, &name)).await??;
     let mut properties = producer_settings(&config.kafka)?;
@@ -183,5 +193,5 @@ async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, S
     let settings = settings.unwrap_or_default().remove(&consumer.topic);
     // Ending a client waits for brokers.
     spawn_blocking(move || drop(cluster));
-    Ok((topic, settings.unwrap_or_default()))
+    Ok((topic, settings))
 }

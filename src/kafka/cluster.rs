@@ -184,9 +184,11 @@ impl Cluster {
             if let OwnedResourceSpecifier::Topic(name) = resource.specifier {
                 let entries = resource.entries.into_iter();
                 let settings = entries.filter_map(|entry| Some((entry.name, entry.value?)));
-                found.insert(name, settings.collect());
+                found.insert(name, settings.collect::<Settings>());
             }
         }
+        // The client library reports a refusal as an answer without settings.
+        found.retain(|_, settings| !settings.is_empty());
         Ok(found)
     }
 

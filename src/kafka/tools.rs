@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    base::command_line::shell_quoted,
+    base::{
+        command_line::shell_quoted,
+        fix::{Fix, FixId},
+    },
     config::{Config, Kafka, Outbox, kafka::CreateTopics},
     core::sink::ClosureKind,
 };
@@ -120,6 +123,13 @@ impl Tools {
         resources.extend((!copies.is_empty()).then(|| copies.clone()));
         let commands: Vec<_> = resources.iter().map(|topics| self.allow(topics)).collect();
         commands.join("; ")
+    }
+
+    pub fn allow_topic_settings(&self, topic: &str) -> Fix {
+        Fix::steps(FixId::AllowTopicSettings)
+            .text("grant DescribeConfigs: ")
+            .command(self.acl(&format!("--operation DescribeConfigs --topic {topic}")))
+            .runnable_if(self.names_user)
     }
 
     /// What a consumer does with its topic.

@@ -36,6 +36,9 @@ const SUSPENDED_LIMIT: Duration = Duration::from_secs(2);
 /// The log has the older ones.
 const KEPT_DOUBTS: usize = 10;
 
+/// A walsender that works for this long without passing any WAL is inside one large transaction.
+const LARGE_AFTER: Duration = Duration::from_secs(2);
+
 pub const UNANSWERED: &str = "no broker has answered yet";
 
 /// The current role of this process.
@@ -58,6 +61,8 @@ pub struct WaitingTopic {
     pub since: jiff::Timestamp,
     /// Some of them wait as rows, not as dead letters, so the slot stays before them.
     pub holds_slot: bool,
+    /// The command that makes the topic accept records.
+    pub fix: Option<String>,
 }
 
 /// A start of exactly-once delivery that could use no receipts.
@@ -93,6 +98,8 @@ pub struct Snapshot {
     pub last_error: Option<(String, Timestamp)>,
     /// The result of the last check, and its time; `None` while the side connection is down.
     pub slot: Option<(SlotFacts, Instant)>,
+    /// Bytes that the server spilled between the last two checks.
+    pub just_spilled: u64,
     pub behind: Behind,
     pub forecast: Forecast,
     /// When the slot was last seen to come near its limit.
@@ -191,6 +198,7 @@ impl Default for State {
             sink_silent_seconds: None,
             last_error: None,
             slot: None,
+            just_spilled: 0,
             behind: Behind::default(),
             forecast: Forecast::default(),
             danger: None,
@@ -247,10 +255,11 @@ impl State {
             // The slot is lost or missing.
             _ => state.forecast = Forecast::default(),
         }
-        let before = state
-            .slot
-            .take()
-            .and_then(|(facts, _)| facts.oldest_transaction);
+        let previous = state.slot.take().map(|(facts, _)| facts);
+        let spilled_before = previous.as_ref().and_then(|facts| facts.spilled_bytes);
+        let spilled = facts.spilled_bytes.zip(spilled_before);
+        state.just_spilled = spilled.map_or(0, |(now, before)| now.saturating_sub(before));
+        let before = previous.and_then(|facts| facts.oldest_transaction);
         if let Some(open) = &mut facts.oldest_transaction {
             let same = before.filter(|before| before.xid == open.xid);
             open.seen = same.and_then(|same| same.seen).or(Some(facts.now));
@@ -315,6 +324,9 @@ impl Snapshot {
         }
         if let Some(stream) = &mut state.stream {
             stream.server_warning = None;
+            for topic in &mut stream.waiting_topics {
+                topic.fix = None;
+            }
             stream.cause = stream
                 .cause
                 .take()
@@ -422,6 +434,24 @@ impl Snapshot {
         facts.to_publish().map(Backfill::progress)
     }
 
+    /// Describes the server's work on a large transaction, which delays the events of all others.
+    pub fn large_transaction(&self) -> Option<String> {
+        let (facts, _) = self.slot.as_ref()?;
+        let stream = self.stream.as_ref()?;
+        if self.just_spilled > 0 {
+            return Some(format!(
+                "PostgreSQL has just spilled {} of a large transaction to disk (logical_decoding_work_mem), and reads it back at the commit",
+                ByteSize(self.just_spilled)
+            ));
+        }
+        let is_at_work = facts.holder.as_ref().is_some_and(|holder| holder.at_work);
+        let sends_nothing =
+            stream.in_flight_rows == 0 && self.behind.stands(Instant::now()) >= LARGE_AFTER;
+        (is_at_work && sends_nothing).then(|| {
+            "PostgreSQL is decoding a large transaction, and reads back from disk what it has spilled (logical_decoding_work_mem)".into()
+        })
+    }
+
     /// What everything waits for, once nothing was published for so long.
     pub fn standstill(&self, limit: Duration) -> Option<String> {
         let stream = self.stream.as_ref()?;
@@ -447,7 +477,8 @@ impl Snapshot {
                     .as_ref()
                     .and_then(|(facts, _)| facts.server.wal_lsn);
                 let left = end.map_or(0, |end| end.bytes().saturating_sub(passed.bytes()));
-                let warning = stream.server_warning.as_ref();
+                let warning = stream.server_warning.clone();
+                let warning = warning.or_else(|| self.large_transaction());
                 let warning = warning.map_or(String::new(), |text| format!(": {text}"));
                 format!(
                     "PostgreSQL has not sent the {} of WAL after {passed}{warning}",

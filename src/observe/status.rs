@@ -114,6 +114,9 @@ pub struct WaitingTopic {
     pub reason: String,
     pub rows: usize,
     pub since: Timestamp,
+    /// The command that makes the topic accept records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fix: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -177,6 +180,7 @@ impl PublisherPart {
                 reason: t.reason.clone(),
                 rows: t.rows,
                 since: t.since,
+                fix: t.fix.clone(),
             });
             topics.collect()
         };

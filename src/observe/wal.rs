@@ -40,6 +40,9 @@ pub struct Wal {
     pub seconds_until_limit: Option<f64>,
     /// Why WAL is kept.
     pub cause: Option<String>,
+    /// The server's work on a large transaction, while that delays events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub large_transaction: Option<String>,
 }
 
 impl Wal {
@@ -54,6 +57,7 @@ impl Wal {
             limit_bytes: facts.server.slot_limit,
             seconds_until_limit: headroom.and_then(|headroom| forecast.seconds(headroom)),
             cause: cause(state, facts, not_ready_after),
+            large_transaction: state.large_transaction(),
         }
     }
 
@@ -117,6 +121,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
     }
     let still = state.standstill(not_ready_after);
     let still = still.or_else(|| facts.to_publish().map(Backfill::progress));
+    let still = still.or_else(|| state.large_transaction());
     let eta = state.drain_eta(lag, not_ready_after);
     let eta = eta.map_or("unknown".into(), duration);
     Some(still.unwrap_or_else(|| format!("catching up (ETA {eta})")))

@@ -25,5 +25,6 @@ pub(crate) mod renames;
 pub mod schema_version;
 pub(crate) mod sequence;
 pub mod shards;
+pub(crate) mod spill;
 pub(crate) mod tables;
 pub(crate) mod timeline;

@@ -4,6 +4,7 @@
 mod cleanup;
 mod dead_letters;
 mod delayed;
+mod deleted_rows;
 mod exposure;
 mod keys;
 mod misfits;
@@ -17,6 +18,7 @@ mod schemas;
 mod server;
 mod shards;
 mod slot;
+mod spill;
 mod table;
 mod wal;
 
@@ -99,10 +101,7 @@ async fn check_dump(client: &Client, config: &Config, findings: &mut Findings) {
     match within(dump::owner_warning(client, config)).await {
         Ok(None) => {}
         Ok(Some(warning)) => findings.warning(id, subject, &warning),
-        Err(error) => {
-            let message = format!("cannot check the privileges for pg_dump: {error:#}");
-            findings.warn(id, subject, message, "run `walpost check` again");
-        }
+        Err(error) => findings.unread(id, subject, "the privileges for pg_dump", &error),
     }
 }
 
@@ -129,7 +128,7 @@ async fn publisher(
     let client = connect(info, findings).await;
     let mut facts = None;
     if let Some(client) = &client {
-        facts = slot::check(client, info, &names, findings).await;
+        facts = slot::check(client, config, info, &names, findings).await;
         if let Some(facts) = &facts {
             waiting(config, &names, facts, sample).await;
             dead_letters::check(client, &names.slot, facts, sample, findings).await;

@@ -49,6 +49,7 @@ pub enum FixId {
     SetWalLevel,
     SetWalSenderTimeout,
     LimitWal,
+    RaiseDecodingMemory,
     DropForgottenSlot,
 
     RestrictMessages,
@@ -72,6 +73,7 @@ pub enum FixId {
     GrantConsumer,
     CreateTopic,
     AllowTopic,
+    AllowTopicSettings,
     AddPartitions,
     RequireTwoReplicas,
     StopCompaction,

@@ -29,14 +29,25 @@ pub async fn check(
     let asked = ask(config, consumer, move |kafka| -> KafkaResult<_> {
         match offsets::from_outside(kafka, &topic, &partitions) {
             Err(error) if offsets::is_denied(&error) => Ok(None),
+            Err(error) => Err(error),
             // For the offsets the right Describe is enough.
-            Ok(_) if may_join(kafka, &group, PATIENCE) == Some(false) => Ok(None),
-            found => found.map(Some),
+            Ok(offsets) => Ok(match may_join(kafka, &group, PATIENCE) {
+                Some(false) => None,
+                answer => Some((offsets, answer.is_some())),
+            }),
         }
     });
     match asked.await? {
-        Ok(Some(offsets)) => {
-            findings.pass(id, name, format!("consumer {name}: it may join its group"));
+        Ok(Some((offsets, is_answered))) => {
+            if is_answered {
+                findings.pass(id, name, format!("consumer {name}: it may join its group"));
+            } else {
+                let message = format!(
+                    "consumer {name}: the brokers do not say whether it may join its group"
+                );
+                let allow = Tools::new(&config.kafka, 0).allow_group(name);
+                findings.warn(id, name, message, &format!("if they use ACLs: `{allow}`"));
+            }
             if let Some(client) = client {
                 check_offsets(name, &offsets, client, findings).await;
             }

@@ -65,17 +65,17 @@ pub struct Done {
 impl Done {
     /// Logs one line for each reason for which events got no call.
     pub fn log_passed_over(&self, partition: i32) {
-        for (passed, why) in [
-            (&self.duplicates, "duplicates"),
+        for (passed, what) in [
+            (&self.duplicates, "duplicate events"),
             (
                 &self.copies,
                 "receipts or copies of the publisher's dead letters",
             ),
-            (&self.stale, "stale: a higher version was applied"),
+            (&self.stale, "stale events: a higher version was applied"),
         ] {
             if passed.count > 0 {
                 let (events, first_ids) = (passed.count, passed.first_ids.join(", "));
-                info!(partition, events, first_ids, "events passed over as {why}");
+                info!(partition, events, first_ids, "skipped {what}");
             }
         }
         if self.gaps.count > 0 {

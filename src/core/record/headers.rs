@@ -3,7 +3,10 @@
 
 use std::{fmt, ops::Range};
 
-use serde::de::{DeserializeSeed, Deserializer, MapAccess, Visitor};
+use serde::{
+    Deserialize,
+    de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor},
+};
 use serde_json::value::RawValue;
 
 use super::row::Unmappable;
@@ -96,8 +99,9 @@ impl Headers {
             .map(move |(name, value)| (bytes(name), value.as_ref().map(bytes)))
     }
 
-    /// One header per entry of a JSON object, in stored order: a string as its text, null as a null
-    /// header, all else as its JSON text. Returns how many were dropped for a name that is built in.
+    /// One header per entry of a JSON object, or per object with `key` and `value` in a list, in
+    /// stored order: a string as its text, null as a null header, all else as its JSON text.
+    /// Returns how many were dropped for a name that is built in.
     pub fn spread(
         &mut self,
         json: &[u8],
@@ -137,7 +141,7 @@ impl Headers {
     ) -> Result<u64, Unmappable> {
         let mut parser = serde_json::Deserializer::from_slice(json);
         let spread = parser
-            .deserialize_map(Entries(self, is_built_in))
+            .deserialize_any(Entries(self, is_built_in))
             .and_then(|n| parser.end().map(|()| n));
         // The parser's message may quote the value; its place in the text says enough.
         spread.or_else(|error| {
@@ -185,43 +189,72 @@ pub fn trace_id(headers: &Headers) -> Option<&str> {
 
 struct Entries<'h, F>(&'h mut Headers, F);
 
+impl<F: Fn(&[u8]) -> bool> Entries<'_, F> {
+    /// Adds the header whose name was appended last. Returns 1 if it is dropped instead.
+    fn add<E: Error>(&mut self, name: Range<usize>, value: &RawValue) -> Result<u64, E> {
+        if (self.1)(&self.0.text[name.clone()]) {
+            self.0.text.truncate(name.start);
+            return Ok(1);
+        }
+        let value = match value.get().as_bytes() {
+            [b'n', ..] => None,
+            [b'"', ..] => Some(Append(self.0).string(value)?),
+            other => Some(self.0.append(other)),
+        };
+        self.0.entries.push((name, value));
+        Ok(0)
+    }
+}
+
+/// An element of a list of headers. Any other field would be lost, so it is refused.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Pair<'a> {
+    #[serde(borrow)]
+    key: &'a RawValue,
+    #[serde(borrow)]
+    value: &'a RawValue,
+}
+
 impl<'de, F: Fn(&[u8]) -> bool> Visitor<'de> for Entries<'_, F> {
     type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+        f.write_str("an object, or a list of objects with `key` and `value`")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<u64, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<u64, A::Error> {
         let mut dropped = 0;
         while let Some(name) = map.next_key_seed(Append(self.0))? {
-            let value: &RawValue = map.next_value()?;
-            if (self.1)(&self.0.text[name.clone()]) {
-                self.0.text.truncate(name.start);
-                dropped += 1;
-                continue;
-            }
-            let value = match value.get().as_bytes() {
-                [b'n', ..] => None,
-                [b'"', ..] => {
-                    let mut parser = serde_json::Deserializer::from_str(value.get());
-                    Some(
-                        Append(self.0)
-                            .deserialize(&mut parser)
-                            .map_err(serde::de::Error::custom)?,
-                    )
-                }
-                other => Some(self.0.append(other)),
-            };
-            self.0.entries.push((name, value));
+            dropped += self.add::<A::Error>(name, map.next_value()?)?;
         }
         Ok(dropped)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<u64, A::Error> {
+        let mut dropped = None;
+        while let Some(element) = list.next_element::<&RawValue>()? {
+            // The derived parser would also take a list of two elements.
+            let object = Some(element.get()).filter(|text| text.starts_with('{'));
+            let pair = serde_json::from_str(object.unwrap_or_default());
+            let Pair { key, value } = pair.map_err(A::Error::custom)?;
+            let name = Append(self.0).string::<A::Error>(key)?;
+            *dropped.get_or_insert(0) += self.add::<A::Error>(name, value)?;
+        }
+        dropped.ok_or_else(|| A::Error::custom("the list is empty"))
     }
 }
 
 /// Appends a JSON string's text to the buffer, without a string of its own. Type json may hold half of a surrogate pair, which is
 /// no character: its bytes are appended.
 struct Append<'h>(&'h mut Headers);
+
+impl Append<'_> {
+    fn string<E: Error>(self, json: &RawValue) -> Result<Range<usize>, E> {
+        let mut parser = serde_json::Deserializer::from_str(json.get());
+        self.deserialize(&mut parser).map_err(E::custom)
+    }
+}
 
 impl<'de> DeserializeSeed<'de> for Append<'_> {
     type Value = Range<usize>;
@@ -249,6 +282,32 @@ impl Visitor<'_> for Append<'_> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_list_of_pairs_gives_headers_in_its_order() {
+        let spread = |json: &str| {
+            let mut headers = Headers::default();
+            let dropped = headers.spread(json.as_bytes(), |name| name == b"id").ok()?;
+            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            let pairs = headers
+                .iter()
+                .map(|(name, value)| (text(name), value.map(text)));
+            Some(format!("{:?} {dropped}", Vec::from_iter(pairs)))
+        };
+        let list = r#" [{"key": "z", "value": "\u00e9"}, {"value": 1, "key": "z"}, {"key": "id", "value": "x"}, {"key": "a", "value": null}]"#;
+        let expected = r#"[("z", Some("é")), ("z", Some("1")), ("a", None)] 1"#;
+        assert_eq!(spread(list).as_deref(), Some(expected));
+        for other in [
+            "[]",
+            "[1]",
+            r#"[["a", "b"]]"#,
+            r#"[{"key": "a"}]"#,
+            r#"[{"key": 1, "value": "b"}]"#,
+            r#"[{"key": "a", "value": "b", "more": 1}]"#,
+        ] {
+            assert_eq!(spread(other), None, "{other}");
+        }
+    }
+
     use super::*;
 
     type Spread = (Vec<(String, Option<String>)>, u64);

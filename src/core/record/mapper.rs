@@ -345,7 +345,7 @@ impl Mapper {
         std::mem::take(&mut self.spans)
     }
 
-    /// Those of roles, of walpost's own knowledge, of additional columns, and the JSON column's.
+    /// Those of roles, of walpost's own knowledge, of additional columns, constant ones, and the JSON column's.
     fn make_headers(
         &mut self,
         row: &OutboxRow<'_>,
@@ -392,17 +392,20 @@ impl Mapper {
                 }
             }
         }
+        for (name, value) in &mapping.constant_headers {
+            headers.push(name, value.as_bytes());
+        }
         if let Some(context) = row.field(shape.tracing)? {
             let context = std::str::from_utf8(context).map_err(|_| {
                 Unmappable::new("tracing_context", "the tracing column's text is not UTF-8")
             })?;
-            let is_taken = |name: &[u8]| mapping.is_built_in(name) || mapping.has_column(name);
+            let is_taken = |name: &[u8]| mapping.is_built_in(name) || mapping.adds_header(name);
             self.dropped_headers += tracing_context::spread(context, headers, is_taken);
         }
         if let Some(json) = row.role(Role::Headers)? {
             let is_taken = |name: &[u8]| {
                 let is_traced = shape.tracing.is_some() && tracing_context::NAMES.contains(&name);
-                mapping.is_built_in(name) || mapping.has_column(name) || is_traced
+                mapping.is_built_in(name) || mapping.adds_header(name) || is_traced
             };
             self.dropped_headers += headers.spread(json, is_taken)?;
         }
@@ -471,7 +474,7 @@ impl Mapper {
             self.topic
         );
         Err(Unmappable {
-            summary: Some("what the row gives is not a valid topic name".into()),
+            summary: Some("the topic name built from this row is invalid".into()),
             ..Unmappable::new("topic_invalid", text)
         })
     }

@@ -62,6 +62,9 @@ pub const OCCURRED_AT: &str = "occurred_at";
 /// Says `unknown` if the timestamp of a repeated row is the time at which it was read.
 pub const WALPOST_TIME: &str = "walpost_time";
 
+/// How the names of walpost's own headers begin, apart from those of roles.
+pub const RESERVED_HEADERS: &str = "walpost_";
+
 /// The roles that are sent as headers of their own, in their order.
 const WALPOST_HEADERS: [(Role, &str); 5] = [
     (Role::EventId, "event_id"),
@@ -253,6 +256,8 @@ pub struct Mapping {
     /// Attribute `source` of CloudEvents.
     pub source: Template,
     pub additional: Vec<Additional>,
+    /// Names and values, in the order of the names.
+    pub constant_headers: Vec<(String, String)>,
     /// Each record with a value has header `content-type`, because the broker has a place for it.
     pub names_content_type: bool,
     /// `None`: payloads have no schema.
@@ -371,7 +376,13 @@ impl Mapping {
             || self.is_cloudevents() && (name.starts_with(b"ce_") || is("content-type"))
     }
 
-    /// Headers that come from a column of their own: what wrote the JSON column does not choose them.
+    /// Headers that the configuration adds: what wrote the JSON column does not choose them.
+    pub fn adds_header(&self, name: &[u8]) -> bool {
+        let mut constants = self.constant_headers.iter();
+        self.has_column(name) || constants.any(|(constant, _)| constant.as_bytes() == name)
+    }
+
+    /// Headers that come from a column of their own.
     pub fn has_column(&self, name: &[u8]) -> bool {
         let mut additional = self.additional.iter();
         additional.any(|one| one.placement == Placement::Header && one.name().as_bytes() == name)

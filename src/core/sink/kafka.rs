@@ -807,6 +807,9 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         if is_restamped {
             let count = self.counters.restamped.map_or(0, |(count, _)| count);
             self.counters.restamped = Some((count + 1, lane));
+        } else {
+            let age = now.time.as_millisecond().saturating_sub(record.timestamp);
+            self.topics[lane.index()].on_time_kept(age);
         }
         Offer::Accepted
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{
+        counter::{ConstCounter, Counter},
         family::Family,
         gauge::{ConstGauge, Gauge},
     },
@@ -174,6 +175,15 @@ impl Gauges {
             "1 while a process reads the slot",
             slot.map(|s| s.active.into()),
         );
+        let name = "slot_spilled_bytes";
+        let help = "Bytes of large transactions that the server wrote to disk for the slot";
+        match facts.spilled_bytes {
+            Some(bytes) => self.0.register(name, help, ConstCounter::new(bytes)),
+            None => {
+                let no_samples = Family::<Labels, Counter>::default();
+                self.0.register(name, help, Described(no_samples));
+            }
+        }
         let backfill = facts.to_publish();
         self.number(
             "backfill_rows_sent",

@@ -37,6 +37,28 @@ fn cause_of(state: &State) -> Option<String> {
 }
 
 #[test]
+fn a_spill_and_the_reading_of_a_large_transaction_are_named_while_they_last() {
+    let state = state(900, 800, Value::Null);
+    let check = |spilled_mib: u64, is_at_work| {
+        let (mut facts, _) = state.lock().slot.clone().expect("facts");
+        facts.spilled_bytes = Some(spilled_mib << 20);
+        facts.holder.as_mut().expect("a holder").at_work = is_at_work;
+        state.set_facts(facts);
+        Wal::of(&state.lock(), Duration::from_secs(60)).large_transaction
+    };
+    assert_eq!(check(100, true), None, "that may be long ago");
+    assert!(check(164, true).is_some_and(|text| text.contains("spilled 64.0 MiB")));
+    let mut now = state.lock();
+    now.stream = Some(Streaming::begin(Instant::now()));
+    let earlier = Instant::now() - Duration::from_secs(3);
+    now.behind.reach(Lsn::new(1 << 41), earlier);
+    now.behind.pass(Lsn::new(1 << 40), earlier);
+    drop(now);
+    assert!(check(164, true).is_some_and(|text| text.contains("reads back")));
+    assert_eq!(check(164, false), None);
+}
+
+#[test]
 fn an_old_transaction_of_somebody_else_is_named_and_a_young_one_is_not() {
     let transaction = |since: &str| json!({"xid": "700", "pid": 4711, "application": "psql", "role": "app", "prepared": null, "since": since});
     let old = transaction("2026-01-02T02:00:00Z");
@@ -94,6 +116,7 @@ fn what_keeps_the_position_back_is_named() {
         rows: 1,
         since: jiff::Timestamp::UNIX_EPOCH,
         holds_slot,
+        fix: None,
     };
     let cause = change(&|_, stream| stream.waiting_topics = vec![topic(false)]);
     assert!(
@@ -177,6 +200,7 @@ fn the_log_gives_a_standstill_the_reason_that_ready_gives() {
                 rows: 1,
                 since: jiff::Timestamp::UNIX_EPOCH,
                 holds_slot: true,
+                fix: None,
             }];
         },
     ];

@@ -32,6 +32,7 @@ struct Warning {
     reason: String,
     events: usize,
     has_dead_letters: bool,
+    fix: Option<String>,
     at: Instant,
 }
 
@@ -74,9 +75,10 @@ impl ClosedLanes {
                 reason: reason.clone(),
                 events,
                 has_dead_letters: dead_letters(lane) > 0,
+                fix: None,
                 at: now,
             };
-            self.warn(lane, closure.kind, warning);
+            let fix = self.warn(lane, closure.kind, warning);
             if dead_letters(lane) > 0 {
                 reason +=
                     "; its events become dead letters, which are published once it accepts records";
@@ -87,6 +89,7 @@ impl ClosedLanes {
                 rows: events,
                 since: since.time,
                 holds_slot: !lane.waiting().is_empty(),
+                fix,
             });
         }
         // The cache of schemas logs its failures itself.
@@ -99,6 +102,7 @@ impl ClosedLanes {
                     rows: lane.waiting().len() + dead_letters(lane) as usize,
                     since: wait.since.time,
                     holds_slot: true,
+                    fix: None,
                 });
             }
         }
@@ -116,8 +120,8 @@ impl ClosedLanes {
         waiting
     }
 
-    /// Logs `new` unless it repeats the lane's last warning.
-    fn warn(&mut self, lane: &Lane, kind: ClosureKind, new: Warning) {
+    /// Logs `new` unless it repeats the lane's last warning. Returns the command that opens the lane.
+    fn warn(&mut self, lane: &Lane, kind: ClosureKind, mut new: Warning) -> Option<String> {
         let (topic, reason) = (lane.name(), &new.reason);
         let mut last = self.warnings.iter_mut().find(|last| last.lane == new.lane);
         if self.stores_dead_letters
@@ -132,20 +136,23 @@ impl ClosedLanes {
         match &last {
             Some(last) if last.reason == new.reason => {
                 if last.events == new.events || new.at.duration_since(last.at) < WARN_INTERVAL {
-                    return;
+                    return last.fix.clone();
                 }
+                new.fix.clone_from(&last.fix);
                 let (rows, letters) = (new.events, dead_letters(lane));
                 warn!(%topic, reason, rows, letters, "rows still wait for their topic");
             }
             _ => {
-                let fix = (self.fixes)(topic, kind);
-                warn!(%topic, reason, fix, "rows wait for their topic");
+                new.fix = (self.fixes)(topic, kind);
+                warn!(%topic, reason, fix = new.fix, "rows wait for their topic");
             }
         }
+        let fix = new.fix.clone();
         match last {
             Some(last) => *last = new,
             None => self.warnings.push(new),
         }
+        fix
     }
 }
 

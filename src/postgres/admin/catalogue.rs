@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use tokio_postgres::{Client, Row, types::Type};
+use tokio_postgres::{Client, types::Type};
 
 use crate::{
     base::table_name::TableName,
@@ -13,6 +13,7 @@ use crate::{
         client::quote::ident,
         outbox::{
             column::SEQUENCE,
+            contents::read,
             reader::Reader,
             table::{RISES, UNIQUE, known_types},
         },
@@ -141,19 +142,4 @@ pub async fn separates_rows(reader: &Reader, condition: &str) -> anyhow::Result<
         reader.table().source()
     );
     Ok(!read(reader, &query).await?.is_empty())
-}
-
-/// Runs a query of the table in a transaction of its own, for at most two seconds.
-async fn read(reader: &Reader, query: &str) -> anyhow::Result<Vec<Row>> {
-    reader.begin().await?;
-    let client = reader.client();
-    let rows = async {
-        client
-            .batch_execute("SET LOCAL statement_timeout = 2000")
-            .await?;
-        client.query_typed(query, &[]).await
-    };
-    let rows = rows.await;
-    reader.end().await?;
-    Ok(rows?)
 }

@@ -25,8 +25,8 @@ pub struct ServerSettings {
     pub wal_sender_timeout: i64,
     /// What every role may write messages into the log with.
     pub public_messages: Vec<String>,
-    /// Outbox tables with rows that were updated.
-    pub updated: Vec<String>,
+    /// Of the outbox tables that exist.
+    pub changes: Vec<TableChanges>,
     /// By table; flags and statuses first.
     pub moving: Vec<PartitionKey>,
     /// This role may create schemas and publications in the database.
@@ -41,6 +41,15 @@ pub struct ServerSettings {
     pub denied: Vec<String>,
     /// Tables whose updates and deletes are refused because of the publication; the first twenty.
     pub keyless: Vec<String>,
+}
+
+/// What the server's statistics count for an outbox table. Changes that were rolled back count too.
+#[derive(Clone, Debug, Deserialize)]
+pub struct TableChanges {
+    /// The outbox table's place in `Names`.
+    pub table: usize,
+    pub updated_rows: u64,
+    pub deleted_rows: u64,
 }
 
 /// A role that owns an outbox table.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use tokio_postgres::Row;
+
 use super::{reader::Reader, table::Order};
 use crate::{
     core::record::column_types::Form,
@@ -18,7 +20,7 @@ const BLANKS: &str = "('', '00000000-0000-0000-0000-000000000000')";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Contents {
-    /// The number of different values, without NULL. Only texts and integers are compared; other columns have 0 or 1.
+    /// The number of different values, without NULL. Only texts, bytes and integers are compared; other columns have 0 or 1.
     pub values: i64,
     /// Every value is the empty text or a uuid of zeros.
     pub is_blank: bool,
@@ -39,17 +41,8 @@ pub async fn sample<'c>(
     if columns.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let query = query(reader, &columns);
-    reader.begin().await?;
-    let read = async {
-        let limit = "SET LOCAL statement_timeout = 2000";
-        reader.client().batch_execute(limit).await?;
-        reader.client().query_typed(&query, &[]).await
-    };
-    let rows = read.await;
-    reader.end().await?;
     let mut contents = BTreeMap::new();
-    for row in rows.map_err(explain)? {
+    for row in read(reader, &query(reader, &columns)).await? {
         let values: Vec<i64> = row.try_get("values")?;
         let blanks: Vec<bool> = row.try_get("blanks")?;
         let gaps: Vec<bool> = row.try_get("gaps")?;
@@ -69,6 +62,64 @@ pub async fn sample<'c>(
     Ok(contents)
 }
 
+/// Returns whether `version` can count the events of each key: in the sample it never falls within
+/// a key, and it is not the same in all of a key's rows. `key` are the columns that identify one.
+pub async fn rises_within_keys(
+    reader: &Reader,
+    version: &str,
+    key: &[&str],
+) -> anyhow::Result<bool> {
+    let version = ident(version);
+    let key = Vec::from_iter(key.iter().map(|name| format!("{}::text", ident(name)))).join(", ");
+    let place = match reader.order() {
+        Order::None => "ROW(tableoid, ctid)".into(),
+        Order::There | Order::Indexed => reader.order_by().quoted(),
+    };
+    let sample = sample_of(
+        reader,
+        &format!(
+            "ARRAY[{key}] AS sampled_key, {version} AS sampled_version, {place} AS sampled_place"
+        ),
+    );
+    let query = format!(
+        "SELECT FROM (
+           SELECT *, pg_catalog.lag(sampled_version) OVER (PARTITION BY sampled_key ORDER BY sampled_place, sampled_version) AS previous
+           FROM ({sample}) AS sample
+           WHERE sampled_version IS NOT NULL AND pg_catalog.array_position(sampled_key, NULL) IS NULL) AS steps
+         GROUP BY sampled_key
+         HAVING pg_catalog.bool_or(sampled_version < previous) OR pg_catalog.bool_and(sampled_version = previous)
+         LIMIT 1"
+    );
+    Ok(read(reader, &query).await?.is_empty())
+}
+
+/// Runs a query in a transaction of its own, for at most two seconds.
+pub async fn read(reader: &Reader, query: &str) -> anyhow::Result<Vec<Row>> {
+    reader.begin().await?;
+    let rows = async {
+        let limit = "SET LOCAL statement_timeout = 2000";
+        reader.client().batch_execute(limit).await?;
+        reader.client().query_typed(query, &[]).await
+    };
+    let rows = rows.await;
+    reader.end().await?;
+    rows.map_err(explain)
+}
+
+/// Returns a query for these expressions in the sampled events.
+fn sample_of(reader: &Reader, expressions: &str) -> String {
+    let order = match reader.order() {
+        Order::Indexed => format!("ORDER BY {} DESC", reader.order_by().quoted()),
+        Order::None | Order::There => String::new(),
+    };
+    let table = reader.table();
+    format!(
+        "SELECT {expressions} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}",
+        table.source(),
+        table.events("true")
+    )
+}
+
 /// Returns a query with one array for each field of [`Contents`].
 fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     let (mut values, mut blanks, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
@@ -80,6 +131,9 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
             Form::Text | Form::Integer => {
                 format!("pg_catalog.substr({column}::text, 1, {COMPARED_CHARACTERS}) COLLATE \"C\"")
             }
+            Form::Bytea => format!(
+                "pg_catalog.encode(pg_catalog.substr({column}, 1, {COMPARED_CHARACTERS}), 'hex')"
+            ),
             _ => format!("CASE WHEN {column} IS NOT NULL THEN 'set' END"),
         };
         values.push(format!("pg_catalog.count(DISTINCT {compared})"));
@@ -99,20 +153,14 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
         });
     }
     let names: Vec<_> = columns.iter().map(|(name, _)| ident(name)).collect();
-    let order = match reader.order() {
-        Order::Indexed => format!("ORDER BY {} DESC", reader.order_by().quoted()),
-        Order::None | Order::There => String::new(),
-    };
     format!(
         "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}] AS gaps, ARRAY[{}] AS filled, ARRAY[{}]::float8[] AS ahead
-         FROM (SELECT {} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}) AS sample HAVING pg_catalog.count(*) > 0",
+         FROM ({}) AS sample HAVING pg_catalog.count(*) > 0",
         values.join(", "),
         blanks.join(", "),
         gaps.join(", "),
         filled.join(", "),
         ahead.join(", "),
-        names.join(", "),
-        reader.table().source(),
-        reader.table().events("true"),
+        sample_of(reader, &names.join(", ")),
     )
 }

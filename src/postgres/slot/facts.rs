@@ -129,6 +129,10 @@ pub struct SlotFacts {
     pub server: Server,
     /// `None`: there is no slot of that name in the cluster.
     pub slot: Option<Slot>,
+    /// What the server has written to disk for the slot's large transactions, since its statistics
+    /// were reset. PostgreSQL 15+.
+    #[serde(default)]
+    pub spilled_bytes: Option<u64>,
     /// Who reads the slot.
     pub holder: Option<Holder>,
     /// The configured tables, in the order of `Names`.

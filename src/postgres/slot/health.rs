@@ -68,6 +68,11 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
         if let Some((what, fix)) = forgotten_shard(facts, names) {
             return Err(stop!(Exit::Slot, "{what}").with_fix(": ", &fix));
         }
+        // `init` would refuse a slot of another database.
+        let is_elsewhere = |found: &&Slot| found.database.as_ref().is_some_and(|it| it != database);
+        if let Some(found) = facts.slot.as_ref().filter(is_elsewhere) {
+            ours(found, database, slot)?;
+        }
         return Err(stop!(
             Exit::Slot,
             "slot {slot} was never initialised in database {database}"

@@ -117,7 +117,8 @@ pub async fn facts_in(
 async fn missing_function_grant(client: &Client, role: &str) -> Option<String> {
     let text = "SELECT pg_catalog.string_agg(oid::pg_catalog.regprocedure::text, ', ' ORDER BY proname) FROM pg_catalog.pg_proc
         WHERE pronamespace = 'pg_catalog'::pg_catalog.regnamespace AND NOT pg_catalog.has_function_privilege(oid, 'EXECUTE')
-          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn')";
+          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn',
+            'pg_stat_get_replication_slot')";
     let row = client.query_typed_one(text, &[]).await.ok()?;
     let functions: &str = row.try_get(0).ok()?;
     Some(format!(
@@ -250,6 +251,13 @@ fn query(variant: &QueryVariant) -> String {
     } else {
         "NULL"
     };
+    // Version 14 answers through its statistics collector, for which a check could wait 10 s.
+    let spilled_bytes = match variant.version_num {
+        150_000.. => {
+            "(SELECT spill_bytes FROM pg_catalog.pg_stat_replication_slots WHERE slot_name = $1)"
+        }
+        _ => "NULL",
+    };
     let generated = match variant.version_num {
         180_000.. => "pubgencols = 's'",
         _ => "false",
@@ -277,6 +285,7 @@ fn query(variant: &QueryVariant) -> String {
     include_str!("../../../sql/queries/facts.sql")
         .replace("{timeline}", TIMELINE)
         .replace("{wal_lsn}", wal_lsn)
+        .replace("{spilled_bytes}", spilled_bytes)
         .replace("{filter}", filter)
         .replace("{columns}", columns)
         .replace("{schemas}", schemas)

@@ -18,7 +18,10 @@ use tokio::{net::TcpStream, runtime::Handle, task::spawn_blocking, time::timeout
 
 use self::{keys::Compared, topic::Topic};
 use crate::{
-    base::finding::{Findings, Then},
+    base::{
+        finding::{Findings, Then},
+        fix::{Fix, FixId},
+    },
     config::{
         Config,
         kafka::{PARTITIONER, quiet_settings, read_property_files, uses_oidc},
@@ -187,11 +190,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         );
     }
     // Later on an empty table is one whose rows are deleted once they are published.
-    let is_new = matches!(
-        findings.then(),
-        Then::Init | Then::TakeOver | Then::InitOrTakeOver
-    );
-    let is_new = is_new && config.kafka.create_topics.is_none();
+    let is_new = precedes_init(findings) && config.kafka.create_topics.is_none();
     for Unknown { table, topic, rows } in sample.unknown().iter().filter(|_| is_new) {
         let message = format!(
             "the topics of table {table} are not known yet: rows with {rows} go to topic {topic}, and wait until it exists"
@@ -215,7 +214,9 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
                 topic.judge(Timestamp::now(), findings);
             }
             Some(Err(error)) => {
-                let message = format!("topic {name}: no answer: {error}");
+                let message = format!(
+                    "topic {name}: no answer, so it and the topics after it were not checked: {error}"
+                );
                 let fix = "run `walpost check` again";
                 findings.warn("kafka.topic", name, message, fix);
             }
@@ -223,7 +224,14 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         }
     }
     receipts::check(config, sample, factory, findings).await;
-    compare_keys(config, sample, &queried, findings).await;
+    compare_keys(config, sample, &queried, &tools, findings).await;
+}
+
+fn precedes_init(findings: &Findings) -> bool {
+    matches!(
+        findings.then(),
+        Then::Init | Then::TakeOver | Then::InitOrTakeOver
+    )
 }
 
 /// Compares the newest records of the topics with what walpost would send.
@@ -231,6 +239,7 @@ async fn compare_keys(
     config: &Config,
     sample: &Sample,
     queried: &Queried,
+    tools: &Tools,
     findings: &mut Findings,
 ) {
     let partitions = |topic: &str| {
@@ -246,7 +255,20 @@ async fn compare_keys(
     let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
     let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, name)| name));
     let settings = reader(&config.kafka.brokers, &properties, "walpost-check");
-    for (topic, records) in &newest(Factory::new(settings, &config.kafka), topics).await {
+    let newest = newest(Factory::new(settings, &config.kafka), topics).await;
+    // Before the first start, the records are those of the producer that walpost replaces.
+    if precedes_init(findings) {
+        for topic in &newest.denied {
+            let message = format!(
+                "topic {topic}: this login may not read it, so its keys and partitions were not compared with walpost's"
+            );
+            let fix = Fix::steps(FixId::AllowReading)
+                .command(tools.allow_reading(topic))
+                .runnable_if(tools.names_user());
+            findings.warn("kafka.keys", topic, message, fix);
+        }
+    }
+    for (topic, records) in &newest.records {
         if let (Some(expected), Some(partitions)) =
             (sample.expected().get(topic), partitions(topic))
         {
@@ -379,7 +401,7 @@ fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
         });
         let open: Vec<&str> = open.map(|(name, _)| name.as_str()).collect();
         if !open.is_empty() {
-            // Without the right to ask there is nothing to judge.
+            // A topic without settings gets a warning.
             let asked = cluster.settings(&open, TOPIC_PATIENCE);
             queried.settings = Handle::current().block_on(asked).unwrap_or_default();
         }

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     thread,
     time::{Duration, Instant},
 };
@@ -36,10 +36,15 @@ pub struct Sampled {
     pub headers: Vec<(String, Vec<u8>)>,
 }
 
-/// By topic, the newest record first.
-pub type Newest = BTreeMap<String, Vec<Sampled>>;
+#[derive(Default)]
+pub struct Newest {
+    /// By topic, the newest record first.
+    pub records: BTreeMap<String, Vec<Sampled>>,
+    /// Topics that were written to, and that the login may not read.
+    pub denied: BTreeSet<String>,
+}
 
-/// `topics`: names and partition counts. Topics that are empty or cannot be read are left out.
+/// `topics`: names and partition counts. Topics that are empty or do not answer are left out.
 pub async fn newest(mut factory: Factory, topics: Vec<(String, usize)>) -> Newest {
     let settings = &mut factory.settings;
     settings.set("allow.auto.create.topics", "false");
@@ -66,17 +71,22 @@ fn sample(
     let deadline = Instant::now() + READ_WITHIN;
     let starts = starts(factory, topics)?;
     if starts.count() == 0 {
-        return Ok(Newest::new());
+        return Ok(Newest::default());
     }
     let client = client.insert(factory.create(LastFailure::default())?);
-    let mut newest = Newest::new();
+    let mut newest = Newest::default();
     // A busy partition has more records than were asked for.
     let most = 2 * RECORDS as usize * starts.count();
-    read_sample(client, &starts, most, deadline, |record| {
-        let records = newest.entry(record.topic().to_owned()).or_default();
+    let may_read = read_sample(client, &starts, most, deadline, |record| {
+        let records = newest.records.entry(record.topic().to_owned()).or_default();
         records.extend(sampled(&record));
     })?;
-    for records in newest.values_mut() {
+    if !may_read {
+        let topics = starts.elements().into_iter();
+        newest.denied = topics.map(|it| it.topic().to_owned()).collect();
+        (newest.denied).retain(|topic| !newest.records.contains_key(topic));
+    }
+    for records in newest.records.values_mut() {
         records.sort_by_key(|record| Reverse((record.timestamp, record.offset)));
     }
     Ok(newest)

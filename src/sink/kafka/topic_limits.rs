@@ -117,6 +117,7 @@ fn read(settings: &ConfigResource) -> TopicSettings {
     TopicSettings {
         limit: limit(settings).unwrap_or(Limit::Unknown),
         window: Window::of(value),
+        has_retention: value("retention.ms").is_some(),
         min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),
         is_compacted: value("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
     }

@@ -2,6 +2,7 @@
 
 use tokio_postgres::Client;
 
+use super::within;
 use crate::{
     base::{
         finding::Findings,
@@ -28,26 +29,18 @@ pub struct Cleaned<'a> {
     pub outbox: &'a Outbox,
     pub table: &'a OutboxTable,
     pub role: &'a str,
+    /// The slot has never published the table.
+    pub is_new: bool,
 }
 
 impl Cleaned<'_> {
     pub async fn check(&self, client: &Client, config: &Config, findings: &mut Findings) {
-        let (name, id) = (self.name, "cleanup.rights");
-        let role = ident(self.role);
-        if may_delete(client, name).await.unwrap_or(false) {
-            let message = format!("table {name}: role {role} may remove rows");
-            findings.pass(id, name, message);
-        } else {
-            let message =
-                format!("table {name}: role {role} may not remove rows, so clean-up fails");
-            let fix = Fix::steps(FixId::GrantCleanup).sql(
-                RunAs::TableOwner,
-                format!("GRANT SELECT, DELETE ON {name} TO {role}"),
-            );
-            findings.fail(id, name, message, fix);
-        }
-        if let Ok(Some(why)) = referring(client, name).await {
-            findings.error("cleanup.foreign_key", name, &why);
+        let name = self.name;
+        self.check_rights(client, findings).await;
+        match within(referring(client, name)).await {
+            Ok(None) => {}
+            Ok(Some(why)) => findings.error("cleanup.foreign_key", name, &why),
+            Err(error) => self.unread("cleanup.foreign_key", "foreign keys", &error, findings),
         }
         if self.table.order_by.order != Order::Indexed {
             let column = ident(&self.outbox.order_by);
@@ -63,10 +56,14 @@ impl Cleaned<'_> {
             };
             findings.warn("cleanup.index", name, message, fix);
         }
-        if let Ok(Some(Advice { why, fix })) = vacuum::late(client, name).await {
-            let message = format!("table {name}: {why}, and they take space until then");
-            let fix = Fix::steps(FixId::TuneAutovacuum).sql(RunAs::TableOwner, fix);
-            findings.warn("cleanup.vacuum", name, message, fix);
+        match within(vacuum::late(client, name)).await {
+            Ok(None) => {}
+            Ok(Some(Advice { why, fix })) => {
+                let message = format!("table {name}: {why}, and they take space until then");
+                let fix = Fix::steps(FixId::TuneAutovacuum).sql(RunAs::TableOwner, fix);
+                findings.warn("cleanup.vacuum", name, message, fix);
+            }
+            Err(error) => self.unread("cleanup.vacuum", "autovacuum", &error, findings),
         }
         let keep = config.keep(self.outbox);
         if keep > config.dead_letters.keep_resolved {
@@ -80,6 +77,32 @@ impl Cleaned<'_> {
         self.check_sequence(client, findings).await;
     }
 
+    fn unread(&self, id: &'static str, what: &str, error: &anyhow::Error, findings: &mut Findings) {
+        let what = format!("the {what} of table {}", self.name);
+        findings.unread(id, self.name, &what, error);
+    }
+
+    async fn check_rights(&self, client: &Client, findings: &mut Findings) {
+        let (name, id) = (self.name, "cleanup.rights");
+        let role = ident(self.role);
+        match within(may_delete(client, name)).await {
+            Ok(true) => {
+                let message = format!("table {name}: role {role} may remove rows");
+                findings.pass(id, name, message);
+            }
+            Ok(false) => {
+                let message =
+                    format!("table {name}: role {role} may not remove rows, so clean-up fails");
+                let fix = Fix::steps(FixId::GrantCleanup).sql(
+                    RunAs::TableOwner,
+                    format!("GRANT SELECT, DELETE ON {name} TO {role}"),
+                );
+                findings.fail(id, name, message, fix);
+            }
+            Err(error) => findings.error(id, name, &error),
+        }
+    }
+
     async fn check_hold(&self, client: &Client, config: &Config, findings: &mut Findings) {
         let Outbox {
             table, order_by, ..
@@ -87,8 +110,11 @@ impl Cleaned<'_> {
         let limits = crate::postgres::outbox::cleanup::limits(config, self.outbox);
         // Other findings cover a missing schema and the state of our own slot. The first pass
         // records the coverage where order_by rises.
-        match hold::find(client, table, order_by, &limits, &config.postgres.slot).await {
-            Err(_) | Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(..) | Hold::Unrecorded(_))) => {}
+        let hold = hold::find(client, table, order_by, &limits, &config.postgres.slot);
+        match hold.await.map_err(anyhow::Error::from) {
+            Ok(None | Some(Hold::NoSlot | Hold::OwnSlot(..) | Hold::Unrecorded(_))) => {}
+            Err(_) if self.is_new => {}
+            Err(error) => self.unread("cleanup.held_back", "clean-up", &error, findings),
             Ok(Some(hold)) => {
                 let message = format!("table {}: {}", self.name, hold.cause());
                 findings.warn("cleanup.held_back", self.name, message, &hold.fix());
@@ -99,9 +125,14 @@ impl Cleaned<'_> {
     /// Marks record the sequence's value, which gives the age of rows after a rewrite.
     async fn check_sequence(&self, client: &Client, findings: &mut Findings) {
         let (name, column) = (self.name, &self.outbox.order_by);
-        if self.table.order_by.order != Order::None
-            && let Ok(Some(sequence)) = unreadable_sequence(client, name, column).await
-        {
+        if self.table.order_by.order == Order::None {
+            return;
+        }
+        let sequence = within(unreadable_sequence(client, name, column)).await;
+        if let Err(error) = &sequence {
+            self.unread("cleanup.sequence", "sequence", error, findings);
+        }
+        if let Ok(Some(sequence)) = sequence {
             let role = ident(self.role);
             let message = format!(
                 "table {name}: role {role} may not read sequence {sequence}, so each rewrite of the table, as by pg_repack, starts `keep` again"

@@ -14,7 +14,7 @@ use crate::{
 const MOST_IGNORED: i64 = 10_000;
 
 /// Warns of open dead letters, and keeps ignored events out of the sampled rows. A role that may not
-/// read dead letters has a finding of its own, so errors end this check silently.
+/// read dead letters has a finding of its own.
 pub async fn check(
     client: &Client,
     slot: &str,
@@ -25,10 +25,15 @@ pub async fn check(
     if facts.schema_version != Some(schema_version::VERSION) {
         return;
     }
-    let Ok(Some(counted)) = within(count(client, slot, &[])).await else {
-        return;
-    };
     let id = "dead_letters.open";
+    let counted = match within(count(client, slot, &[])).await {
+        Ok(Some(counted)) => counted,
+        Ok(None) => return,
+        Err(error) => {
+            let what = format!("the dead letters of slot {slot}");
+            return findings.unread(id, slot, &what, &error);
+        }
+    };
     match counted.letters.unpublished() {
         None => findings.pass(id, slot, format!("slot {slot}: no open dead letter")),
         Some(events) => {

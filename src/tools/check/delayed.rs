@@ -76,7 +76,12 @@ pub async fn check(client: &Client, outbox: &Outbox, role: &str, findings: &mut 
 
 async fn check_rows(client: &Client, delayed: &Delayed, condition: &str, findings: &mut Findings) {
     let name = &table(&delayed.table);
-    if let Ok(backlog) = within(delayed::backlog(client, delayed)).await
+    let backlog = within(delayed::backlog(client, delayed)).await;
+    if let Err(error) = &backlog {
+        let what = format!("the rows of delayed table {name}");
+        findings.unread("delayed.rows", name, &what, error);
+    }
+    if let Ok(backlog) = backlog
         && backlog.failed_rows > 0
     {
         let rows = backlog.failed_rows;

@@ -88,7 +88,7 @@ pub fn messages(server_settings: &ServerSettings, info: &ConnInfo, findings: &mu
     if functions.is_empty() {
         return;
     }
-    let message = "server: every role that may connect can write messages of any size into the log, and each reader of the log gets them";
+    let message = "server: every role that may connect can write logical messages of any size into the WAL, and each slot's reader gets them";
     // The functions of schema walpost run with the rights of its owner.
     let mut roles = vec![ident(&info.user)];
     roles.extend(server_settings.schema_owner.as_deref().map(ident));

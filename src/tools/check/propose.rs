@@ -4,12 +4,14 @@
 mod example;
 mod guess;
 mod library;
+mod refute;
 mod unsent;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
 
+use self::refute::Refuted;
 use super::within;
 use crate::{
     base::table_name::TableName,
@@ -89,7 +91,7 @@ pub async fn propose(
             .await
             .unwrap_or_default();
     }
-    let table = Table::new(columns, objects, contents);
+    let mut table = Table::new(columns, objects, contents);
     let (source, block) = match library::recognise(&table) {
         Some(recipe) => {
             // A condition that selects none of the application's rows would silently publish nothing.
@@ -101,10 +103,15 @@ pub async fn propose(
             let source = format!("the recipe for {}", recipe.library);
             (source, recipe.block(outbox, &table, separates))
         }
-        None => (
-            "made from the columns".into(),
-            guess::block(outbox, &table)?,
-        ),
+        None => {
+            if may_read {
+                refute::try_guesses(info, outbox, &mut table).await;
+            }
+            (
+                "made from the columns".into(),
+                guess::block(outbox, &table)?,
+            )
+        }
     };
     let mapping = Arc::new(table.mapping(&block)?);
     let block = unsent::annotate(&block, &mapping, outbox, &table);
@@ -130,6 +137,8 @@ struct Table {
     objects: Objects,
     /// By column; empty if no row was read.
     contents: BTreeMap<String, Contents>,
+    /// Earlier guesses that the sampled rows contradict.
+    refuted: Vec<Refuted>,
 }
 
 impl Table {
@@ -148,7 +157,12 @@ impl Table {
             columns,
             objects,
             contents,
+            refuted: Vec::new(),
         }
+    }
+
+    fn is_refuted(&self, guess: &Refuted) -> bool {
+        self.refuted.contains(guess)
     }
 
     fn has_column(&self, name: &str) -> bool {

@@ -2,6 +2,7 @@
 
 use tokio_postgres::Client;
 
+use super::within;
 use crate::{
     base::{finding::Findings, fix::Fix, problem::Problem},
     config::{Config, Shard},
@@ -194,9 +195,13 @@ async fn check_key_types(
     let mut first: Option<(String, String)> = None;
     for (outbox, found) in config.outbox.iter().zip(&facts.tables) {
         let Some(found) = &found.table else { continue };
-        // Other findings cover a server that does not answer.
-        let Ok(is) = hashed_type(client, found.oid, &outbox.key).await else {
-            return;
+        let is = match within(hashed_type(client, found.oid, &outbox.key)).await {
+            Ok(is) => is,
+            Err(error) => {
+                let name = table(&outbox.table);
+                let what = format!("the type of the key of table {name}");
+                return findings.unread("shard.key_types", &name, &what, &error);
+            }
         };
         // A path gives text.
         let (name, is) = (table(&outbox.table), is.unwrap_or_else(|| "text".into()));

@@ -5,12 +5,13 @@ mod failover;
 use bytesize::ByteSize;
 use tokio_postgres::Client;
 
-use super::{exposure, rights, server, wal, within};
+use super::{deleted_rows, exposure, rights, server, spill, wal, within};
 use crate::{
     base::{
         finding::{Findings, Then},
         fix::{Fix, FixId, RunAs},
     },
+    config::Config,
     postgres::{
         admin::{activity::has_publisher, server_settings::ServerSettings},
         client::{
@@ -32,6 +33,7 @@ use crate::{
 /// What the server says of our things; `None` if it doesn't.
 pub async fn check(
     client: &Client,
+    config: &Config,
     info: &ConnInfo,
     names: &Names,
     findings: &mut Findings,
@@ -87,7 +89,12 @@ pub async fn check(
     slot(&facts, names, findings);
     check_sequence(client, info, &facts, &names.slot, findings).await;
     failover::check(client, info, &facts, names, findings).await;
-    wal::check(&facts, names, findings);
+    let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
+    let has_deleted_rows = deleted_rows::check(client, config, &facts, changes, findings).await;
+    wal::check(&facts, names, has_deleted_rows, findings);
+    if facts.slot.is_some() {
+        spill::check(client, &names.slot, findings).await;
+    }
     // Without its table nothing sensible can be said of a publication.
     let are_there = facts.tables.iter().all(|found| found.table.is_some());
     if are_there && (facts.publication.is_some() || !is_to_be_made(&facts)) {
@@ -112,8 +119,8 @@ async fn check_sequence(
         Ok(None) => {}
         Ok(Some(warning)) => findings.warning("slot.sequence", slot, &warning),
         Err(error) => {
-            let message = format!("cannot read the sequence of slot {slot}: {error:#}");
-            findings.warn("slot.sequence", slot, message, "run `walpost check` again");
+            let what = format!("the sequence of slot {slot}");
+            findings.unread("slot.sequence", slot, &what, &error);
         }
     }
 }
@@ -210,7 +217,9 @@ fn initialised(
         &names.slot,
         health::initialised(facts, names),
         |record| match record.generation {
-            Some(generation) => format!("slot {}: initialised, life {generation}", names.slot),
+            Some(generation) => {
+                format!("slot {}: initialised (generation {generation})", names.slot)
+            }
             None => format!("slot {}: initialised", names.slot),
         },
     );
@@ -218,7 +227,9 @@ fn initialised(
 
 /// Some object mappers insert a row first and fill it afterwards.
 fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
-    for name in &server_settings.updated {
+    let changes = server_settings.changes.iter();
+    for changes in changes.filter(|changes| changes.updated_rows > 0) {
+        let name = &table(&names.tables[changes.table].table);
         let message = format!(
             "table {name}: rows were updated. An update publishes nothing, so events are sent as they were inserted; one that moves a row to another \
              partition publishes it once more"
@@ -304,9 +315,10 @@ fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
             findings.warn("slot.pressure", name, warning, fix);
         }
         None => {
-            let kept = ByteSize::b(facts.retained_bytes().unwrap_or_default());
-            let message = format!("slot {name}: the server retains {kept} of WAL for it");
-            findings.pass("slot.pressure", name, message);
+            if let Some(kept) = facts.retained_bytes().map(ByteSize) {
+                let message = format!("slot {name}: the server retains {kept} of WAL for it");
+                findings.pass("slot.pressure", name, message);
+            }
         }
     }
     if let Some(warning) = health::unsynchronised(facts, names) {

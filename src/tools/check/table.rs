@@ -236,6 +236,7 @@ impl One<'_> {
                 outbox: self.outbox,
                 table: reader.table(),
                 role: &self.info.user,
+                is_new: self.is_new,
             };
             cleaned.check(self.client, self.config, findings).await;
         }
@@ -534,6 +535,11 @@ impl One<'_> {
                 _ if *code == Kind::NoFile.code() => {
                     let fix = "add this file to the folder of `schemas`: an event with a schema version needs TYPE.vVERSION.json, any other TYPE.json";
                     findings.fail("table.rows", name, message, fix);
+                }
+                _ if *code == "headers_not_an_object" => {
+                    let fix = "write a JSON object, or a list of objects with `key` and `value`, and NULL for no headers; or set \
+                               `columns.headers = false`. `walpost run` makes these rows dead letters";
+                    findings.warn("table.rows", name, message, fix);
                 }
                 true => {
                     let fix = "make sure that the columns of `topic` and of the partition are valid in every row (NOT NULL, CHECK), or map other \

@@ -25,16 +25,24 @@ const LONG: SignedDuration = SignedDuration::from_hours(1);
 /// Of the 2,000 million after which the server stops accepting writes.
 const OLD: i64 = 200_000_000;
 
-pub fn check(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
-    limit(facts, findings);
+/// `has_deleted_rows`: the application deletes rows of an outbox table.
+pub fn check(facts: &SlotFacts, names: &Names, has_deleted_rows: bool, findings: &mut Findings) {
+    limit(facts, has_deleted_rows || names.messages, findings);
     others(facts, findings);
     catalogue(facts, names, findings);
 }
 
-fn limit(facts: &SlotFacts, findings: &mut Findings) {
+/// `is_only_copy`: some events are in no table, so a lost slot loses them.
+fn limit(facts: &SlotFacts, is_only_copy: bool, findings: &mut Findings) {
     let (id, subject) = ("wal.limit", "max_slot_wal_keep_size");
     let Some(limit) = facts.server.slot_limit else {
         let message = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
+        let cost = if is_only_copy {
+            "and events with it: the slot has the only copy of those whose rows are deleted or never written, \
+             so `walpost recover` cannot restore them"
+        } else {
+            "and `walpost recover` is needed"
+        };
         let fix = Fix::steps(FixId::LimitWal)
             .sql(
                 RunAs::Superuser,
@@ -43,8 +51,8 @@ fn limit(facts: &SlotFacts, findings: &mut Findings) {
             .text(", then ")
             .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
             .text(&format!(
-                "; {WITHOUT_ALTER_SYSTEM}. Beyond this size the slot is lost, and `walpost \
-                 recover` is needed. Or keep -1, and monitor walpost_slot_retained_wal_bytes"
+                "; {WITHOUT_ALTER_SYSTEM}. Beyond this size the slot is lost, {cost}. \
+                 Or keep -1, and monitor walpost_slot_retained_wal_bytes"
             ));
         findings.warn(id, subject, message, fix);
         return;
@@ -129,7 +137,7 @@ mod tests {
         let warned = |facts: serde_json::Value| {
             let mut findings = Findings::default();
             let facts = serde_json::from_value(facts).expect("facts");
-            check(&facts, &names(), &mut findings);
+            check(&facts, &names(), false, &mut findings);
             let found = findings.found().iter();
             let warned = found.filter(|found| found.level == Level::Warn);
             let told = |found: &crate::base::finding::Finding| (found.id, found.subject.clone());

@@ -2,6 +2,7 @@
 //! router into a walpost.toml. It works offline, and gives each key that it read exactly one finding.
 
 mod chain;
+mod constant_headers;
 mod converters;
 mod delivery;
 mod document;

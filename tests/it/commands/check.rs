@@ -7,7 +7,9 @@ mod libraries;
 
 use serde_json::Value;
 
-use crate::harness::{Scene, Walpost, free_port, kafka::Kafka, postgres::Cluster, services, until};
+use crate::harness::{
+    Scene, Walpost, free_port, kafka::Kafka, postgres::Cluster, services, sql::Sql, until,
+};
 
 #[track_caller]
 fn check(walpost: &Walpost, code: i32) -> Vec<Value> {
@@ -22,13 +24,14 @@ fn check(walpost: &Walpost, code: i32) -> Vec<Value> {
     found
 }
 
-/// The findings that are no pass, but for those that a development cluster and our own updates of rows always have.
+/// The findings that are no pass, but for those that a development cluster and our own changes of rows always have.
 fn wrong(found: &[Value]) -> Vec<(String, String)> {
-    const USUAL: [&str; 5] = [
+    const USUAL: [&str; 6] = [
         "wal.limit",
         "wal.others",
         "postgres.messages",
         "table.updates",
+        "table.deletes",
         "kafka.copies",
     ];
     let text = |value: &'_ Value| value.as_str().map(str::to_owned).expect("text");
@@ -127,6 +130,38 @@ fn a_table_whose_rows_are_updated_is_told() {
     assert!(crate::harness::sql::explain(&refused).contains("is not published"));
     // Clean-up still works.
     scene.sql.run("DELETE FROM outbox");
+}
+
+#[test]
+fn deletes_of_the_application_are_named_and_those_of_clean_up_are_not() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let wait_for_statistics = |rows| {
+        let deleted = "SELECT pg_stat_get_tuples_deleted('public.outbox'::regclass)";
+        until("the deletes are counted", 60, || {
+            (scene.sql.number(deleted) == rows).then_some(())
+        });
+    };
+    let delete = |more: &str| {
+        scene.insert("a", 3);
+        // A session reports its statistics when it ends.
+        Sql::new(scene.server.superuser(&scene.tag)).run(&format!("DELETE FROM outbox; {more}"));
+    };
+    delete("INSERT INTO walpost.cleanup (outbox, removed_rows) VALUES ('public.outbox', 3)");
+    wait_for_statistics(3);
+    assert!(
+        !Value::from(check(&walpost, 0))
+            .to_string()
+            .contains("only copy")
+    );
+
+    delete("DELETE FROM walpost.cleanup");
+    wait_for_statistics(6);
+    let found = check(&walpost, 0);
+    assert!(message(&found, "table.deletes", "public.outbox").contains("only copy"));
+    let limit = found.iter().find(|one| one["id"] == "wal.limit");
+    let advice = limit.and_then(|one| one["fix"].as_str());
+    assert!(advice.is_none_or(|fix| fix.contains("cannot restore")));
 }
 
 #[test]
@@ -585,7 +620,9 @@ fn a_refused_login_and_a_topic_that_may_not_be_seen_are_told() {
     until("the right is known", 60, || {
         (walpost.command(&["check"]).code == Some(0)).then_some(())
     });
-    assert_eq!(wrong(&check(&walpost, 0)), told(&[]));
+    let found = check(&walpost, 0);
+    assert_eq!(wrong(&found), told(&[("kafka.settings", "warn")]));
+    assert!(found.iter().all(|one| one["id"] != "kafka.retention"));
     walpost.set("kafka.properties.sasl.password", "outdated-9182");
     let found = check(&walpost, 3);
     assert_eq!(wrong(&found), told(&[("kafka.connect", "fail")]));

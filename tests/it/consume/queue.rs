@@ -278,7 +278,7 @@ fn equal_ids_and_keys_of_two_aggregate_types_are_other_events_and_hold_no_other(
         send("1", "order", "b", "{}");
     }
     let mut run = depot.consume();
-    run.wait_says("passed over as duplicates", 60);
+    run.wait_says("skipped duplicate events", 60);
     depot.wait_duplicates(5.0);
     assert_eq!(depot.effects(), ["1", "2", "1"]);
     run.stop(0);

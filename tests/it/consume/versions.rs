@@ -105,7 +105,7 @@ fn each_aggregate_type_of_a_topic_has_its_own_versions() {
     shop.wait_effects(&["o6", "c2"]);
     send(["c1", "c3"]);
     shop.wait_effects(&["o6", "c2", "c3"]);
-    run.wait_says("passed over as stale", 60);
+    run.wait_says("skipped stale events", 60);
     run.stop(0);
 }
 

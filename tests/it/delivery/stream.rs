@@ -62,6 +62,12 @@ fn of_a_publication_of_everything_only_the_outbox_inserts_arrive_on_every_versio
         lost.replace(" RETURNING event_id::text", "")
     ));
     ids.append(&mut big);
+    // With streaming (protocol 2), the server sends this savepoint's row and no Stream Abort for it.
+    let toasted = "INSERT INTO other SELECT 2, string_agg(md5(i::text), '') FROM generate_series(1, 100000) i";
+    ids.append(&mut scene.sql.column(&format!(
+        "BEGIN; {last}; SAVEPOINT a; {}; {toasted}; ROLLBACK TO a; {last}; COMMIT",
+        scene.rows("lost", 1, 0).replace(" RETURNING event_id::text", "")
+    )));
     scene.sql.run(&format!(
         "DO $$ BEGIN {0}; RAISE EXCEPTION 'no'; EXCEPTION WHEN raise_exception THEN NULL; END $$; BEGIN; {0}; ROLLBACK",
         scene.rows("lost", 3_000, 100).replace(" RETURNING event_id::text", "")
@@ -73,6 +79,12 @@ fn of_a_publication_of_everything_only_the_outbox_inserts_arrive_on_every_versio
     let arrived: Vec<_> = records.iter().map(|r| r.event_id()).collect();
     assert_eq!(arrived, ids);
     assert!(records.iter().all(|r| r.header("event_type") == Some("T")));
+    if scene.sql.number("SHOW server_version_num") >= 150_000 {
+        until("the spill is a metric", 60, || {
+            let spilled = walpost.metric("walpost_slot_spilled_bytes_total", "")?;
+            (spilled > 0.0).then_some(())
+        });
+    }
     run.assert_alive();
 }
 

@@ -3,6 +3,24 @@
 use super::*;
 
 #[test]
+fn constant_headers_win_over_the_column_and_take_no_reserved_name() {
+    let config = "constant_headers = { source = 'shop', a = '' }";
+    let cells = row(&[("headers", JSONB, Some(r#"{"source": "x", "b": "c"}"#))]);
+    for origin in [Origin::Stream, Origin::Table(Reread::Recover)] {
+        let expected = [pair("a", ""), pair("source", "shop"), pair("b", "c")];
+        assert_eq!(told(config, &cells, origin).unwrap().headers[6..], expected);
+    }
+    let tenant = "additional = [{ column = 'tenant', placement = 'header' }]";
+    for name in ["event_id", "wal_position", "walpost_key", "tenant", " "] {
+        let config = format!("table = 't'\n{tenant}\nconstant_headers = {{ '{name}' = 'x' }}");
+        let refusal = try_mapping(&config).unwrap_err();
+        assert!(refusal.contains("constant_headers"), "{refusal}");
+    }
+    let content = |more: &str| mapping(&format!("table = 't'\n{more}")).content_fingerprint;
+    assert_ne!(content(""), content(config));
+}
+
+#[test]
 fn topics_from_a_template_a_column_or_an_expression() {
     let cells = [
         ("tenant", TEXT, Some("acme")),

@@ -183,6 +183,18 @@ impl Topic {
         &mut self.settings
     }
 
+    /// Notes that a record was sent with its own time, which is `age` milliseconds ago.
+    #[inline]
+    pub fn on_time_kept(&mut self, age: i64) {
+        if self.settings.relies_on_assumed_retention(age) {
+            tracing::warn!(
+                topic = %self.name,
+                "old events keep their timestamps, because the topic's retention cannot be read and is assumed to be 7 days. If it is \
+                 shorter, Kafka can delete them before they are read: grant DescribeConfigs on the topic, as `walpost check` prints"
+            );
+        }
+    }
+
     // The state.
 
     pub fn state(&self) -> TopicState {

@@ -18,6 +18,8 @@ const TIME_OF_SENDING: Window = Window { past: 0, future: 0 };
 pub struct TopicSettings {
     pub limit: Limit,
     pub window: Window,
+    /// The window follows from a retention that was read, and not from Kafka's default.
+    pub has_retention: bool,
     /// `min.insync.replicas`.
     pub min_in_sync: Option<usize>,
     /// `cleanup.policy` is known, and has `compact`.
@@ -30,6 +32,7 @@ impl TopicSettings {
         TopicSettings {
             limit: Limit::Unknown,
             window: Window::default(),
+            has_retention: false,
             min_in_sync: None,
             is_compacted: false,
         }
@@ -148,6 +151,7 @@ pub(super) struct SettingsCache {
     answered_at: Option<Instant>,
     /// The topic's records wait for the next answer.
     is_awaited: bool,
+    has_warned_of_retention: bool,
 }
 
 impl Default for SettingsCache {
@@ -161,6 +165,7 @@ impl Default for SettingsCache {
             wanted_at: None,
             answered_at: None,
             is_awaited: true,
+            has_warned_of_retention: false,
         }
     }
 }
@@ -192,6 +197,15 @@ impl SettingsCache {
             mapper::stamp(record, now);
         }
         !fits
+    }
+
+    /// Returns true for the first record that keeps an old time only because the topic's retention
+    /// is assumed. `age` is in milliseconds.
+    #[inline]
+    pub fn relies_on_assumed_retention(&mut self, age: i64) -> bool {
+        age > HOUR
+            && !self.settings.has_retention
+            && !std::mem::replace(&mut self.has_warned_of_retention, true)
     }
 
     /// Stamps all later records, because the topic refused a time that its settings allow.
@@ -253,6 +267,16 @@ impl SettingsCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_records_rely_on_an_assumed_retention_once() {
+        for (has_retention, expected) in [(false, [false, true, false]), (true, [false; 3])] {
+            let mut cache = SettingsCache::default();
+            cache.settings.has_retention = has_retention;
+            let relies = [1, 50, 50].map(|hours| cache.relies_on_assumed_retention(hours * HOUR));
+            assert_eq!(relies, expected);
+        }
+    }
 
     #[test]
     fn fetching_settings_again_takes_back_nothing_that_is_known() {

@@ -28,7 +28,8 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
         let message = format!(
             "kafka.create_topics: new topics get {weakness}: a confirmed record may be lost with its broker"
         );
-        let fix = "in `[kafka.create_topics]`, set `replicas = 3` and `config.\"min.insync.replicas\" = 2`";
+        let fix = "in `[kafka.create_topics]`, set `replicas = 3` and `config.\"min.insync.replicas\" = 2`; \
+            reading the brokers' defaults needs DescribeConfigs on the cluster";
         findings.warn("kafka.copies", "kafka.create_topics", message, fix);
     }
 }
@@ -44,6 +45,10 @@ fn weakness(rules: &CreateTopics, defaults: &Settings) -> Option<&'static str> {
         (None, _) => Some("the brokers' default of replicas, which cannot be read and may be 1"),
         (Some(1), _) => Some("one replica"),
         (_, Some(1)) => Some("min.insync.replicas 1"),
+        // Redpanda has no such setting, so it is unknown only where no default could be read.
+        (_, None) if defaults.is_empty() => {
+            Some("the brokers' default of min.insync.replicas, which cannot be read and may be 1")
+        }
         _ => None,
     }
 }

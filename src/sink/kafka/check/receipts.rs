@@ -97,11 +97,10 @@ fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
     let (up, down) = cluster.brokers(PATIENCE).map_err(|error| anyhow!(error))?;
     let found = cluster.topic(name, TOPIC_PATIENCE)?;
     let settings = runtime.block_on(cluster.settings(&[name], TOPIC_PATIENCE));
-    let settings = settings.unwrap_or_default().remove(name);
     Ok(Queried {
         brokers: up.len() + down.len(),
         found,
-        settings: settings.filter(|settings| !settings.is_empty()),
+        settings: settings.unwrap_or_default().remove(name),
         has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE),
     })
 }
@@ -145,7 +144,11 @@ async fn judge_creation(
             };
             findings.fail(ID, name, format!("topic {name}: {}", why.text), fix);
         }
-        _ => {
+        None => {
+            let message = format!("topic {name} does not exist, and its creation was not tried");
+            findings.warn(ID, name, message, "run `walpost check` again");
+        }
+        Some(_) => {
             let message = format!(
                 "topic {name} does not exist yet: the publisher creates it for its receipts. \
                  The rights Write and Read can be checked only then"

@@ -51,11 +51,17 @@ impl Topic<'_> {
         }
         self.partition(findings);
         self.availability(findings);
-        if let Some(settings) = self.settings {
-            self.copies(settings, findings);
-            self.keys(settings, findings);
-            self.times(settings, now, findings);
-        }
+        let Some(settings) = self.settings else {
+            let message = format!(
+                "topic {name}: its settings cannot be read, so its retention, compaction and min.insync.replicas were not checked. \
+                 walpost assumes a retention of 7 days; with a shorter one, Kafka can delete old events before they are read"
+            );
+            let fix = self.tools.allow_topic_settings(name);
+            return findings.warn("kafka.settings", name, message, fix);
+        };
+        self.copies(settings, findings);
+        self.keys(settings, findings);
+        self.times(settings, now, findings);
     }
 
     fn missing(&self, findings: &mut Findings) {
@@ -191,6 +197,13 @@ impl Topic<'_> {
         let Some(oldest) = self.seen.oldest else {
             return;
         };
+        if !settings.contains_key("retention.ms") {
+            let message = format!(
+                "topic {name}: the brokers do not report its retention.ms, so walpost assumes 7 days"
+            );
+            let fix = "keep the topic's records for at least that long";
+            return findings.warn("kafka.retention", name, message, fix);
+        }
         let (now, window) = (
             now.as_millisecond(),
             Window::of(|name| Some(settings.get(name)?)),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{GUESSED, Table, kept, plain, text, topic_of};
+use super::{GUESSED, Table, kept, plain, refute::Refuted, text, topic_of};
 use crate::{
     config::Outbox,
     core::record::{
@@ -17,6 +17,9 @@ const TOPIC_NAMES: [&str; 4] = ["topic", "topicname", "kafkatopic", "destination
 
 /// Names of a column that the application fills with the record's key.
 const KEY_NAMES: [&str; 4] = ["partitionkey", "messagekey", "recordkey", "key"];
+
+/// Parts of the names of keys that identify one request, and so order nothing.
+const REQUEST_KEYS: [&str; 2] = ["idempoten", "dedup"];
 
 /// Parts of the names of times that a relay or a scheduler sets, which are not the event's.
 const OTHER_TIMES: [&str; 14] = [
@@ -80,6 +83,7 @@ fn names(role: Role) -> &'static [&'static str] {
             "entityversion",
             "streamversion",
             "revision",
+            "sequencenumber",
             "version",
         ],
         Role::EventType => &[
@@ -141,7 +145,8 @@ fn names(role: Role) -> &'static [&'static str] {
 fn suits(role: Role, column: &Described) -> bool {
     let text = column.form == Form::Text && !column.is_uuid;
     match role {
-        Role::EventId | Role::AggregateId => matches!(column.form, Form::Text | Form::Integer),
+        Role::EventId => matches!(column.form, Form::Text | Form::Integer),
+        Role::AggregateId => matches!(column.form, Form::Text | Form::Integer | Form::Bytea),
         Role::AggregateType | Role::EventType => text,
         // A version with a default is that of the format: an aggregate's is counted by the application.
         Role::AggregateVersion => column.form == Form::Integer && !column.has_default,
@@ -187,6 +192,11 @@ fn is_suggested(role: Role, column: &Described) -> bool {
 fn is_likely(role: Role, column: &Described) -> bool {
     match role {
         Role::EventId => column.is_unique,
+        Role::AggregateId => {
+            let name = plain(&column.name);
+            let is_of_request = REQUEST_KEYS.iter().any(|part| name.contains(part));
+            name.ends_with("key") && !column.is_unique && !is_of_request
+        }
         Role::Payload => matches!(column.form, Form::Json | Form::Bytea),
         Role::OccurredAt => {
             let name = plain(&column.name);
@@ -216,6 +226,9 @@ enum Evidence {
 }
 
 fn evidence(role: Role, column: &Described, table: &Table) -> Evidence {
+    if table.is_refuted(&Refuted::Role(role, column.name.clone())) {
+        return Evidence::Against;
+    }
     let Some(contents) = table.contents.get(&column.name) else {
         return Evidence::Fits;
     };
@@ -268,10 +281,15 @@ impl<'a> Guess<'a> {
         for (role, written) in Role::ALL.into_iter().zip(written) {
             guess.roles[role as usize] = written.as_deref().filter(|name| table.has(name));
         }
-        // A column that only has the default's name may be unfit as the id or the key.
-        for role in [Role::EventId, Role::AggregateId] {
+        // A column that only has the default's name may be unfit for its role.
+        for role in Role::ALL {
             let column = table.columns.iter().find(|c| c.name == role.name());
-            if column.is_some_and(|column| evidence(role, column, table) == Evidence::Against) {
+            let is_unfit = |column: &Described| match role {
+                // A time in the future is replaced, and the column may still be the event's.
+                Role::OccurredAt => table.is_refuted(&Refuted::Role(role, column.name.clone())),
+                _ => evidence(role, column, table) == Evidence::Against,
+            };
+            if column.is_some_and(is_unfit) {
                 guess.roles[role as usize].take_if(|name| *name == role.name());
             }
         }
@@ -375,6 +393,7 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
             columns.iter().find(is_topic),
             column_of(Role::AggregateType),
         ) {
+            _ if table.is_refuted(&Refuted::Topic) => topic_of(&outbox.table),
             (Some(column), _) => format!("{{{}}}", column.name),
             (None, Some(column)) => format!("outbox.event.{{{column}}}"),
             (None, None) => topic_of(&outbox.table),
@@ -402,7 +421,8 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     let mark = |is_guessed: bool| if is_guessed { GUESSED } else { "" };
     let is_guessed = !order.is_empty() && order != outbox.order_by;
     let _ = writeln!(toml, "order_by = {}{}", text(order), mark(is_guessed));
-    if column_of(Role::Payload).is_some_and(|name| plain(name).ends_with("base64")) {
+    let is_base64 = column_of(Role::Payload).is_some_and(|name| plain(name).ends_with("base64"));
+    if is_base64 && !table.is_refuted(&Refuted::Base64) {
         let _ = writeln!(toml, "decode_base64 = true{GUESSED}");
     }
     if column_of(Role::Payload).is_none() {
@@ -416,6 +436,9 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
         let column = column_of(role).map_or("false".into(), text);
         let mark = mark(guess.is_guessed[role as usize]);
         let _ = writeln!(toml, "{} = {column}{mark}", role.name());
+    }
+    for refuted in &table.refuted {
+        let _ = writeln!(toml, "# {}", refuted.reason());
     }
     if let Some(column) = pooled {
         let name = column.name.escape_debug();
@@ -675,6 +698,25 @@ mod tests {
         ] {
             let text = proposed("table = \"public.events\"", columns);
             assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_only_key_is_found_by_its_type_or_the_end_of_its_name() {
+        for (columns, key) in [
+            ("message_key bytea", "\"message_key\""),
+            (
+                "destination_key text, request_key text unique",
+                "\"destination_key\"",
+            ),
+            ("destination_key text, tenant_key text", "false"),
+            ("idempotency_key text", "false"),
+        ] {
+            let text = proposed(
+                "table = 'e'",
+                &format!("id int serial unique, body jsonb, {columns}"),
+            );
+            assert!(text.contains(&format!("\naggregate_id = {key}")), "{text}");
         }
     }
 

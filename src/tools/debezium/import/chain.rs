@@ -1,6 +1,7 @@
 //! Follows the records of one table through the connector's transforms and their predicates.
 
 use super::{
+    constant_headers::ConstantHeader,
     converters::short_name,
     fields::Field,
     keys::Keys,
@@ -149,7 +150,9 @@ impl Record<'_> {
                 routed.is_some_and(|outbox| {
                     let is_it =
                         |field: &Field| field.placement == Placement::Header && field.alias == name;
-                    outbox.fields.iter().any(is_it) || (name == "id" && outbox.without_id.is_none())
+                    outbox.fields.iter().any(is_it)
+                        || outbox.constants.iter().any(|it| it.name == name)
+                        || (name == "id" && outbox.without_id.is_none())
                 })
             }
             _ => return None,
@@ -193,6 +196,7 @@ impl Record<'_> {
                 renamed
             }
             ("HeaderFrom$Value", true) => self.header_from(prefix),
+            ("InsertHeader", true) => self.insert_header(prefix),
             ("DropHeaders", _) => self.drop_headers(prefix),
             ("ExtractField$Value", true) => self.extract_payload(prefix),
             _ => Err(format!(
@@ -203,7 +207,7 @@ impl Record<'_> {
             let fix = match class {
                 "Filter" => "say the condition in SQL, with `where` of [[outbox]]",
                 "InsertHeader" => {
-                    "add a column with this value as its default, and name it in `additional`"
+                    "put the header, as today's records have it, into `constant_headers` of [[outbox]]"
                 }
                 _ => {
                     "let the application write the row as consumers need it, or map its columns by hand: `walpost docs records`"
@@ -325,6 +329,11 @@ impl Record<'_> {
             } else {
                 format!("{}->{field}", outbox.payload_column())
             };
+            if outbox.constants.iter().any(|it| it.name == header) {
+                return Err(format!(
+                    "adds a second header {header}, which walpost cannot"
+                ));
+            }
             moved.extend(moves.then_some(field));
             outbox.fields.push(Field {
                 column,
@@ -342,6 +351,19 @@ impl Record<'_> {
         Ok(())
     }
 
+    fn insert_header(&mut self, prefix: &str) -> Result<(), String> {
+        let [name_key, value_key] = ["header", "value.literal"].map(|it| format!("{prefix}{it}"));
+        let name = self.required(&name_key)?;
+        let value = self.required(&value_key)?;
+        let outbox = self.outbox();
+        let header = ConstantHeader::new(&name, &value, &name_key, outbox)?;
+        outbox.constants.push(header);
+        for key in [name_key, value_key] {
+            self.keys.mapped(&key, "constant_headers");
+        }
+        Ok(())
+    }
+
     fn drop_headers(&mut self, prefix: &str) -> Result<(), String> {
         let key = format!("{prefix}headers");
         let names = self.keys.list(&key);
@@ -351,6 +373,7 @@ impl Record<'_> {
             outbox.fields.retain(|field| {
                 field.placement != Placement::Header || !names.contains(&field.alias)
             });
+            outbox.constants.retain(|it| !names.contains(&it.name));
             if names.iter().any(|name| name == "id") {
                 outbox.without_id = Some(key);
             }

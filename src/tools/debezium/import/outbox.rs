@@ -1,6 +1,7 @@
 //! One `[[outbox]]`: what the router makes of a table's rows, and its text.
 
 use super::{
+    constant_headers::{self, ConstantHeader},
     converters::{Converter, Converters},
     document::{CHANGE_ME, Section, quoted},
     fields::{self, Field},
@@ -64,6 +65,8 @@ pub struct Outbox {
     columns: [String; 4],
     pub topic: Topic,
     pub fields: Vec<Field>,
+    /// In the order of their transforms.
+    pub constants: Vec<ConstantHeader>,
     /// The key that drops header `id`.
     pub without_id: Option<String>,
     pub has_envelope: bool,
@@ -113,6 +116,7 @@ impl Outbox {
                 .iter()
                 .any(|field| field.placement == Placement::Envelope),
             fields,
+            constants: Vec::new(),
             without_id: None,
             expands: keys.flag(&name(EXPAND)) == Some(true),
             has_tombstones: keys.flag(&name(TOMBSTONE)) == Some(true),
@@ -143,6 +147,7 @@ impl Outbox {
     /// Whether the same transforms made both, of whichever table.
     pub fn is_mapped_like(&self, other: &Outbox) -> bool {
         (&self.router, &self.topic, &self.fields) == (&other.router, &other.topic, &other.fields)
+            && self.constants == other.constants
     }
 
     fn name(&self, option: &str) -> String {
@@ -188,6 +193,7 @@ impl Outbox {
         }
         write_on_poison(&mut section, keys);
         self.write_fields(&mut section, keys);
+        constant_headers::write(&self.constants, &mut section, keys);
         self.judge_other_options(keys);
         [section, self.columns_section(keys)]
     }

@@ -564,6 +564,14 @@ fn transforms_around_the_router_are_followed_or_fail() {
             json!([type_header]),
         ),
         (
+            after(
+                "InsertHeader",
+                "header=content-type value.literal=application/json",
+            ),
+            "constant_headers",
+            json!({"content-type": "application/json"}),
+        ),
+        (
             after("DropHeaders", "headers=id"),
             "columns",
             json!({"event_id": false, "event_type": false}),
@@ -583,7 +591,11 @@ fn transforms_around_the_router_are_followed_or_fail() {
     }
     for (more, subject) in [
         (
-            after("InsertHeader", "header=a value.literal=b"),
+            after("InsertHeader", "header=a value.literal=1.0"),
+            "transforms.t.type",
+        ),
+        (
+            after("InsertHeader", "header=id value.literal=b"),
             "transforms.t.type",
         ),
         (

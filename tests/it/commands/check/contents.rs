@@ -44,6 +44,51 @@ fn an_unfilled_key_a_future_time_and_unsent_columns_are_named() {
 }
 
 #[test]
+fn a_proposal_does_not_contradict_its_rows() {
+    let scene = Scene::new();
+    let role = scene.server.publisher_name();
+    let mut walpost = scene.walpost();
+    let pairs = r#"'[{"key": "a", "value": "b"}]'"#;
+    for (table, version, headers, lines) in [
+        (
+            "rising",
+            "i / 4",
+            pairs,
+            ["aggregate_version = \"version\"", "headers = \"headers\""],
+        ),
+        (
+            "falling",
+            "i / 2 % 2",
+            "'[1]'",
+            ["schema_version = \"version\"", "headers = false"],
+        ),
+        (
+            "constant",
+            "1",
+            "NULL",
+            [
+                "aggregate_version = false",
+                "aggregate_id = \"message_key\"",
+            ],
+        ),
+    ] {
+        scene.sql.run(&format!(
+            "SET ROLE {role};
+             CREATE TABLE {table} (id bigserial PRIMARY KEY, message_key bytea, version int, headers jsonb, body text);
+             INSERT INTO {table} SELECT i, ('k' || i % 2)::bytea, {version}, {headers}, 'b' FROM generate_series(0, 7) i;
+             RESET ROLE"
+        ));
+        let found = check(
+            walpost.outbox(format!("[[outbox]]\ntable = '{table}'\n")),
+            3,
+        );
+        let block = fix(&found, "table.columns");
+        assert!(lines.iter().all(|line| block.contains(line)), "{block}");
+        assert!(!block.contains("cannot be published"), "{block}");
+    }
+}
+
+#[test]
 fn columns_of_zeros_are_proposed_neither_as_the_id_nor_as_the_key() {
     const ZEROS: &str = "uuid DEFAULT '00000000-0000-0000-0000-000000000000'";
     let scene = Scene::new();

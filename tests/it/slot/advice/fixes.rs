@@ -91,11 +91,13 @@ fixes! {
         RaiseSlots: "recover" servers::no_free_slot;
         SetWalSenderTimeout: "check" servers::no_sender_timeout;
         LimitWal: "check" servers::no_wal_limit;
+        RaiseDecodingMemory: "check" servers::batch_job;
         RestrictMessages: "check" publications::running;
         ProtectFile: "check" servers::readable_secret;
 
         CreateTopic: "check" brokers::no_topic;
         AllowTopic: "check" brokers::topic_denied;
+        AllowTopicSettings: "check" brokers::settings_denied;
         AddPartitions: "check" brokers::too_few_partitions;
         StopCompaction: "check" brokers::compacted;
         KeepTimestamps: "check" brokers::append_times;

@@ -57,6 +57,12 @@ pub fn topic_denied(site: &mut Site) {
     site.walpost.log_in_as_alice();
 }
 
+pub fn settings_denied(site: &mut Site) {
+    backlog(site);
+    site.scene.kafka.allow("alice", &site.scene.topic("order"));
+    site.walpost.log_in_as_alice();
+}
+
 pub fn too_few_partitions(site: &mut Site) {
     alter(site, "ALTER TABLE outbox ADD part int DEFAULT 1");
     configure(

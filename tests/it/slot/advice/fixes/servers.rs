@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use super::publications::running;
 use crate::{
-    harness::postgres::Cluster,
+    harness::{postgres::Cluster, until},
     slot::advice::{Site, troubles::dropped},
 };
 
@@ -33,6 +33,21 @@ pub fn no_sender_timeout(site: &mut Site) {
 pub fn no_wal_limit(site: &mut Site) {
     *site = Site::on(Some(Cluster::start("")));
     running(site);
+}
+
+pub fn batch_job(site: &mut Site) {
+    let scene = &site.scene;
+    scene.publisher_setting("logical_decoding_work_mem", "'64kB'");
+    running(site);
+    let sql = &site.scene.sql;
+    sql.run("CREATE TABLE other AS SELECT repeat('x', 100) FROM generate_series(1, 5000)");
+    let spilled = format!(
+        "SELECT spill_bytes FROM pg_stat_replication_slots WHERE slot_name = '{}'",
+        site.scene.tag
+    );
+    until("the server reports the spill", 60, || {
+        (sql.number(&spilled) > 500_000).then_some(())
+    });
 }
 
 pub fn readable_secret(site: &mut Site) {

@@ -1,0 +1,66 @@
+//! Outbox tables whose rows the application deletes, so that the slot has the only copy of their events.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::Client;
+
+use super::within;
+use crate::{
+    base::finding::Findings,
+    config::Config,
+    postgres::{
+        admin::server_settings::TableChanges,
+        client::{error::explain, quote::table},
+        outbox::deleted::removed_by_cleanup,
+        slot::{facts::SlotFacts, schema_version},
+    },
+};
+
+const ID: &str = "table.deletes";
+
+/// Warns of each such table, and returns whether there is one.
+pub async fn check(
+    client: &Client,
+    config: &Config,
+    facts: &SlotFacts,
+    changes: &[TableChanges],
+    findings: &mut Findings,
+) -> bool {
+    if changes.iter().all(|changes| changes.deleted_rows == 0) {
+        return false;
+    }
+    let removed = match facts.schema_version {
+        None => Ok(BTreeMap::new()),
+        Some(schema_version::VERSION) => {
+            within(async { removed_by_cleanup(client).await.map_err(explain) }).await
+        }
+        // Another finding asks for the migration.
+        Some(_) => return false,
+    };
+    let removed = match removed {
+        Ok(removed) => removed,
+        Err(error) => {
+            findings.unread(ID, "server", "who removes the outbox rows", &error);
+            return false;
+        }
+    };
+    let mut is_found = false;
+    for changes in changes {
+        let name = &config.outbox[changes.table].table;
+        let by_cleanup = removed.get(&name.to_string()).copied().unwrap_or(0);
+        // The statistics also count a batch of clean-up that was rolled back.
+        let rolled_back = by_cleanup.min(config.cleanup.batch_rows.into());
+        if changes.deleted_rows > by_cleanup + rolled_back {
+            let name = table(name);
+            let message = format!(
+                "table {name}: the application deletes its rows, so the slot has the only copy of their events. If the slot is lost, \
+                 `walpost recover` cannot restore them"
+            );
+            let fix = "keep the rows, and turn on clean-up, which removes only published ones (`walpost docs produce`); \
+                       if you deleted a few published rows yourself, nothing is wrong";
+            findings.warn(ID, &name, message, fix);
+            is_found = true;
+        }
+    }
+    is_found
+}
