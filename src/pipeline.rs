@@ -32,7 +32,7 @@ use self::{
 use crate::{
     config::{Config, Delayed, mappings},
     core::record::relation::Mapping,
-    dead_letters::{operator, operator_session::OperatorSession, writer::Writer},
+    dead_letters::{operator, operator_session::OperatorSession, writer::DeadLetterWriter},
     observe::{metrics::Metrics, snapshot::State, wal},
     os::{env::Env, shutdown::Shutdown},
     postgres::{
@@ -113,7 +113,7 @@ impl Pipeline {
             state.clone(),
             metrics.clone(),
             self.mappings.clone(),
-            Writer::of(&self.config, &self.info),
+            DeadLetterWriter::of(&self.config, &self.info),
         )?;
         let background = self.spawn_background();
         let slot = Slot::new(self.info, names, self.mappings.clone(), state, self.monitor);

@@ -40,7 +40,7 @@ use crate::{
     config::Config,
     core::{
         Now,
-        dead_letter::copy::Copy,
+        dead_letter::copy::DeadLetterCopy,
         receipt::{Found, Subject},
         sink::{ClosureKind, Sink},
     },
@@ -134,7 +134,7 @@ pub trait SinkIo: Sized + Send + 'static {
     fn fixes(&self) -> Fixes;
 
     /// Publishes the copy of a dead letter, as a best effort.
-    fn copy(&self, copy: Copy);
+    fn copy(&self, copy: DeadLetterCopy);
 
     /// Waits briefly for copies that are in flight.
     fn finish(&self) -> impl Future<Output = ()> + Send;

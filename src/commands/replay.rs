@@ -17,10 +17,10 @@ use crate::{
     commands::{output::Out, progress::Progress},
     config::{Config, Outbox, mappings},
     core::{
-        dead_letter::messages::Owner, record::mapping::OnPoison, session::table::TableRow,
+        dead_letter::messages::SlotOwner, record::mapping::OnPoison, session::table::TableRow,
         wal::position::Lsn,
     },
-    dead_letters::store::{self, Refused},
+    dead_letters::store::{self, StoreError},
     os::{env::Env, shutdown::Shutdown, terminal::quantity},
     pipeline::replay::{self, Failures, Filter, Pace, Replay, Summary},
     postgres::{
@@ -271,7 +271,7 @@ async fn load_filter(
     outbox: &Outbox,
     options: &cli::Replay,
 ) -> anyhow::Result<Filter> {
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: slot.to_owned(),
         epoch: 0,
         timeline: 0,
@@ -280,8 +280,8 @@ async fn load_filter(
     // Any row may have a letter.
     let loaded = store::load(client, &owner, &[outbox.into()], Lsn::ZERO, Some(Lsn::ZERO)).await;
     let loaded = loaded.map_err(|refused| match refused {
-        Refused::Sql(error) => explain(error),
-        Refused::Fenced => {
+        StoreError::Sql(error) => explain(error),
+        StoreError::Fenced => {
             anyhow::anyhow!("internal: reading letters needs no right to write them")
         }
     })?;

@@ -12,9 +12,9 @@ use crate::{
         client::{conninfo::ConnInfo, sql},
         slot::{
             facts::Names,
-            halt,
             health::{fit_to_run, initialised},
             query::query_facts,
+            store::SlotStore,
         },
     },
 };
@@ -25,7 +25,7 @@ pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow
     let client = sql::connect(&info, "walpost:resume").await?;
     let facts = query_facts(&client, &names, &info.user).await?;
     initialised(&facts, &names)?;
-    let halt = halt::lift(&client, &names.slot).await?;
+    let halt = SlotStore::new(&client, &names.slot).lift_halt().await?;
     let (out, slot) = (Out::new(options.json), &names.slot);
     match &halt {
         None => out.print_line(&format!("slot {slot}: the publisher was not stopped by an event; nothing to resume"))?,

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     base::error::{Exit, Stop},
-    core::dead_letter::circuit_breaker::Guard,
+    core::dead_letter::circuit_breaker::CircuitBreaker,
     kafka::{Bootstrap, Factory},
     os::shutdown::Shutdown,
     postgres::client::conninfo::ConnInfo,
@@ -57,7 +57,7 @@ pub struct Driver<'a> {
     pub kafka: Factory,
     pub progress: Arc<Progress>,
     /// It goes on counting when the Kafka client is renewed.
-    pub guard: &'a mut Guard,
+    pub guard: &'a mut CircuitBreaker,
     /// Events that may wait behind dead letters of their keys.
     pub max_held: u64,
     pub not_ready_after: Duration,

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     base::error::{Exit, Stop},
     core::dead_letter::{
-        circuit_breaker::Guard,
+        circuit_breaker::CircuitBreaker,
         privacy::{describe, public},
     },
     dead_letters::operator::{NEEDS_DECISION, replay_risk},
@@ -40,7 +40,7 @@ struct Tripped {
 }
 
 /// Logs and counts the events that became dead letters. Too many end the process.
-pub fn count(guard: &mut Guard, done: &Done) -> Result<(), Stop> {
+pub fn count(guard: &mut CircuitBreaker, done: &Done) -> Result<(), Stop> {
     for (event, fault) in &done.failed {
         let (code, text) = (&fault.code, public(fault));
         warn!(event_id = event, code, "event became a dead letter: {text}");

@@ -31,7 +31,7 @@ use super::{
 use crate::{
     base::{backoff::Backoff, error::Failure},
     config::Config,
-    core::dead_letter::circuit_breaker::Guard,
+    core::dead_letter::circuit_breaker::CircuitBreaker,
     dead_letters::operator_session::OperatorSession,
     kafka::{Factory, Files, log_line::with_login_hint},
     os::{
@@ -147,7 +147,7 @@ impl Supervisor {
         };
         background.spawn(cleanup.work().in_current_span());
         let guard = config.dead_letters.guard;
-        let mut guard = Guard::new(guard.count, guard.within);
+        let mut guard = CircuitBreaker::new(guard.count, guard.within);
         if let Some(queue) = &consumer.queue {
             // A consumer that stops the process would cost this one's messages a delivery at each start.
             if shutdown

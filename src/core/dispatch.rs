@@ -27,7 +27,7 @@ use crate::{
     core::{
         dead_letter::{Context, DeadLetters, Dispatched, Hold, Stopped, row},
         lane::{Lane, LaneId, Lanes},
-        ledger::{Ledger, Row, RowState, Seq},
+        ledger::{Ledger, OpenRow, RowState, Seq},
         receipt::Run,
         record::{
             giant::Conversion,
@@ -144,13 +144,13 @@ impl Dispatcher {
         dead_letters: &mut DeadLetters,
         sink: &mut impl Sink,
     ) {
-        while let Some(seq) = cx.ledger.first_from(self.cursor) {
+        while let Some(seq) = cx.ledger.window().first_from(self.cursor) {
             if !sink.is_ready() || is_poisoned(dead_letters, seq) {
                 return;
             }
-            if cx.ledger.state(seq) == Some(RowState::Waiting) {
+            if cx.ledger.window().state(seq) == Some(RowState::Waiting) {
                 // The row has no lane until it is converted, so all later rows wait too.
-                if cx.ledger.converts(seq, &mut self.conversion) {
+                if cx.ledger.window_mut().converts(seq, &mut self.conversion) {
                     return;
                 }
                 match self.send(cx, dead_letters, sink, seq, false) {
@@ -177,7 +177,7 @@ impl Dispatcher {
             {
                 let is_repaired = cx.lanes[lane].is_repaired(cx.now);
                 let is_done = |seq| {
-                    cx.ledger.row(seq).is_none_or(|row| {
+                    cx.ledger.window().row(seq).is_none_or(|row| {
                         let is_in_batch =
                             row.state != RowState::Waiting && is_repaired && !row.isolate;
                         is_in_batch || row.state == RowState::Storing
@@ -193,7 +193,7 @@ impl Dispatcher {
                 if is_poisoned(dead_letters, seq) {
                     break;
                 }
-                if cx.ledger.state(seq) == Some(RowState::Waiting) {
+                if cx.ledger.window().state(seq) == Some(RowState::Waiting) {
                     match self.send(cx, dead_letters, sink, seq, true) {
                         Attempt::Done => {}
                         Attempt::LaneBusy(_) | Attempt::Poison => break,
@@ -215,7 +215,7 @@ impl Dispatcher {
         seq: Seq,
         is_first: bool,
     ) -> Attempt {
-        let Some(row) = cx.ledger.row(seq) else {
+        let Some(row) = cx.ledger.window().row(seq) else {
             return Attempt::Done;
         };
         let mut record = match row::map(cx.mapper, row) {
@@ -242,13 +242,13 @@ impl Dispatcher {
         if matches!(offer, Offer::Accepted) {
             let sent_bytes = record.key_and_payload_size() as u64;
             cx.mapper.shrink();
-            cx.ledger.set_in_sink(seq, lane, sent_bytes);
+            cx.ledger.window_mut().set_in_sink(seq, lane, sent_bytes);
             if cx.mapper.is_sampled() {
-                cx.ledger.set_sampled(seq);
+                cx.ledger.window_mut().set_sampled(seq);
             }
             return Attempt::Done;
         }
-        cx.ledger.set_lane(seq, lane);
+        cx.ledger.window_mut().set_lane(seq, lane);
         match offer {
             Offer::Accepted | Offer::LaneBusy => {}
             Offer::SinkFull => return Attempt::SinkFull,
@@ -304,8 +304,8 @@ impl Dispatcher {
                     fault,
                     partition,
                 } => {
-                    cx.ledger.set_returned(seq, true);
-                    if let Some(lane) = cx.ledger.row(seq).and_then(|row| row.lane) {
+                    cx.ledger.window_mut().set_returned(seq, true);
+                    if let Some(lane) = cx.ledger.window().row(seq).and_then(|row| row.lane) {
                         cx.lanes[lane].on_refused();
                     }
                     // The engine notices a stop by `DeadLetters::poison`.
@@ -316,7 +316,7 @@ impl Dispatcher {
                     retry,
                     isolate,
                 } => {
-                    cx.ledger.set_returned(seq, isolate);
+                    cx.ledger.window_mut().set_returned(seq, isolate);
                     if retry == Retry::First {
                         self.requeue(cx, dead_letters, seq);
                     }
@@ -334,7 +334,7 @@ impl Dispatcher {
                     }
                 }
                 Report::Rewind => self.rewind(cx.lanes),
-                Report::ClearIsolation => cx.ledger.clear_isolation(),
+                Report::ClearIsolation => cx.ledger.window_mut().clear_isolation(),
             }
         }
         self.reports = reports;
@@ -342,7 +342,7 @@ impl Dispatcher {
 
     /// Makes a returned row the next one of its lane.
     fn requeue(&self, cx: &mut Context<'_>, dead_letters: &mut DeadLetters, seq: Seq) {
-        let Some(row) = cx.ledger.row(seq) else {
+        let Some(row) = cx.ledger.window().row(seq) else {
             return;
         };
         let lane = row.lane.expect("a row that was in the sink has a lane");
@@ -372,8 +372,8 @@ impl Dispatcher {
         if waiting == 0 {
             return;
         }
-        let is_half_full =
-            2 * waiting >= self.in_flight_rows || 2 * cx.ledger.bytes() >= self.in_flight_bytes;
+        let is_half_full = 2 * waiting >= self.in_flight_rows
+            || 2 * cx.ledger.window().bytes() >= self.in_flight_bytes;
         // Before an undecodable transaction these rows block everything, and no stream lasts for
         // `setup_retry_for`. A table fills any limit at once: making room would copy all its rows
         // into dead letters.
@@ -397,8 +397,8 @@ impl Dispatcher {
 
     /// Returns whether the limits of rows in flight are so near that no batch may wait for more rows.
     pub fn is_nearly_full(&self, ledger: &Ledger) -> bool {
-        ledger.rows() >= self.in_flight_rows - self.in_flight_rows / 4
-            || ledger.bytes() >= self.in_flight_bytes - self.in_flight_bytes / 4
+        ledger.window().rows() >= self.in_flight_rows - self.in_flight_rows / 4
+            || ledger.window().bytes() >= self.in_flight_bytes - self.in_flight_bytes / 4
     }
 
     /// Returns how far the rows were dispatched, which limits the dead letters that may be sent.
@@ -411,7 +411,7 @@ impl Dispatcher {
 
     /// Names an open row and what it waits for.
     pub fn describe(&self, cx: &mut Context<'_>, sink: &impl Sink, seq: Seq) -> Option<String> {
-        let row = cx.ledger.row(seq)?;
+        let row = cx.ledger.window().row(seq)?;
         let event_id = row::event_id(row).unwrap_or_else(|| "without an id".into());
         let event = format!("event {event_id} at {}", row.position);
         if row.is_converting() {
@@ -420,7 +420,8 @@ impl Dispatcher {
         let (topic, key, partition) = row::address(cx.mapper, row);
         let lane = cx.lanes.id(&topic);
         // Only a row that was dispatched is known to have no giant value left.
-        let is_queued = row.lane.is_some() && cx.ledger.state(seq) == Some(RowState::Waiting);
+        let is_queued =
+            row.lane.is_some() && cx.ledger.window().state(seq) == Some(RowState::Waiting);
         if is_queued && row::lacks_schema(cx.mapper, row) {
             let waits = format!("{event} of topic {topic} waits for its schema");
             return Some(match cx.mapper.schemas().trouble() {
@@ -438,7 +439,7 @@ impl Dispatcher {
 
 impl Backlog for Context<'_> {
     fn open_rows(&self) -> usize {
-        self.ledger.rows()
+        self.ledger.window().rows()
     }
 
     fn waiting(&self, lane: LaneId) -> usize {
@@ -450,7 +451,7 @@ impl Backlog for Context<'_> {
     }
 
     fn name(&self, seq: Seq, generation: i32) -> Option<Run> {
-        self.ledger.row(seq)?.name(generation)
+        self.ledger.window().row(seq)?.name(generation)
     }
 
     fn read_to(&self) -> Lsn {
@@ -461,6 +462,7 @@ impl Backlog for Context<'_> {
 /// Returns whether the open rows come from a backfill or a replay instead of the stream.
 fn is_reading_table(ledger: &Ledger) -> bool {
     ledger
+        .window()
         .oldest()
         .is_some_and(|row| row.letter.is_none() && matches!(row.origin, Origin::Table(_)))
 }
@@ -472,12 +474,12 @@ fn is_poisoned(dead_letters: &DeadLetters, seq: Seq) -> bool {
 }
 
 /// Returns whether the row is a dead letter whose last attempt failed.
-fn has_failed(row: &Row) -> bool {
+fn has_failed(row: &OpenRow) -> bool {
     row.letter.as_ref().is_some_and(|letter| letter.alone)
 }
 
 fn queue(cx: &mut Context<'_>, lane: LaneId, seq: Seq) {
-    if cx.ledger.row(seq).is_some_and(has_failed) {
+    if cx.ledger.window().row(seq).is_some_and(has_failed) {
         cx.lanes[lane].push_isolated(seq);
     } else {
         cx.lanes[lane].push(seq, cx.now);
@@ -525,7 +527,7 @@ fn store_or_wait(
 
 /// Settles a row. A dead letter is settled later, when its delivery is written.
 fn on_durable(cx: &mut Context<'_>, dead_letters: &mut DeadLetters, seq: Seq) -> Option<Delivered> {
-    let row = cx.ledger.row(seq)?;
+    let row = cx.ledger.window().row(seq)?;
     if row.is_sampled {
         row::end_span(cx.mapper, row, cx.now, None);
     }
@@ -552,7 +554,12 @@ fn empty_if_closed(cx: &mut Context<'_>, dead_letters: &mut DeadLetters, lane: L
     let Some(closure) = cx.lanes[lane].closure() else {
         return;
     };
-    let is_letter = |seq| cx.ledger.row(seq).is_some_and(|row| row.letter.is_some());
+    let is_letter = |seq| {
+        cx.ledger
+            .window()
+            .row(seq)
+            .is_some_and(|row| row.letter.is_some())
+    };
     for seq in cx.lanes[lane].extract(is_letter) {
         // Only a row can stop the publisher.
         let _ = dead_letters.on_refused(cx, seq, closure.fault(), None);

@@ -39,8 +39,8 @@ use crate::{
         clock::Now,
         dead_letter::{
             Context, DeadLetters, TableReread,
-            copy::Copy,
-            messages::{DeadLetterCounts, Owner, Reply, Request, RequestError},
+            copy::DeadLetterCopy,
+            messages::{DeadLetterCounts, RequestError, SlotOwner, StoreReply, StoreRequest},
         },
         dispatch::{Dispatcher, Outcome},
         lane::Lanes,
@@ -86,7 +86,7 @@ pub enum Event {
     /// News from the monitor connection. `asked`: it is the result of [`Command::Check`].
     Slot { asked: bool, news: Box<SlotNews> },
     /// The result of [`Command::Letters`].
-    Letters(Box<Result<Reply, RequestError>>),
+    Letters(Box<Result<StoreReply, RequestError>>),
     /// The result of [`Command::Convert`].
     Converted(Seq, Box<Converted>),
     /// The result of one of [`Engine::schema_lookups`].
@@ -107,11 +107,11 @@ pub enum Command<C> {
     /// Save the table's progress. One is in flight at a time.
     NoteRows(Reached),
     /// Run a request on the table of dead letters. One is in flight at a time.
-    Letters(Owner, Request),
+    Letters(SlotOwner, StoreRequest),
     /// Convert this row's giant payload, off the loop.
     Convert(Seq, Box<Conversion>),
     /// Publish a copy of a dead letter.
-    Copy(Copy),
+    Copy(DeadLetterCopy),
     /// Pass this to the sink's I/O half.
     Sink(C),
 }
@@ -200,7 +200,7 @@ pub struct Engine<S: Sink> {
     /// Empty between turns; kept for its capacity.
     sink_commands: Vec<S::Command>,
     /// Copies of dead letters that the next turn returns.
-    copies: Vec<Copy>,
+    copies: Vec<DeadLetterCopy>,
     dead_letter_error: Option<String>,
 }
 
@@ -288,7 +288,9 @@ impl<S: Sink> Engine<S> {
                 return self.session.on_slot_news(now, asked, *news, ledger, poison);
             }
             Event::Letters(reply) => self.on_dead_letter_reply(now, *reply),
-            Event::Converted(seq, converted) => self.rows.ledger.set_converted(seq, *converted),
+            Event::Converted(seq, converted) => {
+                self.rows.ledger.window_mut().set_converted(seq, *converted)
+            }
             Event::Schema(answer) => self.on_schema(now, *answer),
             Event::Stop => self.session.request_stop(now),
             Event::Tick { heard, is_sent } => return self.on_tick(now, heard, is_sent),
@@ -359,7 +361,7 @@ impl<S: Sink> Engine<S> {
         for warning in self.rows.mapper.take_schema_warnings() {
             warn!("{}; {}", warning.text, warning.fix);
         }
-        let next_row = self.rows.ledger.next_seq().0;
+        let next_row = self.rows.ledger.window().next_seq().0;
         let schemas = self.rows.mapper.schemas_mut();
         schemas.lookups(now, next_row, refresh)
     }
@@ -369,7 +371,7 @@ impl<S: Sink> Engine<S> {
         let ledger = &self.rows.ledger;
         !self.stream.has_pending()
             && self.table.as_ref().is_none_or(TableReader::wants_row)
-            && ledger.has_room(0)
+            && ledger.window().has_room(0)
             && !self.dead_letters.pauses_reading(ledger)
             && self.session.may_read_next(now, ledger)
     }
@@ -566,16 +568,20 @@ impl<S: Sink> Engine<S> {
         let only_writes = is_ending && self.session.has_stream();
         let dispatched = self.dispatcher.dispatched(&self.sink);
         let cx = &mut self.rows.context(now);
-        let (owner, request) = self
-            .dead_letters
-            .next_request(cx, dispatched, only_writes)?;
+        let (owner, request) =
+            self.dead_letters
+                .exchange()
+                .next_request(cx, dispatched, only_writes)?;
         Some(Command::Letters(owner, request))
     }
 
-    fn on_dead_letter_reply(&mut self, now: Now, reply: Result<Reply, RequestError>) {
+    fn on_dead_letter_reply(&mut self, now: Now, reply: Result<StoreReply, RequestError>) {
         let dispatched = self.dispatcher.dispatched(&self.sink);
         let (cx, relations) = (&mut self.rows.context(now), self.stream.relations());
-        let handled = self.dead_letters.on_reply(cx, relations, dispatched, reply);
+        let handled = self
+            .dead_letters
+            .exchange()
+            .on_reply(cx, relations, dispatched, reply);
         if handled.is_fenced {
             self.session.on_fenced(now);
         }

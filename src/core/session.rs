@@ -253,12 +253,12 @@ impl Session {
     }
 
     fn is_half_closed_and_empty(&self, ledger: &Ledger) -> bool {
-        self.state.is_half_closed() && ledger.rows() == 0
+        self.state.is_half_closed() && ledger.window().rows() == 0
     }
 
     fn log_ownership(&mut self, ownership: Ownership, ledger: &Ledger) {
         if std::mem::replace(&mut self.logged_ownership, ownership) != ownership {
-            let records = ledger.in_sink();
+            let records = ledger.window().rows_in_sink();
             debug!(?ownership, records, "slot ownership changed");
         }
     }
@@ -318,7 +318,9 @@ impl Session {
         Some(Note {
             epoch: self.stream.epoch,
             pid: self.stream.pid,
-            settled: ledger.settled_to().filter(|_| self.stream.table.is_none()),
+            settled: ledger
+                .rows_settled_lsn()
+                .filter(|_| self.stream.table.is_none()),
             progress,
             reserve: reserve.filter(|_| self.stream.table.is_none()),
             horizon: self.notes.take_horizon(now),
@@ -369,7 +371,7 @@ impl Session {
             }
             SlotNews::ServerStopping => {
                 if !matches!(self.state, StreamState::ServerStopping { .. }) {
-                    let rows = ledger.rows();
+                    let rows = ledger.window().rows();
                     info!(rows, "the server is stopping; releasing the slot");
                     self.state = StreamState::ServerStopping { since: now.instant };
                 }
@@ -401,9 +403,11 @@ impl Session {
         // A change of the publication that is committed but not visible yet may have left out rows
         // below the boundary. The next check looks again.
         if !found.is_changing {
-            ledger.verify_to(check.boundary);
+            ledger.progress_mut().verify_to(check.boundary);
         }
-        ledger.reserve(found.reserved.unwrap_or(Lsn::ZERO));
+        ledger
+            .progress_mut()
+            .reserve(found.reserved.unwrap_or(Lsn::ZERO));
         if found.is_at_work {
             self.feedback.on_walsender_busy(check.began);
         }
@@ -510,7 +514,7 @@ impl Session {
         };
         let is_stopping = self.is_stopping();
         self.feedback
-            .next_update(now, ledger.received(), confirmed, is_stopping)
+            .next_update(now, ledger.progress().received(), confirmed, is_stopping)
     }
 
     /// Records that the slot was seen at `lsn`, or advanced to it, after the stream ended.
@@ -543,18 +547,18 @@ impl Session {
             return Ok(());
         };
         let is_settled = match table {
-            Some(table) => ledger.rows() == 0 && !table.is_saving(),
+            Some(table) => ledger.window().rows() == 0 && !table.is_saving(),
             // Rows beyond the last check cannot be confirmed anyway.
-            None => ledger.settled_lsn() >= ledger.verified_lsn(),
+            None => ledger.settled_lsn() >= ledger.progress().verified_lsn(),
         };
-        let is_finished = is_settled || (!may_send && ledger.in_sink() == 0);
+        let is_finished = is_settled || (!may_send && ledger.window().rows_in_sink() == 0);
         let is_stop_late = |at| now.since(at) >= self.settings.shutdown_grace;
         let is_late = now.since(since) >= self.settings.server_shutdown_grace
             || self.stop_requested_at.is_some_and(is_stop_late);
         if (is_finished && is_sent) || is_late {
             return Err(Failure::Passing(anyhow!(
                 "the server is shutting down; released the slot with {} unconfirmed rows",
-                ledger.rows()
+                ledger.window().rows()
             )));
         }
         Ok(())
@@ -610,8 +614,11 @@ impl Session {
         // A stop does not wait for closed lanes, except before an undecodable transaction: no
         // later stream would last long enough to see them open.
         let only_closed_lanes =
-            self.has_stream() && ledger.rows() == obstacles.rows_in_closed_lanes;
-        let waiting = ledger.first_from(Seq(0)).filter(|_| only_closed_lanes);
+            self.has_stream() && ledger.window().rows() == obstacles.rows_in_closed_lanes;
+        let waiting = ledger
+            .window()
+            .first_from(Seq(0))
+            .filter(|_| only_closed_lanes);
         let StreamState::Stopping(stopping) = &mut self.state else {
             return Ok(None);
         };
@@ -676,7 +683,7 @@ impl Session {
     /// belong to the other publisher, and do not count.
     pub fn has_unconfirmed_rows(&self, ledger: &Ledger) -> bool {
         self.lease.superseded_at().is_none()
-            && (ledger.rows() > 0 || ledger.is_beyond(self.slot_lsn))
+            && (ledger.window().rows() > 0 || ledger.has_read_beyond(self.slot_lsn))
     }
 
     /// Returns the slot's position at the start of the stream.

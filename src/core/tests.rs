@@ -13,7 +13,7 @@ use super::{
     lane::Lanes,
     ledger::{Ledger, Seq},
     record::mapper::{Mapper, Record},
-    sink::kafka::{self, Enqueue, Fatal, error_code::Code, partitioner::Partitioner},
+    sink::kafka::{self, Enqueue, ProducerFailure, error_code::Code, partitioner::Partitioner},
 };
 
 pub fn now() -> Now {
@@ -37,8 +37,8 @@ pub fn timeless(in_flight_rows: usize, in_flight_bytes: u64) -> Settings {
     }
 }
 
-pub fn kafka(brokers: &str, batch_size: u32, max_producers: usize) -> kafka::Settings {
-    kafka::Settings {
+pub fn kafka(brokers: &str, batch_size: u32, max_producers: usize) -> kafka::KafkaSinkSettings {
+    kafka::KafkaSinkSettings {
         brokers: brokers.into(),
         batch_size,
         max_producers,
@@ -102,8 +102,8 @@ impl<B: Brokers> Enqueue for Fake<B> {
         Ok(())
     }
 
-    fn fatal(&self) -> Option<Fatal> {
-        self.dead.borrow().then(|| Fatal {
+    fn fatal(&self) -> Option<ProducerFailure> {
+        self.dead.borrow().then(|| ProducerFailure {
             by_record: true,
             is_fenced: false,
             reason: "a record failed".into(),

@@ -1,16 +1,14 @@
-//! The dead letter that tells most about one event, for `walpost find`.
+//! Looks up the dead letters of one event, in a slot and in its other shards, for `walpost find` and
+//! `audit`. It only reads.
 
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
     base::fix::Fix,
     core::dead_letter::state::Status,
-    postgres::{
-        client::error::{OUR_ROLE, explain, unless_denied},
-        slot::{
-            group::IS_OWN_LETTER,
-            letter_status::{OPEN, quoted},
-        },
+    postgres::client::{
+        error::{OUR_ROLE, explain, unless_denied},
+        script::sql_file,
     },
 };
 
@@ -40,19 +38,13 @@ pub async fn of_event(
     outbox: Option<&str>,
     spellings: &[String],
 ) -> anyhow::Result<Option<OfEvent>> {
-    let text = format!(
-        "SELECT id, status, event_id, outbox, topic, partition, key, record_ms, error_code, held_behind
-         FROM (SELECT * FROM walpost.dead_letter WHERE event_id = ANY ($2) OFFSET 0) d
-         WHERE slot = $1 AND outbox = coalesce($3, outbox) AND (position_lsn IS NOT NULL OR status = {})
-         ORDER BY {OPEN} DESC, id DESC LIMIT 1",
-        quoted(Status::Resolved)
-    );
+    let text = sql_file!("dead_letters/of_event");
     let values = [
         (&slot as _, Type::TEXT),
         (&spellings as _, Type::TEXT_ARRAY),
         (&outbox as _, Type::TEXT),
     ];
-    let rows = client.query_typed(&text, &values).await.map_err(|error| {
+    let rows = client.query_typed(text, &values).await.map_err(|error| {
         unless_denied(error, "read the dead letters", || {
             Fix::from(&format!(
                 "let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`"
@@ -63,16 +55,16 @@ pub async fn of_event(
         return Ok(None);
     };
     Ok(Some(OfEvent {
-        id: row.try_get(0)?,
-        status: row.try_get(1)?,
-        event_id: row.try_get(2)?,
-        outbox: row.try_get(3)?,
-        topic: row.try_get(4)?,
-        partition: row.try_get(5)?,
-        key: row.try_get(6)?,
-        record_ms: row.try_get(7)?,
-        error_code: row.try_get(8)?,
-        held_behind: row.try_get(9)?,
+        id: row.try_get("id")?,
+        status: row.try_get("status")?,
+        event_id: row.try_get("event_id")?,
+        outbox: row.try_get("outbox")?,
+        topic: row.try_get("topic")?,
+        partition: row.try_get("partition")?,
+        key: row.try_get("key")?,
+        record_ms: row.try_get("record_ms")?,
+        error_code: row.try_get("error_code")?,
+        held_behind: row.try_get("held_behind")?,
     }))
 }
 
@@ -82,18 +74,14 @@ pub async fn other_shard(
     slot: &str,
     spellings: &[String],
 ) -> anyhow::Result<Option<String>> {
-    let text = format!(
-        "SELECT slot FROM (SELECT * FROM walpost.dead_letter WHERE event_id = ANY ($2) OFFSET 0) d
-         WHERE slot <> $1 AND pg_catalog.regexp_replace(slot, $3, '') = pg_catalog.regexp_replace($1, $3, '') AND {IS_OWN_LETTER}
-         ORDER BY {OPEN} DESC, id DESC LIMIT 1"
-    );
+    let text = sql_file!("dead_letters/shard_with_event");
     let values = [
         (&slot as _, Type::TEXT),
         (&spellings as _, Type::TEXT_ARRAY),
         (&SHARD_SUFFIX as _, Type::TEXT),
     ];
-    let rows = client.query_typed(&text, &values).await.map_err(explain)?;
-    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get("slot")).transpose()?)
 }
 
 /// Returns `slot`, and each slot of its group with dead letters whose name differs from it only by its shard.
@@ -101,11 +89,8 @@ pub async fn with_other_shards(
     client: &Client,
     slot: &str,
 ) -> Result<Vec<String>, tokio_postgres::Error> {
-    let text = format!(
-        "SELECT $1 UNION SELECT slot FROM (SELECT DISTINCT slot, former_group FROM walpost.dead_letter) d
-         WHERE pg_catalog.regexp_replace(slot, $2, '') = pg_catalog.regexp_replace($1, $2, '') AND {IS_OWN_LETTER}"
-    );
+    let text = sql_file!("dead_letters/shards_with_dead_letters");
     let values = [(&slot as _, Type::TEXT), (&SHARD_SUFFIX as _, Type::TEXT)];
-    let rows = client.query_typed(&text, &values).await?;
-    rows.iter().map(|row| row.try_get(0)).collect()
+    let rows = client.query_typed(text, &values).await?;
+    rows.iter().map(|row| row.try_get("slot")).collect()
 }

@@ -1,6 +1,10 @@
-//! Dead letters as operators see them: looked for, counted, acted on by the SQL functions of schema
-//! `walpost`. Everything here works with `USAGE` on the schema, `SELECT` on the table and `EXECUTE`
-//! on the functions.
+//! Dead letters as operators see them: selected, counted, replayed and ignored.
+//!
+//! # Invariant
+//!
+//! Each change goes through an SQL function of schema `walpost`, which applies the rules and writes the
+//! audit log. So an operator needs only `USAGE` on the schema, `SELECT` on the tables, and `EXECUTE`
+//! on those functions.
 
 mod act;
 mod batch;
@@ -11,26 +15,24 @@ mod fate;
 mod reach;
 mod review;
 mod select;
-mod skipped;
 
 use std::time::Duration;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
-pub use act::{Actor, Outcome, Refusal, Verb, act, act_for, resend_from_table};
+pub use act::{ActionOutcome, Actor, Refusal, Verb, act, act_for, resend_from_table};
 pub use batch::{Acted, BatchVerb, Batches};
-pub use book::Book;
+pub use book::DeadLetterOwner;
 pub use count::{
     Counted, LetterOrder, Sizes, count, holding, ignored_events, letter_order, open, open_of, sizes,
 };
-pub use detail::{Content, DeadLetter, Deed, Listed, deeds, one};
-pub use fate::{Fared, Resend, fared, held_behind, in_event_order, is_read, resends};
+pub use detail::{AuditedAction, DeadLetter, DeadLetterContent, Listed, deeds};
+pub use fate::{DeadLetterOutcome, Resend, fared, held_behind, in_event_order, is_read, resends};
 pub use reach::{NEEDS_DECISION, Reach, replay_risk};
 pub use review::{AuditEntry, Summary, audit_log, summaries};
 pub use select::{
-    Candidate, Order, Selection, candidates, content_bytes, count_undecided, page, window,
+    Candidate, ListOrder, Selection, candidates, content_bytes, count_undecided, one, page, window,
 };
-pub use skipped::Skipped;
 
 use crate::{
     base::error::{Exit, Stop},
@@ -45,14 +47,14 @@ use crate::{
     stop,
 };
 
-/// Longest wait for a letter that another transaction holds: those of operators and of the
-/// publisher are short, and a paused one is ended by the server after 5 s.
+/// The longest wait for a dead letter that another transaction has locked. Those of operators and of the
+/// publisher are short, and the server ends a paused one after 5 s.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Makes the connection one for letters of this slot, and looks whether the schema is ours.
+/// Prepares a connection for the dead letters of this slot, and checks the schema's version.
 pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Result<()> {
-    // Which slot sends an event of which no letter tells. A verb has to see what another one did
-    // while it waited for it.
+    // The slot is that of a resend whose event has no dead letter. With `read committed`, an action
+    // sees what another one did while it waited for its lock.
     let settings = "SELECT pg_catalog.set_config('walpost.slot', $1, false), pg_catalog.set_config('lock_timeout', $2, false),
         pg_catalog.set_config('default_transaction_isolation', 'read committed', false)";
     let lock_timeout = LOCK_TIMEOUT.as_millis().to_string();
@@ -74,7 +76,7 @@ pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Re
     }
 }
 
-/// An error of the server about letters, with what to do about it.
+/// Adds the fix to an error of a statement on dead letters.
 pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
     let (user, database) = (ident(&info.user), &info.database);
     let Some(code) = error.code().cloned() else {

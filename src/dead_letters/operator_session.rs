@@ -1,5 +1,8 @@
-//! Connections for what is asked over HTTP: of their own, so that a publisher that stalls can be operated too. One for
-//! operators and one for all who have no token, each opened when needed and closed when it was idle for a while.
+//! The SQL connections that serve HTTP requests about dead letters. They are not the publisher's, so an
+//! operator can act while it stalls.
+//!
+//! There are at most two: one for operators and one for clients without the token, who therefore never
+//! delay an operator. Each is opened when needed, and closed after a while without use.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +14,7 @@ use tokio::{
 use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
-    dead_letters::operator::{Book, Counted, count, prepare, trouble},
+    dead_letters::operator::{Counted, DeadLetterOwner, count, prepare, trouble},
     postgres::client::{conninfo::ConnInfo, error::explain, sql},
 };
 
@@ -23,17 +26,17 @@ const STATEMENT_TIMEOUT: &str = "SET statement_timeout = '9s'";
 
 pub struct OperatorSession {
     info: ConnInfo,
-    book: Book,
-    /// Tables whose letters hold their keys.
+    book: DeadLetterOwner,
+    /// Tables whose dead letters hold their keys.
     holding: Vec<String>,
-    operators: Place,
+    operators: ConnectionCache,
     /// Requests without a token wait for each other and never delay an operator.
-    others: Place,
+    others: ConnectionCache,
 }
 
-type Place = Arc<Mutex<Option<Kept>>>;
+type ConnectionCache = Arc<Mutex<Option<CachedConnection>>>;
 
-struct Kept {
+struct CachedConnection {
     client: Client,
     /// Closes it unless it is used before.
     closing: AbortHandle,
@@ -41,17 +44,17 @@ struct Kept {
 
 /// The connection, for one request. Unless it is given back it is closed: a request that was given
 /// up leaves it in the middle of something.
-pub struct Session {
+pub struct BorrowedConnection {
     pub client: Client,
-    place: OwnedMutexGuard<Option<Kept>>,
-    kept: Place,
+    place: OwnedMutexGuard<Option<CachedConnection>>,
+    kept: ConnectionCache,
 }
 
 impl OperatorSession {
     pub fn new(info: ConnInfo, slot: String, holding: Vec<String>) -> OperatorSession {
         OperatorSession {
             info,
-            book: Book::Slot(slot),
+            book: DeadLetterOwner::Slot(slot),
             holding,
             operators: Arc::default(),
             others: Arc::default(),
@@ -60,13 +63,13 @@ impl OperatorSession {
 
     pub fn of_consumer(info: ConnInfo, name: String) -> OperatorSession {
         OperatorSession {
-            book: Book::Consumer(name),
+            book: DeadLetterOwner::Consumer(name),
             ..OperatorSession::new(info, String::new(), Vec::new())
         }
     }
 
     /// Waits for its turn. The caller limits the time.
-    pub async fn session(&self, is_operator: bool) -> anyhow::Result<Session> {
+    pub async fn session(&self, is_operator: bool) -> anyhow::Result<BorrowedConnection> {
         let place_of = match is_operator {
             true => &self.operators,
             false => &self.others,
@@ -80,7 +83,7 @@ impl OperatorSession {
             Some(client) if !client.is_closed() => client,
             _ => self.open().await?,
         };
-        Ok(Session {
+        Ok(BorrowedConnection {
             client,
             place,
             kept: place_of.clone(),
@@ -95,7 +98,7 @@ impl OperatorSession {
         Ok(client)
     }
 
-    /// The slot's letters by status; `None` without the right to look, and where it takes longer than `within`: then the
+    /// The slot's dead letters by status; `None` without the right to look, and where it takes longer than `within`: then the
     /// server ends it, as it would go on with a statement that only we gave up.
     pub async fn count(&self, within: Duration) -> anyhow::Result<Option<Counted>> {
         let session = self.session(false).await?;
@@ -120,7 +123,7 @@ impl OperatorSession {
         &self.info
     }
 
-    pub fn book(&self) -> &Book {
+    pub fn book(&self) -> &DeadLetterOwner {
         &self.book
     }
 
@@ -129,9 +132,9 @@ impl OperatorSession {
     }
 }
 
-impl Session {
+impl BorrowedConnection {
     pub fn give_back(self) {
-        let Session {
+        let BorrowedConnection {
             client,
             mut place,
             kept,
@@ -141,7 +144,7 @@ impl Session {
             kept.lock().await.take();
         })
         .abort_handle();
-        *place = Some(Kept { client, closing });
+        *place = Some(CachedConnection { client, closing });
     }
 }
 

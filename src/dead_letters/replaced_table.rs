@@ -10,15 +10,15 @@ use tracing::debug;
 
 use crate::{
     core::{
-        dead_letter::reread::{Known, Left, WithDeadLetter},
+        dead_letter::reread::{EventsWithDeadLetter, KnownEvent, StandIn},
         record::row::OutboxRow,
         wal::{pgoutput::Tuple, position::PgTime},
     },
-    postgres::{client::error::explain, outbox::reader::Reader},
+    postgres::{
+        client::{error::explain, script::sql_file},
+        outbox::reader::Reader,
+    },
 };
-
-const RANKED: &str = include_str!("../../sql/queries/dead_letters/ranked.sql");
-const UNRANK: &str = include_str!("../../sql/queries/dead_letters/unrank.sql");
 
 /// Dead letters of one statement.
 const PAGE: i64 = 1000;
@@ -34,7 +34,10 @@ pub async fn forget_order(client: &Client, slot: &str, new_table: &Reader) -> an
             (&after as _, Type::INT8),
             (&PAGE as _, Type::INT8),
         ];
-        let page = client.query_typed(RANKED, &values).await.map_err(explain)?;
+        let page = client
+            .query_typed(sql_file!("dead_letters/ranked"), &values)
+            .await
+            .map_err(explain)?;
         let mut lacking: BTreeSet<i64> = page.iter().map(|row| row.get("id")).collect();
         let Some(&last) = lacking.last() else {
             return Ok(());
@@ -46,7 +49,10 @@ pub async fn forget_order(client: &Client, slot: &str, new_table: &Reader) -> an
         new_table.end().await?;
         let ids = Vec::from_iter(lacking);
         let unranked = client
-            .query_typed(UNRANK, &[(&ids, Type::INT8_ARRAY)])
+            .query_typed(
+                sql_file!("dead_letters/unrank"),
+                &[(&ids, Type::INT8_ARRAY)],
+            )
             .await;
         unranked.map_err(explain)?;
         after = last;
@@ -59,12 +65,12 @@ async fn remove_present(
     letters: &[Row],
     ids: &mut BTreeSet<i64>,
 ) -> anyhow::Result<()> {
-    let mut events = WithDeadLetter::default();
+    let mut events = EventsWithDeadLetter::default();
     let mut values = Vec::new();
     for letter in letters {
         let order_by: &str = letter.try_get("order_by")?;
-        let known = Known {
-            left: Left::Open(letter.try_get("id")?),
+        let known = KnownEvent {
+            left: StandIn::Open(letter.try_get("id")?),
             outbox: table.table().name.to_string().into(),
             order_by: Some(order_by.into()),
             record_ms: letter.try_get("record_ms")?,

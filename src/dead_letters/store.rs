@@ -1,12 +1,16 @@
-//! The table `walpost.dead_letter` as the publisher reads and writes it. Every transaction that
-//! writes begins with proof that the slot is still ours, so that a publisher that was paused and
-//! superseded changes nothing.
+//! Table `walpost.dead_letter`, as the publisher reads and writes it.
+//!
+//! # Invariant
+//!
+//! Each transaction that writes begins with proof that the slot is still ours, and keeps a take-over
+//! waiting until it ends. So a publisher that was paused and superseded changes nothing.
 
 mod fetch;
 mod find;
 mod giant;
 mod load;
 mod poll;
+mod read;
 mod receipted;
 mod regroup;
 mod remap;
@@ -14,123 +18,105 @@ mod take;
 mod write;
 
 use tokio_postgres::{
-    Client, Transaction,
+    Client, Error, Row, Transaction,
     types::{ToSql, Type},
 };
 
-use crate::core::record::stored::LogPosition;
-use crate::core::{
-    dead_letter::messages::Owner,
-    wal::position::{Lsn, Position},
-};
-use crate::postgres::client::error::without_data;
-use crate::postgres::slot::timeline::TIMELINE;
-
 pub use self::{
     fetch::fetch,
-    find::{Source, find_event},
-    giant::{Moved, STATEMENT_TIMEOUT},
-    load::{Loading, load, load_page},
-    poll::{Closed, opened, poll, retire},
+    find::{OutboxSource, find_event},
+    giant::{BytesMoved, STATEMENT_TIMEOUT},
+    load::{DeadLetterLoader, load},
+    poll::{ClosedCounts, opened, poll, retire},
     receipted::resolve_receipted,
     remap::Remapping,
     take::take,
     write::write,
 };
 
-/// With their types, a statement needs one round trip instead of two.
-type Values<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
+use crate::{
+    core::{
+        dead_letter::messages::SlotOwner,
+        record::stored::LogPosition,
+        wal::position::{Lsn, Position},
+    },
+    postgres::client::{error::without_data, script::sql_file},
+};
+
+/// A statement whose parameters have their types needs one round trip instead of two.
+pub(super) type Values<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
 /// Why nothing was written.
 #[derive(Debug)]
-pub enum Refused {
+pub enum StoreError {
     /// Another publisher took the slot over.
     Fenced,
-    Sql(tokio_postgres::Error),
+    Sql(Error),
 }
 
-impl From<tokio_postgres::Error> for Refused {
-    fn from(error: tokio_postgres::Error) -> Self {
-        Refused::Sql(error)
+impl From<Error> for StoreError {
+    fn from(error: Error) -> Self {
+        StoreError::Sql(error)
     }
 }
 
-/// The order of letters, of `walpost.dead_letter d`. Without the `d` a position that is selected as
-/// text would be ordered as text, and 0/10000000 come before 0/F000000.
-const BY_POSITION: &str = "d.life, d.position_lsn, d.position_ordinal";
-
-/// A payload that is too large to come with its row is left out; its length tells.
-const COLUMNS: &str = "d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::text, d.position_ordinal, d.event_id,
-    (extract(epoch FROM d.committed_at) * 1000000)::bigint - 946684800000000, d.attempts, d.error_class, d.headers, d.record_ms,
-    CASE WHEN pg_catalog.octet_length(d.payload) <= 16777216 THEN d.payload END, d.raw, d.partition, pg_catalog.octet_length(d.payload),
-    CASE WHEN d.raw IS NOT NULL THEN d.source_row END AS source_of_raw, CASE WHEN d.mapped_by IS NULL THEN d.source_row ->> 'obstacle' END AS obstacle";
-
-/// About how many bytes a letter takes in memory.
-const SIZE: &str = "(coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)
-    + coalesce(pg_catalog.length(headers::text), 0) + coalesce(pg_catalog.length(raw::text), 0))::bigint";
-
-/// Dead letter `d` gives way to its resend. After that has failed, only a held one goes on waiting: nobody has asked for it.
-const AWAITS_RESEND: &str = "EXISTS (SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id OFFSET 0) r
-    WHERE d.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > d.id AND r.slot = d.slot AND r.outbox IN (d.outbox, '')
-      AND (r.status IN ('pending', 'replaying', 'held') OR r.status = 'dead' AND d.status = 'held'))";
-
-/// Which commits wait for a synchronous standby: those that let the slot pass a row. Any other one would
-/// only stand still with the standby.
+/// Whether a commit waits for a synchronous standby. Only one that lets the slot pass a row must.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Commit {
-    /// As the server is configured.
-    Durable,
-    /// On this server alone.
-    Local,
+enum Durability {
+    AsConfigured,
+    ThisServerOnly,
 }
 
-/// The slot is ours for the length of the transaction: a take-over waits for its end. `FOR KEY SHARE`,
-/// so that notes in the same row don't: a commit may wait for a standby for hours.
+/// Begins a transaction during which the slot stays ours.
 async fn begin<'a>(
     client: &'a mut Client,
-    owner: &Owner,
-    commit: Commit,
-) -> Result<Transaction<'a>, Refused> {
+    owner: &SlotOwner,
+    durability: Durability,
+) -> Result<Transaction<'a>, StoreError> {
     let transaction = client.transaction().await?;
-    let setting = match commit {
-        Commit::Durable => "1",
-        Commit::Local => "pg_catalog.set_config('synchronous_commit', 'local', true)",
-    };
-    let text = format!(
-        "SELECT {setting} FROM walpost.slot WHERE slot = $1 AND epoch = $2 AND {TIMELINE} = $3 FOR KEY SHARE"
-    );
-    let timeline = owner.timeline.cast_signed();
     let values: Values = &[
         (&owner.slot, Type::TEXT),
         (&owner.epoch, Type::INT8),
-        (&timeline, Type::INT4),
+        (&owner.timeline.cast_signed(), Type::INT4),
+        (&(durability == Durability::ThisServerOnly), Type::BOOL),
     ];
-    let ours = transaction.query_typed_opt(&text, values).await?;
-    ours.map(|_| transaction).ok_or(Refused::Fenced)
+    let ours = transaction
+        .query_typed_opt(sql_file!("dead_letters/fence"), values)
+        .await?;
+    ours.map(|_| transaction).ok_or(StoreError::Fenced)
 }
 
-/// The server's own words.
-fn reason(error: &tokio_postgres::Error) -> String {
+/// Returns the end of the WAL, which lies after all that was committed so far.
+async fn wal_end(client: &Client) -> Result<Lsn, Error> {
+    let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text AS lsn";
+    let row = client.query_typed_one(text, &[]).await?;
+    Ok(row.try_get::<_, &str>("lsn")?.parse().unwrap_or(Lsn::ZERO))
+}
+
+/// Returns the server's message, without the data that it may quote.
+fn reason(error: &Error) -> String {
     error
         .as_db_error()
         .map_or_else(|| error.to_string(), without_data)
 }
 
-fn lsn(text: Option<String>) -> Option<Lsn> {
-    text?.parse().ok()
+/// Reads where a dead letter's event was committed. A resend has no position.
+fn position_of(row: &Row) -> Result<Option<LogPosition>, Error> {
+    let generation: Option<i32> = row.try_get("life")?;
+    let commit: Option<&str> = row.try_get("position_lsn")?;
+    let ordinal: Option<i32> = row.try_get("position_ordinal")?;
+    Ok(generation.and_then(|generation| {
+        let position = Position {
+            commit: commit?.parse().ok()?,
+            ordinal: u32::try_from(ordinal?).ok()?,
+        };
+        Some(LogPosition {
+            generation,
+            position,
+        })
+    }))
 }
 
-fn place(
-    generation: Option<i32>,
-    commit: Option<String>,
-    ordinal: Option<i32>,
-) -> Option<LogPosition> {
-    let position = Position {
-        commit: lsn(commit)?,
-        ordinal: u32::try_from(ordinal?).ok()?,
-    };
-    Some(LogPosition {
-        generation: generation?,
-        position,
-    })
+fn count_of(row: &Row, column: &str) -> Result<u64, Error> {
+    row.try_get(column).map(i64::cast_unsigned)
 }

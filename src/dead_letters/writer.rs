@@ -1,5 +1,10 @@
-//! A task with a connection of its own that reads and writes dead letters. The driver never waits
-//! for it; its answers arrive like any other event.
+//! The task that carries out the publisher's requests on the table of dead letters, on a connection of its
+//! own. The event loop never waits for it: a reply arrives like any other event.
+//!
+//! # Invariants
+//!
+//! - At most one request is in progress, and each gets exactly one reply, within a time limit.
+//! - Writes that have failed are handed back with the error, so that none is lost.
 
 use std::{
     sync::Arc,
@@ -15,13 +20,16 @@ use tokio_postgres::Client;
 use tracing::debug;
 
 use super::store::{
-    self, Closed, Loading, Moved, Refused, Remapping, STATEMENT_TIMEOUT, Source, find_event,
+    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, Remapping, STATEMENT_TIMEOUT,
+    StoreError, find_event,
 };
 use crate::{
     base::error::Failure,
     config::Config,
     core::{
-        dead_letter::messages::{DeadLetter, Fate, Owner, Reply, Request, RequestError, Written},
+        dead_letter::messages::{
+            DeadLetter, RequestError, SlotOwner, StoreReply, StoreRequest, WriteResult, Written,
+        },
         record::relation::Relations,
         wal::position::Lsn,
     },
@@ -50,40 +58,39 @@ const LARGE: u64 = 16 << 20;
 const FINDING: Duration = Duration::from_secs(1);
 
 /// Whether the database lacks characters that UTF-8 has. One without an encoding takes any.
-const ENCODING: &str =
-    "SELECT pg_catalog.current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII')";
+const ENCODING: &str = "SELECT pg_catalog.current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII') AS lacks_characters";
 
 /// The driver's end of the task.
-pub struct Writer {
-    requests: mpsc::Sender<(u64, Owner, Request)>,
-    answers: mpsc::Receiver<(u64, Result<Reply, RequestError>)>,
+pub struct DeadLetterWriter {
+    requests: mpsc::Sender<(u64, SlotOwner, StoreRequest)>,
+    answers: mpsc::Receiver<(u64, Result<StoreReply, RequestError>)>,
     asked: u64,
     waiting: bool,
     disconnect: Arc<Notify>,
 }
 
-impl Writer {
+impl DeadLetterWriter {
     /// For the configured outbox tables.
-    pub fn of(config: &Config, info: &ConnInfo) -> Writer {
+    pub fn of(config: &Config, info: &ConnInfo) -> DeadLetterWriter {
         let application = format!("walpost:{}", config.postgres.slot);
-        let sources = config.outbox.iter().map(Source::from).collect();
-        Writer::spawn(info.clone(), application, sources)
+        let sources = config.outbox.iter().map(OutboxSource::from).collect();
+        DeadLetterWriter::spawn(info.clone(), application, sources)
     }
 
-    fn spawn(info: ConnInfo, application: String, sources: Vec<Source>) -> Writer {
+    fn spawn(info: ConnInfo, application: String, sources: Vec<OutboxSource>) -> DeadLetterWriter {
         let (requests, requested) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
-        let task = Task {
+        let task = WriterTask {
             info,
             application,
             sources,
             client: None,
             ascii: false,
-            closed: Closed::default(),
+            closed: ClosedCounts::default(),
             loading: None,
             relations: Relations::new(Vec::new()),
         };
-        let writer = Writer::at(requests, answers);
+        let writer = DeadLetterWriter::at(requests, answers);
         tokio::spawn(task.run(requested, answer, writer.disconnector()));
         writer
     }
@@ -94,7 +101,9 @@ impl Writer {
     }
 
     /// `answer` does it all, without a server.
-    pub fn answering(mut answer: impl FnMut(Request) -> Reply + Send + 'static) -> Writer {
+    pub fn answering(
+        mut answer: impl FnMut(StoreRequest) -> StoreReply + Send + 'static,
+    ) -> DeadLetterWriter {
         let (requests, mut requested) = mpsc::channel(1);
         let (answered, answers) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -104,14 +113,14 @@ impl Writer {
                 }
             }
         });
-        Writer::at(requests, answers)
+        DeadLetterWriter::at(requests, answers)
     }
 
     fn at(
-        requests: mpsc::Sender<(u64, Owner, Request)>,
-        answers: mpsc::Receiver<(u64, Result<Reply, RequestError>)>,
-    ) -> Writer {
-        Writer {
+        requests: mpsc::Sender<(u64, SlotOwner, StoreRequest)>,
+        answers: mpsc::Receiver<(u64, Result<StoreReply, RequestError>)>,
+    ) -> DeadLetterWriter {
+        DeadLetterWriter {
             requests,
             answers,
             asked: 0,
@@ -124,16 +133,16 @@ impl Writer {
         !self.waiting
     }
 
-    /// Gives a request; only to a writer that is free.
-    pub fn request(&mut self, owner: Owner, request: Request) {
+    /// Begins a request. The writer must be free.
+    pub fn request(&mut self, owner: SlotOwner, request: StoreRequest) {
         assert!(self.is_free());
         self.asked += 1;
         // The channel has room: the last answer was taken.
         self.waiting = self.requests.try_send((self.asked, owner, request)).is_ok();
     }
 
-    /// What became of the request. Cancel-safe.
-    pub async fn answer(&mut self) -> Result<Reply, RequestError> {
+    /// Waits for the reply. Cancel-safe.
+    pub async fn answer(&mut self) -> Result<StoreReply, RequestError> {
         loop {
             match self.answers.recv().await {
                 Some((number, answer)) if number == self.asked => {
@@ -150,12 +159,12 @@ impl Writer {
         }
     }
 
-    /// Requests and waits, once what is being done is done.
+    /// Waits for the request in progress, then makes this one and waits for its reply.
     pub async fn request_now(
         &mut self,
-        owner: Owner,
-        request: Request,
-    ) -> Result<Reply, RequestError> {
+        owner: SlotOwner,
+        request: StoreRequest,
+    ) -> Result<StoreReply, RequestError> {
         if self.waiting {
             let _ = self.answer().await;
         }
@@ -164,25 +173,25 @@ impl Writer {
     }
 }
 
-struct Task {
+struct WriterTask {
     info: ConnInfo,
     application: String,
-    sources: Vec<Source>,
+    sources: Vec<OutboxSource>,
     client: Option<Client>,
-    /// The database may have no character for what letters say.
+    /// The database may have no character for what dead letters say.
     ascii: bool,
-    closed: Closed,
+    closed: ClosedCounts,
     /// The progress of [`Request::Load`].
-    loading: Option<(Remapping, Loading)>,
+    loading: Option<(Remapping, DeadLetterLoader)>,
     /// Those of the last load.
     relations: Relations,
 }
 
-impl Task {
+impl WriterTask {
     async fn run(
         mut self,
-        mut requests: mpsc::Receiver<(u64, Owner, Request)>,
-        answers: mpsc::Sender<(u64, Result<Reply, RequestError>)>,
+        mut requests: mpsc::Receiver<(u64, SlotOwner, StoreRequest)>,
+        answers: mpsc::Sender<(u64, Result<StoreReply, RequestError>)>,
         disconnect: Arc<Notify>,
     ) {
         let _vital = Vital;
@@ -199,11 +208,11 @@ impl Task {
                 return;
             };
             self.loading = None;
-            if let Request::Load { relations, .. } = &mut request {
+            if let StoreRequest::Load { relations, .. } = &mut request {
                 std::mem::swap(&mut self.relations, relations);
             }
             let done = loop {
-                let moved = Moved::default();
+                let moved = BytesMoved::default();
                 let done = tokio::select! {
                     biased;
                     done = self.carry_out(&owner, &mut request, &moved) => Some(done),
@@ -213,7 +222,7 @@ impl Task {
                     self.client = None;
                 }
                 match done {
-                    Some(Ok(Step::Goes)) => {}
+                    Some(Ok(WriterStep::Continues)) => {}
                     Some(done) => break done,
                     None => {
                         break Err(Failure::Passing(anyhow!(
@@ -225,24 +234,24 @@ impl Task {
                 }
             };
             let answer = match (done, request) {
-                (Ok(Step::Written(durable, fates)), Request::Write(writes)) => {
-                    Ok(Reply::Written(Written {
+                (Ok(WriterStep::Written(durable, fates)), StoreRequest::Write(writes)) => {
+                    Ok(StoreReply::Written(Written {
                         durable,
                         writes,
                         fates,
                     }))
                 }
-                (Ok(Step::Written(..) | Step::Goes), _) => {
+                (Ok(WriterStep::Written(..) | WriterStep::Continues), _) => {
                     let other = anyhow!("internal error: the reply does not match the request");
                     Err(RequestError::Passing(other, None))
                 }
-                (Ok(Step::Reply(done)), _) => Ok(done),
-                (Err(Unable::Fenced), _) => Err(RequestError::Fenced),
-                (Err(Unable::Failed(error)), request) => {
+                (Ok(WriterStep::Reply(done)), _) => Ok(done),
+                (Err(WriterError::Fenced), _) => Err(RequestError::Fenced),
+                (Err(WriterError::Failed(error)), request) => {
                     self.client = None;
                     debug!("dead letters: {error:#}");
                     let writes = match request {
-                        Request::Write(writes) => Some(writes),
+                        StoreRequest::Write(writes) => Some(writes),
                         _ => None,
                     };
                     Err(RequestError::Passing(error, writes))
@@ -256,10 +265,10 @@ impl Task {
 
     async fn carry_out(
         &mut self,
-        owner: &Owner,
-        request: &mut Request,
-        moved: &Moved,
-    ) -> Result<Step, Unable> {
+        owner: &SlotOwner,
+        request: &mut StoreRequest,
+        moved: &BytesMoved,
+    ) -> Result<WriterStep, WriterError> {
         if self.client.as_ref().is_none_or(Client::is_closed) {
             let client = sql::connect(&self.info, &self.application).await?;
             let refused = |error| of_statement(error, "write dead letters", &self.info);
@@ -269,41 +278,41 @@ impl Task {
                 format!("{LOCK_TIMEOUT}; SET statement_timeout = {timeout}; SET jit = off");
             client.batch_execute(&limits).await.map_err(refused)?;
             let row = client.query_one(ENCODING, &[]).await.map_err(refused)?;
-            self.ascii = row.get(0);
+            self.ascii = row.get("lacks_characters");
             self.client = Some(client);
         }
         let Some(client) = &mut self.client else {
             return Err(Failure::Passing(anyhow!("no connection to PostgreSQL")).into());
         };
-        let is_write = matches!(request, Request::Write(_));
+        let is_write = matches!(request, StoreRequest::Write(_));
         let done = match request {
-            Request::Load {
+            StoreRequest::Load {
                 receipted: receipted @ Some(_),
                 ..
             } => {
                 let mut runs = receipted.take().unwrap_or_default();
                 let resolved = store::resolve_receipted(client, owner, &mut runs).await;
                 *receipted = (!runs.is_empty()).then_some(runs);
-                resolved.map(|()| Step::Goes)
+                resolved.map(|()| WriterStep::Continues)
             }
-            Request::Load {
+            StoreRequest::Load {
                 confirmed,
                 repeats_to,
                 ..
             } => {
-                let loading = Loading::from(*confirmed, *repeats_to);
+                let loading = DeadLetterLoader::new(*confirmed, *repeats_to);
                 self.load_next(owner, loading, moved).await
             }
-            Request::Write(writes) => store::write(client, owner, writes, self.ascii, moved)
+            StoreRequest::Write(writes) => store::write(client, owner, writes, self.ascii, moved)
                 .await
-                .map(|(durable, fates)| Step::Written(durable, fates)),
-            Request::Take(take) => store::take(client, owner, take, moved)
+                .map(|(durable, fates)| WriterStep::Written(durable, fates)),
+            StoreRequest::Take(take) => store::take(client, owner, take, moved)
                 .await
-                .map(|taken| Step::Reply(Reply::Taken(taken))),
-            Request::Poll(poll) => store::poll(client, owner, poll, &mut self.closed)
+                .map(|taken| WriterStep::Reply(StoreReply::Taken(taken))),
+            StoreRequest::Poll(poll) => store::poll(client, owner, poll, &mut self.closed)
                 .await
-                .map(|polled| Step::Reply(Reply::Polled(polled))),
-            Request::Fetch { ids, max_bytes } => fetch(
+                .map(|polled| WriterStep::Reply(StoreReply::Polled(polled))),
+            StoreRequest::Fetch { ids, max_bytes } => fetch(
                 client,
                 owner,
                 &self.sources,
@@ -313,30 +322,30 @@ impl Task {
                 moved,
             )
             .await
-            .map(|letters| Step::Reply(Reply::Fetched(letters))),
-            Request::Opened(topic, after) => store::opened(client, owner, topic, *after)
+            .map(|letters| WriterStep::Reply(StoreReply::Fetched(letters))),
+            StoreRequest::Opened(topic, after) => store::opened(client, owner, topic, *after)
                 .await
-                .map(|next| Step::Reply(Reply::Opened(next))),
-            Request::Retire(keep, after) => store::retire(client, owner, *keep, *after)
+                .map(|next| WriterStep::Reply(StoreReply::Opened(next))),
+            StoreRequest::Retire(keep, after) => store::retire(client, owner, *keep, *after)
                 .await
-                .map(|(gone, next)| Step::Reply(Reply::Retired { gone, next })),
+                .map(|(gone, next)| WriterStep::Reply(StoreReply::Retired { gone, next })),
         };
         done.map_err(|refused| match refused {
-            Refused::Fenced => Unable::Fenced,
-            Refused::Sql(error) if is_write => {
+            StoreError::Fenced => WriterError::Fenced,
+            StoreError::Sql(error) if is_write => {
                 of_write(error, "write dead letters", &self.info).into()
             }
-            Refused::Sql(error) => of_statement(error, "write dead letters", &self.info).into(),
+            StoreError::Sql(error) => of_statement(error, "write dead letters", &self.info).into(),
         })
     }
 
     /// Takes the next step of a load, which begins with `empty`: a page of remapping, or one of reading.
     async fn load_next(
         &mut self,
-        owner: &Owner,
-        empty: Loading,
-        moved: &Moved,
-    ) -> Result<Step, Refused> {
+        owner: &SlotOwner,
+        empty: DeadLetterLoader,
+        moved: &BytesMoved,
+    ) -> Result<WriterStep, StoreError> {
         let client = self.client.as_mut().expect("the caller has connected");
         let relations = &self.relations;
         let (mut remapping, mut loading) = match self.loading.take() {
@@ -344,22 +353,24 @@ impl Task {
             None => (Remapping::begin(client, owner, relations).await?, empty),
         };
         if remapping.is_done() {
-            store::load_page(client, owner, &self.sources, &mut loading).await?;
+            loading.next_page(client, owner, &self.sources).await?;
         } else {
             remapping
                 .next_page(client, owner, &self.sources, relations, self.ascii, moved)
                 .await?;
         }
         if loading.is_done() {
-            return Ok(Step::Reply(Reply::Loaded(Box::new(loading.end()))));
+            return Ok(WriterStep::Reply(StoreReply::Loaded(Box::new(
+                loading.finish(),
+            ))));
         }
         self.loading = Some((remapping, loading));
-        Ok(Step::Goes)
+        Ok(WriterStep::Continues)
     }
 }
 
-/// The request takes too long for what it moves, which is known only once it has begun.
-async fn overdue(moved: &Moved) {
+/// Returns once the request has taken too long for its bytes, which are known only while it runs.
+async fn overdue(moved: &BytesMoved) {
     let began = Instant::now();
     while let Some(left) = (TIMEOUT + moved.time()).checked_sub(began.elapsed()) {
         sleep(left.max(Duration::from_millis(1))).await;
@@ -368,13 +379,13 @@ async fn overdue(moved: &Moved) {
 
 async fn fetch(
     client: &mut Client,
-    owner: &Owner,
-    sources: &[Source],
+    owner: &SlotOwner,
+    sources: &[OutboxSource],
     relations: &Relations,
     ids: &[i64],
     max_bytes: u64,
-    moved: &Moved,
-) -> Result<Vec<DeadLetter>, Refused> {
+    moved: &BytesMoved,
+) -> Result<Vec<DeadLetter>, StoreError> {
     let letters = store::fetch(client, owner, ids, max_bytes, moved).await?;
     let (resent, mut ready): (Vec<_>, Vec<_>) = letters.into_iter().partition(|l| l.resend);
     let mut bytes: u64 = ready.iter().map(|letter| letter.body.weight()).sum();
@@ -391,22 +402,22 @@ async fn fetch(
     Ok(ready)
 }
 
-enum Step {
+enum WriterStep {
     /// There is more to load.
-    Goes,
-    Written(Lsn, Vec<Fate>),
-    Reply(Reply),
+    Continues,
+    Written(Lsn, Vec<WriteResult>),
+    Reply(StoreReply),
 }
 
-enum Unable {
+enum WriterError {
     Fenced,
     Failed(anyhow::Error),
 }
 
-/// Also a missing right passes: nothing is lost while somebody grants it.
-impl From<Failure> for Unable {
+/// A missing right counts as transient too: nothing is lost while an operator grants it.
+impl From<Failure> for WriterError {
     fn from(failure: Failure) -> Self {
-        Unable::Failed(match failure {
+        WriterError::Failed(match failure {
             Failure::Passing(error) => error,
             Failure::Stop(stop) => stop.into(),
         })

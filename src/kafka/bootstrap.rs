@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::sink::kafka::Source, kafka::factory::Factory, sink::kafka::producer::Producer,
+        core::sink::kafka::ProducerRole, kafka::factory::Factory, sink::kafka::producer::Producer,
     };
 
     /// Answers each request as version 0 of Metadata: itself or no broker, and topic `t` without partitions.
@@ -120,7 +120,7 @@ mod tests {
         });
         let producer = Producer::new(
             &Factory::without_token(settings),
-            Source::Main,
+            ProducerRole::Main,
             &Arc::default(),
         )
         .unwrap();

@@ -19,7 +19,7 @@ use rdkafka::{
 };
 
 use crate::core::sink::kafka::{
-    Answer, TopicState,
+    TopicMetadata, TopicState,
     partition_health::{Health, Leader},
 };
 
@@ -76,10 +76,10 @@ pub fn answer(
     metadata: &Metadata,
     topic: &str,
     failure: impl Fn(i32) -> Option<String>,
-) -> KafkaResult<Answer> {
+) -> KafkaResult<TopicMetadata> {
     let found = metadata.topics().iter().find(|t| t.name() == topic);
     let Some(found) = found else {
-        return Ok(Answer::new(TopicState::Missing, 0));
+        return Ok(TopicMetadata::new(TopicState::Missing, 0));
     };
     let partitions = found.partitions().len();
     let state = match found.error().map(Native::from) {
@@ -111,7 +111,7 @@ pub fn answer(
     };
     let mut sorted: Vec<_> = found.partitions().iter().collect();
     sorted.sort_by_key(|partition| partition.id());
-    Ok(Answer {
+    Ok(TopicMetadata {
         state,
         partitions,
         health: sorted.into_iter().map(health).collect(),

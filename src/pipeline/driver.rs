@@ -26,7 +26,7 @@ use crate::{
         Command, Engine, Event, Now, OwnDeadLetters, Settings, Start, TICK, Undecodable,
         dead_letter::{
             DeadLetters,
-            messages::{Owner, Reply, Request, RequestError},
+            messages::{RequestError, SlotOwner, StoreReply, StoreRequest},
         },
         receipt::{Delivered, Run, Subject},
         record::{
@@ -36,7 +36,7 @@ use crate::{
         sink::Sink,
         wal::position::Lsn,
     },
-    dead_letters::writer::Writer,
+    dead_letters::writer::DeadLetterWriter,
     observe::{metrics::Metrics, snapshot::State, spans},
     os::{memory, shutdown::Shutdown},
     postgres::{
@@ -55,7 +55,7 @@ pub struct Driver<Io: SinkIo> {
     config: Arc<Config>,
     engine: Engine<Io::Sink>,
     io: Io,
-    writer: Writer,
+    writer: DeadLetterWriter,
     observer: Observer,
     ticks: Interval,
     /// `None`: no table has schemas.
@@ -85,7 +85,7 @@ impl<Io: SinkIo> Driver<Io> {
         state: Arc<State>,
         metrics: Arc<Metrics>,
         mappings: Vec<Arc<Mapping>>,
-        writer: Writer,
+        writer: DeadLetterWriter,
     ) -> anyhow::Result<Self> {
         let copy_metrics = metrics.clone();
         let on_copy_failure = Box::new(move |code: &str| copy_metrics.copy_failure(code));
@@ -320,7 +320,7 @@ impl<Io: SinkIo> Driver<Io> {
             Some("LoadPublications") => {
                 let missed = Missed {
                     publication: self.config.postgres.publication.clone(),
-                    after: self.engine.ledger().received(),
+                    after: self.engine.ledger().progress().received(),
                 };
                 let (failure, by_content) = (Stop::new(Exit::Slot, missed).into(), true);
                 let event = Event::StreamFailed {
@@ -374,21 +374,21 @@ impl<Io: SinkIo> Driver<Io> {
     /// mapped again, which needs the tables' columns.
     pub async fn load_letters(
         &mut self,
-        owner: Owner,
+        owner: SlotOwner,
         confirmed: Lsn,
         repeats_to: Option<Lsn>,
         (tables, types): (Vec<Today>, Types),
     ) -> Result<OwnDeadLetters, Failure> {
         let mut relations = Box::new(Relations::new(mappings(&self.config)?));
         relations.restart(tables, types);
-        let request = Request::Load {
+        let request = StoreRequest::Load {
             receipted: self.receipted.take(),
             relations,
             confirmed,
             repeats_to,
         };
         let error = match self.writer.request_now(owner.clone(), request).await {
-            Ok(Reply::Loaded(loaded)) => {
+            Ok(StoreReply::Loaded(loaded)) => {
                 return Ok(OwnDeadLetters {
                     owner,
                     loaded: *loaded,
@@ -425,7 +425,7 @@ impl<Io: SinkIo> Driver<Io> {
 
     /// Returns the number of rows that were read but not settled when the last stream ended.
     pub fn in_flight(&self) -> usize {
-        self.engine.ledger().rows()
+        self.engine.ledger().window().rows()
     }
 
     /// Returns whether the next stream may repeat rows of the last one.

@@ -109,7 +109,7 @@ impl Observer {
     /// Counts the rows of the last stream that the next one sends again: those in the sink, and those
     /// settled before an older row.
     pub fn count_repeats(&self, ledger: &Ledger) {
-        let repeated = ledger.in_sink() as u64 + ledger.settled_early();
+        let repeated = ledger.window().rows_in_sink() as u64 + ledger.window().settled_early();
         self.metrics.add_possible_duplicates(repeated);
     }
 
@@ -285,7 +285,10 @@ impl Observer {
         waiting: Vec<WaitingTopic>,
         now: Instant,
     ) {
-        let (oldest, boundary) = (ledger.first_from(Seq(0)), ledger.boundary());
+        let (oldest, boundary) = (
+            ledger.window().first_from(Seq(0)),
+            ledger.progress().boundary(),
+        );
         let state = &mut *self.state.lock();
         self.clock_skew = state.behind.ahead();
         state.settled_rows = status.settled_rows;
@@ -304,15 +307,15 @@ impl Observer {
             state.behind.pass(settled_lsn, now);
         }
         if oldest.is_some() && state.behind.waits(now).is_none() {
-            state.behind.reach(ledger.received(), now);
+            state.behind.reach(ledger.progress().received(), now);
         }
-        stream.received = ledger.received();
+        stream.received = ledger.progress().received();
         stream.confirmed = status.reported_lsn;
-        stream.in_flight_rows = ledger.rows();
-        stream.in_flight_bytes = ledger.bytes();
+        stream.in_flight_rows = ledger.window().rows();
+        stream.in_flight_bytes = ledger.window().bytes();
         stream.oldest = oldest;
         // The event of a dead letter may be weeks old, which is no lag of the pipeline.
-        let row = ledger.oldest().filter(|row| row.letter.is_none());
+        let row = ledger.window().oldest().filter(|row| row.letter.is_none());
         stream.oldest_commit = row.map(|row| row.committed_at);
         stream.checked = status.verified_at;
         (stream.suspended, stream.turned) = (status.suspended_since, now);
@@ -359,7 +362,9 @@ impl Observer {
         if let Some(stream) = &mut state.stream
             && stands >= self.not_ready_after.min(stalls::WARN_AFTER)
         {
-            let lane = stream.oldest.and_then(|seq| engine.ledger().row(seq)?.lane);
+            let lane = stream
+                .oldest
+                .and_then(|seq| engine.ledger().window().row(seq)?.lane);
             stream.cause = lane.and_then(|lane| {
                 let stall = engine.sink().stall(now.instant, lane)?;
                 Some(stalls::explain(&stall, engine.lanes()[lane].name()))

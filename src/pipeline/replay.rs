@@ -26,7 +26,7 @@ use crate::{
     config::Config,
     core::{
         Event, OwnDeadLetters, Start, TICK,
-        dead_letter::messages::{Loaded, Owner},
+        dead_letter::messages::{LoadedDeadLetters, SlotOwner},
         record::{
             relation::{Mapping, Shape, Types},
             row::Reread,
@@ -119,7 +119,7 @@ async fn publish(
 
 /// Returns the start of a backfill that has no slot, no epoch and no stored dead letters.
 fn start(shape: &Arc<Shape>) -> Start {
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: String::new(),
         epoch: 0,
         timeline: 0,
@@ -132,7 +132,7 @@ fn start(shape: &Arc<Shape>) -> Start {
         epoch: 0,
         letters: Some(OwnDeadLetters {
             owner,
-            loaded: Loaded::default(),
+            loaded: LoadedDeadLetters::default(),
         }),
         reserved: Lsn::ZERO,
         server: Default::default(),

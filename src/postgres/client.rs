@@ -7,6 +7,7 @@ pub mod conninfo;
 pub(crate) mod copy_chunks;
 pub(crate) mod error;
 pub(crate) mod quote;
+pub(crate) mod script;
 pub(crate) mod server_error;
 pub(crate) mod socket;
 pub mod sql;

@@ -112,7 +112,7 @@ fn map(count: u64) {
 fn ledger(count: u64) {
     let (shape, tuple) = (shape(), tuple());
     let mut ledger = Ledger::new(20_000, 32 << 20);
-    ledger.reserve(Lsn::new(u64::MAX));
+    ledger.progress_mut().reserve(Lsn::new(u64::MAX));
     for n in 1..=count {
         let at = Lsn::new(n * 1000);
         ledger.begin(at, PgTime::new(0)).expect("in turn");
@@ -120,9 +120,10 @@ fn ledger(count: u64) {
         let seq = ledger
             .open_row(shape.clone(), tuple.as_slice().into())
             .expect("in turn");
-        ledger.set_in_sink(seq, LaneId::new(0), 400);
+        ledger.window_mut().set_in_sink(seq, LaneId::new(0), 400);
         ledger.commit(Lsn::new(n * 1000 + 8)).expect("in turn");
-        ledger.verify_to(ledger.boundary());
+        let boundary = ledger.progress().boundary();
+        ledger.progress_mut().verify_to(boundary);
         if n > WINDOW {
             black_box(ledger.settle(Seq(seq.0 - WINDOW)));
         }

@@ -21,8 +21,8 @@ use walpost::core::{
     ledger::Seq,
     record::mapper::Record,
     sink::kafka::{
-        Answer, Enqueue, Fatal, Outcome, Settled, Source, TopicQuestion, TopicState,
-        error_code::Code, partitioner::Partitioner, pool::Pool,
+        DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole, TopicMetadata,
+        TopicQuestion, TopicState, error_code::Code, partitioner::Partitioner, pool::Pool,
     },
     wal::position::Position,
 };
@@ -109,7 +109,7 @@ pub struct Topic {
 /// What a broker answers to a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reply {
-    Final(Outcome),
+    Final(DeliveryOutcome),
     /// An error after which the client sends the batch again.
     Retry,
 }
@@ -143,7 +143,7 @@ struct Lane {
 
 struct Producer {
     process: usize,
-    source: Source,
+    source: ProducerRole,
     /// Set if it has the transactional id.
     epoch: Option<u64>,
     room: usize,
@@ -153,8 +153,8 @@ struct Producer {
     /// For each topic an earlier number of partitions, and until when the producer uses it.
     stale: [(usize, Duration); TOPICS.len()],
     lanes: Vec<Lane>,
-    fatal: Option<Fatal>,
-    reports: VecDeque<Settled>,
+    fatal: Option<ProducerFailure>,
+    reports: VecDeque<DeliveryReport>,
     has_news: bool,
 }
 
@@ -221,11 +221,11 @@ impl Enqueue for Handle {
         1_000_000
     }
 
-    fn fatal(&self) -> Option<Fatal> {
+    fn fatal(&self) -> Option<ProducerFailure> {
         let kafka = self.kafka.borrow();
         let producer = kafka.producers[self.number].as_ref()?;
         // A refused record fails only its transaction, which the client does not call fatal.
-        let is_fatal = |fatal: &Fatal| producer.epoch.is_none() || !fatal.by_record;
+        let is_fatal = |fatal: &ProducerFailure| producer.epoch.is_none() || !fatal.by_record;
         producer.fatal.clone().filter(is_fatal)
     }
 }
@@ -233,13 +233,13 @@ impl Enqueue for Handle {
 /// What a publisher asks for. `batch_size` is in bytes.
 #[derive(Clone, Copy)]
 pub struct Order {
-    pub source: Source,
+    pub source: ProducerRole,
     pub pool_size: usize,
     pub batch_size: Option<u32>,
 }
 
 impl Order {
-    pub fn first(source: Source) -> Self {
+    pub fn first(source: ProducerRole) -> Self {
         Order {
             source,
             pool_size: 1,
@@ -351,12 +351,12 @@ impl Kafka {
         let producer = self.producer(number);
         for lane in &mut producer.lanes {
             for sent in lane.take_retried().into_iter().chain(lane.queue.drain(..)) {
-                producer.reports.push_back(Settled {
+                producer.reports.push_back(DeliveryReport {
                     source: producer.source,
                     seq: sent.seq,
                     partition: lane.partition as i32,
                     offset: -1,
-                    outcome: Outcome::Failed(code),
+                    outcome: DeliveryOutcome::Failed(code),
                     waited: WAITED,
                 });
             }
@@ -476,7 +476,7 @@ impl Kafka {
         let Some(producer) = &mut self.producers[number] else {
             return false;
         };
-        let (process, is_main) = (producer.process, producer.source == Source::Main);
+        let (process, is_main) = (producer.process, producer.source == ProducerRole::Main);
         let epoch = producer.epoch;
         let lane = &mut producer.lanes[lane];
         let topic = &mut self.topics[lane.topic];
@@ -518,7 +518,7 @@ impl Kafka {
         let first = request.records[0].event;
         if let Some(code) = refusal {
             lane.has_gap |= is_main;
-            request.reply = Some(Reply::Final(Outcome::Failed(code)));
+            request.reply = Some(Reply::Final(DeliveryOutcome::Failed(code)));
             self.tell(|| format!("refuses a batch from event {first} on: {code:?}"));
             return true;
         }
@@ -552,7 +552,7 @@ impl Kafka {
         }
         request.reply = Some(match transient {
             Some(_) => Reply::Retry,
-            None => Reply::Final(Outcome::Delivered),
+            None => Reply::Final(DeliveryOutcome::Delivered),
         });
         if let Some(told) = &mut self.told {
             let events: Vec<_> = request.records.iter().map(|sent| sent.event).collect();
@@ -583,7 +583,7 @@ impl Kafka {
         };
         let request = lane.requests.pop_front().expect("seen above");
         for sent in request.records {
-            producer.reports.push_back(Settled {
+            producer.reports.push_back(DeliveryReport {
                 source: producer.source,
                 seq: sent.seq,
                 partition: lane.partition as i32,
@@ -592,8 +592,8 @@ impl Kafka {
                 waited: WAITED,
             });
         }
-        if outcome != Outcome::Delivered && producer.source == Source::Main {
-            self.fails(number, outcome != Outcome::Failed(FENCED));
+        if outcome != DeliveryOutcome::Delivered && producer.source == ProducerRole::Main {
+            self.fails(number, outcome != DeliveryOutcome::Failed(FENCED));
         }
         true
     }
@@ -603,7 +603,7 @@ impl Kafka {
         let producer = self.producer(number);
         if producer.fatal.is_none() {
             let reason = String::new();
-            producer.fatal = Some(Fatal {
+            producer.fatal = Some(ProducerFailure {
                 by_record,
                 is_fenced: false,
                 reason,
@@ -617,7 +617,9 @@ impl Kafka {
     /// One of this publisher's main producers fails for a reason of its own.
     pub fn fail_main(&mut self, process: usize) {
         let mut numbers = self.of(process);
-        if let Some(number) = numbers.find(|number| self.producer(*number).source == Source::Main) {
+        if let Some(number) =
+            numbers.find(|number| self.producer(*number).source == ProducerRole::Main)
+        {
             self.fails(number, false);
         }
     }
@@ -652,7 +654,7 @@ impl Kafka {
     }
 
     /// What was reported since the last call, and which producers have failed.
-    pub fn reports(&mut self, process: usize, to: &mut Vec<Settled>) -> Vec<Source> {
+    pub fn reports(&mut self, process: usize, to: &mut Vec<DeliveryReport>) -> Vec<ProducerRole> {
         let mut failed = Vec::new();
         for number in self.of(process) {
             let producer = self.producer(number);
@@ -716,7 +718,7 @@ impl Kafka {
     }
 
     /// Returns a topic's metadata. A login without the right to write may have the right to describe.
-    pub fn describe(&self, question: &TopicQuestion, dice: &mut Dice) -> Answer {
+    pub fn describe(&self, question: &TopicQuestion, dice: &mut Dice) -> TopicMetadata {
         let topic = TOPICS.iter().position(|known| **known == *question.name);
         let state = topic.map_or(TopicState::Missing, |topic| self.topics[topic].state);
         let asks_right = question.is_denied || question.needs_right;
@@ -729,7 +731,7 @@ impl Kafka {
         let open = topic.filter(|_| state == TopicState::Open);
         let partitions = open.map_or(0, |topic| self.topics[topic].partitions);
         let health = open.map_or(Vec::new(), |topic| self.topics[topic].health());
-        Answer {
+        TopicMetadata {
             state,
             partitions,
             health,

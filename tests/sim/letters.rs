@@ -12,11 +12,12 @@ use std::{
 use walpost::core::{
     dead_letter::{
         messages::{
-            Body, Class, DeadLetter, DeadLetterCounts, Fate, HeldKey, KeyTake, Loaded, Noted,
-            OpenOfKey, Poll, Polled, Take, Taken, Wanted, Write,
+            Class, DeadLetter, DeadLetterBody, DeadLetterCounts, DueDeadLetter, HeldKey, KeyTake,
+            LoadedDeadLetters, OpenOfKey, Poll, Polled, Take, Taken, Write, WriteResult,
+            WrittenDeadLetter,
         },
         remap::remap,
-        reread::{Cause, Known, Left, RANK, Rank},
+        reread::{Cause, KnownEvent, RANK, Rank, StandIn},
         rule::{Candidate, first_status},
         state::{Change, Status},
     },
@@ -88,9 +89,9 @@ pub struct Letters {
 }
 
 impl Letters {
-    fn wanted(&self, id: i64) -> Wanted {
+    fn wanted(&self, id: i64) -> DueDeadLetter {
         let letter = &self.rows[&id];
-        Wanted {
+        DueDeadLetter {
             id,
             outbox: OUTBOX.into(),
             topic: letter.topic.clone(),
@@ -157,17 +158,22 @@ impl Letters {
     }
 
     /// What a publisher must know before it reads the stream from `confirmed` on.
-    pub fn load(&self, generation: i32, confirmed: Lsn, repeats_to: Option<Lsn>) -> Loaded {
-        let mut loaded = Loaded {
+    pub fn load(
+        &self,
+        generation: i32,
+        confirmed: Lsn,
+        repeats_to: Option<Lsn>,
+    ) -> LoadedDeadLetters {
+        let mut loaded = LoadedDeadLetters {
             repeats_to,
-            ..Loaded::default()
+            ..LoadedDeadLetters::default()
         };
         for (id, letter) in &self.rows {
             if repeats_to.is_some() && letter.status != Status::Resolved {
-                let known = Known {
+                let known = KnownEvent {
                     left: match letter.status.is_open() {
-                        true => Left::Open(*id),
-                        false => Left::Ignored,
+                        true => StandIn::Open(*id),
+                        false => StandIn::Ignored,
                     },
                     outbox: OUTBOX.into(),
                     order_by: letter.order_by.as_deref().map(Into::into),
@@ -239,14 +245,14 @@ impl Letters {
         resolved
     }
 
-    pub fn write(&mut self, writes: &[Write], clock: Duration) -> Vec<Fate> {
+    pub fn write(&mut self, writes: &[Write], clock: Duration) -> Vec<WriteResult> {
         writes
             .iter()
             .map(|write| self.write_one(write, clock))
             .collect()
     }
 
-    fn write_one(&mut self, write: &Write, clock: Duration) -> Fate {
+    fn write_one(&mut self, write: &Write, clock: Duration) -> WriteResult {
         let after = |letter: &Stored| letter.status.after(write.change()?);
         let id = match write {
             Write::NewDeadLetter(new_letter) => {
@@ -254,7 +260,7 @@ impl Letters {
                 let known = known.find(|(_, letter)| letter.place == new_letter.place);
                 let id = match known {
                     Some((_, letter)) if after(letter).is_none() => {
-                        return Fate::Written(None);
+                        return WriteResult::Written(None);
                     }
                     Some((id, _)) => *id,
                     None => {
@@ -294,18 +300,18 @@ impl Letters {
         };
         if let (Some(resend), Some(change)) = (self.resends.get_mut(&id), write.change()) {
             resend.status.apply(change);
-            return Fate::Written(None);
+            return WriteResult::Written(None);
         }
         let letter = self.rows.get_mut(&id).expect("a letter that was sent");
         if let Write::Move { place, .. } = write {
             if letter.status.is_open() {
                 letter.place = *place;
             }
-            return Fate::Written(None);
+            return WriteResult::Written(None);
         }
         match (write, after(letter)) {
             (Write::NewDeadLetter(_) | Write::Move { .. }, _) => {}
-            (_, None) => return Fate::Written(None),
+            (_, None) => return WriteResult::Written(None),
             (Write::Resolve { .. }, Some(status)) => {
                 letter.status = status;
                 letter.attempts += 1;
@@ -313,7 +319,7 @@ impl Letters {
             (Write::Return { .. }, Some(status)) => letter.status = status,
             (Write::Fail(failure), Some(status)) => {
                 if letter.attempts != failure.attempts {
-                    return Fate::Written(None);
+                    return WriteResult::Written(None);
                 }
                 letter.status = status;
                 letter.attempts += i32::from(failure.spends);
@@ -321,7 +327,7 @@ impl Letters {
                 letter.retry_at = failure.retry_after.map(|after| clock + after);
             }
         }
-        Fate::Written(Some(Noted {
+        WriteResult::Written(Some(WrittenDeadLetter {
             id,
             attempts: letter.attempts,
             first_failed_at: None,
@@ -392,15 +398,15 @@ impl Letters {
     fn letter(&self, id: i64) -> DeadLetter {
         let letter = &self.rows[&id];
         let body = match (&letter.stored, &letter.raw) {
-            (Some(stored), _) => Body::StoredRecord(StoredRecord::clone(stored)),
+            (Some(stored), _) => DeadLetterBody::StoredRecord(StoredRecord::clone(stored)),
             (None, Some(raw)) => {
                 let row = letter.source.row(Raw::clone(raw), false);
-                Body::Row {
+                DeadLetterBody::Row {
                     row: row.expect("a row as it was kept"),
                     origin: Origin::DeadLetter,
                 }
             }
-            (None, None) => Body::Broken(String::new()),
+            (None, None) => DeadLetterBody::Broken(String::new()),
         };
         DeadLetter {
             id,

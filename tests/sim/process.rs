@@ -21,7 +21,7 @@ use walpost::{
         Command, Engine, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start, TICK,
         dead_letter::{
             self, DeadLetters,
-            messages::{Owner, Reply, Request, RequestError, Write, Written},
+            messages::{RequestError, SlotOwner, StoreReply, StoreRequest, Write, Written},
         },
         lane::LaneId,
         ledger::Seq,
@@ -30,7 +30,7 @@ use walpost::{
             today::Today,
         },
         sink::kafka::{
-            self, ClientReport, KafkaSink, Settled, Source, TopicQuestion, TopicState,
+            self, ClientReport, DeliveryReport, KafkaSink, ProducerRole, TopicQuestion, TopicState,
             partitioner::Partitioner,
             pool::Pool,
             topic_settings::{Limit, TopicSettings},
@@ -169,15 +169,15 @@ pub struct Process {
     pub phase: Phase,
     engine: Option<Engine<AnySink>>,
     commands: Vec<Command<AnyCommand>>,
-    reports: Vec<Settled>,
+    reports: Vec<DeliveryReport>,
     /// Its loop stands still until then, and since when.
     pub asleep: Option<(Duration, Duration)>,
     /// No packet passes between it and PostgreSQL until then.
     pub cut_off: Option<Duration>,
     pub link: Link,
     question: Question,
-    request: Option<(Owner, Request, Duration)>,
-    reply: Option<Result<Reply, RequestError>>,
+    request: Option<(SlotOwner, StoreRequest, Duration)>,
+    reply: Option<Result<StoreReply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(LaneId, String)>>,
     makes: Vec<(Order, Duration)>,
@@ -299,7 +299,7 @@ impl Process {
             in_flight_rows: setup.in_flight_rows,
             in_flight_bytes: setup.in_flight_bytes(),
         };
-        let kafka = kafka::Settings {
+        let kafka = kafka::KafkaSinkSettings {
             brokers: "kafka".into(),
             batch_size: 1 << 20,
             max_producers: 1 + setup.more_producers,
@@ -326,7 +326,7 @@ impl Process {
                         setup.in_flight_rows,
                     )
                 };
-                let (main, probe) = (make(Source::Main), make(Source::Probe));
+                let (main, probe) = (make(ProducerRole::Main), make(ProducerRole::Probe));
                 AnySink::Kafka(Box::new(KafkaSink::new(now, kafka, main, probe, seed)))
             }
         };
@@ -646,7 +646,7 @@ impl Process {
         disk.letters.assert_remapped_alike(&relations);
         let mut loaded = disk.letters.load(generation, confirmed, repeats_to);
         loaded.durable = Lsn::new(disk.end);
-        let owner = Owner {
+        let owner = SlotOwner {
             slot: "walpost".into(),
             epoch: self.taken.0,
             timeline: self.taken.1,
@@ -801,9 +801,9 @@ impl Process {
         let done = carry_out(outside, &owner, &mut request);
         let is_lost = outside.setup.loses_answers && outside.dice.one_in(20);
         self.reply = Some(match done {
-            Ok(Reply::Written(mut written)) if is_lost => {
-                Err(failed(Request::Write(std::mem::take(&mut written.writes))))
-            }
+            Ok(StoreReply::Written(mut written)) if is_lost => Err(failed(StoreRequest::Write(
+                std::mem::take(&mut written.writes),
+            ))),
             Ok(_) if is_lost => Err(failed(request)),
             done => done,
         });
@@ -828,8 +828,8 @@ impl Process {
                 (question.lane, Some(answer).filter(|_| !is_lost))
             };
             events.push(match topics.is_empty() {
-                true => kafka::Event::Reached(!is_lost),
-                false => kafka::Event::Topics(topics.into_iter().map(answer).collect()),
+                true => kafka::KafkaEvent::Reached(!is_lost),
+                false => kafka::KafkaEvent::Topics(topics.into_iter().map(answer).collect()),
             });
         }
         if let Some(limits) = self.limits.take() {
@@ -848,19 +848,22 @@ impl Process {
                     },
                 )
             };
-            events.push(kafka::Event::Limits(
+            events.push(kafka::KafkaEvent::Limits(
                 limits.into_iter().map(answer).collect(),
             ));
         }
         if outside.rabbitmq.is_none() && outside.kafka.borrow_mut().has_new_files(self.number) {
             outside.say(self.number, || "finds a new password".into());
-            events.push(kafka::Event::Credentials);
+            events.push(kafka::KafkaEvent::Credentials);
         }
         let is_due = |(_, at): &mut (Order, Duration)| outside.clock >= *at;
         for (order, _) in self.makes.extract_if(.., is_due) {
             let room = outside.setup.in_flight_rows;
             let made = make(outside.kafka, self.number, order, room);
-            events.push(kafka::Event::Producer(order.source, Box::new(Ok(made))));
+            events.push(kafka::KafkaEvent::Producer(
+                order.source,
+                Box::new(Ok(made)),
+            ));
         }
         let conversion = self.conversions.pop();
         let moved = !events.is_empty() || conversion.is_some();
@@ -898,13 +901,13 @@ impl Process {
             .reports(self.number, &mut reports);
         let complaints = outside.kafka.borrow_mut().complaints(self.number);
         let moved = !reports.is_empty() || !failed.is_empty() || !complaints.is_empty();
-        self.handle_sink(outside, reports.drain(..).map(kafka::Event::Delivery));
+        self.handle_sink(outside, reports.drain(..).map(kafka::KafkaEvent::Delivery));
         self.reports = reports;
         let news = failed
             .into_iter()
             .map(ClientReport::Error)
             .chain(complaints);
-        self.handle_sink(outside, news.map(kafka::Event::Client));
+        self.handle_sink(outside, news.map(kafka::KafkaEvent::Client));
         if moved {
             self.turn(outside);
         }
@@ -914,7 +917,7 @@ impl Process {
     fn handle_sink(
         &mut self,
         outside: &Outside,
-        events: impl IntoIterator<Item = kafka::Event<Pool<Handle>>>,
+        events: impl IntoIterator<Item = kafka::KafkaEvent<Pool<Handle>>>,
     ) {
         for event in events {
             self.handle_any(outside, AnyEvent::Kafka(event));
@@ -945,7 +948,7 @@ impl Process {
         let done = self.engine().turn(now, &mut commands);
         // Dead letters that are sent again have room of their own, which those of several keys may pass by a few.
         let (rows, room) = (
-            self.engine().ledger().rows(),
+            self.engine().ledger().window().rows(),
             3 * outside.setup.in_flight_rows,
         );
         if rows > room {
@@ -953,7 +956,8 @@ impl Process {
         }
         // The stream's rows have this room, and so have dead letters. A giant one is taken whatever the limit is.
         let ledger = self.engine().ledger();
-        let bytes = (ledger.bytes() - ledger.letter_bytes()).max(ledger.letter_bytes());
+        let bytes = (ledger.window().bytes() - ledger.window().dead_letter_bytes())
+            .max(ledger.window().dead_letter_bytes());
         let room = outside.setup.in_flight_bytes();
         if bytes > room && bytes < GIANT as u64 {
             outside.blame(format!(
@@ -975,8 +979,8 @@ impl Process {
             Ok(Some(_)) if self.table.is_some() => self.kill(outside, outside.clock + SECOND),
             Ok(Some(confirmed)) => {
                 let (rows, read_to) = (
-                    self.engine().ledger().rows(),
-                    self.engine().ledger().boundary(),
+                    self.engine().ledger().window().rows(),
+                    self.engine().ledger().progress().boundary(),
                 );
                 // A crash that ended the stream at this moment may have taken the slot back, and `recover` may have replaced it.
                 let stands = outside.postgres.confirmed;
@@ -1020,7 +1024,7 @@ impl Process {
                 broker.borrow_mut().execute(self.number, command);
             }
             Command::Sink(AnyCommand::Kafka(command)) => match command {
-                kafka::Command::MakeProducer {
+                kafka::KafkaCommand::MakeProducer {
                     source,
                     pool_size,
                     after,
@@ -1032,19 +1036,19 @@ impl Process {
                         batch_size,
                     };
                     match (source, &mut self.transactions) {
-                        (Source::Main, Some(it)) => it.replace_producer(order, clock + after),
+                        (ProducerRole::Main, Some(it)) => it.replace_producer(order, clock + after),
                         _ => self.makes.push((order, clock + after)),
                     }
                 }
-                kafka::Command::EndProducer(_, producer) => {
+                kafka::KafkaCommand::EndProducer(_, producer) => {
                     outside.kafka.borrow_mut().end(&producer)
                 }
-                kafka::Command::AskTopics(topics) => self.topics = Some(topics),
-                kafka::Command::Transaction(step) => {
+                kafka::KafkaCommand::AskTopics(topics) => self.topics = Some(topics),
+                kafka::KafkaCommand::Transaction(step) => {
                     let transactions = self.transactions.as_mut().expect("receipts were read");
                     transactions.execute(step, outside, &mut self.leaderless);
                 }
-                kafka::Command::AskLimits(topics) => self.limits = Some(topics),
+                kafka::KafkaCommand::AskLimits(topics) => self.limits = Some(topics),
             },
         }
     }
@@ -1101,9 +1105,9 @@ impl Process {
     }
 }
 
-fn failed(request: Request) -> RequestError {
+fn failed(request: StoreRequest) -> RequestError {
     let writes = match request {
-        Request::Write(writes) => Some(writes),
+        StoreRequest::Write(writes) => Some(writes),
         _ => None,
     };
     RequestError::Passing(anyhow!("lost"), writes)
@@ -1129,11 +1133,11 @@ fn tell(write: &Write) -> String {
 
 fn carry_out(
     outside: &mut Outside,
-    owner: &Owner,
-    request: &mut Request,
-) -> Result<Reply, RequestError> {
+    owner: &SlotOwner,
+    request: &mut StoreRequest,
+) -> Result<StoreReply, RequestError> {
     let clock = outside.clock;
-    let is_write = matches!(request, Request::Write(_));
+    let is_write = matches!(request, StoreRequest::Write(_));
     if is_write && outside.setup.standby_trails_letters && outside.dice.one_in(2) {
         outside.trace.say(clock, "standby", || "catches up".into());
         outside.postgres.catch_up();
@@ -1142,26 +1146,26 @@ fn carry_out(
     if (owner.epoch, owner.timeline) != disk.term() {
         return Err(RequestError::Fenced);
     }
-    if let Request::Retire(..) = request {
+    if let StoreRequest::Retire(..) = request {
         let gone = outside.postgres.retire();
-        return Ok(Reply::Retired { gone, next: None });
+        return Ok(StoreReply::Retired { gone, next: None });
     }
     let letters = &mut disk.letters;
     Ok(match request {
-        Request::Write(writes) => {
+        StoreRequest::Write(writes) => {
             let fates = letters.write(writes, clock);
             outside.trace.say(clock, "dead letters", || {
                 let told: Vec<_> = writes.iter().map(tell).collect();
                 told.join(", ")
             });
             disk.end += 200;
-            Reply::Written(Written {
+            StoreReply::Written(Written {
                 durable: Lsn::new(disk.end),
                 writes: std::mem::take(writes),
                 fates,
             })
         }
-        Request::Take(take) => {
+        StoreRequest::Take(take) => {
             let taken = letters.take(take);
             for (take, taken) in take.keys.iter().zip(&taken) {
                 outside.trace.say(clock, "dead letters", || {
@@ -1173,15 +1177,17 @@ fn carry_out(
                     )
                 });
             }
-            Reply::Taken(taken)
+            StoreReply::Taken(taken)
         }
-        Request::Poll(look) => Reply::Polled(letters.look(look, clock)),
-        Request::Fetch { ids, max_bytes } => Reply::Fetched(letters.fetch(ids, *max_bytes)),
-        Request::Opened(topic, _) => {
+        StoreRequest::Poll(look) => StoreReply::Polled(letters.look(look, clock)),
+        StoreRequest::Fetch { ids, max_bytes } => {
+            StoreReply::Fetched(letters.fetch(ids, *max_bytes))
+        }
+        StoreRequest::Opened(topic, _) => {
             letters.opened(topic, clock, outside.dice);
-            Reply::Opened(None)
+            StoreReply::Opened(None)
         }
-        Request::Retire(..) | Request::Load { .. } => {
+        StoreRequest::Retire(..) | StoreRequest::Load { .. } => {
             unreachable!("done above, or asked for before a stream alone")
         }
     })

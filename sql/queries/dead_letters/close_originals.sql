@@ -9,4 +9,4 @@ WHERE r.id = ANY ($1) AND r.position_lsn IS NULL AND r.status = 'resolved'
     SELECT pg_catalog.max(o.id) FROM (SELECT * FROM walpost.dead_letter WHERE event_id = r.event_id OFFSET 0) o
     WHERE o.slot = r.slot AND o.id < r.id AND o.position_lsn IS NOT NULL AND r.outbox IN (o.outbox, ''))
   -- No partial index matches this test, so the primary key is used.
-  AND (d.status IN ('pending', 'replaying', 'held', 'dead')) IS TRUE
+  AND (d.status IN ('pending', 'replaying', 'held', 'dead') /* open */) IS TRUE

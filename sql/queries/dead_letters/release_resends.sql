@@ -11,7 +11,7 @@ WITH resend AS MATERIALIZED (
       WHERE o.slot = r.slot AND o.id < r.id AND o.position_lsn IS NOT NULL AND r.outbox IN (o.outbox, '')
       ORDER BY o.id DESC LIMIT 1
     ) o ON true
-  WHERE r.slot = $1 AND r.life IS NULL AND r.status IN ('pending', 'replaying', 'held', 'dead')
+  WHERE r.slot = $1 AND r.life IS NULL AND r.status IN ('pending', 'replaying', 'held', 'dead') /* open */
 ), turn AS (
   -- A change of the mapping can split or join keys, so a resend must be the first under both. Of two resends of one event the
   -- newer one counts, because the older one has failed.
@@ -29,6 +29,6 @@ WHERE id IN (
     AND NOT EXISTS (
       SELECT FROM walpost.dead_letter e
       WHERE t.was_held AND e.slot = $1 AND pg_catalog.sha256(e.key) = pg_catalog.sha256(t.key) AND e.key = t.key AND e.topic = t.topic
-        AND e.status IN ('pending', 'replaying', 'held', 'dead')
+        AND e.status IN ('pending', 'replaying', 'held', 'dead') /* open */
         AND (e.life, e.position_lsn, e.position_ordinal) < (t.life, t.position_lsn, t.position_ordinal) OFFSET 0)
   FOR UPDATE OF r SKIP LOCKED)

@@ -12,6 +12,6 @@ SET order_by = NULL
 WHERE id = ANY ($1 || ARRAY(
   SELECT e.id FROM last l JOIN walpost.dead_letter e
     ON e.slot = l.slot AND pg_catalog.sha256(e.key) = pg_catalog.sha256(l.key) AND e.key = l.key AND e.topic = l.topic
-      AND e.status IN ('pending', 'replaying', 'held', 'dead')
+      AND e.status IN ('pending', 'replaying', 'held', 'dead') /* open */
       AND (e.life, e.position_lsn, e.position_ordinal) < (l.life, l.position_lsn, l.position_ordinal)
   WHERE e.outbox = l.outbox AND e.order_by IS NOT NULL))

@@ -20,8 +20,8 @@ use crate::{
     consume::{core::VersionGaps, subscription::Subscription},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
-        Acted, BatchVerb, Batches, Book, Candidate, Outcome, Reach, Refusal, Resend,
-        count_undecided, held_behind, resends,
+        Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Reach, Refusal,
+        Resend, count_undecided, held_behind, resends,
     },
     os::terminal::quantity,
     stop,
@@ -48,10 +48,10 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
     let results = act_on_all(operator, BatchVerb::Replay(reach), &ids).await?;
     for (letter, acted) in letters.iter().zip(results) {
         match acted.outcome {
-            Outcome::Refused(refusal) if is_single || !has_gone_ahead(letter, &refusal) => {
+            ActionOutcome::Refused(refusal) if is_single || !has_gone_ahead(letter, &refusal) => {
                 report.refused(Some(letter.id), refusal.text);
             }
-            Outcome::Done { id, status } if status == "pending" => {
+            ActionOutcome::Done { id, status } if status == "pending" => {
                 let text = "pending; it waits for the earlier versions of its key again, and another replay accepts the gap. \
                     If its key has passed it meanwhile, it becomes version_late instead";
                 report.add(id, status, text)?;
@@ -118,19 +118,21 @@ pub(super) async fn ignore(
     let results = act_on_all(operator, verb, &ids).await?;
     let is_any_ignored = results
         .iter()
-        .any(|it| matches!(it.outcome, Outcome::Done { .. }));
+        .any(|it| matches!(it.outcome, ActionOutcome::Done { .. }));
     let resends = resends(&operator.client, &operator.book, &ids).await;
     let resends = resends.map_err(|error| operator.trouble(error))?;
     let resent: HashSet<_> = resends.iter().map(|resend| resend.original).collect();
     let mut never_failed = Vec::new();
     for acted in results.into_iter().rev() {
         match acted.outcome {
-            Outcome::Done { id, status } if acted.has_never_failed && !resent.contains(&id) => {
+            ActionOutcome::Done { id, status }
+                if acted.has_never_failed && !resent.contains(&id) =>
+            {
                 never_failed.push(id);
                 report.add(id, status, "ignored; it never failed")?;
             }
-            Outcome::Done { id, status } => report.done(id, status)?,
-            Outcome::Refused(refusal) => report.refused(Some(acted.id), refusal.text),
+            ActionOutcome::Done { id, status } => report.done(id, status)?,
+            ActionOutcome::Refused(refusal) => report.refused(Some(acted.id), refusal.text),
         }
     }
     report.summarize(operator.book.done(), "")?;
@@ -172,7 +174,7 @@ fn confirm(letters: &[Candidate]) -> anyhow::Result<()> {
     .into())
 }
 
-fn advise_undo(book: &Book, never_failed: &[i64]) -> String {
+fn advise_undo(book: &DeadLetterOwner, never_failed: &[i64]) -> String {
     let ids = if never_failed.len() > SHOWN_IDS {
         "ID...".to_owned()
     } else {
@@ -180,8 +182,8 @@ fn advise_undo(book: &Book, never_failed: &[i64]) -> String {
         ids.join(" ")
     };
     let verb = match book {
-        Book::Slot(_) => "resend".to_owned(),
-        Book::Consumer(name) => format!("--consumer {} replay", shell_word(name)),
+        DeadLetterOwner::Slot(_) => "resend".to_owned(),
+        DeadLetterOwner::Consumer(name) => format!("--consumer {} replay", shell_word(name)),
     };
     format!(
         "{} never failed, and only waited for another. To deliver them after all: `walpost dead-letters {verb} {ids}`",
@@ -189,7 +191,7 @@ fn advise_undo(book: &Book, never_failed: &[i64]) -> String {
     )
 }
 
-fn holds_gaps(config: &Config, book: &Book) -> bool {
+fn holds_gaps(config: &Config, book: &DeadLetterOwner) -> bool {
     let consumer = book
         .consumer()
         .and_then(|name| Subscription::one_topic(config, Some(name)).ok());

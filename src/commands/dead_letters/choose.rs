@@ -7,7 +7,7 @@ use crate::{
     base::error::{Exit, Stop},
     cli::dead_letters::Selectors,
     core::dead_letter::state::{Change, Status},
-    dead_letters::operator::{Book, Candidate, Selection, candidates, resends},
+    dead_letters::operator::{Candidate, DeadLetterOwner, Selection, candidates, resends},
     stop,
 };
 
@@ -81,10 +81,10 @@ async fn closed_by_resends(
     Ok(found)
 }
 
-fn none_fits(book: &Book, change: Change, matches: usize) -> Stop {
+fn none_fits(book: &DeadLetterOwner, change: Change, matches: usize) -> Stop {
     let statuses: Vec<_> = change.sources().map(|status| status.name()).collect();
     let instead = match (book, change) {
-        (Book::Slot(_), Change::Replay) => {
+        (DeadLetterOwner::Slot(_), Change::Replay) => {
             ". To publish rows of the table again, use `walpost replay`"
         }
         _ => "",

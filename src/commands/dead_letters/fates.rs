@@ -12,7 +12,7 @@ use super::{Operator, report::Report};
 use crate::{
     base::command_line::walpost,
     commands::progress::Progress,
-    dead_letters::operator::{Book, Fared, fared, held_behind, is_read},
+    dead_letters::operator::{DeadLetterOutcome, DeadLetterOwner, fared, held_behind, is_read},
     os::terminal::quantity,
 };
 
@@ -87,16 +87,18 @@ pub(super) async fn report_fates(
         report_fate(book, letter, held, report)?;
     }
     let text = match (is_read, book) {
-        (true, Book::Slot(_)) => format!(
+        (true, DeadLetterOwner::Slot(_)) => format!(
             "replaying; it is not published yet, see `{}`",
             walpost("status")
         ),
-        (true, Book::Consumer(_)) => format!(
+        (true, DeadLetterOwner::Consumer(_)) => format!(
             "replaying; it is not applied yet, see `{}`",
             walpost("status")
         ),
-        (false, Book::Slot(_)) => format!("replaying, as soon as `{}` is started", walpost("run")),
-        (false, Book::Consumer(_)) => {
+        (false, DeadLetterOwner::Slot(_)) => {
+            format!("replaying, as soon as `{}` is started", walpost("run"))
+        }
+        (false, DeadLetterOwner::Consumer(_)) => {
             format!("replaying, as soon as `{}` is started", walpost("consume"))
         }
     };
@@ -130,8 +132,8 @@ pub(super) async fn report_fates(
 }
 
 fn report_fate(
-    book: &Book,
-    letter: Fared,
+    book: &DeadLetterOwner,
+    letter: DeadLetterOutcome,
     held: Option<i64>,
     report: &mut Report,
 ) -> anyhow::Result<()> {
@@ -158,7 +160,7 @@ fn report_fate(
 }
 
 /// Says why a dead letter was not published, and what to do next.
-fn failure(book: &Book, letter: &Fared) -> String {
+fn failure(book: &DeadLetterOwner, letter: &DeadLetterOutcome) -> String {
     let id = letter.id;
     let text = letter.error_text.as_deref();
     let text = text.unwrap_or("for an unknown reason");

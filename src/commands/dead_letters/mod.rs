@@ -17,7 +17,7 @@ use crate::{
     commands::output::Out,
     config::Config,
     consume::subscription::Subscription,
-    dead_letters::operator::{Book, LOCK_TIMEOUT, Selection, prepare, trouble},
+    dead_letters::operator::{DeadLetterOwner, LOCK_TIMEOUT, Selection, prepare, trouble},
     os::env::Env,
     postgres::client::{conninfo::ConnInfo, sql},
     stop,
@@ -38,12 +38,12 @@ pub async fn dead_letters(
         && !config.consumer.is_empty()
         && !matches!(options.verb, Verb::Resend(_));
     let book = match &options.consumer {
-        Some(name) => Book::Consumer(Subscription::one_topic(config, Some(name))?.name),
+        Some(name) => DeadLetterOwner::Consumer(Subscription::one_topic(config, Some(name))?.name),
         None if is_for_consumers => match config.consumer.as_slice() {
             [only] if only.has_several_topics() => {
-                Book::Consumer(Subscription::one_topic(config, None)?.name)
+                DeadLetterOwner::Consumer(Subscription::one_topic(config, None)?.name)
             }
-            [only] => Book::Consumer(only.name.clone()),
+            [only] => DeadLetterOwner::Consumer(only.name.clone()),
             several => {
                 let names: Vec<_> = several.iter().map(|one| one.name.as_str()).collect();
                 let names = names.join(", ");
@@ -51,7 +51,7 @@ pub async fn dead_letters(
                 return Err(stop!(Exit::Usage, "{why}").into());
             }
         },
-        None => Book::Slot(config.postgres.slot.clone()),
+        None => DeadLetterOwner::Slot(config.postgres.slot.clone()),
     };
     if book.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {
         let why = "resend publishes events again: leave out --consumer, or use replay";
@@ -78,7 +78,7 @@ pub async fn dead_letters(
 struct Operator {
     client: Client,
     info: ConnInfo,
-    book: Book,
+    book: DeadLetterOwner,
 }
 
 impl Operator {

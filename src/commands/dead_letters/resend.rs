@@ -7,7 +7,7 @@ use crate::{
     base::error::Exit,
     cli::dead_letters::Resend,
     config::Config,
-    dead_letters::operator::{Outcome, Verb, act, in_event_order, one, resend_from_table},
+    dead_letters::operator::{ActionOutcome, Verb, act, in_event_order, one, resend_from_table},
     tools::audit::resend_refusal,
 };
 
@@ -99,11 +99,11 @@ async fn request(
             outbox: &event.outbox,
         };
         let next = match act(client, &operator.book, verb).await? {
-            Outcome::Done { id, .. } => {
+            ActionOutcome::Done { id, .. } => {
                 created.push(id);
                 "RELEASE event; SAVEPOINT event"
             }
-            Outcome::Refused(refusal) => {
+            ActionOutcome::Refused(refusal) => {
                 report.refused(event.letter, refusal.text);
                 "ROLLBACK TO event"
             }

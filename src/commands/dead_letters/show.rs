@@ -19,7 +19,7 @@ use crate::{
     cli::dead_letters::Show,
     commands::output::TO_STDOUT,
     consume::database::function,
-    dead_letters::operator::{Content, Deed, Listed, deeds, one},
+    dead_letters::operator::{AuditedAction, DeadLetterContent, Listed, deeds, one},
     os::terminal::shown,
     stop,
 };
@@ -31,7 +31,7 @@ const LONGEST: usize = 2000;
 #[derive(Serialize)]
 struct Shown {
     letter: Listed,
-    audit_log: Vec<Deed>,
+    audit_log: Vec<AuditedAction>,
 }
 
 pub(super) async fn show(operator: &Operator, options: &Show) -> anyhow::Result<Exit> {
@@ -103,7 +103,7 @@ fn human(shown: &Shown, is_short: bool) -> String {
             )),
         );
     }
-    if let Some(Content {
+    if let Some(DeadLetterContent {
         key,
         headers,
         payload,

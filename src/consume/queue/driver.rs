@@ -25,7 +25,7 @@ use crate::{
         pool::Pool,
         progress::{Progress, Source},
     },
-    core::dead_letter::circuit_breaker::Guard,
+    core::dead_letter::circuit_breaker::CircuitBreaker,
     os::shutdown::Shutdown,
     postgres::client::conninfo::ConnInfo,
     stop,
@@ -62,7 +62,7 @@ struct Tasks {
 
 impl Driver<'_> {
     /// Applies events until a signal or a fatal error.
-    pub async fn run(&self, guard: &mut Guard, shutdown: &Shutdown) -> Result<(), Stop> {
+    pub async fn run(&self, guard: &mut CircuitBreaker, shutdown: &Shutdown) -> Result<(), Stop> {
         let pool = Arc::new(Pool::new(self.info, self.consumer.clone()));
         loop {
             let mut lock = Lock::new(self.info, self.consumer, self.progress);
@@ -81,7 +81,7 @@ impl Driver<'_> {
         &self,
         lock: &mut Lock<'_>,
         pool: &Arc<Pool>,
-        guard: &mut Guard,
+        guard: &mut CircuitBreaker,
         shutdown: &Shutdown,
     ) -> Result<(), Stop> {
         let (news, mut inbox) = unbounded_channel();

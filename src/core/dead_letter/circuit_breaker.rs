@@ -8,7 +8,7 @@ use std::{
 
 /// Told of an event that failed, with its text: the first ones say what is wrong.
 #[derive(Debug)]
-pub struct Guard {
+pub struct CircuitBreaker {
     /// More than this many within `within` are too many.
     count: usize,
     within: Duration,
@@ -20,9 +20,9 @@ pub struct Guard {
 /// What is told of a guard that stopped the publisher.
 const REPORTED: usize = 3;
 
-impl Guard {
+impl CircuitBreaker {
     pub fn new(count: u64, within: Duration) -> Self {
-        Guard {
+        CircuitBreaker {
             count: usize::try_from(count).unwrap_or(usize::MAX),
             within,
             failed: VecDeque::new(),
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn only_more_than_the_count_within_the_time_are_too_many() {
-        let mut guard = Guard::new(2, Duration::from_secs(60));
+        let mut guard = CircuitBreaker::new(2, Duration::from_secs(60));
         let start = Instant::now();
         let mut fails = |second: u64| {
             let now = start + Duration::from_secs(second);

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use super::{
-    messages::{Noted, Write},
+    messages::{Write, WrittenDeadLetter},
     row::StoredRow,
 };
 use crate::core::{
-    ledger::Row,
+    ledger::OpenRow,
     record::{
         headers::{Headers, trace_id},
         mapper::Mapper,
@@ -20,7 +20,7 @@ use crate::core::{
 
 /// A record for the topic of copies.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Copy {
+pub struct DeadLetterCopy {
     pub key: Option<Vec<u8>>,
     /// The original's, then those that tell of the letter.
     pub headers: Vec<Header>,
@@ -28,7 +28,7 @@ pub struct Copy {
 }
 
 /// What is known of a letter.
-pub struct Details<'a> {
+pub struct CopyDetails<'a> {
     pub outbox: &'a str,
     pub event_id: Option<&'a str>,
     /// `None`: an operator sends an event once more.
@@ -41,35 +41,37 @@ pub struct Details<'a> {
     pub stored: Option<&'a StoredRecord>,
     pub raw: Option<&'a Value>,
     pub fault: &'a Fault,
-    pub noted: &'a Noted,
+    pub noted: &'a WrittenDeadLetter,
 }
 
-impl Copy {
+impl DeadLetterCopy {
     /// Returns the copy that a durable write causes: one at a dead letter's first failure, and one
     /// when it becomes `dead`.
     pub(super) fn of_write(
         mapper: &mut Mapper,
         write: &Write,
-        row: &Row,
-        noted: &Noted,
-    ) -> Option<Copy> {
+        row: &OpenRow,
+        noted: &WrittenDeadLetter,
+    ) -> Option<DeadLetterCopy> {
         match write {
-            Write::NewDeadLetter(letter) if noted.is_new() => Some(Copy::of(&Details {
-                outbox: &letter.outbox,
-                event_id: letter.event_id.as_deref(),
-                place: Some(letter.place),
-                topic: &letter.topic,
-                partition: letter.partition,
-                key: letter.key.as_deref(),
-                stored: letter.stored.as_ref(),
-                raw: letter.raw.as_ref().map(|raw| &raw.columns),
-                fault: letter.fault.as_ref()?,
-                noted,
-            })),
+            Write::NewDeadLetter(letter) if noted.is_new() => {
+                Some(DeadLetterCopy::of(&CopyDetails {
+                    outbox: &letter.outbox,
+                    event_id: letter.event_id.as_deref(),
+                    place: Some(letter.place),
+                    topic: &letter.topic,
+                    partition: letter.partition,
+                    key: letter.key.as_deref(),
+                    stored: letter.stored.as_ref(),
+                    raw: letter.raw.as_ref().map(|raw| &raw.columns),
+                    fault: letter.fault.as_ref()?,
+                    noted,
+                }))
+            }
             Write::Fail(failure) if noted.is_new() || failure.is_dead() => {
                 let letter = row.letter.as_ref()?;
                 let stored = StoredRow::of(mapper, row);
-                Some(Copy::of(&Details {
+                Some(DeadLetterCopy::of(&CopyDetails {
                     outbox: &letter.outbox,
                     event_id: letter.event_id.as_deref(),
                     place: letter.place,
@@ -87,7 +89,7 @@ impl Copy {
     }
 
     /// Without a record the value is the row: a JSON object of its columns' texts.
-    pub fn of(details: &Details<'_>) -> Copy {
+    pub fn of(details: &CopyDetails<'_>) -> DeadLetterCopy {
         let mut headers = details
             .stored
             .map_or_else(Vec::new, |stored| stored.headers.clone());
@@ -125,7 +127,7 @@ impl Copy {
             noted.last_failed_at.map(|at| at.to_string()),
         );
         add_header("trace_id", trace);
-        Copy {
+        DeadLetterCopy {
             key: details.key.map(<[u8]>::to_vec),
             headers,
             value: match details.stored {
@@ -166,8 +168,8 @@ mod tests {
         )
     }
 
-    fn noted() -> Noted {
-        Noted {
+    fn noted() -> WrittenDeadLetter {
+        WrittenDeadLetter {
             id: 17,
             attempts: 2,
             first_failed_at: Some("2026-01-02T03:04:05.5Z".parse().unwrap()),
@@ -208,7 +210,7 @@ mod tests {
             commit: Lsn::new(0x16B_3748),
             ordinal: 3,
         };
-        let copy = Copy::of(&Details {
+        let copy = DeadLetterCopy::of(&CopyDetails {
             outbox: "public.outbox",
             event_id: Some("e"),
             place: Some(LogPosition {
@@ -253,7 +255,7 @@ mod tests {
     #[test]
     fn without_a_record_it_is_the_row_and_what_is_unknown_is_left_out() {
         let raw = json!({"headers": "[1]", "payload": null});
-        let copy = Copy::of(&Details {
+        let copy = DeadLetterCopy::of(&CopyDetails {
             outbox: "public.outbox",
             event_id: None,
             place: None,

@@ -14,10 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use super::{messages::Tables, reread::Cause};
+use super::{messages::TableGroups, reread::Cause};
 use crate::core::{
     lane::LaneId,
-    ledger::Row,
+    ledger::OpenRow,
     record::{
         hold_key::{HoldKey, Release},
         mapping::OnPoison,
@@ -108,14 +108,14 @@ impl HeldKeys {
 
     /// Returns the tables of a group. While the rows of table `being_read` are published, group 0
     /// consists of that table alone.
-    pub fn tables(&self, group: usize, being_read: Option<&str>) -> Tables {
+    pub fn tables(&self, group: usize, being_read: Option<&str>) -> TableGroups {
         let others = self.tables_without_key_hold.iter().map(|name| &**name);
         let only = match group.checked_sub(1) {
             Some(index) => others.clone().nth(index),
             None => being_read,
         };
         let without = others.filter(|name| Some(*name) != only);
-        Tables {
+        TableGroups {
             only: only.map(str::to_owned),
             without: without.map(str::to_owned).collect(),
         }
@@ -160,7 +160,7 @@ impl HeldKeys {
 
     /// Returns whether the row is a released dead letter, and an earlier event of its key has failed
     /// since the release.
-    pub fn is_behind_failure(&self, row: &Row) -> bool {
+    pub fn is_behind_failure(&self, row: &OpenRow) -> bool {
         let Some(letter) = &row.letter else {
             return false;
         };

@@ -6,7 +6,7 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    reread::{Cause, WithDeadLetter},
+    reread::{Cause, EventsWithDeadLetter},
     rule::{self, Candidate, Choice},
     state::{Change, Status},
 };
@@ -23,7 +23,7 @@ use crate::core::{
 
 /// A request to the task. Only one is in progress at a time.
 #[derive(Debug)]
-pub enum Request {
+pub enum StoreRequest {
     /// Loads what the publisher needs before it streams from `confirmed`. Up to `repeats_to` the stream
     /// repeats rows that were read from a table. First maps the dead letters of other configurations
     /// again, by `relations`. Before all that it resolves those that are `receipted`, which fails unless
@@ -49,8 +49,8 @@ pub enum Request {
 }
 
 #[derive(Debug)]
-pub enum Reply {
-    Loaded(Box<Loaded>),
+pub enum StoreReply {
+    Loaded(Box<LoadedDeadLetters>),
     Written(Written),
     /// One entry for each key of the request, in order, until its `max_bytes` are reached.
     Taken(Vec<Taken>),
@@ -70,7 +70,7 @@ pub struct Written {
     pub durable: Lsn,
     pub writes: Vec<Write>,
     /// The result of each write.
-    pub fates: Vec<Fate>,
+    pub fates: Vec<WriteResult>,
 }
 
 /// Why a request was not carried out.
@@ -84,7 +84,7 @@ pub enum RequestError {
 
 /// The publisher for which a request runs. The database refuses the requests of an earlier epoch.
 #[derive(Clone, Debug)]
-pub struct Owner {
+pub struct SlotOwner {
     pub slot: String,
     pub epoch: i64,
     /// A promoted standby may have the same epoch, but other letters under the same ids and positions.
@@ -95,13 +95,13 @@ pub struct Owner {
 /// The dead letters that are stored when a stream begins, and their owner.
 #[derive(Debug)]
 pub struct OwnDeadLetters {
-    pub owner: Owner,
-    pub loaded: Loaded,
+    pub owner: SlotOwner,
+    pub loaded: LoadedDeadLetters,
 }
 
 /// The content of a dead letter.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Body {
+pub enum DeadLetterBody {
     StoredRecord(StoredRecord),
     /// Each attempt maps it, by the present configuration.
     Row {
@@ -114,13 +114,13 @@ pub enum Body {
     Broken(String),
 }
 
-impl Body {
+impl DeadLetterBody {
     /// Returns its size in memory, in bytes.
     pub fn weight(&self) -> u64 {
         match self {
-            Body::StoredRecord(stored) => stored.weight() as u64,
-            Body::Row { row, .. } => row.tuple.len() as u64,
-            Body::Stranded(_) | Body::Broken(_) => 0,
+            DeadLetterBody::StoredRecord(stored) => stored.weight() as u64,
+            DeadLetterBody::Row { row, .. } => row.tuple.len() as u64,
+            DeadLetterBody::Stranded(_) | DeadLetterBody::Broken(_) => 0,
         }
     }
 }
@@ -141,7 +141,7 @@ pub struct DeadLetter {
     pub failed: bool,
     /// An operator's request to publish an event once more. It has no `place`.
     pub resend: bool,
-    pub body: Body,
+    pub body: DeadLetterBody,
 }
 
 /// A row that is to be stored.
@@ -174,7 +174,7 @@ pub struct NewDeadLetter {
 
 /// A redelivery that failed.
 #[derive(Debug)]
-pub struct Failure {
+pub struct RedeliveryFailure {
     pub id: i64,
     /// The attempts before this one.
     pub attempts: i32,
@@ -187,7 +187,7 @@ pub struct Failure {
     pub holds: bool,
 }
 
-impl Failure {
+impl RedeliveryFailure {
     pub fn change(&self) -> Change {
         rule::after_failure(self.retry_after)
     }
@@ -204,7 +204,7 @@ pub enum Write {
     Resolve {
         id: i64,
     },
-    Fail(Box<Failure>),
+    Fail(Box<RedeliveryFailure>),
     /// Holds a released row again, because an earlier event of its key has failed.
     Return {
         id: i64,
@@ -244,7 +244,7 @@ impl Write {
 
 /// A letter as it was written.
 #[derive(Clone, Debug)]
-pub struct Noted {
+pub struct WrittenDeadLetter {
     pub id: i64,
     pub attempts: i32,
     /// `None` for a row that is only held.
@@ -252,7 +252,7 @@ pub struct Noted {
     pub last_failed_at: Option<jiff::Timestamp>,
 }
 
-impl Noted {
+impl WrittenDeadLetter {
     /// Returns whether it has failed for the first time.
     pub fn is_new(&self) -> bool {
         self.first_failed_at.is_some() && self.first_failed_at == self.last_failed_at
@@ -261,9 +261,9 @@ impl Noted {
 
 /// The result of a write.
 #[derive(Debug)]
-pub enum Fate {
+pub enum WriteResult {
     /// With the dead letter, if the write created it or recorded a failure.
-    Written(Option<Noted>),
+    Written(Option<WrittenDeadLetter>),
     /// The database refuses its content, so a retry would fail too.
     Refused(String),
 }
@@ -283,7 +283,7 @@ pub struct HeldKey {
 
 /// What a publisher needs from the table before it reads rows.
 #[derive(Debug, Default)]
-pub struct Loaded {
+pub struct LoadedDeadLetters {
     pub keys: Vec<HeldKey>,
     /// Positions of the open and ignored dead letters that the stream can repeat.
     pub known: HashSet<Position>,
@@ -296,12 +296,12 @@ pub struct Loaded {
     /// Rows up to this position come again; `None`: none do, and `with_letter` is empty.
     pub repeats_to: Option<Lsn>,
     /// The events that have an open or ignored dead letter.
-    pub with_letter: WithDeadLetter,
+    pub with_letter: EventsWithDeadLetter,
 }
 
 /// A letter that may have to be sent, without its bytes.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct DueDeadLetter {
     pub id: i64,
     pub outbox: String,
     pub topic: String,
@@ -323,14 +323,14 @@ pub struct Poll {
     /// Letters that operators acted on.
     pub acted_on: Vec<i64>,
     /// The tables whose dead letters hold keys together.
-    pub tables: Tables,
+    pub tables: TableGroups,
     /// The number of [`Polled::blockers`] to return.
     pub blockers: usize,
 }
 
 /// Outbox tables whose letters of a key wait for each other.
 #[derive(Clone, Debug, Default)]
-pub struct Tables {
+pub struct TableGroups {
     /// This one alone: its rows are read instead of the stream, or it is none of the others.
     pub only: Option<String>,
     pub without: Vec<String>,
@@ -340,13 +340,13 @@ pub struct Tables {
 #[derive(Debug, Default)]
 pub struct Polled {
     /// Letters that are `replaying`.
-    pub replaying: Vec<Wanted>,
+    pub replaying: Vec<DueDeadLetter>,
     /// The last of them, if there are more.
     pub next: Option<i64>,
     /// The first open letter of a key, where it is `held`: it may be sent. Only on the first page.
-    pub first: Vec<Wanted>,
+    pub first: Vec<DueDeadLetter>,
     /// The ignored ones among [`Poll::acted_on`]. Their keys may be free now.
-    pub ignored: Vec<Wanted>,
+    pub ignored: Vec<DueDeadLetter>,
     pub counts: DeadLetterCounts,
     /// Topics with open letters of class `setup`, and how many.
     pub closed_topics: Vec<(String, u64)>,
@@ -371,7 +371,7 @@ pub struct Taken {
 /// A request for the next dead letters of several keys.
 #[derive(Clone, Debug)]
 pub struct Take {
-    pub tables: Tables,
+    pub tables: TableGroups,
     pub keys: Vec<KeyTake>,
     /// For all keys together. A larger dead letter is taken alone.
     pub max_bytes: u64,

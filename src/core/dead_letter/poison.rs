@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::row::event_name;
 use crate::core::{
-    ledger::{Row, Seq},
+    ledger::{OpenRow, Seq},
     record::row::Origin,
     wal::position::Position,
 };
@@ -27,7 +27,7 @@ pub struct Poison {
 impl Poison {
     pub(super) fn new(
         seq: Seq,
-        row: &Row,
+        row: &OpenRow,
         topic: Option<String>,
         code: String,
         text: String,

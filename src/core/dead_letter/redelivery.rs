@@ -15,7 +15,9 @@ use std::collections::{HashMap, HashSet};
 use super::{
     Context, Dispatched,
     held_keys::{HeldKeys, Turn},
-    messages::{Body, DeadLetter, KeyTake, Polled, Request, Take, Taken, Wanted},
+    messages::{
+        DeadLetter, DeadLetterBody, DueDeadLetter, KeyTake, Polled, StoreRequest, Take, Taken,
+    },
     remap::may_choose,
     reread::Reread,
     write_queue::WriteQueue,
@@ -23,7 +25,7 @@ use super::{
 use crate::{
     core::{
         lane::{LaneId, Lanes},
-        ledger::{self, Content, Ledger, Row, Seq},
+        ledger::{self, Ledger, OpenRow, RowContent, Seq},
         record::{
             hold_key::{HoldKey, Release},
             relation::Relations,
@@ -151,7 +153,9 @@ impl Redelivery {
         if fault!(TakeTooMuch) {
             return Some(1 << 30);
         }
-        let free = self.max_bytes.checked_sub(ledger.letter_bytes());
+        let free = self
+            .max_bytes
+            .checked_sub(ledger.window().dead_letter_bytes());
         free.filter(|free| *free > 0)
     }
 
@@ -368,7 +372,7 @@ impl Redelivery {
     }
 
     /// Returns the request for those of the chosen replays whose lanes have room.
-    pub fn next_fetch(&mut self, ledger: &Ledger) -> Option<Request> {
+    pub fn next_fetch(&mut self, ledger: &Ledger) -> Option<StoreRequest> {
         if self.to_fetch.is_empty() {
             return None;
         }
@@ -379,7 +383,7 @@ impl Redelivery {
         let ids: Vec<i64> = letters.map(|(id, _)| *id).collect();
         self.needs_poll |= ids.len() < self.to_fetch.len();
         let max_bytes = share(free_bytes);
-        (!ids.is_empty()).then_some(Request::Fetch { ids, max_bytes })
+        (!ids.is_empty()).then_some(StoreRequest::Fetch { ids, max_bytes })
     }
 
     /// Returns whether nothing is left to fetch. A reply lacks the dead letters that did not fit; an
@@ -409,7 +413,7 @@ impl Redelivery {
         // Held rows and resends have not failed before, so they may share a batch.
         let alone = letter.failed || (release.is_none() && !letter.resend);
         let key = release.as_ref().map(|release| release.key.clone());
-        let entry = ledger::DeadLetter {
+        let entry = ledger::SentDeadLetter {
             id: letter.id,
             attempts: letter.attempts,
             outbox: letter.outbox.into(),
@@ -419,11 +423,11 @@ impl Redelivery {
             resend: letter.resend,
             alone,
         };
-        let before = cx.ledger.letter_bytes();
+        let before = cx.ledger.window().dead_letter_bytes();
         let seq = cx
             .ledger
-            .open_letter(origin, letter.committed_at, content, entry);
-        let bytes = cx.ledger.letter_bytes() - before;
+            .open_dead_letter(origin, letter.committed_at, content, entry);
+        let bytes = cx.ledger.window().dead_letter_bytes() - before;
         let earlier = self
             .in_flight
             .insert(letter.id, InFlight { lane, bytes, key });
@@ -456,7 +460,7 @@ fn ask_for_state(lanes: &mut Lanes, lane: LaneId) -> bool {
 /// Returns whether a row that was read may still become a dead letter of the key.
 fn has_rows_under_way(cx: &Context, dispatched: Dispatched, turn: &Turn) -> bool {
     turn.first_unwritten.is_some()
-        || cx.ledger.first_from(dispatched.cursor).is_some()
+        || cx.ledger.window().first_from(dispatched.cursor).is_some()
         || !cx.lanes[turn.key.lane].waiting().is_empty()
 }
 
@@ -487,7 +491,12 @@ fn take_below(
 }
 
 /// Queues the key of a dead letter for release. Returns whether the key is held.
-fn wake_key(lanes: &mut Lanes, held: &mut HeldKeys, reread: &Reread, wanted: &Wanted) -> bool {
+fn wake_key(
+    lanes: &mut Lanes,
+    held: &mut HeldKeys,
+    reread: &Reread,
+    wanted: &DueDeadLetter,
+) -> bool {
     if reread.postpones(&wanted.outbox) {
         return false;
     }
@@ -504,17 +513,17 @@ fn wake_key(lanes: &mut Lanes, held: &mut HeldKeys, reread: &Reread, wanted: &Wa
 }
 
 /// Returns the first row that waits in the lane and is not a dead letter.
-fn first_waiting<'a>(cx: &'a Context, lane: LaneId) -> Option<&'a Row> {
+fn first_waiting<'a>(cx: &'a Context, lane: LaneId) -> Option<&'a OpenRow> {
     let waiting = cx.lanes[lane].waiting().iter();
-    let mut rows = waiting.filter_map(|seq| cx.ledger.row(*seq));
+    let mut rows = waiting.filter_map(|seq| cx.ledger.window().row(*seq));
     rows.find(|row| row.letter.is_none())
 }
 
 /// Returns the first row that is in no lane yet and is not a dead letter.
-fn first_undispatched(ledger: &Ledger, dispatched: Dispatched) -> Option<&Row> {
-    let first = ledger.first_from(dispatched.cursor);
-    let open = std::iter::successors(first, |seq| ledger.first_from(seq.next()));
-    let mut rows = open.filter_map(|seq| ledger.row(seq));
+fn first_undispatched(ledger: &Ledger, dispatched: Dispatched) -> Option<&OpenRow> {
+    let first = ledger.window().first_from(dispatched.cursor);
+    let open = std::iter::successors(first, |seq| ledger.window().first_from(seq.next()));
+    let mut rows = open.filter_map(|seq| ledger.window().row(seq));
     rows.find(|row| row.letter.is_none())
 }
 
@@ -523,11 +532,11 @@ fn content(
     relations: &Relations,
     outbox: &str,
     topic: &str,
-    body: Body,
-) -> (Origin, Result<Content, Fault>) {
+    body: DeadLetterBody,
+) -> (Origin, Result<RowContent, Fault>) {
     let broken = |text: String| Fault::event("letter_broken", text);
     match body {
-        Body::StoredRecord(stored) if !may_choose(relations, outbox, &stored.topic) => {
+        DeadLetterBody::StoredRecord(stored) if !may_choose(relations, outbox, &stored.topic) => {
             let text = format!(
                 "the configuration sends no event of {outbox} to topic {}: {RESEND}; or configure that topic again",
                 stored.topic
@@ -537,15 +546,15 @@ fn content(
                 Err(Fault::event("topic_not_configured", text)),
             )
         }
-        Body::StoredRecord(mut stored) => {
+        DeadLetterBody::StoredRecord(mut stored) => {
             // The table also has the partition that the key led to. That may have changed since.
             let mapping = relations.mapping_of(outbox);
             let is_chosen = mapping.is_some_and(|mapping| mapping.chooses_partition());
             stored.partition = stored.partition.filter(|_| is_chosen);
-            let content = Content::StoredRecord(Box::new(stored));
+            let content = RowContent::StoredRecord(Box::new(stored));
             (Origin::DeadLetter, Ok(content))
         }
-        Body::Stranded(text) => {
+        DeadLetterBody::Stranded(text) => {
             let code = if may_choose(relations, outbox, topic) {
                 "column_missing"
             } else {
@@ -553,19 +562,19 @@ fn content(
             };
             (Origin::DeadLetter, Err(Fault::event(code, text)))
         }
-        Body::Row { row, origin } => {
+        DeadLetterBody::Row { row, origin } => {
             let shape = relations.shape_of_stored(outbox, &row);
             let tuple = row.tuple.into();
-            let content = shape.map(|shape| Content::Tuple { shape, tuple });
+            let content = shape.map(|shape| RowContent::Tuple { shape, tuple });
             let unknown = || format!("{outbox} is not an outbox table of this publisher");
             (origin, content.ok_or_else(unknown).map_err(broken))
         }
-        Body::Broken(text) => (Origin::DeadLetter, Err(broken(text))),
+        DeadLetterBody::Broken(text) => (Origin::DeadLetter, Err(broken(text))),
     }
 }
 
-fn empty_content() -> Content {
-    Content::StoredRecord(Box::new(StoredRecord {
+fn empty_content() -> RowContent {
+    RowContent::StoredRecord(Box::new(StoredRecord {
         topic: String::new(),
         key: None,
         headers: Vec::new(),

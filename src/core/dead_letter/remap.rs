@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 
-use super::messages::{Body, DeadLetter};
+use super::messages::{DeadLetter, DeadLetterBody};
 use crate::core::{
     record::{
         GIANT, REWORKED,
@@ -67,7 +67,7 @@ impl Address {
 
     /// Moves the dead letter here, and returns whether the address is valid.
     fn assign(self, letter: &mut DeadLetter) -> bool {
-        if let Body::StoredRecord(record) = &mut letter.body {
+        if let DeadLetterBody::StoredRecord(record) = &mut letter.body {
             record.topic.clone_from(&self.topic);
             record.key.clone_from(&self.key);
         }
@@ -112,14 +112,14 @@ fn follow(
         })
     };
     let record = match &letter.body {
-        Body::StoredRecord(record) => record,
-        Body::Row { row, .. } => {
+        DeadLetterBody::StoredRecord(record) => record,
+        DeadLetterBody::Row { row, .. } => {
             let shape = shape_of(row);
             source.list_unmapped(&shape, row);
             let has_address = Address::of(&shape, row).is_some_and(|it| it.assign(letter));
             return require_columns(&shape).and(keep_body(has_address));
         }
-        Body::Stranded(text) | Body::Broken(text) => return Err(text.clone()),
+        DeadLetterBody::Stranded(text) | DeadLetterBody::Broken(text) => return Err(text.clone()),
     };
     if !source.has_values() && source.made_by().is_none() {
         if is_misrouted(mapping, &record.topic, &record.headers) {
@@ -158,14 +158,14 @@ fn follow(
     let is_small = !is_long && row.tuple.len() <= GIANT;
     if is_small && let Some(record) = record_of(letter, &shape, &row.tuple, reread) {
         source.keep_values(&shape, &row.names, &row.tuple, &[], &record);
-        letter.body = Body::StoredRecord(record);
+        letter.body = DeadLetterBody::StoredRecord(record);
     } else {
-        if is_long && let Body::StoredRecord(record) = &mut letter.body {
+        if is_long && let DeadLetterBody::StoredRecord(record) = &mut letter.body {
             row = source.row_of_record(record.payload.take(), reread.is_some())?;
         }
         source.drop_values();
         let origin = origin(letter, reread);
-        letter.body = Body::Row { row, origin };
+        letter.body = DeadLetterBody::Row { row, origin };
     }
     Ok(Remapped {
         is_rewritten: true,
@@ -212,7 +212,7 @@ pub fn remap_by_table(
     let Some(address) = Address::of(&shape, row).filter(|it| it.is_valid) else {
         return Remapped::default();
     };
-    if let Body::StoredRecord(stored) = &letter.body
+    if let DeadLetterBody::StoredRecord(stored) = &letter.body
         && !source.is_whole()
         && let Some(record) = record_of(letter, &shape, &row.tuple, reread_of(&stored.headers))
         && record.payload == stored.payload
@@ -221,14 +221,14 @@ pub fn remap_by_table(
         let earlier = std::mem::replace(source, SourceRow::of(&shape));
         source.keep_values(&shape, &row.names, &row.tuple, &[], &record);
         source.drop_new_unmapped(&earlier);
-        letter.body = Body::StoredRecord(record);
+        letter.body = DeadLetterBody::StoredRecord(record);
         return Remapped {
             is_rewritten: true,
             follows: address.assign(letter),
         };
     }
     // Without a row it could not return to its former address. Without a key it would hold nothing.
-    let has_row = source.has_values() || matches!(letter.body, Body::Row { .. });
+    let has_row = source.has_values() || matches!(letter.body, DeadLetterBody::Row { .. });
     if has_row && address.key.is_some() {
         address.assign(letter);
     }
@@ -264,7 +264,7 @@ fn record_of(
     let record = mapper.record(&row, origin, position, letter.committed_at);
     let mut record = StoredRecord::of(&record.ok()?);
     // A backfill gives a dead letter another position, but not its record.
-    if let Body::StoredRecord(earlier) = &letter.body {
+    if let DeadLetterBody::StoredRecord(earlier) = &letter.body {
         record = record.with_position_of(earlier);
     }
     Some(record)

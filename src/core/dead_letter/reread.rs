@@ -25,13 +25,13 @@ use std::collections::HashSet;
 
 use self::rank::Ranks;
 pub use self::{
-    identity::{Known, Left, WithDeadLetter},
+    identity::{EventsWithDeadLetter, KnownEvent, StandIn},
     rank::{Cause, RANK, Rank},
 };
 use super::row;
 use crate::{
     core::{
-        ledger::{Ledger, Row},
+        ledger::{Ledger, OpenRow},
         record::{relation::Shape, row::OutboxRow, stored::LogPosition},
         wal::{
             pgoutput::Tuple,
@@ -62,11 +62,11 @@ pub enum StreamRow {
 
 /// The rows that have a dead letter at the start of a stream.
 #[derive(Debug, Default)]
-pub(super) struct Stored {
+pub(super) struct StoredRows {
     /// Positions of open and ignored dead letters in this generation.
     pub positions: HashSet<Position>,
     /// Their events, in all generations. In phase `Stream` only those that were ignored in another slot.
-    pub events: WithDeadLetter,
+    pub events: EventsWithDeadLetter,
     /// The WAL position at which all of them were durable.
     pub durable: Lsn,
 }
@@ -88,13 +88,13 @@ enum RereadPhase {
 pub(super) struct Reread {
     generation: i32,
     phase: RereadPhase,
-    stored: Stored,
+    stored: StoredRows,
 }
 
 impl Reread {
     pub fn new(
         generation: i32,
-        stored: Stored,
+        stored: StoredRows,
         table: Option<TableReread>,
         repeats_to: Option<Lsn>,
     ) -> Self {
@@ -113,7 +113,7 @@ impl Reread {
         }
     }
 
-    pub fn position_of(&self, row: &Row) -> LogPosition {
+    pub fn position_of(&self, row: &OpenRow) -> LogPosition {
         LogPosition {
             generation: self.generation,
             position: row.position,
@@ -121,7 +121,7 @@ impl Reread {
     }
 
     /// Returns the row as the first open dead letter of its key.
-    pub fn cause_at(&self, row: &Row) -> Cause {
+    pub fn cause_at(&self, row: &OpenRow) -> Cause {
         Cause {
             place: self.position_of(row),
             rank: self.is_repeating().then(|| rank_of(row)).flatten(),
@@ -130,7 +130,7 @@ impl Reread {
 
     /// Returns whether the row comes after this dead letter of its key. Only a repeated row can
     /// precede a dead letter of an earlier generation.
-    pub fn follows(&self, row: &Row, cause: &Cause) -> bool {
+    pub fn follows(&self, row: &OpenRow, cause: &Cause) -> bool {
         let may_precede = cause.place.generation != self.generation && self.is_repeating();
         let rank = may_precede.then(|| rank_of(row)).flatten();
         cause.precedes(self.position_of(row), rank.as_ref())
@@ -149,15 +149,17 @@ impl Reread {
             !positions.is_empty() && positions.contains(&position) && !fault!(ForgetLetters);
         if !is_stored {
             match self.dead_letter_of(shape, tuple) {
-                None if ledger.was_settled() => return StreamRow::Skip,
+                None if ledger.is_already_delivered() => return StreamRow::Skip,
                 None => return StreamRow::Open,
-                Some(Left::Open(id)) if !fault!(KeepPlaces) => {
+                Some(StandIn::Open(id)) if !fault!(KeepPlaces) => {
                     return StreamRow::Move(id);
                 }
                 Some(_) => {}
             }
         }
-        ledger.pass_letter(self.stored.durable);
+        ledger
+            .progress_mut()
+            .add_earlier_barrier(self.stored.durable);
         StreamRow::Skip
     }
 
@@ -173,14 +175,14 @@ impl Reread {
         let row = OutboxRow::new(shape, tuple).ok();
         let order_by = row.and_then(|row| row.order_by());
         let order_by = order_by.map(String::from_utf8_lossy);
-        let position = ranks.next(order_by.as_deref(), letter.and_then(Left::open));
+        let position = ranks.next(order_by.as_deref(), letter.and_then(StandIn::open));
         debug_assert!(*last_row < Some(position), "{position} after {last_row:?}");
         *last_row = Some(position);
         letter.is_none().then_some(position)
     }
 
     #[inline]
-    fn dead_letter_of(&self, shape: &Shape, tuple: Tuple<'_>) -> Option<Left> {
+    fn dead_letter_of(&self, shape: &Shape, tuple: Tuple<'_>) -> Option<StandIn> {
         if self.stored.events.is_empty() || fault!(SendLeft) {
             return None;
         }
@@ -217,7 +219,7 @@ impl Reread {
             })?,
             RereadPhase::Repeat(_) => return None,
             RereadPhase::Stream => Position {
-                commit: ledger.boundary().unwrap_or(Lsn::ZERO),
+                commit: ledger.progress().boundary().unwrap_or(Lsn::ZERO),
                 ordinal: 0,
             },
         };
@@ -241,23 +243,23 @@ impl Reread {
     /// rule, so none is read before the repeat has ended.
     #[inline]
     pub fn is_finishing_repeat(&self, ledger: &Ledger) -> bool {
-        matches!(self.phase, RereadPhase::Repeat(to) if ledger.boundary() >= Some(to))
+        matches!(self.phase, RereadPhase::Repeat(to) if ledger.progress().boundary() >= Some(to))
     }
 
     /// Ends the repeat once its rows are settled and a check has verified the publication. If that
     /// had left out a row, its dead letter would not have moved, and would overtake those that have.
     pub fn end_repeat(&mut self, ledger: &Ledger) {
         if let RereadPhase::Repeat(to) = self.phase
-            && ledger.rows() == 0
-            && ledger.verified_lsn() >= Some(to)
+            && ledger.window().rows() == 0
+            && ledger.progress().verified_lsn() >= Some(to)
         {
             self.phase = RereadPhase::Stream;
-            self.stored.events = WithDeadLetter::default();
+            self.stored.events = EventsWithDeadLetter::default();
         }
     }
 }
 
-fn rank_of(row: &Row) -> Option<Rank> {
+fn rank_of(row: &OpenRow) -> Option<Rank> {
     Some(Rank {
         outbox: row::outbox(row).into(),
         value: row::order_by(row)?.into(),

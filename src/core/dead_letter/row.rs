@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::messages::NewDeadLetter;
 use crate::core::{
     clock::Now,
-    ledger::{Content, Row},
+    ledger::{OpenRow, RowContent},
     record::{
         giant::Converted,
         mapper::{self, Mapper, Record},
@@ -21,13 +21,13 @@ use crate::core::{
 
 /// Maps a row to its record, in the mapper's buffers. A giant payload must be converted first.
 #[inline]
-pub fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmappable> {
+pub fn map<'a>(mapper: &'a mut Mapper, row: &'a OpenRow) -> Result<Record<'a>, Unmappable> {
     match &row.content {
-        Content::StoredRecord(stored) => {
+        RowContent::StoredRecord(stored) => {
             let resend = row.letter.as_ref().is_some_and(|letter| letter.resend);
             Ok(mapper.stored(stored, resend))
         }
-        Content::Tuple { shape, tuple } => {
+        RowContent::Tuple { shape, tuple } => {
             let mapped = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
             let (origin, position, committed_at) = (row.origin, row.position, row.committed_at);
             if row.giant.is_none() {
@@ -41,8 +41,8 @@ pub fn map<'a>(mapper: &'a mut Mapper, row: &'a Row) -> Result<Record<'a>, Unmap
 
 /// Returns topic, key and chosen partition, as far as the row has them. Does not touch the payload,
 /// which may be giant.
-pub fn address(mapper: &mut Mapper, row: &Row) -> (String, Option<Vec<u8>>, Option<i32>) {
-    if let Content::StoredRecord(stored) = &row.content {
+pub fn address(mapper: &mut Mapper, row: &OpenRow) -> (String, Option<Vec<u8>>, Option<i32>) {
+    if let RowContent::StoredRecord(stored) = &row.content {
         return (stored.topic.clone(), stored.key.clone(), stored.partition);
     }
     let Some(row) = columns(row) else {
@@ -56,12 +56,12 @@ pub fn address(mapper: &mut Mapper, row: &Row) -> (String, Option<Vec<u8>>, Opti
 /// Records the row's span from its commit until now, if it is sampled. Its headers are made once
 /// more, so that no row has to keep its trace context.
 #[cold]
-pub fn end_span(mapper: &mut Mapper, row: &Row, now: Now, error_code: Option<&str>) {
+pub fn end_span(mapper: &mut Mapper, row: &OpenRow, now: Now, error_code: Option<&str>) {
     if !mapper.records_spans() {
         return;
     }
     let (topic, headers) = match (&row.content, columns(row)) {
-        (Content::StoredRecord(stored), _) => {
+        (RowContent::StoredRecord(stored), _) => {
             (stored.topic.clone(), &*mapper.stored(stored, false).headers)
         }
         (_, Some(columns)) => (
@@ -86,25 +86,25 @@ pub fn end_span(mapper: &mut Mapper, row: &Row, now: Now, error_code: Option<&st
     });
 }
 
-pub fn encodes_key(row: &Row) -> bool {
-    matches!(&row.content, Content::Tuple { shape, .. } if shape.mapping.encodes_key())
+pub fn encodes_key(row: &OpenRow) -> bool {
+    matches!(&row.content, RowContent::Tuple { shape, .. } if shape.mapping.encodes_key())
 }
 
 /// Maps a row that has a schema, and returns whether that fails because of the schema.
-pub fn lacks_schema(mapper: &mut Mapper, row: &Row) -> bool {
-    matches!(&row.content, Content::Tuple { shape, .. } if shape.mapping.schemas.is_some())
+pub fn lacks_schema(mapper: &mut Mapper, row: &OpenRow) -> bool {
+    matches!(&row.content, RowContent::Tuple { shape, .. } if shape.mapping.schemas.is_some())
         && map(mapper, row).is_err_and(|why| is_of_schema(why.code))
 }
 
 /// Returns the row's key as it is before a schema encodes it.
 #[cold]
-pub(super) fn plain_key(row: &Row) -> Option<Vec<u8>> {
+pub(super) fn plain_key(row: &OpenRow) -> Option<Vec<u8>> {
     let mut mapper = Mapper::default();
     Some(mapper.key(&columns(row)?).ok()??.to_vec())
 }
 
 /// Returns the event's id, also for a row that cannot be mapped.
-pub fn event_id(row: &Row) -> Option<String> {
+pub fn event_id(row: &OpenRow) -> Option<String> {
     if let Some(letter) = &row.letter {
         return letter.event_id.clone();
     }
@@ -112,40 +112,40 @@ pub fn event_id(row: &Row) -> Option<String> {
 }
 
 /// Returns the event's id for a message.
-pub(super) fn event_name(row: &Row) -> String {
+pub(super) fn event_name(row: &OpenRow) -> String {
     event_id(row).unwrap_or_else(|| "without an id".into())
 }
 
 /// Returns the row's table, with its schema.
-pub(super) fn outbox(row: &Row) -> String {
+pub(super) fn outbox(row: &OpenRow) -> String {
     match (&row.letter, &row.content) {
         (Some(letter), _) => letter.outbox.to_string(),
-        (None, Content::Tuple { shape, .. }) => shape.mapping.table.to_string(),
-        (None, Content::StoredRecord(_)) => String::new(),
+        (None, RowContent::Tuple { shape, .. }) => shape.mapping.table.to_string(),
+        (None, RowContent::StoredRecord(_)) => String::new(),
     }
 }
 
 /// Returns the row's value in the column `order_by`.
-pub(super) fn order_by(row: &Row) -> Option<String> {
+pub(super) fn order_by(row: &OpenRow) -> Option<String> {
     Some(String::from_utf8_lossy(columns(row)?.order_by()?).into_owned())
 }
 
-pub fn on_poison(row: &Row) -> OnPoison {
+pub fn on_poison(row: &OpenRow) -> OnPoison {
     match &row.content {
-        Content::Tuple { shape, .. } => shape.mapping.on_poison,
-        Content::StoredRecord(_) => OnPoison::Skip,
+        RowContent::Tuple { shape, .. } => shape.mapping.on_poison,
+        RowContent::StoredRecord(_) => OnPoison::Skip,
     }
 }
 
 /// Returns whether the row lacks a column that gives its key or topic.
-pub(super) fn hides_address(row: &Row) -> bool {
-    matches!(&row.content, Content::Tuple { shape, .. } if shape.hides_place)
+pub(super) fn hides_address(row: &OpenRow) -> bool {
+    matches!(&row.content, RowContent::Tuple { shape, .. } if shape.hides_place)
 }
 
-fn columns(row: &Row) -> Option<OutboxRow<'_>> {
+fn columns(row: &OpenRow) -> Option<OutboxRow<'_>> {
     match &row.content {
-        Content::Tuple { shape, tuple } => OutboxRow::new(shape, Tuple::from_bytes(tuple)).ok(),
-        Content::StoredRecord(_) => None,
+        RowContent::Tuple { shape, tuple } => OutboxRow::new(shape, Tuple::from_bytes(tuple)).ok(),
+        RowContent::StoredRecord(_) => None,
     }
 }
 
@@ -161,12 +161,12 @@ pub(super) struct StoredRow {
 }
 
 impl StoredRow {
-    pub fn of(mapper: &mut Mapper, row: &Row) -> Self {
+    pub fn of(mapper: &mut Mapper, row: &OpenRow) -> Self {
         let record = match &row.content {
             // Mapping would add the header that marks a replay.
-            Content::StoredRecord(stored) => Ok(StoredRecord::clone(stored)),
-            Content::Tuple { shape, .. } if shape.mapping.schemas.is_some() => Err(None),
-            Content::Tuple { .. } => owned_record(mapper, row).map_err(Some),
+            RowContent::StoredRecord(stored) => Ok(StoredRecord::clone(stored)),
+            RowContent::Tuple { shape, .. } if shape.mapping.schemas.is_some() => Err(None),
+            RowContent::Tuple { .. } => owned_record(mapper, row).map_err(Some),
         };
         mapper.shrink();
         match record {
@@ -191,9 +191,9 @@ impl StoredRow {
     }
 
     /// Returns a dead letter that waits behind no other and has no retry yet.
-    pub fn into_new_letter(self, row: &Row, place: LogPosition) -> Box<NewDeadLetter> {
+    pub fn into_new_letter(self, row: &OpenRow, place: LogPosition) -> Box<NewDeadLetter> {
         let (mut source, mut mapped_by) = (None, None);
-        if let Content::Tuple { shape, tuple } = &row.content {
+        if let RowContent::Tuple { shape, tuple } = &row.content {
             let source = source.insert(SourceRow::of(shape));
             if let Some(record) = &self.record {
                 let cut = row.giant.as_ref().map_or(&[][..], |giant| &giant.cut);
@@ -226,7 +226,7 @@ impl StoredRow {
 }
 
 /// Copies the row's record out of the mapper. A giant payload is shared instead.
-fn owned_record(mapper: &mut Mapper, row: &Row) -> Result<StoredRecord, Unmappable> {
+fn owned_record(mapper: &mut Mapper, row: &OpenRow) -> Result<StoredRecord, Unmappable> {
     let mut record = map(mapper, row)?;
     let Some(value) = row.giant_value() else {
         return Ok(StoredRecord::of(&record));
@@ -238,8 +238,8 @@ fn owned_record(mapper: &mut Mapper, row: &Row) -> Result<StoredRecord, Unmappab
     })
 }
 
-fn raw(row: &Row) -> Option<Raw> {
-    let Content::Tuple { shape, tuple } = &row.content else {
+fn raw(row: &OpenRow) -> Option<Raw> {
+    let RowContent::Tuple { shape, tuple } = &row.content else {
         return None;
     };
     let whole = match row.converted() {

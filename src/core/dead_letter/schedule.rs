@@ -8,7 +8,7 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::messages::{Owner, Polled, Request};
+use super::messages::{Polled, SlotOwner, StoreRequest};
 use crate::{
     base::backoff::Backoff,
     core::{clock::Now, random::Random},
@@ -62,7 +62,7 @@ struct Action {
 
 pub struct Schedule {
     /// Nothing is requested without an owner.
-    owner: Option<Owner>,
+    owner: Option<SlotOwner>,
     in_progress: Option<RequestKind>,
     backoff: Backoff,
     paused_until: Instant,
@@ -114,7 +114,7 @@ impl Schedule {
     }
 
     /// Forgets the request in progress, whose reply the driver drops, and schedules a poll.
-    pub fn restart(&mut self, owner: Option<Owner>) {
+    pub fn restart(&mut self, owner: Option<SlotOwner>) {
         self.owner = owner;
         (self.in_progress, self.reading_paused_since) = (None, None);
         self.write_error = None;
@@ -134,13 +134,13 @@ impl Schedule {
     }
 
     /// Marks the request as in progress, and returns it with its owner.
-    pub fn begin(&mut self, request: Request) -> Option<(Owner, Request)> {
+    pub fn begin(&mut self, request: StoreRequest) -> Option<(SlotOwner, StoreRequest)> {
         assert_eq!(self.in_progress, None, "a second request");
         let owner = self.owner.clone()?;
         self.in_progress = Some(match request {
-            Request::Write(_) => RequestKind::Write,
-            Request::Take(_) => RequestKind::Take,
-            Request::Fetch { .. } => RequestKind::Fetch,
+            StoreRequest::Write(_) => RequestKind::Write,
+            StoreRequest::Take(_) => RequestKind::Take,
+            StoreRequest::Fetch { .. } => RequestKind::Fetch,
             _ => RequestKind::Other,
         });
         Some((owner, request))
@@ -273,17 +273,17 @@ impl Schedule {
         now: Now,
         opened: Option<Box<str>>,
         keep: Duration,
-    ) -> Option<Request> {
+    ) -> Option<StoreRequest> {
         self.opened.extend(opened.map(|topic| (topic, 0)));
         if let Some((topic, after)) = self.opened.first() {
-            return Some(Request::Opened(topic.to_string(), *after));
+            return Some(StoreRequest::Opened(topic.to_string(), *after));
         }
         let is_recent = |at: Instant| now.since(at) < RETIRE_INTERVAL;
         if self.retire_after == 0 && self.retired_at.is_some_and(is_recent) {
             return None;
         }
         self.retired_at = Some(now.instant);
-        Some(Request::Retire(keep, self.retire_after))
+        Some(StoreRequest::Retire(keep, self.retire_after))
     }
 
     /// `next`: the id to continue after. The topic then goes behind the others.

@@ -19,8 +19,8 @@
 //! A letter begins as [`rule::first_status`](super::rule::first_status) says. That of a resend begins as `replaying`, or as `held`
 //! behind another resend of its key, and that of a skipped transaction as `ignored`.
 //!
-//! Statements take their conditions and targets from here through `postgres::letter_status`. Functions and indexes in `sql/` are
-//! static text: `tests/it/dead_letters/states.rs` compares them with this table.
+//! `dead_letters/statement_tests.rs` compares the statements in `sql/queries/` with this table, and `tests/it/dead_letters/states.rs` the functions
+//! and indexes. The consumer's statements take their conditions from here, through `postgres::slot::letter_status`.
 
 use serde::Deserialize;
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use tracing::{debug, warn};
 
-use super::messages::{NewDeadLetter, Noted, Polled, Write};
+use super::messages::{NewDeadLetter, Polled, Write, WrittenDeadLetter};
 use super::privacy::public;
 use crate::{
     core::{
@@ -25,7 +25,7 @@ const BATCH: usize = 500;
 const POLLS_BEFORE_STOP: u8 = 2;
 
 /// The row that a write settles.
-pub struct Pending {
+pub struct PendingWrite {
     pub seq: Seq,
     /// The key of a new dead letter.
     pub key: Option<HoldKey>,
@@ -38,10 +38,10 @@ pub struct WriteQueue {
     /// Held rows in the table and in the queue, without `overflow`.
     held_rows: u64,
     /// Held rows beyond `max_held_rows`.
-    overflow: VecDeque<(Pending, Write)>,
-    queued: Vec<(Pending, Write)>,
+    overflow: VecDeque<(PendingWrite, Write)>,
+    queued: Vec<(PendingWrite, Write)>,
     /// The rows of the batch that was requested last.
-    in_progress: Vec<Pending>,
+    in_progress: Vec<PendingWrite>,
     /// The writes of that batch, if the request failed.
     retry: Option<Vec<Write>>,
     /// Whether the last request was a batch of writes.
@@ -85,14 +85,14 @@ impl WriteQueue {
     /// Queues a change to an existing dead letter.
     pub fn push(&mut self, ledger: &mut Ledger, seq: Seq, write: Write) {
         mark_storing(ledger, seq);
-        self.queued.push((Pending { seq, key: None }, write));
+        self.queued.push((PendingWrite { seq, key: None }, write));
     }
 
     /// Queues a new dead letter. A held row waits for room first, unless `is_unlimited`.
     pub fn push_new(
         &mut self,
         ledger: &mut Ledger,
-        pending: Pending,
+        pending: PendingWrite,
         letter: Box<NewDeadLetter>,
         is_unlimited: bool,
     ) {
@@ -162,7 +162,7 @@ impl WriteQueue {
     }
 
     /// Returns the rows of the batch that is durable now, in the order of its writes.
-    pub fn finish_batch(&mut self) -> Vec<Pending> {
+    pub fn finish_batch(&mut self) -> Vec<PendingWrite> {
         std::mem::take(&mut self.in_progress)
     }
 
@@ -229,14 +229,14 @@ impl WriteQueue {
 
 /// A row has one write: the first one settles it, so a second would be stored unnoticed.
 fn mark_storing(ledger: &mut Ledger, seq: Seq) {
-    let state = ledger.row(seq).map(|row| row.state);
+    let state = ledger.window().row(seq).map(|row| row.state);
     debug_assert_ne!(state, Some(RowState::Storing), "a second write for {seq:?}");
-    ledger.set_state(seq, RowState::Storing);
+    ledger.window_mut().set_state(seq, RowState::Storing);
 }
 
 /// Logs a durable write. Failures of a closed lane are only logged for debugging, because all its
 /// events fail and the lane has its own warning.
-pub fn log_written(write: &Write, noted: Option<&Noted>) {
+pub fn log_written(write: &Write, noted: Option<&WrittenDeadLetter>) {
     match write {
         Write::NewDeadLetter(letter) => {
             if let (Some(fault), Some(noted)) = (&letter.fault, noted) {

@@ -23,8 +23,9 @@ use crate::{
         dead_letter::{
             DeadLetters, StreamRow,
             messages::{
-                self, Body, DeadLetterCounts, Fate, HeldKey, Loaded, OwnDeadLetters, Owner, Polled,
-                Reply, Request, Take, Taken, Wanted, Write, Written,
+                self, DeadLetterBody, DeadLetterCounts, DueDeadLetter, HeldKey, LoadedDeadLetters,
+                OwnDeadLetters, Polled, SlotOwner, StoreReply, StoreRequest, Take, Taken, Write,
+                WriteResult, Written,
             },
             rule::{self, Candidate},
             state::{Change, Status},
@@ -36,8 +37,9 @@ use crate::{
             stored::{LogPosition, StoredRecord},
         },
         sink::kafka::{
-            Answer, ClientReport, Command, Event, KafkaSink, Outcome, Settled, Source, TopicState,
-            error_code::Code, topic_settings::TopicSettings,
+            ClientReport, DeliveryOutcome, DeliveryReport, KafkaCommand, KafkaEvent, KafkaSink,
+            ProducerRole, TopicMetadata, TopicState, error_code::Code,
+            topic_settings::TopicSettings,
         },
         tests::{self as fixture, Brokers, Rows},
         wal::{
@@ -165,7 +167,7 @@ struct Run {
     shapes: [Arc<Shape>; TABLES.len()],
     relations: Relations,
     /// The request that the database has not answered yet.
-    request: Option<Request>,
+    request: Option<StoreRequest>,
     wants_producer: bool,
     wants_smaller_batches: bool,
     next: usize,
@@ -223,7 +225,7 @@ impl Run {
         ledger.restart(at, Lsn::new(u64::MAX));
         self.dispatcher.restart(lanes, &mut self.sink);
         (self.next, self.request) = (from, None);
-        let owner = Owner {
+        let owner = SlotOwner {
             slot: "s".into(),
             epoch: 1,
             timeline: 1,
@@ -235,9 +237,9 @@ impl Run {
             .restart(&mut self.rows.lanes, &self.relations, stored, None);
     }
 
-    fn load(&self, confirmed: Lsn) -> Loaded {
+    fn load(&self, confirmed: Lsn) -> LoadedDeadLetters {
         let world = self.world.borrow();
-        let mut loaded = Loaded::default();
+        let mut loaded = LoadedDeadLetters::default();
         for (key, name) in KEYS.iter().enumerate() {
             let mut open: BTreeMap<String, Vec<usize>> = BTreeMap::new();
             for (row, letter) in &world.letters {
@@ -267,13 +269,13 @@ impl Run {
     /// The next row of the stream, or a keepalive at its end.
     fn read(&mut self) -> bool {
         let ledger = &mut self.rows.ledger;
-        if self.dead_letters.pauses_reading(ledger) || !ledger.has_room(100) {
+        if self.dead_letters.pauses_reading(ledger) || !ledger.window().has_room(100) {
             return false;
         }
         let world = self.world.borrow();
         let Some((key, _)) = world.rows.get(self.next) else {
             let end = world.wal_end();
-            let news = ledger.boundary() < Some(end);
+            let news = ledger.progress().boundary() < Some(end);
             ledger.keepalive(end);
             return news;
         };
@@ -294,7 +296,7 @@ impl Run {
         true
     }
 
-    fn handle(&mut self, event: Event<Fake>) {
+    fn handle(&mut self, event: KafkaEvent<Fake>) {
         let (cx, sink) = (&mut self.rows.context(), &mut self.sink);
         self.dispatcher
             .handle(cx, &mut self.dead_letters, sink, event, |_, _| {});
@@ -309,37 +311,39 @@ impl Run {
         let news = !commands.is_empty();
         for command in commands {
             match command {
-                Command::MakeProducer { batch_size, .. } => {
+                KafkaCommand::MakeProducer { batch_size, .. } => {
                     self.wants_producer = true;
                     self.wants_smaller_batches |= batch_size.is_some();
                 }
-                Command::EndProducer(..) => {}
-                Command::AskTopics(questions) => {
+                KafkaCommand::EndProducer(..) => {}
+                KafkaCommand::AskTopics(questions) => {
                     let answer = if self.world.borrow().is_missing {
-                        Answer::new(TopicState::Missing, 0)
+                        TopicMetadata::new(TopicState::Missing, 0)
                     } else {
-                        Answer::new(TopicState::Open, 1)
+                        TopicMetadata::new(TopicState::Open, 1)
                     };
                     let answers = questions.iter().map(|q| (q.lane, Some(answer.clone())));
-                    self.handle(Event::Topics(answers.collect()));
+                    self.handle(KafkaEvent::Topics(answers.collect()));
                 }
-                Command::Transaction(step) => unreachable!("{step:?}"),
-                Command::AskLimits(topics) => {
+                KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+                KafkaCommand::AskLimits(topics) => {
                     let unknown = |(lane, _)| (lane, TopicSettings::unknown());
-                    self.handle(Event::Limits(topics.into_iter().map(unknown).collect()));
+                    self.handle(KafkaEvent::Limits(
+                        topics.into_iter().map(unknown).collect(),
+                    ));
                 }
             }
         }
         news
     }
 
-    fn settle(&mut self, source: Source, seq: Seq, outcome: Outcome) {
-        if outcome == Outcome::Delivered {
+    fn settle(&mut self, source: ProducerRole, seq: Seq, outcome: DeliveryOutcome) {
+        if outcome == DeliveryOutcome::Delivered {
             let mut world = self.world.borrow_mut();
             let row = world.sent[&seq];
             world.arrived.push(row);
         }
-        let settled = Settled {
+        let settled = DeliveryReport {
             source,
             seq,
             partition: 0,
@@ -347,7 +351,7 @@ impl Run {
             outcome,
             waited: Duration::ZERO,
         };
-        self.handle(Event::Delivery(settled));
+        self.handle(KafkaEvent::Delivery(settled));
     }
 
     /// The main producer's next batch, of up to `size` records.
@@ -365,15 +369,15 @@ impl Run {
             batch.iter().any(|seq| world.is_refused(world.sent[seq]))
         };
         let outcome = if *self.main.dead.borrow() {
-            Outcome::Failed(Code::PurgeQueue)
+            DeliveryOutcome::Failed(Code::PurgeQueue)
         } else if refused {
             *self.main.dead.borrow_mut() = true;
-            Outcome::Failed(Code::MessageSizeTooLarge)
+            DeliveryOutcome::Failed(Code::MessageSizeTooLarge)
         } else {
-            Outcome::Delivered
+            DeliveryOutcome::Delivered
         };
         for seq in batch {
-            self.settle(Source::Main, seq, outcome);
+            self.settle(ProducerRole::Main, seq, outcome);
         }
         true
     }
@@ -388,13 +392,13 @@ impl Run {
             (world.is_refused(world.sent[&seq]), purged)
         };
         let outcome = if purged {
-            Outcome::Failed(Code::PurgeQueue)
+            DeliveryOutcome::Failed(Code::PurgeQueue)
         } else if refused {
-            Outcome::Failed(Code::MessageSizeTooLarge)
+            DeliveryOutcome::Failed(Code::MessageSizeTooLarge)
         } else {
-            Outcome::Delivered
+            DeliveryOutcome::Delivered
         };
-        self.settle(Source::Probe, seq, outcome);
+        self.settle(ProducerRole::Probe, seq, outcome);
         true
     }
 
@@ -403,19 +407,20 @@ impl Run {
         if is_wanted {
             self.main = Fake::new(&self.world);
             let made = Box::new(Ok(self.main.clone()));
-            self.handle(Event::Producer(Source::Main, made));
+            self.handle(KafkaEvent::Producer(ProducerRole::Main, made));
         }
         is_wanted
     }
 
     fn fail_main(&mut self) {
         *self.main.dead.borrow_mut() = true;
-        self.handle(Event::Client(ClientReport::Error(Source::Main)));
+        self.handle(KafkaEvent::Client(ClientReport::Error(ProducerRole::Main)));
     }
 
     fn confirm(&mut self) {
         let ledger = &mut self.rows.ledger;
-        ledger.verify_to(ledger.boundary());
+        let boundary = ledger.progress().boundary();
+        ledger.progress_mut().verify_to(boundary);
         if let Some(confirmed) = ledger.confirmed() {
             let mut world = self.world.borrow_mut();
             let passed = (0..world.rows.len()).rfind(|row| commit_of(*row) < confirmed.lsn());
@@ -431,7 +436,10 @@ impl Run {
         self.rows.now.instant += ROUND;
         let dispatched = self.dispatcher.dispatched(&self.sink);
         let cx = &mut self.rows.context();
-        let next = self.dead_letters.next_request(cx, dispatched, false);
+        let next = self
+            .dead_letters
+            .exchange()
+            .next_request(cx, dispatched, false);
         self.request = next.map(|(_, request)| request);
         self.request.is_some()
     }
@@ -445,33 +453,34 @@ impl Run {
         let dispatched = self.dispatcher.dispatched(&self.sink);
         let cx = &mut self.rows.context();
         self.dead_letters
+            .exchange()
             .on_reply(cx, &self.relations, dispatched, reply);
         true
     }
 
-    fn carry_out(&self, request: Request) -> Reply {
+    fn carry_out(&self, request: StoreRequest) -> StoreReply {
         match request {
-            Request::Write(writes) => {
+            StoreRequest::Write(writes) => {
                 self.write(&writes);
                 let mut world = self.world.borrow_mut();
                 world.written += 1;
-                Reply::Written(Written {
+                StoreReply::Written(Written {
                     durable: world.wal_end(),
-                    fates: writes.iter().map(|_| Fate::Written(None)).collect(),
+                    fates: writes.iter().map(|_| WriteResult::Written(None)).collect(),
                     writes,
                 })
             }
-            Request::Take(take) => Reply::Taken(self.take(&take)),
-            Request::Fetch { ids, .. } => {
-                Reply::Fetched(ids.iter().map(|id| self.letter(*id as usize)).collect())
+            StoreRequest::Take(take) => StoreReply::Taken(self.take(&take)),
+            StoreRequest::Fetch { ids, .. } => {
+                StoreReply::Fetched(ids.iter().map(|id| self.letter(*id as usize)).collect())
             }
-            Request::Poll(_) => Reply::Polled(self.polled()),
-            Request::Opened(..) => Reply::Opened(None),
-            Request::Retire(..) => Reply::Retired {
+            StoreRequest::Poll(_) => StoreReply::Polled(self.polled()),
+            StoreRequest::Opened(..) => StoreReply::Opened(None),
+            StoreRequest::Retire(..) => StoreReply::Retired {
                 gone: 0,
                 next: None,
             },
-            Request::Load { .. } => unreachable!("`begin` loads the table"),
+            StoreRequest::Load { .. } => unreachable!("`begin` loads the table"),
         }
     }
 
@@ -567,12 +576,12 @@ impl Run {
             attempts: letter.attempts,
             failed: letter.failed,
             resend: false,
-            body: Body::StoredRecord(letter.stored.clone()),
+            body: DeadLetterBody::StoredRecord(letter.stored.clone()),
         }
     }
 
     fn polled(&self) -> Polled {
-        let wanted = |row: usize, key: &str| Wanted {
+        let wanted = |row: usize, key: &str| DueDeadLetter {
             id: row as i64,
             outbox: outbox_of(row),
             topic: TOPIC.into(),
@@ -673,14 +682,18 @@ impl Run {
 
     /// The stream breaks and starts again in the same process: what was sent may still arrive.
     fn restart(&mut self) {
-        if let Some(Request::Write(writes)) = self.request.take() {
+        if let Some(StoreRequest::Write(writes)) = self.request.take() {
             self.write(&writes);
         }
         // Of the queue nothing is sent any more, and its reports are ignored.
         let purged: Vec<Seq> = self.main.queue.borrow_mut().drain(..).collect();
         self.begin();
         for seq in purged {
-            self.settle(Source::Main, seq, Outcome::Failed(Code::PurgeQueue));
+            self.settle(
+                ProducerRole::Main,
+                seq,
+                DeliveryOutcome::Failed(Code::PurgeQueue),
+            );
         }
     }
 
@@ -796,9 +809,9 @@ fn asks_for_smaller_batches(rows: Vec<(usize, bool)>) -> bool {
     *run.main.dead.borrow_mut() = true;
     for seq in batch {
         run.settle(
-            Source::Main,
+            ProducerRole::Main,
             seq,
-            Outcome::Failed(Code::MessageSizeTooLarge),
+            DeliveryOutcome::Failed(Code::MessageSizeTooLarge),
         );
     }
     run.pump();
@@ -840,11 +853,11 @@ fn a_rejected_record_is_found_at_once_also_where_its_neighbours_are_told_apart()
         *run.main.dead.borrow_mut() |= rejected.is_some();
         for seq in batch {
             let outcome = match code {
-                _ if rejected == Some(seq) => Outcome::Failed(Code::InvalidRecord),
-                Some(code) => Outcome::Failed(code),
-                None => Outcome::Delivered,
+                _ if rejected == Some(seq) => DeliveryOutcome::Failed(Code::InvalidRecord),
+                Some(code) => DeliveryOutcome::Failed(code),
+                None => DeliveryOutcome::Delivered,
             };
-            run.settle(Source::Main, seq, outcome);
+            run.settle(ProducerRole::Main, seq, outcome);
         }
         run.probe_report();
         producers += usize::from(run.renew());
@@ -901,7 +914,7 @@ fn rows_of_a_missing_topic_become_letters_up_to_a_bound_and_the_others_wait_in_t
     assert_eq!(run.world.borrow().letters.len(), 4);
     assert!(run.dead_letters.stays_in_slot(&run.rows.lanes, lane));
     assert!(run.dead_letters.poison().is_none());
-    assert_eq!(run.rows.ledger.rows(), 7);
+    assert_eq!(run.rows.ledger.window().rows(), 7);
     run.world.borrow_mut().is_missing = false;
     run.finish();
     assert_eq!(judge(&run.world.borrow()), Ok(()));

@@ -56,7 +56,11 @@ impl FailedRow {
         is_first: bool,
         code: &str,
     ) -> Option<Self> {
-        let row = cx.ledger.row(seq).filter(|_| cache::is_of_schema(code))?;
+        let row = cx
+            .ledger
+            .window()
+            .row(seq)
+            .filter(|_| cache::is_of_schema(code))?;
         let (topic, key, _) = row::address(cx.mapper, row);
         let lane = cx.lanes.id(&topic);
         Some(FailedRow {
@@ -77,7 +81,7 @@ impl FailedRow {
         mut fault: Fault,
     ) -> Attempt {
         let (seq, lane, hold, is_redelivery) = (self.seq, self.lane, self.hold, self.is_redelivery);
-        cx.ledger.set_lane(seq, lane);
+        cx.ledger.window_mut().set_lane(seq, lane);
         let verdict = cx.mapper.schemas_mut().judge(cx.now, seq.0, is_redelivery);
         let is_outage = fault.code == Kind::Unavailable.code() || verdict == Verdict::Doubt;
         let obstacle = self.obstacle(cx, dead_letters, is_outage);
@@ -150,7 +154,7 @@ pub(super) fn give_up(
     is_overflowing: bool,
 ) {
     // No new event is read before all rows of a backfill, and those of its repeat, are settled.
-    let oldest = cx.ledger.oldest().map(|row| row.origin);
+    let oldest = cx.ledger.window().oldest().map(|row| row.origin);
     let blocks_reading =
         matches!(oldest, Some(Origin::Table(_))) || dead_letters.is_finishing_repeat(cx.ledger);
     let limit = |kind| match kind {

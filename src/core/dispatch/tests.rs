@@ -19,7 +19,7 @@ use crate::{
     core::{
         dead_letter::{
             DeadLetters,
-            messages::{self, OwnDeadLetters, Owner, Reply, Request, Write},
+            messages::{self, OwnDeadLetters, SlotOwner, StoreReply, StoreRequest, Write},
         },
         lane::{LaneId, LaneState},
         ledger::Seq,
@@ -31,8 +31,8 @@ use crate::{
         sink::{
             Sink as _,
             kafka::{
-                self, Answer, ClientReport, Command, KafkaSink, Outcome, Settled, Source,
-                TRIAL_AFTER, TopicQuestion, TopicState,
+                self, ClientReport, DeliveryOutcome, DeliveryReport, KafkaCommand, KafkaSink,
+                ProducerRole, TRIAL_AFTER, TopicMetadata, TopicQuestion, TopicState,
                 error_code::Code,
                 partitioner::Partitioner,
                 topic_settings::{TopicSettings, Window},
@@ -163,7 +163,7 @@ struct Run {
     probe: Fake,
     pending: Pending,
     /// The producers that the sink has ended.
-    ended: Vec<Source>,
+    ended: Vec<ProducerRole>,
     shape: Arc<Shape>,
     relations: Relations,
     /// Every event that was opened, in order.
@@ -211,20 +211,20 @@ impl Run {
 
     /// The table of dead letters is empty.
     fn load_dead_letters(&mut self) {
-        let owner = Owner {
+        let owner = SlotOwner {
             slot: "s".into(),
             epoch: 1,
             timeline: 1,
             generation: 1,
         };
-        let loaded = messages::Loaded::default();
+        let loaded = messages::LoadedDeadLetters::default();
         let stored = Some(OwnDeadLetters { owner, loaded });
         self.dead_letters
             .restart(&mut self.rows.lanes, &self.relations, stored, None);
     }
 
     fn open(&mut self, topic: usize, key: usize, rejected: bool) {
-        if !self.rows.ledger.has_room(100) || self.dead_letters.poison().is_some() {
+        if !self.rows.ledger.window().has_room(100) || self.dead_letters.poison().is_some() {
             return;
         }
         let number = self.events.len() as u64;
@@ -262,11 +262,11 @@ impl Run {
             .turn(cx, &mut self.dead_letters, sink, may_send, &mut commands);
         for command in commands {
             match command {
-                Command::MakeProducer { .. } => self.pending.wants_main = true,
-                Command::EndProducer(source, _) => self.ended.push(source),
-                Command::AskTopics(questions) => self.pending.topics = questions,
-                Command::Transaction(step) => unreachable!("{step:?}"),
-                Command::AskLimits(topics) => {
+                KafkaCommand::MakeProducer { .. } => self.pending.wants_main = true,
+                KafkaCommand::EndProducer(source, _) => self.ended.push(source),
+                KafkaCommand::AskTopics(questions) => self.pending.topics = questions,
+                KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+                KafkaCommand::AskLimits(topics) => {
                     self.pending.limits = topics.iter().map(|(lane, _)| *lane).collect();
                 }
             }
@@ -292,25 +292,27 @@ impl Run {
         self.dispatcher.tick(cx, &mut self.dead_letters, sink, true);
     }
 
-    fn handle(&mut self, event: kafka::Event<Fake>) {
+    fn handle(&mut self, event: kafka::KafkaEvent<Fake>) {
         let (cx, sink) = (&mut self.rows.context(), &mut self.sink);
         self.dispatcher
             .handle(cx, &mut self.dead_letters, sink, event, |_, _| {});
     }
 
-    fn answer(&mut self, lane: LaneId, answer: Answer) {
+    fn answer(&mut self, lane: LaneId, answer: TopicMetadata) {
         self.pending.topics.clear();
-        self.handle(kafka::Event::Topics(vec![(lane, Some(answer))]));
+        self.handle(kafka::KafkaEvent::Topics(vec![(lane, Some(answer))]));
     }
 
     fn answer_limit(&mut self, lane: LaneId, settings: TopicSettings) {
         self.pending.limits.retain(|asked| *asked != lane);
-        self.handle(kafka::Event::Limits(vec![(lane, settings)]));
+        self.handle(kafka::KafkaEvent::Limits(vec![(lane, settings)]));
     }
 
     fn fetch(&mut self, letters: Vec<messages::DeadLetter>) {
         let cx = &mut self.rows.context();
-        self.dead_letters.on_fetched(cx, &self.relations, letters);
+        self.dead_letters
+            .exchange()
+            .on_fetched(cx, &self.relations, letters);
     }
 
     /// The numbers of the events that have arrived, in order.
@@ -319,17 +321,17 @@ impl Run {
         world.arrived.iter().map(|event| event.number).collect()
     }
 
-    fn settle(&mut self, source: Source, seq: Seq, outcome: Outcome) {
+    fn settle(&mut self, source: ProducerRole, seq: Seq, outcome: DeliveryOutcome) {
         let event = self.world.borrow().sent[&seq];
         let (topic, partition) = (event.topic, self.world.borrow().partitions[&seq]);
-        if outcome == Outcome::Delivered {
+        if outcome == DeliveryOutcome::Delivered {
             let mut world = self.world.borrow_mut();
             world.arrived.push(event);
-            if source == Source::Main {
+            if source == ProducerRole::Main {
                 world.known.insert((topic, partition));
             }
         }
-        self.handle(kafka::Event::Delivery(Settled {
+        self.handle(kafka::KafkaEvent::Delivery(DeliveryReport {
             source,
             seq,
             partition: partition as i32,
@@ -374,7 +376,11 @@ impl Run {
         if *dead.borrow() {
             let first = self.main.queue.borrow_mut().pop_front();
             if let Some(first) = first {
-                self.settle(Source::Main, first, Outcome::Failed(Code::PurgeQueue));
+                self.settle(
+                    ProducerRole::Main,
+                    first,
+                    DeliveryOutcome::Failed(Code::PurgeQueue),
+                );
             }
             return;
         }
@@ -391,8 +397,8 @@ impl Run {
                 *dead.borrow_mut() = true;
             }
             for seq in batch {
-                let outcome = refused.map_or(Outcome::Delivered, Outcome::Failed);
-                self.settle(Source::Main, seq, outcome);
+                let outcome = refused.map_or(DeliveryOutcome::Delivered, DeliveryOutcome::Failed);
+                self.settle(ProducerRole::Main, seq, outcome);
             }
         }
     }
@@ -406,16 +412,18 @@ impl Run {
             let event = world.sent[&seq];
             let purged = world.purged.remove(&seq) && seq.0 % 2 == 0;
             match world.state(event.topic) {
-                _ if purged => Outcome::Failed(Code::PurgeQueue),
-                TopicState::Missing => Outcome::Failed(Code::UnknownPartition),
-                TopicState::Denied => Outcome::Failed(Code::TopicAuthorizationFailed),
-                TopicState::Unsupported => Outcome::Failed(Code::UnsupportedForMessageFormat),
+                _ if purged => DeliveryOutcome::Failed(Code::PurgeQueue),
+                TopicState::Missing => DeliveryOutcome::Failed(Code::UnknownPartition),
+                TopicState::Denied => DeliveryOutcome::Failed(Code::TopicAuthorizationFailed),
+                TopicState::Unsupported => {
+                    DeliveryOutcome::Failed(Code::UnsupportedForMessageFormat)
+                }
                 _ => world
                     .rejection(event)
-                    .map_or(Outcome::Delivered, Outcome::Failed),
+                    .map_or(DeliveryOutcome::Delivered, DeliveryOutcome::Failed),
             }
         };
-        self.settle(Source::Probe, seq, outcome);
+        self.settle(ProducerRole::Probe, seq, outcome);
     }
 
     /// Answers the requests for settings, and gives every topic's metadata, whether it is due or not.
@@ -436,7 +444,7 @@ impl Run {
                 TopicState::Unsupported => TopicState::Open,
                 state => state,
             };
-            self.answer(lane, Answer::new(state, PARTITIONS));
+            self.answer(lane, TopicMetadata::new(state, PARTITIONS));
         }
     }
 
@@ -447,13 +455,15 @@ impl Run {
             self.main = Fake::new(&self.world);
             self.world.borrow_mut().known.clear();
             let made = Box::new(Ok(self.main.clone()));
-            self.handle(kafka::Event::Producer(Source::Main, made));
+            self.handle(kafka::KafkaEvent::Producer(ProducerRole::Main, made));
         }
     }
 
     fn fail_main(&mut self) {
         *self.main.dead.borrow_mut() = true;
-        self.handle(kafka::Event::Client(ClientReport::Error(Source::Main)));
+        self.handle(kafka::KafkaEvent::Client(ClientReport::Error(
+            ProducerRole::Main,
+        )));
     }
 
     /// A new stream begins without any row.
@@ -469,6 +479,7 @@ impl Run {
         let from = self
             .rows
             .ledger
+            .window()
             .oldest()
             .map(|row| row.position.commit.bytes() - 1);
         let from = from.unwrap_or(self.events.len() as u64) as usize;
@@ -489,8 +500,8 @@ impl Run {
             self.answer_topics();
             self.renew();
             let done = match self.dead_letters.poison() {
-                None => self.rows.ledger.rows() == 0,
-                Some(poison) => self.rows.ledger.first_from(Seq(0)) == Some(poison.seq),
+                None => self.rows.ledger.window().rows() == 0,
+                Some(poison) => self.rows.ledger.window().first_from(Seq(0)) == Some(poison.seq),
             };
             if done {
                 return;
@@ -498,7 +509,7 @@ impl Run {
         }
         panic!(
             "stuck with {} rows: {:?}",
-            self.rows.ledger.rows(),
+            self.rows.ledger.window().rows(),
             self.rows.lanes
         );
     }
@@ -584,9 +595,13 @@ fn records_wait_for_their_topics_settings_and_old_ones_get_the_time_of_sending()
         run.open(0, 0, false);
         run.pump();
         assert_eq!(run.pending.limits, [], "is it there?");
-        run.answer(FIRST, Answer::new(TopicState::Open, PARTITIONS));
+        run.answer(FIRST, TopicMetadata::new(TopicState::Open, PARTITIONS));
         run.pump();
-        assert_eq!(run.rows.ledger.in_sink(), 0, "its retention is not known");
+        assert_eq!(
+            run.rows.ledger.window().rows_in_sink(),
+            0,
+            "its retention is not known"
+        );
         assert_eq!(run.pending.limits, [FIRST]);
         let window = Window {
             past: 1000,
@@ -598,7 +613,7 @@ fn records_wait_for_their_topics_settings_and_old_ones_get_the_time_of_sending()
         };
         run.answer_limit(FIRST, settings);
         run.pump();
-        assert_eq!(run.rows.ledger.in_sink(), 1);
+        assert_eq!(run.rows.ledger.window().rows_in_sink(), 1);
         assert_eq!(run.world.borrow().time, expected, "sent after {age} ms");
         let stamped = (expected != committed).then_some((1, FIRST));
         assert_eq!(run.sink.take_counters().restamped, stamped);
@@ -614,8 +629,8 @@ fn a_record_that_was_refused_for_its_time_goes_with_the_time_of_sending() {
     run.turns();
     let sent = run.main.queue.borrow_mut().pop_front().unwrap();
     assert_eq!(run.world.borrow().time, time(0).unwrap().as_millisecond());
-    let refused = Outcome::Failed(Code::InvalidTimestamp);
-    run.settle(Source::Main, sent, refused);
+    let refused = DeliveryOutcome::Failed(Code::InvalidTimestamp);
+    run.settle(ProducerRole::Main, sent, refused);
     run.renew();
     run.rows.now.time = time(2).unwrap();
     run.pump();
@@ -636,7 +651,7 @@ fn letter(id: i64, topic: &str) -> messages::DeadLetter {
         attempts: 0,
         failed: true,
         resend: false,
-        body: messages::Body::StoredRecord(StoredRecord {
+        body: messages::DeadLetterBody::StoredRecord(StoredRecord {
             topic: topic.into(),
             key: None,
             headers: Vec::new(),
@@ -659,9 +674,9 @@ fn a_topic_that_acknowledges_nothing_holds_up_no_suspects_and_no_letters_of_othe
     assert_eq!(refused.len(), 1);
     *run.main.dead.borrow_mut() = true;
     run.settle(
-        Source::Main,
+        ProducerRole::Main,
         refused[0],
-        Outcome::Failed(Code::InvalidRecord),
+        DeliveryOutcome::Failed(Code::InvalidRecord),
     );
     run.main_batch(1, false);
     run.renew();
@@ -674,7 +689,7 @@ fn a_topic_that_acknowledges_nothing_holds_up_no_suspects_and_no_letters_of_othe
             run.fetch(letters.clone());
         }
     }
-    assert_eq!(run.rows.ledger.in_sink(), 1, "it still waits");
+    assert_eq!(run.rows.ledger.window().rows_in_sink(), 1, "it still waits");
     assert_eq!(run.arrived(), [1, 102]);
 }
 
@@ -692,7 +707,7 @@ fn nothing_goes_alone_while_a_record_of_an_older_stream_is_on_its_way_to_the_top
     run.fetch(vec![letter(1, "t0")]);
     run.turns();
     assert!(run.probe.queue.borrow().is_empty());
-    run.settle(Source::Main, old, Outcome::Delivered);
+    run.settle(ProducerRole::Main, old, DeliveryOutcome::Delivered);
     run.turns();
     assert_eq!(run.probe.queue.borrow().len(), 1);
 }
@@ -757,7 +772,7 @@ fn a_template_that_names_one_missing_topic_after_another_stops_at_the_guard() {
     run.pump();
     for topic in 0..3 {
         let lane = run.rows.lanes.id(&format!("t{topic}"));
-        run.answer(lane, Answer::new(TopicState::Missing, 0));
+        run.answer(lane, TopicMetadata::new(TopicState::Missing, 0));
         give_up(&mut run.rows.context(), &mut run.dead_letters, lane, None);
         assert_eq!(run.dead_letters.poison().is_some(), topic == 2);
     }
@@ -779,43 +794,48 @@ fn letters_that_wait_for_a_broker_leave_room_for_those_of_other_topics() {
                 run.dispatcher.dispatched(&run.sink),
                 &mut run.rows.context(),
             );
-            let Some((_, request)) = run.dead_letters.next_request(cx, dispatched, false) else {
+            let Some((_, request)) = run
+                .dead_letters
+                .exchange()
+                .next_request(cx, dispatched, false)
+            else {
                 continue;
             };
             let reply = match request {
-                Request::Poll(_) => {
+                StoreRequest::Poll(_) => {
                     let left = (1..2000).chain([LAST]).filter(|id| !fetched.contains(id));
-                    let wanted = left.map(|id| messages::Wanted {
+                    let wanted = left.map(|id| messages::DueDeadLetter {
                         id,
                         outbox: "s.t".into(),
                         topic: topic(id).into(),
                         key: None,
                         place: None,
                     });
-                    Reply::Polled(messages::Polled {
+                    StoreReply::Polled(messages::Polled {
                         replaying: wanted.collect(),
                         ..messages::Polled::default()
                     })
                 }
-                Request::Fetch { mut ids, max_bytes } => {
+                StoreRequest::Fetch { mut ids, max_bytes } => {
                     ids.truncate((max_bytes / size).max(1) as usize);
                     fetched.extend(ids.iter().copied());
                     let letters = ids.into_iter().map(|id| {
                         let mut letter = letter(id, topic(id));
-                        if let messages::Body::StoredRecord(stored) = &mut letter.body {
+                        if let messages::DeadLetterBody::StoredRecord(stored) = &mut letter.body {
                             stored.payload = Some(vec![b'x'; size as usize].into());
                         }
                         letter
                     });
-                    Reply::Fetched(letters.collect())
+                    StoreReply::Fetched(letters.collect())
                 }
-                Request::Retire(..) => Reply::Retired {
+                StoreRequest::Retire(..) => StoreReply::Retired {
                     gone: 0,
                     next: None,
                 },
                 other => panic!("{other:?}"),
             };
             run.dead_letters
+                .exchange()
                 .on_reply(cx, &run.relations, dispatched, Ok(reply));
         }
         assert!(fetched.contains(&LAST) && fetched.len() <= most);
@@ -856,7 +876,7 @@ fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_t
     let mut run = Run::new();
     let keyed = |id, key: usize| {
         let mut letter = letter(id, "t0");
-        if let messages::Body::StoredRecord(stored) = &mut letter.body {
+        if let messages::DeadLetterBody::StoredRecord(stored) = &mut letter.body {
             stored.key = KEYS[key].map(Into::into);
         }
         letter
@@ -887,13 +907,13 @@ fn a_letter_whose_partition_has_no_leader_holds_up_neither_rows_nor_letters_of_t
         };
         if has_leader || is_purged {
             run.probe.queue.borrow_mut().pop_front();
-            let purged = Outcome::Failed(Code::PurgeQueue);
+            let purged = DeliveryOutcome::Failed(Code::PurgeQueue);
             let outcome = if has_leader {
-                Outcome::Delivered
+                DeliveryOutcome::Delivered
             } else {
                 purged
             };
-            run.settle(Source::Probe, seq, outcome);
+            run.settle(ProducerRole::Probe, seq, outcome);
         }
     }
     let mut arrived = run.arrived();
@@ -921,13 +941,16 @@ fn a_new_second_producer_takes_records_once_the_old_one_has_told_of_all_its_own(
     assert_eq!(fetch(&mut run, 1, "t0"), 1);
     let next = Fake::new(&run.world);
     let queue = next.queue.clone();
-    run.handle(kafka::Event::Producer(Source::Probe, Box::new(Ok(next))));
+    run.handle(kafka::KafkaEvent::Producer(
+        ProducerRole::Probe,
+        Box::new(Ok(next)),
+    ));
     assert_eq!(fetch(&mut run, 2, "t1"), 1, "the old one takes no more");
     assert_eq!(run.ended, []);
-    let purged = Outcome::Failed(Code::PurgeQueue);
-    run.settle(Source::Probe, Seq(1), purged);
+    let purged = DeliveryOutcome::Failed(Code::PurgeQueue);
+    run.settle(ProducerRole::Probe, Seq(1), purged);
     run.turn(false);
-    assert_eq!(run.ended, [Source::Probe]);
+    assert_eq!(run.ended, [ProducerRole::Probe]);
     run.pump();
     assert_eq!(*queue.borrow(), [Seq(1), Seq(2)]);
 }

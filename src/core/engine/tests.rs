@@ -14,14 +14,15 @@ use crate::{
     config::{self, Delivery},
     core::{
         clock::TICK,
-        dead_letter::messages::{Fate, Loaded, OwnDeadLetters, Polled, Written},
+        dead_letter::messages::{LoadedDeadLetters, OwnDeadLetters, Polled, WriteResult, Written},
         dispatch::tests::tuple,
         random::Random,
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
         session::{checks::Checked, lease::Ownership, notes::RESERVE},
         sink::kafka::{
-            self, Answer, ClientReport, Enqueue, KafkaSink, Outcome, Settled, Source,
-            TopicQuestion, TopicState, error_code::Code, topic_settings::TopicSettings,
+            self, ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, KafkaSink, ProducerRole,
+            TopicMetadata, TopicQuestion, TopicState, error_code::Code,
+            topic_settings::TopicSettings,
         },
         tests as fixture,
     },
@@ -245,7 +246,7 @@ impl Run {
         self.call(|engine, now| engine.handle(now, event));
     }
 
-    fn handle_sink(&mut self, event: kafka::Event<Fake>) {
+    fn handle_sink(&mut self, event: kafka::KafkaEvent<Fake>) {
         self.call(|engine, now| {
             engine.handle_sink(now, event, |_, _| {});
             Ok(())
@@ -309,8 +310,8 @@ impl Run {
                 Command::NoteRows(reached) => self.notes.push(reached),
                 Command::Letters(_, request) => {
                     let done = match request {
-                        Request::Poll(_) => Reply::Polled(Polled::default()),
-                        Request::Retire(..) => Reply::Retired {
+                        StoreRequest::Poll(_) => StoreReply::Polled(Polled::default()),
+                        StoreRequest::Retire(..) => StoreReply::Retired {
                             gone: 0,
                             next: None,
                         },
@@ -324,24 +325,24 @@ impl Run {
         done.flatten()
     }
 
-    fn execute(&mut self, command: kafka::Command<Fake>) {
+    fn execute(&mut self, command: kafka::KafkaCommand<Fake>) {
         let event = match command {
-            kafka::Command::AskTopics(topics) => {
-                let answer = Answer::new(self.topic, 1);
+            kafka::KafkaCommand::AskTopics(topics) => {
+                let answer = TopicMetadata::new(self.topic, 1);
                 let answer = |topic: TopicQuestion| (topic.lane, Some(answer.clone()));
-                kafka::Event::Topics(topics.into_iter().map(answer).collect())
+                kafka::KafkaEvent::Topics(topics.into_iter().map(answer).collect())
             }
-            kafka::Command::Transaction(step) => unreachable!("{step:?}"),
-            kafka::Command::AskLimits(topics) => {
+            kafka::KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+            kafka::KafkaCommand::AskLimits(topics) => {
                 let answer = |(lane, _)| (lane, TopicSettings::unknown());
-                kafka::Event::Limits(topics.into_iter().map(answer).collect())
+                kafka::KafkaEvent::Limits(topics.into_iter().map(answer).collect())
             }
-            kafka::Command::MakeProducer { source, .. } => {
-                assert_eq!(source, Source::Main);
+            kafka::KafkaCommand::MakeProducer { source, .. } => {
+                assert_eq!(source, ProducerRole::Main);
                 self.producer = Fake::default();
-                kafka::Event::Producer(source, Box::new(Ok(self.producer.clone())))
+                kafka::KafkaEvent::Producer(source, Box::new(Ok(self.producer.clone())))
             }
-            kafka::Command::EndProducer(_, producer) => {
+            kafka::KafkaCommand::EndProducer(_, producer) => {
                 assert!(producer.0.borrow().records.is_empty(), "it owes reports");
                 return;
             }
@@ -372,15 +373,15 @@ impl Run {
         drop(queue);
         for (number, (seq, row)) in records.into_iter().enumerate() {
             let outcome = match is_dead {
-                false => Outcome::Delivered,
-                true if number == 0 && !was_dead => Outcome::Failed(Code::Other(7)),
-                true => Outcome::Failed(Code::PurgeQueue),
+                false => DeliveryOutcome::Delivered,
+                true if number == 0 && !was_dead => DeliveryOutcome::Failed(Code::Other(7)),
+                true => DeliveryOutcome::Failed(Code::PurgeQueue),
             };
-            if outcome != Outcome::Failed(Code::PurgeQueue) {
+            if outcome != DeliveryOutcome::Failed(Code::PurgeQueue) {
                 self.arrived.push(row);
             }
-            self.handle_sink(kafka::Event::Delivery(Settled {
-                source: Source::Main,
+            self.handle_sink(kafka::KafkaEvent::Delivery(DeliveryReport {
+                source: ProducerRole::Main,
                 seq,
                 partition: 0,
                 offset: 0,
@@ -425,11 +426,11 @@ impl Run {
         for _ in 0..100 {
             self.turn();
             self.deliver(usize::MAX, false);
-            if self.engine.rows.ledger.rows() == 0 {
+            if self.engine.rows.ledger.window().rows() == 0 {
                 return;
             }
         }
-        panic!("{} rows are left", self.engine.rows.ledger.rows());
+        panic!("{} rows are left", self.engine.rows.ledger.window().rows());
     }
 }
 
@@ -565,7 +566,7 @@ fn nothing_comes_back_into_the_queue_of_a_publisher_that_may_have_lost_the_slot(
     run.flush();
     run.read_transaction();
     run.turn();
-    assert!(run.engine.rows.ledger.in_sink() > 0);
+    assert!(run.engine.rows.ledger.window().rows_in_sink() > 0);
     let producer = run.producer.clone();
     // A take-over notification arrives; no check is answered any more, and no report comes.
     let news = Box::new(SlotNews::TakenOver(run.epoch + 1));
@@ -695,7 +696,7 @@ fn a_stop_does_not_wait_for_brokers_that_refuse_the_login() {
         run.turn();
     }
     let refused = ClientReport::Refused("wrong password".into());
-    run.handle_sink(kafka::Event::Client(refused));
+    run.handle_sink(kafka::KafkaEvent::Client(refused));
     run.handle(Event::Stop);
     assert_eq!(run.turn(), None, "another broker may still answer");
     run.pass(2 * SECOND);
@@ -803,7 +804,13 @@ fn a_stop_does_not_wait_for_the_release_of_a_key() {
     held.wake(&key);
     let dispatched = engine.dispatcher.dispatched(&engine.sink);
     let cx = &mut engine.rows.context(run.now);
-    assert!(engine.dead_letters.next_take(cx, dispatched).is_none());
+    assert!(
+        engine
+            .dead_letters
+            .exchange()
+            .next_take(cx, dispatched)
+            .is_none()
+    );
     assert!(engine.dead_letters.pauses_reading(engine.ledger()));
     run.handle(Event::Stop);
     run.turn();
@@ -841,7 +848,7 @@ fn a_stream_that_broke_left_rows_unless_the_slot_was_seen_behind_them_or_is_anot
 }
 
 fn no_letters() -> OwnDeadLetters {
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: "walpost".into(),
         epoch: 1,
         timeline: 1,
@@ -849,7 +856,7 @@ fn no_letters() -> OwnDeadLetters {
     };
     OwnDeadLetters {
         owner,
-        loaded: Loaded::default(),
+        loaded: LoadedDeadLetters::default(),
     }
 }
 
@@ -931,7 +938,11 @@ fn at_the_end_of_a_repeat() -> Run {
     run.turn();
     run.check(Some(7));
     // The slot stays back until the stream has come to where a dead letter was written.
-    run.engine.rows.ledger.pass_letter(end_of(1));
+    run.engine
+        .rows
+        .ledger
+        .progress_mut()
+        .add_earlier_barrier(end_of(1));
     run.read_transaction();
     run.flush();
     run
@@ -966,12 +977,12 @@ fn checks_that_fail_at_the_end_of_a_repeat_come_at_the_usual_pace() {
 }
 
 /// An order to write dead letters was carried out, when the log stood there.
-fn written(request: Request, durable: Lsn) -> Reply {
-    let Request::Write(writes) = request else {
+fn written(request: StoreRequest, durable: Lsn) -> StoreReply {
+    let StoreRequest::Write(writes) = request else {
         panic!("{request:?}");
     };
-    let fates = writes.iter().map(|_| Fate::Written(None)).collect();
-    Reply::Written(Written {
+    let fates = writes.iter().map(|_| WriteResult::Written(None)).collect();
+    StoreReply::Written(Written {
         durable,
         writes,
         fates,
@@ -989,13 +1000,13 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
             run.handle(Event::Frame(frame));
         }
         let done = match request.take() {
-            Some(Request::Write(writes)) => {
+            Some(StoreRequest::Write(writes)) => {
                 count += writes.len();
-                Some(written(Request::Write(writes), Lsn::ZERO))
+                Some(written(StoreRequest::Write(writes), Lsn::ZERO))
             }
-            Some(Request::Poll(_)) => {
+            Some(StoreRequest::Poll(_)) => {
                 polls += 1;
-                Some(Reply::Polled(Polled::default()))
+                Some(StoreReply::Polled(Polled::default()))
             }
             Some(other) => panic!("{other:?}"),
             None => None,
@@ -1028,11 +1039,11 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_polls() {
         run.engine.turn(run.now, &mut commands).unwrap();
         for command in commands {
             let done = match command {
-                Command::Letters(_, Request::Poll(_)) => {
+                Command::Letters(_, StoreRequest::Poll(_)) => {
                     polls += 1;
-                    Reply::Polled(Polled::default())
+                    StoreReply::Polled(Polled::default())
                 }
-                Command::Letters(_, Request::Retire(..)) => Reply::Retired {
+                Command::Letters(_, StoreRequest::Retire(..)) => StoreReply::Retired {
                     gone: 0,
                     next: None,
                 },

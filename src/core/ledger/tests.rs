@@ -15,7 +15,7 @@ const MAX: Lsn = Lsn::new(u64::MAX);
 /// `unreserved LSN` (a start with nothing reserved beyond it), `reserve LSN`.
 fn run(script: &str) -> String {
     let mut ledger = Ledger::new(100, 1 << 20);
-    ledger.reserve(MAX);
+    ledger.progress_mut().reserve(MAX);
     let mut seqs = std::collections::HashMap::new();
     let mut checked = true;
     for step in script
@@ -27,7 +27,7 @@ fn run(script: &str) -> String {
         let lsn = || argument.parse::<Lsn>().unwrap();
         match verb {
             "start" => ledger.restart(lsn(), MAX),
-            "reserve" => ledger.reserve(lsn()),
+            "reserve" => ledger.progress_mut().reserve(lsn()),
             "unreserved" => ledger.restart(lsn(), lsn()),
             "begin" => ledger.begin(Lsn::new(1), PgTime::new(0)).unwrap(),
             "message" => drop(ledger.next_position().unwrap()),
@@ -40,24 +40,28 @@ fn run(script: &str) -> String {
             }
             "letter" => {
                 ledger.next_position().unwrap();
-                ledger.pass_letter(lsn());
+                ledger.progress_mut().add_earlier_barrier(lsn());
             }
             "commit" => ledger.commit(lsn()).unwrap(),
             "keepalive" => ledger.keepalive(lsn()),
             "settle" => drop(ledger.settle(seqs[argument])),
-            "check" => ledger.verify_to(ledger.boundary()),
+            "check" => {
+                let boundary = ledger.progress().boundary();
+                ledger.progress_mut().verify_to(boundary)
+            }
             "unchecked" => checked = false,
             other => panic!("unknown step {other}"),
         }
         if checked {
-            ledger.verify_to(ledger.boundary());
+            let boundary = ledger.progress().boundary();
+            ledger.progress_mut().verify_to(boundary);
         }
         ledger.confirmed();
     }
     let confirmed = ledger
         .confirmed()
         .map_or("nothing".to_owned(), |c| c.to_string());
-    format!("confirmed {confirmed} open {}", ledger.rows())
+    format!("confirmed {confirmed} open {}", ledger.window().rows())
 }
 
 #[test]
@@ -96,7 +100,7 @@ fn positions_count_every_change_of_the_transaction() {
         }
     );
     let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
-    assert_eq!(ledger.row(seq).unwrap().position, at);
+    assert_eq!(ledger.window().row(seq).unwrap().position, at);
     ledger.commit(Lsn::new(9)).unwrap();
     ledger.begin(Lsn::new(12), PgTime::new(0)).unwrap();
     assert_eq!(ledger.next_position().unwrap().ordinal, 1);
@@ -105,18 +109,21 @@ fn positions_count_every_change_of_the_transaction() {
 #[test]
 fn a_stream_out_of_turn_is_an_error() {
     let mut ledger = Ledger::new(10, 1000);
-    assert_eq!(ledger.commit(Lsn::new(1)), Err(OutOfTurn::NoTransaction));
+    assert_eq!(
+        ledger.commit(Lsn::new(1)),
+        Err(StreamOrderError::NoTransaction)
+    );
     assert_eq!(
         ledger.next_position().unwrap_err(),
-        OutOfTurn::NoTransaction
+        StreamOrderError::NoTransaction
     );
     ledger.keepalive(Lsn::new(50));
     ledger.begin(Lsn::new(7), PgTime::new(0)).unwrap();
     assert_eq!(
         ledger.begin(Lsn::new(8), PgTime::new(0)),
-        Err(OutOfTurn::Begin)
+        Err(StreamOrderError::Begin)
     );
-    let backwards = OutOfTurn::Backwards {
+    let backwards = StreamOrderError::Backwards {
         end: Lsn::new(40),
         boundary: Lsn::new(50),
     };
@@ -128,20 +135,20 @@ fn room_is_bounded_in_rows_and_bytes_and_a_larger_row_goes_alone() {
     let mut ledger = Ledger::new(3, 1000);
     ledger.begin(Lsn::new(7), PgTime::new(0)).unwrap();
     ledger.next_position().unwrap();
-    assert!(ledger.has_room(5000), "alone");
+    assert!(ledger.window().has_room(5000), "alone");
     let large = ledger
         .open_row(Shape::for_tests(), vec![0; 5000].into())
         .unwrap();
-    assert!(!ledger.has_room(0));
+    assert!(!ledger.window().has_room(0));
     ledger.settle(large);
     for _ in 0..3 {
-        assert!(ledger.has_room(100));
+        assert!(ledger.window().has_room(100));
         ledger
             .open_row(Shape::for_tests(), vec![0; 100].into())
             .unwrap();
     }
-    assert!(!ledger.has_room(0), "three rows");
-    assert_eq!(ledger.bytes(), 3 * (100 + ROW_OVERHEAD));
+    assert!(!ledger.window().has_room(0), "three rows");
+    assert_eq!(ledger.window().bytes(), 3 * row::cost_of(100));
 }
 
 #[test]
@@ -152,14 +159,17 @@ fn one_row_that_waits_costs_nothing_behind_it() {
     let stuck = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     for _ in 0..100_000 {
         let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
-        assert!(ledger.set_state(seq, RowState::InSink));
+        assert!(ledger.window_mut().set_state(seq, RowState::InSink));
         ledger.settle(seq).unwrap();
     }
-    assert!(ledger.window.capacity() < 100 && ledger.stragglers.len() == 1);
-    assert_eq!(ledger.first_from(Seq(0)), Some(stuck));
-    assert_eq!((ledger.rows(), ledger.in_sink()), (1, 0));
+    assert!(ledger.window.capacity() < 100);
+    assert_eq!(ledger.window().first_from(Seq(0)), Some(stuck));
+    assert_eq!(
+        (ledger.window().rows(), ledger.window().rows_in_sink()),
+        (1, 0)
+    );
     assert!(ledger.settle(stuck).is_some() && ledger.settle(stuck).is_none());
-    assert!(ledger.oldest().is_none());
+    assert!(ledger.window().oldest().is_none());
 }
 
 #[test]
@@ -188,7 +198,7 @@ fn any_number_of_letters_may_be_written_while_one_row_waits() {
 fn a_check_cannot_vouch_for_what_was_not_received() {
     let mut ledger = Ledger::new(10, 1000);
     ledger.keepalive(Lsn::new(5));
-    ledger.verify_to(Some(Lsn::new(6)));
+    ledger.progress_mut().verify_to(Some(Lsn::new(6)));
 }
 
 /// The rule by its definition: every transaction kept, nothing merged.
@@ -264,7 +274,7 @@ proptest! {
     #[test]
     fn confirms_exactly_the_settled_prefix(steps in prop::collection::vec(step(), 1..120)) {
         let mut ledger = Ledger::new(2, 1 << 20); // A window of 4 rows: stragglers are common.
-        ledger.reserve(MAX);
+        ledger.progress_mut().reserve(MAX);
         let mut model = Model::default();
         let mut open: Vec<Seq> = Vec::new();
         let mut wal = 100;
@@ -315,18 +325,18 @@ proptest! {
                 }
                 Step::Pass if ledger.in_transaction() => {
                     ledger.next_position().unwrap();
-                    ledger.pass_letter(known);
+                    ledger.progress_mut().add_earlier_barrier(known);
                     model.letters.push((model.boundary, known));
                 }
                 Step::Check => {
-                    ledger.verify_to(ledger.boundary());
+                    let boundary = ledger.progress().boundary(); ledger.progress_mut().verify_to(boundary);
                     model.verified_lsn = model.boundary;
                 }
                 _ => {}
             }
             prop_assert_eq!(ledger.confirmed().map(ConfirmedLsn::lsn), model.confirmed());
-            prop_assert_eq!(ledger.rows(), open.len());
-            prop_assert_eq!(ledger.first_from(Seq(0)), open.iter().min().copied());
+            prop_assert_eq!(ledger.window().rows(), open.len());
+            prop_assert_eq!(ledger.window().first_from(Seq(0)), open.iter().min().copied());
         }
     }
 }

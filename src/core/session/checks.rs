@@ -128,7 +128,7 @@ impl CheckSchedule {
             return false;
         }
         let since = now.since(self.last_began_at);
-        let has_traffic = ledger.received() > self.received_at_last_check;
+        let has_traffic = ledger.progress().received() > self.received_at_last_check;
         let for_position = match state {
             // The server accepts no connections.
             StreamState::ServerStopping { .. } => return false,
@@ -142,15 +142,17 @@ impl CheckSchedule {
             }
         };
         // If nothing is new, the last check failed or found the publication changing: do not spin.
-        let repeat_interval = if has_traffic || ledger.settled_to() > self.settled_at_last_check {
-            TICK
-        } else {
-            feedback.interval()
-        };
-        let for_reading =
-            ends_repeat && ledger.verified_lsn() < ledger.boundary() && since >= repeat_interval;
+        let repeat_interval =
+            if has_traffic || ledger.rows_settled_lsn() > self.settled_at_last_check {
+                TICK
+            } else {
+                feedback.interval()
+            };
+        let for_reading = ends_repeat
+            && ledger.progress().verified_lsn() < ledger.progress().boundary()
+            && since >= repeat_interval;
         // A half-closed stream has little time for the rows that it has read.
-        let lease_interval = if state.is_half_closed() && ledger.rows() > 0 {
+        let lease_interval = if state.is_half_closed() && ledger.window().rows() > 0 {
             MIN_STATUS_INTERVAL
         } else {
             feedback.interval()
@@ -171,13 +173,13 @@ impl CheckSchedule {
         assert!(self.pending.is_none(), "in flight: {:?}", self.pending);
         self.pending = Some(PendingCheck {
             began: now,
-            boundary: ledger.settled_to(),
+            boundary: ledger.rows_settled_lsn(),
             progress,
         });
         self.is_requested = false;
         self.last_began_at = now;
-        self.received_at_last_check = ledger.received();
-        self.settled_at_last_check = ledger.settled_to();
+        self.received_at_last_check = ledger.progress().received();
+        self.settled_at_last_check = ledger.rows_settled_lsn();
     }
 
     /// Ends the check in flight and returns it.
@@ -208,5 +210,6 @@ impl CheckSchedule {
 /// Returns whether a settled position waits for a check: to be verified, or to be reserved.
 fn waits_for_check(ledger: &Ledger) -> bool {
     ledger.wants_check()
-        || ledger.settled_lsn().min(ledger.verified_lsn()) > Some(ledger.reserved())
+        || ledger.settled_lsn().min(ledger.progress().verified_lsn())
+            > Some(ledger.progress().reserved())
 }

@@ -149,7 +149,11 @@ impl NoteSchedule {
 /// Before any boundary it counts from `start_lsn`. The first check of a stream thus writes it, and
 /// no later write moves an idle slot.
 pub fn next_reserve(ledger: &Ledger, start_lsn: Lsn) -> Option<Lsn> {
-    let boundary = ledger.boundary().unwrap_or(start_lsn).bytes();
-    let left = ledger.reserved().bytes().saturating_sub(boundary);
+    let boundary = ledger.progress().boundary().unwrap_or(start_lsn).bytes();
+    let left = ledger
+        .progress()
+        .reserved()
+        .bytes()
+        .saturating_sub(boundary);
     (left < RESERVE / 2).then(|| Lsn::new(boundary + RESERVE))
 }

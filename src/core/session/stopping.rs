@@ -65,7 +65,7 @@ impl Undecodable {
     /// Takes the positions from the ledger of the stream that ended.
     pub fn from_ledger(ledger: &mut Ledger) -> Self {
         let settled = ledger.confirmed();
-        let letters_end = ledger.release_letters();
+        let letters_end = ledger.progress_mut().lift_barriers();
         let past = ledger.confirmed().filter(|past| Some(*past) > settled);
         Undecodable {
             commit_lsn: ledger.open_commit(),
@@ -141,7 +141,7 @@ impl Stopping {
             Stage::TimedOut
         } else if self.may_read && must_keep_reading(ledger) {
             Stage::Reading
-        } else if !ledger.first_from(Seq(0)).is_none_or(is_blocked) {
+        } else if !ledger.window().first_from(Seq(0)).is_none_or(is_blocked) {
             Stage::Flushing
         } else if facts.is_saving_progress || !self.is_confirmed(ledger, facts) {
             Stage::Confirming
@@ -154,11 +154,12 @@ impl Stopping {
     fn is_confirmed(&self, ledger: &Ledger, facts: &StopFacts) -> bool {
         if let StopReason::Undecodable(_) = self.reason {
             // No status update reaches the server any more: the slot is advanced by SQL afterwards.
-            let settled = ledger.settled_to();
-            return settled <= ledger.verified_lsn() && settled <= Some(ledger.reserved());
+            let settled = ledger.rows_settled_lsn();
+            return settled <= ledger.progress().verified_lsn()
+                && settled <= Some(ledger.progress().reserved());
         }
         let settled = ledger.settled_lsn();
-        settled <= ledger.verified_lsn()
+        settled <= ledger.progress().verified_lsn()
             && facts.reported_lsn == settled
             && facts.slot_lsn >= settled
     }
@@ -166,7 +167,7 @@ impl Stopping {
 
 /// Returns whether a stop at this point would leave rows that the next stream sends again.
 pub fn must_keep_reading(ledger: &Ledger) -> bool {
-    ledger.in_transaction() || ledger.is_held_back()
+    ledger.in_transaction() || ledger.is_held_by_barrier()
 }
 
 /// Returns the error of a stop that leaves rows unconfirmed.
@@ -174,7 +175,7 @@ pub fn unconfirmed(ledger: &Ledger, why: &str) -> Failure {
     stop!(
         Exit::Grace,
         "stopped with {} in flight and not confirmed ({why}); the next `walpost run` continues from there",
-        row_count(ledger.rows()),
+        row_count(ledger.window().rows()),
     )
     .into()
 }
@@ -186,7 +187,7 @@ pub fn check_complete(ledger: &Ledger, waits_for_lanes: bool) -> Result<(), Fail
     } else if ledger.in_transaction() {
         let why = "half of the grace period passed inside a transaction";
         Err(unconfirmed(ledger, why))
-    } else if ledger.is_held_back() {
+    } else if ledger.is_held_by_barrier() {
         Err(stop!(
             Exit::Grace,
             "stopped before the stream had come to where the last dead letters were written; the next `walpost run` reads the rows behind them once more"

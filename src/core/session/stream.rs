@@ -152,7 +152,7 @@ impl StreamReader {
             Change::Insert { relation, tuple } => {
                 let tuple = tuple.bytes();
                 let shape = self.published_shape(relation)?;
-                if shape.is_some() && !ledger.has_room(tuple.len()) {
+                if shape.is_some() && !ledger.window().has_room(tuple.len()) {
                     self.pending = Some(frame);
                     return Ok(FollowUp::Nothing);
                 }
@@ -168,7 +168,7 @@ impl StreamReader {
                 ..
             } => {
                 if let Some(messages) = self.relations.messages_of(prefix).cloned() {
-                    if !ledger.has_room(content.len()) {
+                    if !ledger.window().has_room(content.len()) {
                         self.pending = Some(frame);
                         return Ok(FollowUp::Nothing);
                     }
@@ -207,7 +207,7 @@ impl StreamReader {
             }
             Change::Message { .. } | Change::Ignored(_) => FollowUp::Nothing,
         };
-        ledger.receive(wal_start);
+        ledger.progress_mut().receive(wal_start);
         Ok(follow_up)
     }
 

@@ -27,7 +27,7 @@ use crate::{
     core::{
         clock::Now,
         dead_letter::DeadLetters,
-        ledger::{Content, Ledger, Seq},
+        ledger::{Ledger, RowContent, Seq},
         record::{
             relation::Shape,
             row::{Origin, Reread},
@@ -147,13 +147,13 @@ impl TableReader {
         dead_letters: &mut DeadLetters,
     ) -> bool {
         debug_assert!(self.pending.is_none(), "a row overtakes the pending one");
-        if !ledger.has_room(row.tuple.len()) {
+        if !ledger.window().has_room(row.tuple.len()) {
             self.pending = Some(row);
             return false;
         }
         let position = dead_letters.on_table_row(&self.shape, Tuple::from_bytes(&row.tuple));
         if let Some(position) = position {
-            let content = Content::Tuple {
+            let content = RowContent::Tuple {
                 shape: self.shape.clone(),
                 tuple: row.tuple,
             };
@@ -167,7 +167,7 @@ impl TableReader {
         self.rows_in_open_range += 1;
         if let Some(last_row) = row.ends {
             self.ranges.push_back(Range {
-                end: ledger.next_seq(),
+                end: ledger.window().next_seq(),
                 last_row,
                 rows: std::mem::take(&mut self.rows_in_open_range),
             });
@@ -199,7 +199,7 @@ impl TableReader {
         if self.is_saving {
             return None;
         }
-        let oldest = ledger.first_from(Seq(0));
+        let oldest = ledger.window().first_from(Seq(0));
         let oldest = oldest.filter(|_| !fault!(NoteEarly));
         let is_settled = |range: &&Range| oldest.is_none_or(|oldest| oldest >= range.end);
         let settled = self.ranges.iter().take_while(is_settled).count();

@@ -1,33 +1,30 @@
-//! The verbs: each is a function of schema `walpost`, which decides, notes who did it and wakes the
-//! publisher up.
+//! Replays, ignores or resends one dead letter. Each action calls a function of schema `walpost`, which
+//! decides whether it is allowed, logs who did it, and wakes the publisher.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio_postgres::{
-    Client, Error,
-    error::SqlState,
-    types::{ToSql, Type},
-};
+use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
-use super::book::Book;
+use super::book::DeadLetterOwner;
+use crate::{dead_letters::store::Values, postgres::client::script::sql_file};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb<'a> {
-    /// Publish this letter again.
+    /// Publish this dead letter again.
     Replay(i64),
-    /// Give this letter up.
+    /// Give this dead letter up.
     Ignore(i64, &'a str),
-    /// Publish this event once more; makes a letter of its own.
+    /// Publish this event once more; makes a dead letter of its own.
     Resend {
         event_id: &'a str,
-        /// The table that it is of, as letters name it; empty: only one has it.
+        /// The table that it is of, as dead letters name it; empty: only one has it.
         outbox: &'a str,
     },
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
-    /// The letter and its new status.
+pub enum ActionOutcome {
+    /// The dead letter and its new status.
     Done {
         id: i64,
         status: String,
@@ -35,18 +32,18 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// Why not.
+/// Why an action was refused.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refusal {
-    /// With its state, by whom and when.
+    /// Names the dead letter's status, and who set it when.
     pub text: String,
-    /// The letter whose state forbids it; `None` when there is no letter.
-    pub letter: Option<Standing>,
+    /// The dead letter whose state forbids it; `None` when there is no dead letter.
+    pub letter: Option<CurrentStatus>,
 }
 
-/// What a letter is at the moment, and who made it that.
+/// A dead letter's present status, and who set it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct CurrentStatus {
     pub id: i64,
     pub status: String,
     pub held_behind: Option<i64>,
@@ -54,10 +51,10 @@ pub struct Standing {
     pub acted_at: Option<Timestamp>,
 }
 
-impl Standing {
+impl CurrentStatus {
     /// Returns the message of `walpost.refuse`, for a dead letter whose function was not called.
     pub(super) fn refuse(&self, verb: &str) -> String {
-        let Standing { id, status, .. } = self;
+        let CurrentStatus { id, status, .. } = self;
         let mut text = format!("dead letter {id} cannot be {verb}: it is {status}");
         if let Some(first) = self.held_behind.filter(|_| status == "held") {
             text += &format!(" and waits behind {first}");
@@ -84,31 +81,42 @@ impl TryFrom<Error> for Refusal {
 }
 
 /// Calls the verb's function.
-pub async fn act(client: &Client, book: &Book, verb: Verb<'_>) -> Result<Outcome, Error> {
+pub async fn act(
+    client: &Client,
+    book: &DeadLetterOwner,
+    verb: Verb<'_>,
+) -> Result<ActionOutcome, Error> {
     let done = match verb {
         Verb::Replay(id) => {
-            let text = format!("SELECT {}replay($1)", book.functions());
-            call(client, &text, &[(&id, Type::INT8)]).await
+            let text = match book {
+                DeadLetterOwner::Slot(_) => "SELECT walpost.replay($1) AS status",
+                DeadLetterOwner::Consumer(_) => "SELECT walpost.consumer_replay($1) AS status",
+            };
+            call(client, text, &[(&id, Type::INT8)]).await
         }
         Verb::Ignore(id, reason) => {
-            let values: &[Value] = &[(&id, Type::INT8), (&reason, Type::TEXT)];
-            let text = format!("SELECT {}ignore($1, $2)", book.functions());
-            call(client, &text, values).await
+            let text = match book {
+                DeadLetterOwner::Slot(_) => "SELECT walpost.ignore($1, $2) AS status",
+                DeadLetterOwner::Consumer(_) => "SELECT walpost.consumer_ignore($1, $2) AS status",
+            };
+            call(client, text, &[(&id, Type::INT8), (&reason, Type::TEXT)]).await
         }
         Verb::Resend { event_id, outbox } => {
             let of = "SELECT pg_catalog.set_config('walpost.outbox', $1, false)";
             client.query_typed(of, &[(&outbox, Type::TEXT)]).await?;
-            let values: &[Value] = &[(&event_id, Type::TEXT)];
-            call(client, "SELECT walpost.resend($1)", values).await
+            let values: Values = &[(&event_id, Type::TEXT)];
+            call(client, "SELECT walpost.resend($1) AS status", values).await
         }
     };
     match (done, verb) {
-        (Ok(status), Verb::Replay(id) | Verb::Ignore(id, _)) => Ok(Outcome::Done { id, status }),
+        (Ok(status), Verb::Replay(id) | Verb::Ignore(id, _)) => {
+            Ok(ActionOutcome::Done { id, status })
+        }
         (Ok(status), Verb::Resend { event_id, .. }) => {
             let id = resent(client, event_id).await?;
-            Ok(Outcome::Done { id, status })
+            Ok(ActionOutcome::Done { id, status })
         }
-        (Err(error), _) => Refusal::try_from(error).map(Outcome::Refused),
+        (Err(error), _) => Refusal::try_from(error).map(ActionOutcome::Refused),
     }
 }
 
@@ -129,13 +137,18 @@ pub struct Actor {
 /// After an error the connection may be within that transaction, and must be closed.
 pub async fn act_for(
     client: &Client,
-    book: &Book,
+    book: &DeadLetterOwner,
     verb: Verb<'_>,
     actor: &Actor,
-) -> Result<Outcome, Error> {
+) -> Result<ActionOutcome, Error> {
     let signature = begin_for(client, Some(actor)).await?;
     let outcome = act(client, book, verb).await?;
-    end_for(client, signature, matches!(outcome, Outcome::Done { .. })).await?;
+    end_for(
+        client,
+        signature,
+        matches!(outcome, ActionOutcome::Done { .. }),
+    )
+    .await?;
     Ok(outcome)
 }
 
@@ -160,8 +173,8 @@ pub(super) async fn begin_for<'a>(
         return Ok(None);
     };
     client.batch_execute("BEGIN").await?;
-    let text = "SELECT coalesce(pg_catalog.max(id), 0) FROM walpost.audit_log";
-    let after = client.query_typed_one(text, &[]).await?.try_get(0)?;
+    let text = "SELECT coalesce(pg_catalog.max(id), 0) AS id FROM walpost.audit_log";
+    let after = client.query_typed_one(text, &[]).await?.try_get("id")?;
     Ok(Some(Signature { user, after }))
 }
 
@@ -177,23 +190,23 @@ pub(super) async fn end_for(
     if !is_done {
         return client.batch_execute("ROLLBACK").await;
     }
-    let text = "UPDATE walpost.audit_log SET detail = coalesce(detail, '{}') || pg_catalog.jsonb_build_object('by', $1)
-        WHERE id > $2 AND xmin = pg_catalog.pg_current_xact_id()::xid";
+    let text = sql_file!("dead_letters/operator/sign_entries");
     client
         .query_typed(text, &[(&user, Type::TEXT), (&after, Type::INT8)])
         .await?;
     client.batch_execute("COMMIT").await
 }
 
-type Value<'a> = (&'a (dyn ToSql + Sync), Type);
-
-async fn call(client: &Client, text: &str, values: &[Value<'_>]) -> Result<String, Error> {
-    client.query_typed(text, values).await?[0].try_get(0)
+async fn call(client: &Client, text: &str, values: Values<'_>) -> Result<String, Error> {
+    client
+        .query_typed_one(text, values)
+        .await?
+        .try_get("status")
 }
 
-/// The letter of the last resend of an event.
+/// Returns the id of an event's last resend.
 async fn resent(client: &Client, event_id: &str) -> Result<i64, Error> {
-    let text = "SELECT coalesce(pg_catalog.max(id), 0) FROM walpost.dead_letter WHERE event_id = $1 AND error_class = 'resend'";
+    let text = "SELECT coalesce(pg_catalog.max(id), 0) AS id FROM walpost.dead_letter WHERE event_id = $1 AND error_class = 'resend'";
     let rows = client.query_typed(text, &[(&event_id, Type::TEXT)]).await?;
-    rows[0].try_get(0)
+    rows[0].try_get("id")
 }

@@ -6,24 +6,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tokio_postgres::{
-    Client, Error, Row,
-    error::SqlState,
-    types::{ToSql, Type},
-};
+use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
-    act::{Actor, Outcome, Refusal, Standing, begin_for, end_for},
-    book::Book,
-    fate::WAS_RESENT,
-    reach::{NEEDS_DECISION, NEVER_FAILED, Reach},
+    act::{ActionOutcome, Actor, CurrentStatus, Refusal, begin_for, end_for},
+    book::DeadLetterOwner,
+    reach::Reach,
 };
 use crate::{
-    core::dead_letter::state::Change,
-    postgres::{
-        client::sql::FromJson,
-        slot::letter_status::{IGNORED, REPLAYING, allows},
-    },
+    dead_letters::store::Values,
+    postgres::client::{script::sql_file, sql::FromJson},
 };
 
 /// Dead letters in one statement, at most.
@@ -43,7 +35,7 @@ pub enum BatchVerb<'a> {
 #[derive(Debug)]
 pub struct Acted {
     pub id: i64,
-    pub outcome: Outcome,
+    pub outcome: ActionOutcome,
     /// It only waited for another event.
     pub has_never_failed: bool,
     /// Its code, if the selection was too wide to replay it.
@@ -55,7 +47,7 @@ pub struct Acted {
 /// A statement passes over those whose status forbids the verb. If a status changes while it runs,
 /// the function fails the whole statement. It is then repeated with half as many, down to one.
 pub struct Batches<'a> {
-    book: &'a Book,
+    book: &'a DeadLetterOwner,
     verb: BatchVerb<'a>,
     /// A statement takes dead letters of one group only.
     groups: VecDeque<Vec<i64>>,
@@ -65,14 +57,14 @@ pub struct Batches<'a> {
 impl<'a> Batches<'a> {
     pub async fn new(
         client: &Client,
-        book: &'a Book,
+        book: &'a DeadLetterOwner,
         verb: BatchVerb<'a>,
         ids: &[i64],
     ) -> Result<Self, Error> {
         let groups = match book {
             _ if ids.is_empty() => VecDeque::new(),
-            Book::Slot(_) => VecDeque::from([ids.to_vec()]),
-            Book::Consumer(_) => group_by_partition(client, ids).await?,
+            DeadLetterOwner::Slot(_) => VecDeque::from([ids.to_vec()]),
+            DeadLetterOwner::Consumer(_) => group_by_partition(client, ids).await?,
         };
         Ok(Batches {
             book,
@@ -112,7 +104,7 @@ impl<'a> Batches<'a> {
                 .collect::<Result<_, _>>()?,
             (Err(error), &[id]) => vec![Acted {
                 id,
-                outcome: Outcome::Refused(Refusal::try_from(error)?),
+                outcome: ActionOutcome::Refused(Refusal::try_from(error)?),
                 has_never_failed: false,
                 needs_code: None,
             }],
@@ -132,61 +124,30 @@ impl<'a> Batches<'a> {
         Ok(acted)
     }
 
-    /// Returns the condition under which the function is called. The function has the last word.
-    fn may_act(&self) -> String {
-        let BatchVerb::Replay(reach) = self.verb else {
-            let ignore = allows(Change::IgnoreStuck);
-            return match self.book {
-                Book::Slot(_) => format!("{ignore} OR {IGNORED} AND {WAS_RESENT}"),
-                Book::Consumer(_) => ignore.to_string(),
-            };
-        };
-        let (replay, reopen) = (allows(Change::Replay), allows(Change::Reopen));
-        // Accepting a version a second time is no error.
-        let accepted = format!("{REPLAYING} AND error_code IN ('version_gap', 'version_late')");
-        match (self.book, reach) {
-            (Book::Slot(_), _) => replay.to_string(),
-            (_, Reach::Failed) => format!("{replay} AND NOT {NEEDS_DECISION}"),
-            (_, Reach::Open) => format!("{replay} OR {accepted}"),
-            (_, Reach::Named) => format!("{replay} OR {accepted} OR {reopen}"),
-        }
-    }
-
     async fn query(&self, client: &Client, ids: &[i64]) -> Result<Vec<Row>, Error> {
-        let (call, reach, reason) = match self.verb {
-            BatchVerb::Replay(reach) => ("replay(l.id)", reach.name(), ""),
-            BatchVerb::Ignore { reason } => ("ignore(l.id, $3)", "", reason),
+        let text = match (self.book, self.verb) {
+            (DeadLetterOwner::Slot(_), BatchVerb::Replay(_)) => {
+                sql_file!("dead_letters/operator/replay")
+            }
+            (DeadLetterOwner::Slot(_), _) => sql_file!("dead_letters/operator/ignore"),
+            (_, BatchVerb::Replay(_)) => sql_file!("dead_letters/operator/consumer_replay"),
+            _ => sql_file!("dead_letters/operator/consumer_ignore"),
         };
-        // PostgreSQL calls a volatile function of the select list after the sort.
-        let text = format!(
-            "SELECT wanted.id, CASE WHEN {may_act} THEN {functions}{call} END AS new_status,
-              pg_catalog.clock_timestamp() AS done_at, {NEVER_FAILED} AS has_never_failed,
-              CASE WHEN $2 = 'failed' AND {replay} AND {NEEDS_DECISION} THEN error_code END AS needs_code,
-              CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
-                'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS standing
-            FROM pg_catalog.set_config('walpost.replay_reach', $2, true),
-              pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place) LEFT JOIN {letters} ON l.id = wanted.id
-            ORDER BY wanted.place",
-            may_act = self.may_act(),
-            functions = self.book.functions(),
-            replay = allows(Change::Replay),
-            letters = self.book.letters(),
-        );
-        let values: &[(&(dyn ToSql + Sync), Type)] = &[
-            (&ids, Type::INT8_ARRAY),
-            (&reach, Type::TEXT),
-            (&reason, Type::TEXT),
-        ];
-        client.query_typed(&text, values).await
+        let argument = match self.verb {
+            BatchVerb::Replay(reach) => reach.name(),
+            BatchVerb::Ignore { reason } => reason,
+        };
+        let values: Values = &[(&ids, Type::INT8_ARRAY), (&argument, Type::TEXT)];
+        client.query_typed(text, values).await
     }
 
     fn read(&self, row: &Row) -> Result<Acted, Error> {
         let id = row.try_get("id")?;
         let needs_code: Option<String> = row.try_get("needs_code")?;
         let outcome = match row.try_get("new_status")? {
-            Some(status) => Outcome::Done { id, status },
+            Some(status) => ActionOutcome::Done { id, status },
             None => {
-                let letter: Option<FromJson<Standing>> = row.try_get("standing")?;
+                let letter: Option<FromJson<CurrentStatus>> = row.try_get("state")?;
                 let letter = letter.map(|FromJson(letter)| letter);
                 let text = match (&letter, &needs_code, self.verb) {
                     (None, ..) => format!("there is no dead letter {id}"),
@@ -196,7 +157,7 @@ impl<'a> Batches<'a> {
                     (Some(letter), _, BatchVerb::Replay(_)) => letter.refuse("replayed"),
                     (Some(letter), _, BatchVerb::Ignore { .. }) => letter.refuse("ignored"),
                 };
-                Outcome::Refused(Refusal { text, letter })
+                ActionOutcome::Refused(Refusal { text, letter })
             }
         };
         Ok(Acted {
@@ -212,14 +173,7 @@ impl<'a> Batches<'a> {
 /// several partitions would stop each while it waits for the next. Only keys that have moved between
 /// partitions share a group, to keep their order.
 async fn group_by_partition(client: &Client, ids: &[i64]) -> Result<VecDeque<Vec<i64>>, Error> {
-    let text = "SELECT pg_catalog.array_agg(id ORDER BY place) AS ids FROM (
-          SELECT wanted.id, wanted.place,
-            CASE WHEN d.key IS NULL OR pg_catalog.min(d.partition) OVER of_key = pg_catalog.max(d.partition) OVER of_key
-              THEN d.partition END AS partition
-          FROM pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
-            LEFT JOIN walpost.consumer_dead_letter d ON d.id = wanted.id
-          WINDOW of_key AS (PARTITION BY d.key)) AS placed
-        GROUP BY partition ORDER BY pg_catalog.min(place)";
+    let text = sql_file!("dead_letters/operator/group_by_partition");
     let rows = client
         .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
         .await?;

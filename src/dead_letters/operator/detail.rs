@@ -1,4 +1,5 @@
-//! One letter: the columns of `walpost.dead_letter`, and how they are written as JSON.
+//! One dead letter as operators see it, and its form in JSON. Key, headers and payload are the
+//! application's data, so they are read and shown only on request.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
@@ -6,10 +7,14 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::Value;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::book::Book;
-use crate::{core::wal::position::Lsn, postgres::client::sql::FromJson};
+use super::book::DeadLetterOwner;
+use crate::{
+    core::wal::position::Lsn,
+    dead_letters::store::Values,
+    postgres::client::{script::sql_file, sql::FromJson},
+};
 
-/// What is listed of a letter.
+/// What is listed of a dead letter.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct DeadLetter {
     pub id: i64,
@@ -23,7 +28,7 @@ pub struct DeadLetter {
     /// Empty where no topic could be made of the row.
     pub topic: String,
     pub partition: Option<i32>,
-    /// In the partition, of a consumer's letter.
+    /// In the partition, of a consumer's dead letter.
     #[serde(default)]
     pub offset: Option<i64>,
     pub record_ms: Option<i64>,
@@ -46,7 +51,7 @@ pub struct DeadLetter {
 
 /// What is shown on demand only: the application's data.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Content {
+pub struct DeadLetterContent {
     pub key: Option<Vec<u8>>,
     pub headers: Value,
     pub payload: Option<Vec<u8>>,
@@ -54,45 +59,29 @@ pub struct Content {
     pub raw: Value,
 }
 
-/// A letter in the form of `dead-letters list --json`: with its content if that was asked for.
+/// A dead letter in the form of `dead-dead letters list --json`: with its content if that was asked for.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listed {
     pub letter: DeadLetter,
-    pub content: Option<Content>,
-}
-
-/// The columns to select, for `Listed::of`.
-pub(super) fn columns(book: &Book, with_content: bool) -> String {
-    let offset = match book {
-        Book::Slot(_) => "",
-        Book::Consumer(_) => ", l.\"offset\"",
-    };
-    const LETTER: &str = "SELECT l.id, l.slot, l.outbox, l.event_id, l.position_lsn,
-        l.position_ordinal, l.committed_at, l.topic, l.partition, l.record_ms, l.status, l.error_class, l.error_code, l.error_text,
-        l.error_summary, l.attempts, l.first_failed_at, l.last_failed_at, l.next_retry_at, l.held_behind, l.acted_by, l.acted_at, l.life";
-    let content = match with_content {
-        true => ", l.key, l.headers::json, l.payload, l.raw::json",
-        false => "",
-    };
-    format!("(SELECT pg_catalog.row_to_json(shown) FROM ({LETTER}{offset}) AS shown){content}")
+    pub content: Option<DeadLetterContent>,
 }
 
 impl Listed {
     pub(super) fn of(row: &Row, with_content: bool) -> Result<Listed, Error> {
-        let FromJson(letter) = row.try_get(0)?;
-        let json = |column| {
+        let FromJson(letter) = row.try_get("details")?;
+        let json = |column: &str| {
             let value: Option<FromJson<Value>> = row.try_get(column)?;
             Ok::<_, Error>(value.map_or(Value::Null, |FromJson(value)| value))
         };
-        let content = match with_content {
-            true => Some(Content {
-                key: row.try_get(1)?,
-                headers: json(2)?,
-                payload: row.try_get(3)?,
-                raw: json(4)?,
-            }),
-            false => None,
-        };
+        let mut content = None;
+        if with_content {
+            content = Some(DeadLetterContent {
+                key: row.try_get("key")?,
+                headers: json("headers")?,
+                payload: row.try_get("payload")?,
+                raw: json("raw")?,
+            });
+        }
         Ok(Listed { letter, content })
     }
 }
@@ -145,7 +134,7 @@ impl Serialize for Listed {
     }
 }
 
-/// As text, or under `<name>_base64` what is not UTF-8.
+/// Writes bytes as text, or under `<name>_base64` if they are not UTF-8.
 fn bytes<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Result<(), M::Error> {
     match bytes.map(|bytes| (std::str::from_utf8(bytes), bytes)) {
         None => map.serialize_entry(name, &None::<&str>),
@@ -156,43 +145,26 @@ fn bytes<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Resu
     }
 }
 
-/// The letter of this id; `None` when the book has no such letter.
-pub async fn one(
-    client: &Client,
-    book: &Book,
-    id: i64,
-    with_content: bool,
-) -> Result<Option<Listed>, Error> {
-    let text = format!(
-        "SELECT {} FROM {} WHERE l.slot = $1 AND l.id = $2",
-        columns(book, with_content),
-        book.letters()
-    );
-    let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
-        &[(&book.name(), Type::TEXT), (&id, Type::INT8)];
-    let rows = client.query_typed(&text, values).await?;
-    let row = rows.first();
-    row.map(|row| Listed::of(row, with_content)).transpose()
-}
-
-/// What somebody did to a letter, from the audit log.
+/// What somebody did to a dead letter, from the audit log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Deed {
+pub struct AuditedAction {
     pub at: Timestamp,
     pub who: String,
     pub verb: String,
     pub detail: Option<Value>,
 }
 
-/// All that was done to this letter, in order.
-pub async fn deeds(client: &Client, book: &Book, id: i64) -> Result<Vec<Deed>, Error> {
-    let text =
-        "SELECT pg_catalog.json_build_object('at', at, 'who', who, 'verb', verb, 'detail', detail)
-        FROM walpost.audit_log WHERE dead_letter_id = $1 AND detail->>'consumer' IS NOT DISTINCT FROM $2 ORDER BY audit_log.id";
-    let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
-        &[(&id, Type::INT8), (&book.consumer(), Type::TEXT)];
-    let rows = client.query_typed(text, values).await?;
-    let deed = |row: &Row| row.try_get(0).map(|FromJson(deed)| deed);
+/// Returns all that was done to this dead letter, in order.
+pub async fn deeds(
+    client: &Client,
+    book: &DeadLetterOwner,
+    id: i64,
+) -> Result<Vec<AuditedAction>, Error> {
+    let values: Values = &[(&id, Type::INT8), (&book.consumer(), Type::TEXT)];
+    let rows = client
+        .query_typed(sql_file!("dead_letters/operator/history"), values)
+        .await?;
+    let deed = |row: &Row| row.try_get("entry").map(|FromJson(deed)| deed);
     rows.iter().map(deed).collect()
 }
 
@@ -229,7 +201,7 @@ pub mod tests {
         for hidden in ["key", "headers", "payload", "raw"] {
             assert!(!object.contains_key(hidden), "{hidden}");
         }
-        listed.content = Some(Content {
+        listed.content = Some(DeadLetterContent {
             key: Some(vec![0xff, 0]),
             headers: json!([["a", null]]),
             payload: Some(b"{}".to_vec()),

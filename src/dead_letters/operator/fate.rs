@@ -1,27 +1,23 @@
-//! What became of letters that an operator wants published again.
+//! Reads what became of dead letters that an operator has replayed or resent, so that the command can
+//! wait for the result and explain it. It changes nothing.
 
 use std::collections::HashMap;
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use super::book::Book;
-use crate::core::dead_letter::state::Status;
-use crate::postgres::slot::{
-    letter_status::{HELD, PENDING, REPLAYING},
-    lock,
+use super::book::DeadLetterOwner;
+use crate::{
+    core::dead_letter::state::Status, dead_letters::store::Values,
+    postgres::client::script::sql_file,
 };
 
-/// As SQL: a resend was published in the place of the publisher's dead letter `l`.
-pub(super) const WAS_RESENT: &str = "EXISTS (SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = l.event_id OFFSET 0) r
-    WHERE l.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > l.id AND r.slot = l.slot AND r.outbox IN (l.outbox, '') AND r.status = 'resolved')";
-
-/// A letter that was sent, or that somebody else acted on.
+/// A dead letter that was sent, or that somebody else acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fared {
+pub struct DeadLetterOutcome {
     pub id: i64,
     pub status: String,
     pub error_text: Option<String>,
-    /// No fault of the letter's: it is tried again soon.
+    /// No fault of the dead letter's: it is tried again soon.
     pub is_outage: bool,
     /// It stores a row's columns, because no record could be made of them.
     pub is_unmapped: bool,
@@ -33,28 +29,25 @@ pub struct Fared {
     pub is_stale: bool,
 }
 
-/// Those of the letters that are no longer being replayed.
-pub async fn fared(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Fared>, Error> {
-    let letters = book.letters();
-    // A resend keeps its class whatever fails. Only an outage leaves it pending: other failures make it dead.
-    let text = format!(
-        "SELECT id, status, error_text, {PENDING} AND error_class IN ('passing', 'resend'), raw IS NOT NULL,
-          error_class IS NOT DISTINCT FROM 'resend', error_code IS NOT DISTINCT FROM 'schema_mismatch',
-          error_code IS NOT DISTINCT FROM 'version_stale' AS is_stale
-        FROM {letters} WHERE id = ANY ($1) AND NOT {REPLAYING} ORDER BY id"
-    );
+/// Returns those of the dead letters that are no longer being sent.
+pub async fn fared(
+    client: &Client,
+    book: &DeadLetterOwner,
+    ids: &[i64],
+) -> Result<Vec<DeadLetterOutcome>, Error> {
+    let text = book.adapt(sql_file!("dead_letters/operator/replay_results"));
     let rows = client
         .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
         .await?;
     let fared = rows.iter().map(|row| {
-        Ok(Fared {
-            id: row.try_get(0)?,
-            status: row.try_get(1)?,
-            error_text: row.try_get(2)?,
-            is_outage: row.try_get::<_, Option<bool>>(3)?.unwrap_or(false),
-            is_unmapped: row.try_get(4)?,
-            is_resend: row.try_get(5)?,
-            is_mismatch: row.try_get(6)?,
+        Ok(DeadLetterOutcome {
+            id: row.try_get("id")?,
+            status: row.try_get("status")?,
+            error_text: row.try_get("error_text")?,
+            is_outage: row.try_get("is_outage")?,
+            is_unmapped: row.try_get("is_unmapped")?,
+            is_resend: row.try_get("is_resend")?,
+            is_mismatch: row.try_get("is_mismatch")?,
             is_stale: row.try_get("is_stale")?,
         })
     });
@@ -71,16 +64,16 @@ pub struct Resend {
 }
 
 /// Returns the resends in which one of these dead letters is the request or the original.
-pub async fn resends(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Resend>, Error> {
+pub async fn resends(
+    client: &Client,
+    book: &DeadLetterOwner,
+    ids: &[i64],
+) -> Result<Vec<Resend>, Error> {
     if book.consumer().is_some() {
         return Ok(Vec::new());
     }
-    let text = "SELECT r.id AS request, r.status AS request_status, o.id AS original, o.status AS original_status
-        FROM walpost.dead_letter r, LATERAL (SELECT id, status, slot, outbox, position_lsn FROM walpost.dead_letter WHERE event_id = r.event_id OFFSET 0) o
-        WHERE r.slot = $1 AND r.life IS NULL AND r.error_class = 'resend' AND o.slot = r.slot AND r.outbox IN ('', o.outbox)
-          AND o.position_lsn IS NOT NULL AND (r.id = ANY ($2) OR o.id = ANY ($2)) ORDER BY r.id, o.id";
-    let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
-        &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let text = sql_file!("dead_letters/operator/resends");
+    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
     let mut resends = Vec::new();
     for row in client.query_typed(text, values).await? {
         resends.push(Resend {
@@ -95,45 +88,31 @@ pub async fn resends(client: &Client, book: &Book, ids: &[i64]) -> Result<Vec<Re
 
 /// Sorts dead letters into the order of their events. Resends and unknown ids come last, and repeated ids once.
 pub async fn in_event_order(client: &Client, ids: &[i64]) -> Result<Vec<i64>, Error> {
-    let text = "SELECT id FROM (SELECT DISTINCT id FROM pg_catalog.unnest($1) AS id) wanted LEFT JOIN walpost.dead_letter USING (id)
-        ORDER BY life, position_lsn, position_ordinal, id";
+    let text = sql_file!("dead_letters/operator/in_event_order");
     let rows = client
         .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
         .await?;
     rows.iter().map(|row| row.try_get("id")).collect()
 }
 
-/// How many events wait behind each of these letters.
+/// Counts the events that wait behind each of these dead letters.
 pub async fn held_behind(
     client: &Client,
-    book: &Book,
+    book: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, i64>, Error> {
-    let letters = book.letters();
-    let text = format!(
-        "SELECT held_behind, pg_catalog.count(*) FROM {letters}
-        WHERE slot = $1 AND {HELD} AND held_behind = ANY ($2) AND error_class IS DISTINCT FROM 'resend' GROUP BY held_behind"
-    );
-    let values: &[(&(dyn tokio_postgres::types::ToSql + Sync), Type)] =
-        &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let text = book.adapt(sql_file!("dead_letters/operator/count_held_behind"));
+    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
     let rows = client.query_typed(&text, values).await?;
-    let count = |row: &tokio_postgres::Row| Ok((row.try_get(0)?, row.try_get(1)?));
+    let count = |row: &tokio_postgres::Row| Ok((row.try_get("id")?, row.try_get("count")?));
     rows.iter().map(count).collect()
 }
 
-/// Whether a publisher has the slot, or a process runs the consumer.
-pub async fn is_read(client: &Client, book: &Book) -> Result<bool, Error> {
+/// Returns whether a publisher has the slot, or a process runs the consumer.
+pub async fn is_read(client: &Client, book: &DeadLetterOwner) -> Result<bool, Error> {
     let text = match book {
-        // While it publishes rows of a table it has only the lock.
-        Book::Slot(slot) => &format!(
-            "SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1 AND (active OR EXISTS ({}))",
-            lock::holder(&lock::of_slot(slot))
-        ),
-        // The server cuts names.
-        Book::Consumer(_) => {
-            "SELECT FROM pg_catalog.pg_stat_activity WHERE datname = pg_catalog.current_database()
-            AND application_name <> '' AND pg_catalog.starts_with('walpost:consume:' || $1, application_name) LIMIT 1"
-        }
+        DeadLetterOwner::Slot(_) => sql_file!("dead_letters/operator/has_publisher"),
+        DeadLetterOwner::Consumer(_) => sql_file!("dead_letters/operator/has_consumer_process"),
     };
     let values = [(&book.name() as _, Type::TEXT)];
     let rows = client.query_typed(text, &values).await?;

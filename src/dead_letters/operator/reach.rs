@@ -1,12 +1,10 @@
 //! What a selection may give up. A replay usually repeats a failed attempt. But some of a consumer's
 //! dead letters protect a guarantee, and their replay gives it up, so the operator has to name them.
 
-/// The SQL condition for the codes of [`replay_risk`]. `walpost.consumer_replay` and the page have them too.
+/// The SQL condition for the codes of [`replay_risk`]. `walpost.consumer_replay`, the operators'
+/// statements and the web UI have them too.
 pub const NEEDS_DECISION: &str =
     "coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)";
-
-/// The SQL condition for an open dead letter that only waits for another event.
-pub(super) const NEVER_FAILED: &str = "coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)";
 
 /// Returns what the replay of dead letters with this code gives up, if anything.
 pub fn replay_risk(code: &str) -> Option<&'static str> {

@@ -1,19 +1,18 @@
-//! What the page shows beside a list of dead letters: keys, headers and the audit log.
+//! Reads what the web UI shows beside a list of dead letters: keys, headers and the audit log. Each
+//! answer is bounded, however large a dead letter is.
 
 use std::collections::HashMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio_postgres::{
-    Client, Error, Row,
-    types::{ToSql, Type},
+use tokio_postgres::{Client, Error, Row, types::Type};
+
+use super::book::DeadLetterOwner;
+use crate::{
+    dead_letters::store::Values,
+    postgres::client::{script::sql_file, sql::FromJson},
 };
-
-use super::book::Book;
-use crate::postgres::client::sql::FromJson;
-
-type Values<'a> = &'a [(&'a (dyn ToSql + Sync), Type)];
 
 /// Bytes of a key that a [`Summary`] has. A key may be as long as a record.
 const KEY_BYTES: i32 = 512;
@@ -34,28 +33,28 @@ pub struct Summary {
 /// Returns the summaries of these dead letters, by id.
 pub async fn summaries(
     client: &Client,
-    book: &Book,
+    book: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, Summary>, Error> {
-    let text = format!(
-        "SELECT l.id, pg_catalog.substr(l.key, 1, {KEY_BYTES}), coalesce(pg_catalog.octet_length(l.key) > {KEY_BYTES}, false),
-          CASE WHEN pg_catalog.octet_length(l.headers::text) <= {HEADER_BYTES} THEN l.headers::json END, pg_catalog.octet_length(l.payload)
-        FROM {} WHERE l.slot = $1 AND l.id = ANY ($2)",
-        book.letters()
-    );
-    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let text = book.adapt(sql_file!("dead_letters/operator/summaries"));
+    let values: Values = &[
+        (&book.name(), Type::TEXT),
+        (&ids, Type::INT8_ARRAY),
+        (&KEY_BYTES, Type::INT4),
+        (&HEADER_BYTES, Type::INT4),
+    ];
     let rows = client.query_typed(&text, values).await?;
     let summary = |row: &Row| {
-        let key: Option<&[u8]> = row.try_get(1)?;
-        let is_key_cut = row.try_get(2)?;
-        let headers: Option<FromJson<Value>> = row.try_get(3)?;
+        let key: Option<&[u8]> = row.try_get("key")?;
+        let is_key_cut = row.try_get("is_key_cut")?;
+        let headers: Option<FromJson<Value>> = row.try_get("headers")?;
         let summary = Summary {
             key: key.map(|key| key_text(key, is_key_cut)),
             is_key_cut,
             headers: headers.map(|FromJson(headers)| headers),
-            payload_bytes: row.try_get(4)?,
+            payload_bytes: row.try_get("payload_bytes")?,
         };
-        Ok((row.try_get(0)?, summary))
+        Ok((row.try_get("id")?, summary))
     };
     rows.iter().map(summary).collect()
 }
@@ -89,28 +88,21 @@ pub struct AuditEntry {
 /// so a slot also gets the entries of others that have no dead letter.
 pub async fn audit_log(
     client: &Client,
-    book: &Book,
+    book: &DeadLetterOwner,
     letter: Option<i64>,
     limit: i64,
 ) -> Result<Vec<AuditEntry>, Error> {
-    let of_book = match book {
-        Book::Slot(_) => {
-            "a.detail->>'consumer' IS NULL
-            AND NOT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.id = a.dead_letter_id AND d.slot <> $1)"
-        }
-        Book::Consumer(_) => "a.detail->>'consumer' = $1",
+    let text = match book {
+        DeadLetterOwner::Slot(_) => sql_file!("dead_letters/operator/audit_log_of_slot"),
+        DeadLetterOwner::Consumer(_) => sql_file!("dead_letters/operator/audit_log_of_consumer"),
     };
-    let text = format!(
-        "SELECT pg_catalog.row_to_json(a) FROM walpost.audit_log a
-        WHERE {of_book} AND ($2::bigint IS NULL OR a.dead_letter_id = $2) ORDER BY a.id DESC LIMIT $3"
-    );
     let values: Values = &[
         (&book.name(), Type::TEXT),
         (&letter, Type::INT8),
         (&limit, Type::INT8),
     ];
-    let rows = client.query_typed(&text, values).await?;
-    let entry = |row: &Row| row.try_get(0).map(|FromJson(entry)| entry);
+    let rows = client.query_typed(text, values).await?;
+    let entry = |row: &Row| row.try_get("entry").map(|FromJson(entry)| entry);
     rows.iter().map(entry).collect()
 }
 

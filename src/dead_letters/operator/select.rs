@@ -1,30 +1,29 @@
-//! Which letters: by id, event, key, topic, error code, status, time.
+//! Selects dead letters by id, event, key, topic, error code, status and time, to list them or to act
+//! on them. All its statements have the same conditions, so an action meets what a list has shown.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use tokio_postgres::{
-    Client, Error,
-    types::{ToSql, Type},
-};
+use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::{
-    book::Book,
-    detail::{Listed, columns},
-    reach::{NEEDS_DECISION, NEVER_FAILED, Reach},
-};
+use super::{book::DeadLetterOwner, detail::Listed, reach::Reach};
 use crate::{
     core::dead_letter::{
         messages::DeadLetterCounts,
         state::{Change, Status},
     },
-    postgres::{client::sql::FromJson, slot::letter_status::allows},
+    dead_letters::store::Values,
+    postgres::client::{script::sql_file, sql::FromJson},
 };
 
-/// Letters of one book that have all of these; what is left out excludes none.
+/// The dead letters that are listed at once. With content they are few, as payloads can be large.
+const PAGE: u64 = 1000;
+const PAGE_WITH_CONTENT: u64 = 20;
+
+/// The dead letters of one owner that meet all of these conditions. `None` excludes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    pub book: Book,
+    pub book: DeadLetterOwner,
     pub ids: Option<Vec<i64>>,
     pub event_id: Option<String>,
     /// The record's key, as text or as `\x` and hex digits.
@@ -39,14 +38,6 @@ pub struct Selection {
     pub limit: Option<u64>,
 }
 
-const WHERE: &str = "l.slot = $1 AND ($2::bigint[] IS NULL OR l.id = ANY ($2))
-    AND ($4::bytea IS NULL OR l.key = $4 OR pg_catalog.convert_to('\\x' || pg_catalog.encode(l.key, 'hex'), 'UTF8') = $4)
-    AND ($5::text IS NULL OR l.topic = $5) AND ($6::text IS NULL OR pg_catalog.lower(l.error_code) = pg_catalog.lower($6))
-    AND ($7::text[] IS NULL OR l.status = ANY ($7))
-    AND ($8::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) >= $8::timestamptz)
-    AND ($9::text IS NULL OR coalesce(l.first_failed_at, l.committed_at, l.acted_at) < $9::timestamptz)
-    AND l.id > $10 ORDER BY l.id LIMIT $11";
-
 impl Selection {
     pub fn reach(&self) -> Reach {
         if self.ids.is_some() || self.event_id.is_some() {
@@ -58,68 +49,53 @@ impl Selection {
         }
     }
 
-    /// Returns a query from its FROM clause on, for those that also meet `condition`.
-    fn source(&self, condition: &str) -> String {
-        // A consumer may have stored the event under a longer name. An exact match takes precedence.
-        let longer = match self.book {
-            Book::Slot(_) => "",
-            Book::Consumer(_) => {
-                "OR l.id = ANY (ARRAY(SELECT id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND shared_id = $3
-                  AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = $3)))"
-            }
-        };
-        let letters = self.book.letters();
-        format!(
-            "{letters} WHERE {condition} AND ($3::text IS NULL OR l.event_id = $3 {longer}) AND {WHERE}"
-        )
+    /// Returns whether the change leaves out the dead letters that need a decision.
+    fn leaves_out_undecided(&self, change: Change) -> bool {
+        change == Change::Replay && self.reach() == Reach::Failed
     }
 
-    /// Returns the SQL condition for those that the change leaves out although their status allows it.
-    fn leaves_out(&self, change: Change) -> String {
-        if change == Change::Replay && self.reach() == Reach::Failed {
-            format!("({} AND {NEEDS_DECISION})", allows(change))
-        } else {
-            "false".into()
-        }
-    }
-
+    /// Runs a statement on the first `limit` selected dead letters after id `after`. `more`: its own
+    /// parameters, which follow those of the selection.
     async fn query(
         &self,
         client: &Client,
-        columns: &str,
+        statement: &str,
         after: i64,
-        limit: Option<i64>,
-    ) -> Result<Vec<tokio_postgres::Row>, Error> {
-        let text = format!("SELECT {columns} FROM {}", self.source("true"));
-        self.ask(client, &text, after, limit).await
-    }
-
-    async fn ask(
-        &self,
-        client: &Client,
-        text: &str,
-        after: i64,
-        limit: Option<i64>,
-    ) -> Result<Vec<tokio_postgres::Row>, Error> {
-        let key = self.key.as_ref().map(|key| key.as_bytes());
+        limit: Option<u64>,
+        more: Values<'_>,
+    ) -> Result<Vec<Row>, Error> {
+        let more_ids = self.ids_under_longer_event_id(client).await?;
         let statuses = self.statuses.as_ref();
-        let statuses: Option<Vec<&str>> = statuses.map(|s| s.iter().map(|s| s.name()).collect());
-        let time = |at: Option<Timestamp>| at.map(|at| at.to_string());
-        let (since, until) = (time(self.since), time(self.until));
-        let values: &[(&(dyn ToSql + Sync), Type)] = &[
+        let statuses = statuses.map(|all| Vec::from_iter(all.iter().map(|it| it.name())));
+        let limit = limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        let values: Values = &[
             (&self.book.name(), Type::TEXT),
             (&self.ids, Type::INT8_ARRAY),
             (&self.event_id, Type::TEXT),
-            (&key, Type::BYTEA),
+            (&more_ids, Type::INT8_ARRAY),
+            (&self.key.as_ref().map(String::as_bytes), Type::BYTEA),
             (&self.topic, Type::TEXT),
             (&self.code, Type::TEXT),
             (&statuses, Type::TEXT_ARRAY),
-            (&since, Type::TEXT),
-            (&until, Type::TEXT),
+            (&self.since.map(|at| at.to_string()), Type::TEXT),
+            (&self.until.map(|at| at.to_string()), Type::TEXT),
             (&after, Type::INT8),
             (&limit, Type::INT8),
         ];
-        client.query_typed(text, values).await
+        let statement = self.book.adapt(statement);
+        client
+            .query_typed(&statement, &[values, more].concat())
+            .await
+    }
+
+    /// A consumer adds a suffix to an event id that several aggregate types share.
+    async fn ids_under_longer_event_id(&self, client: &Client) -> Result<Option<Vec<i64>>, Error> {
+        let Some((consumer, event_id)) = self.book.consumer().zip(self.event_id.as_ref()) else {
+            return Ok(None);
+        };
+        let values: Values = &[(&consumer, Type::TEXT), (event_id, Type::TEXT)];
+        let text = sql_file!("dead_letters/operator/under_longer_id");
+        client.query_typed_one(text, values).await?.try_get("ids")
     }
 }
 
@@ -138,13 +114,12 @@ pub async fn candidates(
     selection: &Selection,
     change: Change,
 ) -> Result<Vec<Candidate>, Error> {
-    let limit = selection
-        .limit
-        .map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-    let source = selection.source(&format!("NOT {}", selection.leaves_out(change)));
-    let text = format!("SELECT l.id, l.status, {NEVER_FAILED} AS has_never_failed FROM {source}");
-    let rows = selection.ask(client, &text, 0, limit).await?;
-    let read = |row: &tokio_postgres::Row| {
+    let text = sql_file!("dead_letters/operator/candidates");
+    let more: Values = &[(&selection.leaves_out_undecided(change), Type::BOOL)];
+    let rows = selection
+        .query(client, text, 0, selection.limit, more)
+        .await?;
+    let read = |row: &Row| {
         Ok(Candidate {
             id: row.try_get("id")?,
             status: row.try_get("status")?,
@@ -159,20 +134,20 @@ pub async fn count_undecided(
     client: &Client,
     selection: &Selection,
 ) -> Result<BTreeMap<String, u64>, Error> {
-    let source = selection.source(&selection.leaves_out(Change::Replay));
-    let text = format!(
-        "SELECT error_code, pg_catalog.count(*) FROM (SELECT l.error_code FROM {source}) AS found GROUP BY 1"
-    );
-    let rows = selection.ask(client, &text, 0, None).await?;
-    let read = |row: &tokio_postgres::Row| {
-        Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.cast_unsigned()))
-    };
-    rows.iter().map(read).collect()
+    let mut counts = BTreeMap::new();
+    if selection.leaves_out_undecided(Change::Replay) {
+        let text = sql_file!("dead_letters/operator/count_undecided");
+        for row in selection.query(client, text, 0, None, &[]).await? {
+            let count: i64 = row.try_get("count")?;
+            counts.insert(row.try_get("error_code")?, count.cast_unsigned());
+        }
+    }
+    Ok(counts)
 }
 
 /// The order of a [`window`].
 #[derive(Clone, Copy, Debug)]
-pub enum Order {
+pub enum ListOrder {
     /// Those that never failed, because they are held, come last.
     NewestFailure,
     /// Those that allow the change come first, so that repeated requests reach them all.
@@ -183,55 +158,43 @@ pub enum Order {
 pub async fn window(
     client: &Client,
     selection: &Selection,
-    order: Order,
+    order: ListOrder,
     offset: u32,
     length: u32,
 ) -> Result<(DeadLetterCounts, Vec<i64>), Error> {
-    let order = match order {
-        Order::NewestFailure => "last_failed_at DESC NULLS LAST, id DESC".to_owned(),
-        // Newest first: once the first letter of a key is ignored, those behind it are published.
-        Order::For(Change::Ignore) => format!("({}) DESC, id DESC", allows(Change::Ignore)),
-        Order::For(change) => format!(
-            "({} AND NOT {}) DESC, id",
-            allows(change),
-            selection.leaves_out(change)
-        ),
+    let change = match order {
+        ListOrder::NewestFailure => None,
+        ListOrder::For(change) => Some(change),
     };
-    let text = format!(
-        "WITH found AS MATERIALIZED (SELECT l.id, l.status, l.error_code, l.last_failed_at FROM {})
-        SELECT (SELECT coalesce(pg_catalog.json_object_agg(status, letters), '{{}}')
-            FROM (SELECT status, pg_catalog.count(*) AS letters FROM found GROUP BY status) AS by_status),
-          ARRAY(SELECT id FROM found ORDER BY {order} OFFSET {offset} LIMIT {length})",
-        selection.source("true")
-    );
-    let limit = selection
-        .limit
-        .map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-    let rows = selection.ask(client, &text, 0, limit).await?;
-    let FromJson(counts) = rows[0].try_get(0)?;
-    Ok((counts, rows[0].try_get(1)?))
+    let leaves_out = change.is_some_and(|change| selection.leaves_out_undecided(change));
+    let first_statuses = change.map(|change| Vec::from_iter(change.sources().map(Status::name)));
+    // Once the first dead letter of a key is ignored, those behind it would be published.
+    let is_newest_first = change.is_none_or(|change| change == Change::Ignore);
+    let more: Values = &[
+        (&leaves_out, Type::BOOL),
+        (&first_statuses, Type::TEXT_ARRAY),
+        (&is_newest_first, Type::BOOL),
+        (&i64::from(offset), Type::INT8),
+        (&i64::from(length), Type::INT8),
+    ];
+    let text = sql_file!("dead_letters/operator/window");
+    let rows = selection
+        .query(client, text, 0, selection.limit, more)
+        .await?;
+    let FromJson(counts) = rows[0].try_get("by_status")?;
+    Ok((counts, rows[0].try_get("ids")?))
 }
 
-/// How many bytes payloads, keys and raw rows of all that are selected have together, about.
+/// Returns about how many bytes of content the selected dead letters have.
 pub async fn content_bytes(client: &Client, selection: &Selection) -> Result<u64, Error> {
-    let limit = selection
-        .limit
-        .map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-    let text = format!(
-        "SELECT coalesce(pg_catalog.sum(size), 0)::bigint FROM (SELECT coalesce(pg_catalog.octet_length(l.payload), 0)::bigint
-           + coalesce(pg_catalog.octet_length(l.key), 0) + coalesce(pg_catalog.octet_length(l.raw::text), 0) AS size
-         FROM {}) sizes",
-        selection.source("true")
-    );
-    let rows = selection.ask(client, &text, 0, limit).await?;
-    rows[0].try_get::<_, i64>(0).map(i64::cast_unsigned)
+    let text = sql_file!("dead_letters/operator/content_bytes");
+    let rows = selection
+        .query(client, text, 0, selection.limit, &[])
+        .await?;
+    rows[0].try_get("bytes").map(i64::cast_unsigned)
 }
 
-/// Letters at once: few enough that large payloads stay within some megabytes.
-const PAGE: i64 = 1000;
-const PAGE_WITH_CONTENT: i64 = 20;
-
-/// The next letters by id after `after`; empty when `so_far` of them were all.
+/// Lists the next dead letters after id `after`. `so_far` were listed before. An empty page is the end.
 pub async fn page(
     client: &Client,
     selection: &Selection,
@@ -239,27 +202,40 @@ pub async fn page(
     after: i64,
     so_far: u64,
 ) -> Result<Vec<Listed>, Error> {
-    let page = if with_content {
-        PAGE_WITH_CONTENT
+    let (text, size) = if with_content {
+        (
+            sql_file!("dead_letters/operator/list_with_content"),
+            PAGE_WITH_CONTENT,
+        )
     } else {
-        PAGE
+        (sql_file!("dead_letters/operator/list"), PAGE)
     };
-    let left = selection
-        .limit
-        .map_or(u64::MAX, |limit| limit.saturating_sub(so_far));
-    let limit = i64::try_from(left).unwrap_or(i64::MAX).min(page);
-    if limit == 0 {
+    let left = selection.limit.map(|limit| limit.saturating_sub(so_far));
+    let size = left.map_or(size, |left| left.min(size));
+    if size == 0 {
         return Ok(Vec::new());
     }
     let rows = selection
-        .query(
-            client,
-            &columns(&selection.book, with_content),
-            after,
-            Some(limit),
-        )
+        .query(client, text, after, Some(size), &[])
         .await?;
     rows.iter()
         .map(|row| Listed::of(row, with_content))
         .collect()
+}
+
+/// Returns the owner's dead letter with this id, if it has one.
+pub async fn one(
+    client: &Client,
+    book: &DeadLetterOwner,
+    id: i64,
+    with_content: bool,
+) -> Result<Option<Listed>, Error> {
+    let selection = Selection {
+        book: book.clone(),
+        ids: Some(vec![id]),
+        ..Selection::default()
+    };
+    Ok(page(client, &selection, with_content, i64::MIN, 0)
+        .await?
+        .pop())
 }

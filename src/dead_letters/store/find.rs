@@ -1,10 +1,16 @@
-//! The bytes of an event that operators ask for, from older letters or the outbox tables.
+//! Finds the content of an event that an operator resends: in an older dead letter of that event, or in
+//! its outbox table.
+//!
+//! # Invariant
+//!
+//! Nothing is guessed. If no table has the event, or several have its id, the resend fails with the
+//! reason.
 
-use tokio_postgres::{Client, Error, Row, error::SqlState};
+use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use super::{
-    COLUMNS, Moved, Refused,
-    fetch::{body, source_row},
+    BytesMoved, StoreError, Values,
+    read::{body, read},
     reason,
 };
 use crate::{
@@ -12,21 +18,21 @@ use crate::{
     config::{Outbox, Shard},
     core::{
         dead_letter::{
-            messages::{Body, DeadLetter},
+            messages::{DeadLetter, DeadLetterBody},
             remap::{may_choose, remap},
         },
         record::{
             path::Path,
             relation::Relations,
             row::{Origin, Reread},
-            stored::KeptRow,
+            stored::{KeptRow, SourceRow},
         },
-        wal::position::PgTime,
     },
     postgres::{
         client::{
             error::{OUR_ROLE, row_security_fix},
             quote::{ident, literal, table, value},
+            script::sql_file,
         },
         outbox::{copy::Rows, read_only},
         slot::condition,
@@ -35,7 +41,7 @@ use crate::{
 
 /// An outbox table, where rows of an event may still be.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct OutboxSource {
     pub outbox: String,
     pub schema: String,
     pub table: String,
@@ -46,9 +52,9 @@ pub struct Source {
     pub condition: Option<String>,
 }
 
-impl From<&Outbox> for Source {
+impl From<&Outbox> for OutboxSource {
     fn from(outbox: &Outbox) -> Self {
-        Source {
+        OutboxSource {
             outbox: outbox.table.to_string(),
             schema: outbox.table.schema.clone(),
             table: outbox.table.name.clone(),
@@ -59,28 +65,27 @@ impl From<&Outbox> for Source {
     }
 }
 
-/// A table that has an event, and the event's bytes.
-struct Found {
+/// An event's content, and the table that it belongs to.
+struct FoundEvent {
     outbox: String,
     topic: String,
     key: Option<Vec<u8>>,
-    body: Body,
+    body: DeadLetterBody,
     /// It could not be published before.
     failed: bool,
 }
 
-/// What a letter that an operator asked for sends: the bytes of an older letter of the event, or the event's row in an
-/// outbox table. Where the letter names no table, only one may have the event: ids of several tables may be the same.
+/// Gives a resend the content of its event.
 pub async fn find_event(
     client: &Client,
-    sources: &[Source],
+    sources: &[OutboxSource],
     relations: &Relations,
     slot: &str,
     letter: &mut DeadLetter,
-    moved: &Moved,
-) -> Result<(), Refused> {
-    let mut found = in_letters(client, relations, slot, letter, moved).await?;
-    let mut trouble = None;
+    moved: &BytesMoved,
+) -> Result<(), StoreError> {
+    let mut found = in_dead_letters(client, relations, slot, letter, moved).await?;
+    let mut table_error = None;
     for source in sources {
         let Some(id_column) = &source.event_id else {
             continue;
@@ -88,9 +93,11 @@ pub async fn find_event(
         let is_asked = letter.outbox.is_empty() || letter.outbox == source.outbox;
         // A row that no record could be made of may be better in the table by now. A record that cannot
         // follow the mapping needs its row too.
-        let needs_row = |f: &Found| {
-            matches!(f.body, Body::Row { .. } | Body::Stranded(_))
-                || !may_choose(relations, &f.outbox, &f.topic)
+        let needs_row = |f: &FoundEvent| {
+            matches!(
+                f.body,
+                DeadLetterBody::Row { .. } | DeadLetterBody::Stranded(_)
+            ) || !may_choose(relations, &f.outbox, &f.topic)
         };
         let is_known = found
             .iter()
@@ -103,7 +110,7 @@ pub async fn find_event(
             Ok(None) => {}
             Ok(Some(body)) => {
                 found.retain(|f| f.outbox != source.outbox);
-                found.push(Found {
+                found.push(FoundEvent {
                     outbox: source.outbox.clone(),
                     topic: letter.topic.clone(),
                     key: None,
@@ -112,26 +119,27 @@ pub async fn find_event(
                 });
             }
             Err(error) if is_of_table(&error) => {
-                trouble.get_or_insert_with(|| unreadable(source, id_column, &error));
+                table_error.get_or_insert_with(|| unreadable(source, id_column, &error));
             }
             Err(error) => return Err(error.into()),
         }
     }
     if found.len() > 1 {
-        letter.body = Body::Broken(ambiguous(letter, &found));
+        letter.body = DeadLetterBody::Broken(ambiguous(letter, &found));
     } else if let Some(mut found) = found.pop() {
-        if let Body::Stranded(no_row) = found.body {
-            found.body = Body::Broken(trouble.unwrap_or(no_row));
+        if let DeadLetterBody::Stranded(no_row) = found.body {
+            found.body = DeadLetterBody::Broken(table_error.unwrap_or(no_row));
         }
         (letter.outbox, letter.topic) = (found.outbox, found.topic);
         (letter.key, letter.body, letter.failed) = (found.key, found.body, found.failed);
     } else {
-        letter.body = Body::Broken(trouble.unwrap_or_else(|| nowhere(letter, sources, slot)));
+        letter.body =
+            DeadLetterBody::Broken(table_error.unwrap_or_else(|| nowhere(letter, sources, slot)));
     }
     Ok(())
 }
 
-/// The table cannot be read or is searched for too long. Everything else passes.
+/// Returns whether the table cannot be read, or its search takes too long. All other errors are transient.
 pub(super) fn is_of_table(error: &Error) -> bool {
     let is_canceled = error.code() == Some(&SqlState::QUERY_CANCELED);
     is_canceled || is_of_class(error, "42") || is_of_class(error, "22")
@@ -141,9 +149,9 @@ fn is_of_class(error: &Error, class: &str) -> bool {
     error.code().is_some_and(|c| c.code().starts_with(class))
 }
 
-fn nowhere(letter: &DeadLetter, sources: &[Source], slot: &str) -> String {
+fn nowhere(letter: &DeadLetter, sources: &[OutboxSource], slot: &str) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
-    let is_divided = |source: &Source| source.condition.as_deref().is_some_and(Shard::is_in);
+    let is_divided = |source: &OutboxSource| source.condition.as_deref().is_some_and(Shard::is_in);
     if let Some(shard) = Shard::of_slot(slot).filter(|_| sources.iter().any(is_divided)) {
         return format!(
             "event {event:?} is neither a dead letter nor a row of shard {shard}; it may belong to another shard"
@@ -155,7 +163,7 @@ fn nowhere(letter: &DeadLetter, sources: &[Source], slot: &str) -> String {
     }
 }
 
-fn ambiguous(letter: &DeadLetter, found: &[Found]) -> String {
+fn ambiguous(letter: &DeadLetter, found: &[FoundEvent]) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
     let tables: Vec<&str> = found.iter().map(|found| found.outbox.as_str()).collect();
     format!(
@@ -168,7 +176,7 @@ fn ambiguous(letter: &DeadLetter, found: &[Found]) -> String {
     )
 }
 
-fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
+fn unreadable(source: &OutboxSource, id_column: &str, error: &Error) -> String {
     let advice = match error.code() == Some(&SqlState::QUERY_CANCELED) {
         true if Path::parse(id_column).is_some() => {
             format!("; it needs an index on the value of {id_column}")
@@ -187,41 +195,54 @@ fn unreadable(source: &Source, id_column: &str, error: &Error) -> String {
     format!("table {outbox} cannot be read: {}{advice}", reason(error))
 }
 
-/// The newest letter with content of the event in each table, as the present mapping makes it.
-async fn in_letters(
+/// Returns each table's newest dead letter with the event's content, as the present mapping makes it.
+async fn in_dead_letters(
     client: &Client,
     relations: &Relations,
     slot: &str,
-    asked: &DeadLetter,
-    moved: &Moved,
-) -> Result<Vec<Found>, Refused> {
-    // By the event's id whatever is known of the table: in the order of ids it could read all letters.
-    let text = format!(
-        "SELECT {COLUMNS}, d.source_row, d.mapped_by, (SELECT from_table FROM walpost.dead_letter WHERE id = $3) IS TRUE AS from_table
-         FROM (SELECT DISTINCT ON (e.outbox) * FROM (SELECT * FROM walpost.dead_letter WHERE event_id = $1 OFFSET 0) e
-           WHERE e.slot = $4 AND e.id < $3 AND $2 IN ('', e.outbox) AND (e.headers IS NOT NULL OR e.raw IS NOT NULL)
-           ORDER BY e.outbox, e.id DESC) d"
-    );
-    let values: &[&(dyn tokio_postgres::types::ToSql + Sync)] =
-        &[&asked.event_id, &asked.outbox, &asked.id, &slot];
+    resend: &DeadLetter,
+    moved: &BytesMoved,
+) -> Result<Vec<FoundEvent>, StoreError> {
+    let values: Values = &[
+        (&slot, Type::TEXT),
+        (&resend.event_id, Type::TEXT),
+        (&resend.outbox, Type::TEXT),
+        (&resend.id, Type::INT8),
+    ];
+    let mut ids = Vec::new();
+    let mut wants_row = false;
+    for row in client
+        .query_typed(sql_file!("dead_letters/copies_of_event"), values)
+        .await?
+    {
+        ids.push(row.try_get("id")?);
+        wants_row = row.try_get("wants_row")?;
+    }
     let mut found = Vec::new();
-    for row in client.query(&text, values).await? {
-        let mut letter = asked.clone();
-        (letter.outbox, letter.topic) = (row.try_get(1)?, row.try_get(2)?);
-        letter.key = row.try_get(3)?;
-        let committed_at: Option<i64> = row.try_get(8)?;
-        letter.committed_at = committed_at.map_or(asked.committed_at, PgTime::new);
-        if row.try_get("from_table")? {
-            letter.body = Body::Stranded(format!("its row is not in table {}", letter.outbox));
+    if ids.is_empty() {
+        return Ok(found);
+    }
+    for stored in read(client, &ids, true).await? {
+        let mut copy = DeadLetter {
+            outbox: stored.outbox,
+            topic: stored.topic,
+            key: stored.key,
+            committed_at: stored.committed_at.unwrap_or(resend.committed_at),
+            ..resend.clone()
+        };
+        if wants_row {
+            copy.body =
+                DeadLetterBody::Stranded(format!("its row is not in table {}", copy.outbox));
         } else {
-            letter.body = body(client, &letter, &row, moved).await?;
-            follow_mapping(relations, &mut letter, &row)?;
+            let content = stored.content.complete(client, stored.id, moved).await?;
+            copy.body = body(content, &stored.source, &copy);
+            follow_mapping(relations, &mut copy, stored.source, stored.mapped_by);
         }
-        found.push(Found {
-            body: letter.body,
-            outbox: letter.outbox,
-            topic: letter.topic,
-            key: letter.key,
+        found.push(FoundEvent {
+            body: copy.body,
+            outbox: copy.outbox,
+            topic: copy.topic,
+            key: copy.key,
             failed: true,
         });
     }
@@ -229,33 +250,35 @@ async fn in_letters(
 }
 
 /// Maps a dead letter again, unless it has the present mapping. Closed ones are not mapped at a start.
-fn follow_mapping(relations: &Relations, letter: &mut DeadLetter, row: &Row) -> Result<(), Error> {
-    let mapped_by: Option<i64> = row.try_get("mapped_by")?;
+fn follow_mapping(
+    relations: &Relations,
+    letter: &mut DeadLetter,
+    mut source: SourceRow,
+    mapped_by: Option<i64>,
+) {
     if relations
         .mapping_of(&letter.outbox)
         .map(|it| it.fingerprint)
         == mapped_by
     {
-        return Ok(());
+        return;
     }
-    let mut source = source_row(row, "source_row")?;
     remap(relations, letter, &mut source, mapped_by);
-    if source.obstacle().is_some() && matches!(letter.body, Body::StoredRecord(_)) {
-        letter.body = Body::Stranded(format!(
+    if source.obstacle().is_some() && matches!(letter.body, DeadLetterBody::StoredRecord(_)) {
+        letter.body = DeadLetterBody::Stranded(format!(
             "its dead letter cannot follow the present mapping, and its row is not in table {}: use the earlier mapping for it",
             letter.outbox
         ));
     }
-    Ok(())
 }
 
-/// The event's row.
+/// Reads the event's row.
 pub(super) async fn in_table(
     client: &Client,
-    source: &Source,
+    source: &OutboxSource,
     id_column: &str,
     event: &str,
-) -> Result<Option<Body>, Error> {
+) -> Result<Option<DeadLetterBody>, Error> {
     let name = TableName {
         schema: source.schema.clone(),
         name: source.table.clone(),
@@ -276,17 +299,17 @@ pub(super) async fn in_table(
 /// The table is locked, so its columns are the same in both statements.
 async fn row_of(
     client: &Client,
-    source: &Source,
+    source: &OutboxSource,
     name: &TableName,
     id_column: &str,
     event: &str,
-) -> Result<Option<Body>, Error> {
+) -> Result<Option<DeadLetterBody>, Error> {
     let name = table(name);
-    let text = "SELECT attname::text, atttypid FROM pg_catalog.pg_attribute
+    let text = "SELECT attname::text AS name, atttypid AS type FROM pg_catalog.pg_attribute
         WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
     let mut columns: Vec<(String, u32)> = Vec::new();
     for row in client.query(text, &[&name]).await? {
-        columns.push((row.try_get(0)?, row.try_get(1)?));
+        columns.push((row.try_get("name")?, row.try_get("type")?));
     }
     let id = value("", id_column, |name| {
         let found = columns.iter().find(|(column, _)| column == name);
@@ -298,12 +321,12 @@ async fn row_of(
     let select = format!("SELECT * FROM {name} WHERE {is_event} LIMIT 1");
     let tuple = Rows::of(client, &select).await?.tuple().await;
     match tuple.map_err(anyhow::Error::downcast) {
-        Ok(tuple) => Ok(tuple.map(|tuple| Body::Row {
+        Ok(tuple) => Ok(tuple.map(|tuple| DeadLetterBody::Row {
             row: KeptRow::of_table(columns, tuple),
             origin: Origin::Table(Reread::Resend),
         })),
         Err(Ok(error)) => Err(error),
-        Err(Err(other)) => Ok(Some(Body::Broken(format!("{other:#}")))),
+        Err(Err(other)) => Ok(Some(DeadLetterBody::Broken(format!("{other:#}")))),
     }
 }
 

@@ -1,5 +1,7 @@
-//! Letters of many megabytes: they have more time, and their payloads go and come in parts. In one piece the client
-//! library would hold them several times.
+//! Moves the payloads of dead letters that have many megabytes, in parts and with more time. In one
+//! piece the client library would hold such a payload several times.
+//!
+//! A payload is written within the transaction of its row, so no dead letter is ever seen without it.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -8,20 +10,20 @@ use std::{
 
 use tokio_postgres::{Error, GenericClient, Transaction};
 
-/// In bytes: what goes to the server at once.
+/// The bytes that are sent to the server at once.
 const PART: usize = 1 << 20;
 
-/// In bytes: what comes from it at once. More than goes, because it may unpack all that is before a part.
+/// The bytes that are read at once. They are more, because the server may decompress all that lies before a part.
 const PART_BACK: i32 = 16 << 20;
 
 /// The server ends a statement after this, if it moves little.
 pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many bytes of letters an order moves.
+/// The bytes of dead letters that one request has moved so far.
 #[derive(Debug, Default)]
-pub struct Moved(AtomicU64);
+pub struct BytesMoved(AtomicU64);
 
-impl Moved {
+impl BytesMoved {
     pub fn bytes(&self) -> u64 {
         self.0.load(Relaxed)
     }
@@ -30,7 +32,7 @@ impl Moved {
         self.0.fetch_add(bytes, Relaxed);
     }
 
-    /// How much longer it may take.
+    /// Returns the extra time that the request gets for them.
     pub fn time(&self) -> Duration {
         time_for(self.bytes())
     }
@@ -57,12 +59,12 @@ fn time_for(bytes: u64) -> Duration {
     Duration::from_secs(bytes / 1_000_000)
 }
 
-/// The payload, if it goes with its row.
+/// Returns the payload if it is small enough to be written with its row.
 pub(super) fn beside(payload: Option<&[u8]>) -> Option<&[u8]> {
     payload.filter(|payload| payload.len() <= PART)
 }
 
-/// Adds the payload of a letter that was too large to go with its row.
+/// Adds the payload of a dead letter that was too large to go with its row.
 pub(super) async fn add(
     transaction: &Transaction<'_>,
     id: i64,
@@ -72,9 +74,9 @@ pub(super) async fn add(
         return Ok(());
     };
     let row = transaction
-        .query_one("SELECT pg_catalog.lo_create(0)", &[])
+        .query_one("SELECT pg_catalog.lo_create(0) AS object", &[])
         .await?;
-    let object: u32 = row.try_get(0)?;
+    let object: u32 = row.try_get("object")?;
     let put = transaction
         .prepare("SELECT pg_catalog.lo_put($1, $2, $3)")
         .await?;
@@ -91,24 +93,25 @@ pub(super) async fn add(
     transaction.execute(unlink, &[&object]).await.map(drop)
 }
 
-/// The payload of a letter, of this length. `None`: there is not enough memory.
+/// Reads the payload of a dead letter. Returns `None` if there is not enough memory for `length` bytes.
 pub(super) async fn get(
     client: &impl GenericClient,
     id: i64,
     length: i32,
-    moved: &Moved,
+    moved: &BytesMoved,
 ) -> Result<Option<Vec<u8>>, Error> {
     moved.add(length as u64);
     // A raw row becomes a tuple in the same buffer, so its other columns need room.
     let Some(mut payload) = crate::os::memory::buffer(length as usize + PART) else {
         return Ok(None);
     };
-    let text = "SELECT pg_catalog.substr(payload, $2, $3) FROM walpost.dead_letter WHERE id = $1";
+    let text =
+        "SELECT pg_catalog.substr(payload, $2, $3) AS part FROM walpost.dead_letter WHERE id = $1";
     for offset in (0..length).step_by(PART_BACK as usize) {
         let row = client
             .query_one(text, &[&id, &(offset + 1), &PART_BACK])
             .await?;
-        payload.extend_from_slice(row.try_get(0)?);
+        payload.extend_from_slice(row.try_get("part")?);
     }
     Ok(Some(payload))
 }

@@ -1,27 +1,25 @@
-//! Resolves the dead letters that Kafka's receipts name. Their publisher ended between its commit
-//! and the write of their outcome, or the database has lost that write.
+//! Resolves the dead letters that Kafka's receipts name, before a stream with exactly-once delivery
+//! begins. Kafka has them, so they must not be sent again. They are still open if their publisher ended
+//! between its commit and the write of their outcome, or if the database has lost that write.
 
 use tokio_postgres::{Client, types::Type};
 
-use super::{Commit, Refused, Values, begin, write::resolve};
+use super::{Durability, StoreError, Values, begin};
 use crate::{
-    core::{
-        dead_letter::{messages::Owner, state::Change},
-        receipt::Run,
-    },
-    postgres::slot::letter_status::{OPEN, statement, target},
+    core::{dead_letter::messages::SlotOwner, receipt::Run},
+    postgres::client::script::sql_file,
 };
 
-/// Runs of one transaction.
+/// The runs of rows that one transaction resolves.
 const PAGE: usize = 500;
 
 /// Resolves the dead letters of the last runs, and removes those. Fails unless the epoch is ours,
 /// also without a run.
 pub async fn resolve_receipted(
     client: &mut Client,
-    owner: &Owner,
+    owner: &SlotOwner,
     runs: &mut Vec<Run>,
-) -> Result<(), Refused> {
+) -> Result<(), StoreError> {
     let page = runs.split_off(runs.len().saturating_sub(PAGE));
     let column = |of: fn(&Run) -> i64| page.iter().map(of).collect::<Vec<_>>();
     let commits: Vec<_> = page.iter().map(|run| run.commit.to_string()).collect();
@@ -33,22 +31,17 @@ pub async fn resolve_receipted(
         (&column(|run| run.first.into()), Type::INT8_ARRAY),
         (&column(|run| run.last.into()), Type::INT8_ARRAY),
     ];
-    // OFFSET keeps the plan on one lookup in the index of positions for each run.
-    let text = statement!(
-        "UPDATE walpost.dead_letter SET status = {to} WHERE id = ANY (ARRAY(
-           SELECT d.id FROM unnest($2, $3, $4, $5, $6) r (life, lsn, micros, first, last), LATERAL (
-             SELECT id, committed_at FROM walpost.dead_letter WHERE slot = $1 AND life = r.life
-               AND position_lsn = r.lsn::pg_catalog.pg_lsn AND position_ordinal BETWEEN r.first AND r.last OFFSET 0) d
-           WHERE (extract(epoch FROM d.committed_at) * 1000000)::bigint - 946684800000000 = r.micros))
-         AND ({OPEN}) IS TRUE RETURNING id",
-        to = target(Change::Replay)
-    );
     // The slot waits until the stream has passed this commit, so the commit need not wait for a standby.
-    let transaction = begin(client, owner, Commit::Local).await?;
-    let rows = transaction.query_typed(text, values).await?;
+    let transaction = begin(client, owner, Durability::ThisServerOnly).await?;
+    let rows = transaction
+        .query_typed(sql_file!("dead_letters/mark_receipted"), values)
+        .await?;
     let ids: Vec<i64> = rows.iter().map(|row| row.get("id")).collect();
     transaction
-        .execute_typed(resolve(), &[(&ids, Type::INT8_ARRAY)])
+        .execute_typed(
+            sql_file!("dead_letters/resolve"),
+            &[(&ids, Type::INT8_ARRAY)],
+        )
         .await?;
     Ok(transaction.commit().await?)
 }

@@ -1,5 +1,11 @@
-//! Rewrites the open dead letters that another configuration has stored, a page at a time. A start
-//! that is interrupted leaves the rest to the next one.
+//! Makes the open dead letters follow a changed mapping, a page at a time, before the stream is read.
+//! Otherwise they would be sent to their old topics, and would hold other keys than their successors have.
+//!
+//! # Invariant
+//!
+//! A dead letter gets the mapping's fingerprint in the transaction that rewrites it, and only if it
+//! follows the mapping. So a start that is interrupted leaves the rest to the next one. One that cannot
+//! follow is *stranded*: it is not sent, and goes on holding its key.
 
 use std::time::{Duration, Instant};
 
@@ -7,25 +13,25 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::Value;
 use tokio_postgres::{
-    Client, Error, Row, Statement, Transaction,
+    Client, Error, Statement, Transaction,
     types::{ToSql, Type},
 };
 use tracing::{debug, info, warn};
 
 use super::{
-    COLUMNS, Commit, Moved, Refused, SIZE, STATEMENT_TIMEOUT, Source, Values, begin,
-    fetch::{letter, source_row},
+    BytesMoved, Durability, OutboxSource, STATEMENT_TIMEOUT, StoreError, Values, begin,
     find::{in_table, is_of_table},
-    giant, reason,
-    regroup::{Regrouping, awaited},
+    giant,
+    read::{StoredDeadLetter, read},
+    reason,
+    regroup::Regrouping,
     write::JsonColumns,
 };
 use crate::{
     core::{
         dead_letter::{
-            messages::{Body, DeadLetter, Owner},
+            messages::{DeadLetter, DeadLetterBody, SlotOwner},
             remap::{Remapped, is_misrouted, remap, remap_by_table},
-            state::Change,
         },
         record::{
             REWORKED,
@@ -34,7 +40,7 @@ use crate::{
             stored::{KeptRow, Raw, SourceRow, headers_from_json},
         },
     },
-    postgres::slot::letter_status::{HELD, OPEN, statement, target},
+    postgres::client::script::sql_file,
 };
 
 /// The time for reading the rows of stranded dead letters: for one of them or a page, and for a start.
@@ -43,17 +49,11 @@ const LOOKUP: Duration = Duration::from_secs(3);
 const ALL_LOOKUPS: Duration = Duration::from_secs(20);
 
 /// The most dead letters and bytes of one transaction. A larger dead letter goes alone.
-const PAGE: usize = 500;
-const PAGE_BYTES: usize = 4 << 20;
-
-/// Of slot `$1`: dead letters of the tables `$2` without their fingerprints `$3`.
-const IS_STALE: &str = "slot = $1 AND position_lsn IS NOT NULL AND outbox = ANY ($2)
-    AND mapped_by IS DISTINCT FROM $3[pg_catalog.array_position($2, outbox)]";
-
-const HAS_ROW: &str = "(raw IS NOT NULL OR source_row IS NOT NULL)";
+const PAGE: i64 = 500;
+const PAGE_BYTES: i64 = 4 << 20;
 
 /// A dead letter that was mapped again.
-struct Changed {
+struct RemappedDeadLetter {
     letter: DeadLetter,
     source: SourceRow,
     remapped: Remapped,
@@ -78,18 +78,14 @@ impl Remapping {
     /// Finds out whether there is anything to do.
     pub async fn begin(
         client: &Client,
-        owner: &Owner,
+        owner: &SlotOwner,
         relations: &Relations,
-    ) -> Result<Self, Refused> {
+    ) -> Result<Self, StoreError> {
         let mappings = relations.mappings();
         let (tables, fingerprints): (Vec<_>, Vec<_>) = mappings
             .map(|it| (it.table.to_string(), it.fingerprint))
             .unzip();
-        let text = statement!(
-            "SELECT g.*, (SELECT headers FROM walpost.dead_letter d WHERE d.id = g.first) AS headers
-             FROM (SELECT outbox, topic, {HAS_ROW} AS has_row, pg_catalog.min(id) AS first, pg_catalog.count(*) AS letters
-               FROM walpost.dead_letter WHERE {OPEN} AND {IS_STALE} GROUP BY 1, 2, 3) g"
-        );
+        let text = sql_file!("dead_letters/remap_survey");
         let values: Values = &[
             (&owner.slot, Type::TEXT),
             (&tables, Type::TEXT_ARRAY),
@@ -107,7 +103,7 @@ impl Remapping {
                 }
                 moving.push(topic);
             }
-            letters += row.try_get::<_, i64>("letters")?;
+            letters += row.try_get::<_, i64>("count")?;
         }
         if letters > 0 {
             info!(
@@ -134,27 +130,22 @@ impl Remapping {
     pub async fn next_page(
         &mut self,
         client: &mut Client,
-        owner: &Owner,
-        sources: &[Source],
+        owner: &SlotOwner,
+        sources: &[OutboxSource],
         relations: &Relations,
         ascii: bool,
-        moved: &Moved,
-    ) -> Result<(), Refused> {
+        moved: &BytesMoved,
+    ) -> Result<(), StoreError> {
         if let (None, Some(regrouping)) = (self.after, &mut self.regrouping) {
             return regrouping.next_page(client, owner).await;
         }
         let lookups_end = self.lookup_time + LOOKUP;
         let mut page = Vec::new();
         let mut bytes = 0;
-        for row in self.read_page(client, owner, moved).await? {
-            let mut letter = letter(&*client, &row, moved).await?;
-            let mut source = source_row(&row, "source_row")?;
-            let mut remapped = remap(
-                relations,
-                &mut letter,
-                &mut source,
-                row.try_get("mapped_by")?,
-            );
+        for stored in self.read_page(client, owner, moved).await? {
+            let mapped_by = stored.mapped_by;
+            let (mut letter, mut source) = stored.into_parts(&*client, moved).await?;
+            let mut remapped = remap(relations, &mut letter, &mut source, mapped_by);
             if source.obstacle().is_some()
                 && let Some(row) = self.look_up(client, sources, &letter).await?
             {
@@ -162,7 +153,7 @@ impl Remapping {
             }
             self.stranded += u64::from(source.obstacle().is_some());
             bytes += letter.body.weight() + source.weight() as u64;
-            page.push(Changed {
+            page.push(RemappedDeadLetter {
                 letter,
                 source,
                 remapped,
@@ -178,10 +169,13 @@ impl Remapping {
                 "dead letters cannot follow the present mapping, and the events behind them keep waiting: give all their ids to `walpost dead-letters resend`"
             );
         }
-        let transaction = begin(client, owner, Commit::Local).await?;
+        let transaction = begin(client, owner, Durability::ThisServerOnly).await?;
         moved.allow(&transaction, bytes).await?;
         let statement = transaction
-            .prepare_typed(readdress(), &[Type::INT8, Type::TEXT, Type::BYTEA])
+            .prepare_typed(
+                sql_file!("dead_letters/readdress"),
+                &[Type::INT8, Type::TEXT, Type::BYTEA],
+            )
             .await?;
         let mut updates = Vec::new();
         for changed in page {
@@ -194,36 +188,34 @@ impl Remapping {
     async fn read_page(
         &self,
         client: &mut Client,
-        owner: &Owner,
-        moved: &Moved,
-    ) -> Result<Vec<Row>, Refused> {
-        let transaction = begin(client, owner, Commit::Local).await?;
+        owner: &SlotOwner,
+        moved: &BytesMoved,
+    ) -> Result<Vec<StoredDeadLetter>, StoreError> {
+        let transaction = begin(client, owner, Durability::ThisServerOnly).await?;
         moved.allow(&transaction, 4 * PAGE_BYTES as u64).await?;
-        let text = statement!(
-            "SELECT {COLUMNS}, d.source_row, d.mapped_by FROM walpost.dead_letter d WHERE id = ANY (ARRAY(
-               SELECT id FROM (SELECT id, pg_catalog.sum(bytes) OVER (ORDER BY id) - bytes AS before FROM (
-                 SELECT id, {SIZE} + coalesce(pg_catalog.length(source_row::text), 0) AS bytes FROM (
-                   SELECT * FROM walpost.dead_letter
-                   WHERE {OPEN} AND {IS_STALE} AND ({HAS_ROW} OR topic = ANY ($4)) AND id > $5 ORDER BY id LIMIT {PAGE}) page) sized) summed
-               WHERE before < {PAGE_BYTES})) ORDER BY id"
-        );
         let values: Values = &[
             (&owner.slot, Type::TEXT),
             (&self.tables, Type::TEXT_ARRAY),
             (&self.fingerprints, Type::INT8_ARRAY),
             (&self.moving, Type::TEXT_ARRAY),
             (&self.after, Type::INT8),
+            (&PAGE, Type::INT8),
+            (&PAGE_BYTES, Type::INT8),
         ];
-        let rows = transaction.query_typed(text, values).await?;
+        let rows = transaction
+            .query_typed(sql_file!("dead_letters/remap_page"), values)
+            .await?;
+        let ids = rows.iter().map(|row| row.try_get("id"));
+        let page = read(&transaction, &ids.collect::<Result<Vec<_>, _>>()?, true).await?;
         transaction.commit().await?;
-        Ok(rows)
+        Ok(page)
     }
 
     /// Returns the event's row, if its table has it and there is time and memory to read it.
     async fn look_up(
         &mut self,
         client: &Client,
-        sources: &[Source],
+        sources: &[OutboxSource],
         letter: &DeadLetter,
     ) -> Result<Option<KeptRow>, Error> {
         let source = sources.iter().find(|source| source.outbox == letter.outbox);
@@ -232,8 +224,8 @@ impl Remapping {
         else {
             return Ok(None);
         };
-        let may_be_huge =
-            matches!(letter.body, Body::Broken(_)) || letter.body.weight() > REWORKED as u64;
+        let may_be_huge = matches!(letter.body, DeadLetterBody::Broken(_))
+            || letter.body.weight() > REWORKED as u64;
         if may_be_huge || self.lookup_time > ALL_LOOKUPS {
             return Ok(None);
         }
@@ -244,7 +236,7 @@ impl Remapping {
         client.batch_execute(&limit(STATEMENT_TIMEOUT)).await?;
         self.lookup_time += began.elapsed();
         match found {
-            Ok(Some(Body::Row { row, .. })) => Ok(Some(row)),
+            Ok(Some(DeadLetterBody::Row { row, .. })) => Ok(Some(row)),
             Ok(_) => Ok(None),
             Err(error) if is_of_table(&error) => {
                 debug!(
@@ -259,29 +251,14 @@ impl Remapping {
     }
 }
 
-/// The former address stays while it orders the dead letter. A held row that has lost its key is
-/// released, because nothing else would release it.
-fn readdress() -> &'static str {
-    statement!(
-        "UPDATE walpost.dead_letter d SET topic = $2, key = $3, mapped_by = $4, source_row = $5,
-           (former_topic, former_key) = (SELECT CASE WHEN stays THEN d.former_topic ELSE d.topic END, CASE WHEN stays THEN d.former_key ELSE d.key END
-             FROM (SELECT d.former_key IS NOT NULL AND (d.mapped_by IS NULL OR {awaited} IS NOT NULL) AS stays OFFSET 0) s),
-           status = CASE WHEN $3 IS NULL AND {HELD} THEN {to} ELSE status END,
-           held_behind = CASE WHEN $3 IS NOT NULL THEN held_behind END
-         WHERE id = $1",
-        awaited = awaited("d"),
-        to = target(Change::Release)
-    )
-}
-
 async fn update(
     transaction: &Transaction<'_>,
     readdress: &Statement,
     relations: &Relations,
-    changed: Changed,
+    changed: RemappedDeadLetter,
     ascii: bool,
 ) -> Result<(), Error> {
-    let Changed {
+    let RemappedDeadLetter {
         letter,
         source,
         remapped,
@@ -303,17 +280,17 @@ async fn update(
 async fn write_body(
     transaction: &Transaction<'_>,
     id: i64,
-    body: Body,
+    body: DeadLetterBody,
     ascii: bool,
 ) -> Result<(), Error> {
     let (json, payload, timestamp, partition) = match body {
-        Body::StoredRecord(record) => (
+        DeadLetterBody::StoredRecord(record) => (
             JsonColumns::of_record(&record, ascii),
             record.payload,
             Some(record.timestamp),
             record.partition,
         ),
-        Body::Row { row, origin } => {
+        DeadLetterBody::Row { row, origin } => {
             let raw = Raw::of(&row.names, &Bytes::from(row.tuple));
             let reread = match origin {
                 Origin::TableDeadLetter(reread) => Some(reread),
@@ -326,7 +303,7 @@ async fn write_body(
                 None,
             )
         }
-        Body::Stranded(_) | Body::Broken(_) => return Ok(()),
+        DeadLetterBody::Stranded(_) | DeadLetterBody::Broken(_) => return Ok(()),
     };
     let text = "UPDATE walpost.dead_letter SET headers = $2, raw = $3, payload = $4, record_ms = $5, partition = $6 WHERE id = $1";
     let values: Values = &[

@@ -1,30 +1,33 @@
-//! Releases the next dead letters of many keys, with one statement that reads and one that writes.
+//! Releases the next open dead letters of many held keys, and loads them for sending.
+//!
+//! # Invariant
+//!
+//! A key's dead letters are taken in the order of their events, without a gap. If another session has
+//! locked one of them, none of that key is taken.
 
 use std::collections::HashMap;
 
+use futures_util::future::try_join;
 use tokio_postgres::{Client, Error, Transaction, types::Type};
 
-use super::{
-    AWAITS_RESEND, BY_POSITION, COLUMNS, Commit, Moved, Refused, SIZE, Values, begin,
-    fetch::letters, place, regroup::awaited,
-};
+use super::{BytesMoved, Durability, StoreError, Values, begin, count_of, position_of, read::read};
 use crate::{
     core::dead_letter::{
-        messages::{OpenOfKey, Owner, Take, Taken},
+        messages::{OpenOfKey, SlotOwner, Take, Taken},
         rule::Candidate,
-        state::{Change, Status},
+        state::Status,
     },
-    postgres::slot::letter_status::{OPEN, statement, target},
+    postgres::client::script::sql_file,
 };
 
 /// Takes each key's dead letters in order. They are `replaying` from now on.
 pub async fn take(
     client: &mut Client,
-    owner: &Owner,
+    owner: &SlotOwner,
     take: &Take,
-    moved: &Moved,
-) -> Result<Vec<Taken>, Refused> {
-    let transaction = begin(client, owner, Commit::Local).await?;
+    moved: &BytesMoved,
+) -> Result<Vec<Taken>, StoreError> {
+    let transaction = begin(client, owner, Durability::ThisServerOnly).await?;
     let open = lock_open(&transaction, owner, take).await?;
     let chosen = take.choose(&open);
     let all = || chosen.iter().flat_map(|(letters, _)| *letters);
@@ -33,16 +36,13 @@ pub async fn take(
     let mut released = HashMap::new();
     if !ids.is_empty() {
         moved.allow(&transaction, bytes).await?;
-        let text = statement!(
-            "UPDATE walpost.dead_letter d SET status = {to}, held_behind = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
-             WHERE id = ANY ($1) RETURNING {COLUMNS}",
-            to = target(Change::Release)
-        );
-        let rows = transaction
-            .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
-            .await?;
-        let letters = letters(&transaction, &rows, moved).await?;
-        released.extend(letters.into_iter().map(|letter| (letter.id, letter)));
+        let values: Values = &[(&ids, Type::INT8_ARRAY)];
+        let release = transaction.execute_typed(sql_file!("dead_letters/release"), values);
+        // The two statements share a round trip.
+        let (_, all_stored) = try_join(release, read(&transaction, &ids, false)).await?;
+        for stored in all_stored {
+            released.insert(stored.id, stored.into_sendable(&transaction, moved).await?);
+        }
     }
     transaction.commit().await?;
     let reply = chosen.into_iter().map(|(letters, taken)| Taken {
@@ -59,26 +59,10 @@ pub async fn take(
 /// would wait too: a later poll names that key again.
 async fn lock_open(
     transaction: &Transaction<'_>,
-    owner: &Owner,
+    owner: &SlotOwner,
     take: &Take,
 ) -> Result<Vec<OpenOfKey>, Error> {
-    // The index has the key's hash, because a key may be longer than an index entry.
-    let text = statement!(
-        "SELECT k.number, o.total, o.id, l.*
-         FROM unnest($2, $3, $4) WITH ORDINALITY k (topic, key, max_rows, number)
-           CROSS JOIN LATERAL (
-             SELECT id, pg_catalog.count(*) OVER () AS total FROM (
-               SELECT id, {BY_POSITION} FROM walpost.dead_letter d
-               WHERE slot = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(k.key) AND d.key = k.key AND d.topic = k.topic
-                 AND ($5 IS NULL OR outbox = $5) AND outbox <> ALL ($6) AND {OPEN} AND position_lsn IS NOT NULL AND id <> ALL ($7)
-               ORDER BY {BY_POSITION} LIMIT $8) d
-             ORDER BY {BY_POSITION} LIMIT k.max_rows) o
-           LEFT JOIN LATERAL (
-             SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed, {SIZE} AS bytes,
-               {awaited} IS NOT NULL OR {AWAITS_RESEND} AS waits
-             FROM walpost.dead_letter d WHERE d.id = o.id FOR UPDATE SKIP LOCKED) l ON true",
-        awaited = awaited("d")
-    );
+    let text = sql_file!("dead_letters/lock_first_of_keys");
     let topics: Vec<_> = take.keys.iter().map(|key| &key.topic).collect();
     let keys: Vec<_> = take.keys.iter().map(|key| &key.key).collect();
     let max_rows: Vec<_> = take.keys.iter().map(|key| key.max_rows as i64).collect();
@@ -97,11 +81,7 @@ async fn lock_open(
         let open = &mut open[row.try_get::<_, i64>("number")? as usize - 1];
         open.count = row.try_get::<_, i64>("total")? as usize;
         let status: Option<Status> = row.try_get("status")?;
-        let place = place(
-            row.try_get("life")?,
-            row.try_get("position_lsn")?,
-            row.try_get("position_ordinal")?,
-        );
+        let place = position_of(&row)?;
         if let Some((status, place)) = status.filter(|status| status.is_open()).zip(place) {
             open.first.push(Candidate {
                 id: row.try_get("id")?,
@@ -113,7 +93,7 @@ async fn lock_open(
                     status
                 },
                 failed: row.try_get("failed")?,
-                bytes: row.try_get::<_, i64>("bytes")?.cast_unsigned(),
+                bytes: count_of(&row, "bytes")?,
             });
         }
     }

@@ -1,4 +1,11 @@
-//! What is written of letters: rows that are kept, and how letters fared that were sent.
+//! Writes new dead letters, and the outcomes of those that were sent. These writes settle rows, so the
+//! slot may pass an event once its write has returned.
+//!
+//! # Invariants
+//!
+//! - Writes are stored in their order, and their commit waits for a synchronous standby if there is one.
+//! - A write that is repeated after a lost reply changes nothing.
+//! - A write that the database refuses for its data keeps no other from being stored.
 
 use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
@@ -10,13 +17,14 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use super::{BY_POSITION, Commit, Moved, Refused, Values, begin, giant, lsn, reason};
+use super::{BytesMoved, Durability, StoreError, Values, begin, giant, reason, wal_end};
 use crate::{
     core::{
         dead_letter::{
-            messages::{Failure, Fate, NewDeadLetter, Noted, Owner, Write},
+            messages::{
+                NewDeadLetter, RedeliveryFailure, SlotOwner, Write, WriteResult, WrittenDeadLetter,
+            },
             rule,
-            state::Change,
         },
         record::{
             row::Reread,
@@ -26,18 +34,18 @@ use crate::{
         },
         wal::position::Lsn,
     },
-    postgres::slot::letter_status::{HELD, OPEN, allows, statement, target},
+    postgres::client::script::sql_file,
 };
 
-/// Writes all that the database takes, in order, and tells what became of each. One that it refuses
-/// for its data keeps no other from being written: the batch is halved until that one is alone.
+/// Returns an LSN after the commits, and what became of each write. A batch that the database refuses
+/// is halved until the write at fault is alone.
 pub async fn write(
     client: &mut Client,
-    owner: &Owner,
+    owner: &SlotOwner,
     writes: &[Write],
     ascii: bool,
-    moved: &Moved,
-) -> Result<(Lsn, Vec<Fate>), Refused> {
+    moved: &BytesMoved,
+) -> Result<(Lsn, Vec<WriteResult>), StoreError> {
     let mut fates = Vec::with_capacity(writes.len());
     let mut durable = Lsn::ZERO;
     let mut parts = vec![writes];
@@ -45,12 +53,14 @@ pub async fn write(
         match (write_all(client, owner, part, ascii, moved).await, part) {
             (Ok((at, noted)), _) => {
                 durable = at;
-                fates.extend(noted.into_iter().map(Fate::Written));
+                fates.extend(noted.into_iter().map(WriteResult::Written));
             }
-            (Err(Refused::Sql(error)), [_]) if is_of_data(&error) => {
-                fates.push(Fate::Refused(reason(&error)));
+            (Err(StoreError::Sql(error)), [_]) if is_of_data(&error) => {
+                fates.push(WriteResult::Refused(reason(&error)));
             }
-            (Err(Refused::Sql(error)), [_, _, ..]) if is_of_data(&error) || is_of_batch(&error) => {
+            (Err(StoreError::Sql(error)), [_, _, ..])
+                if is_of_data(&error) || is_of_batch(&error) =>
+            {
                 let (first, second) = part.split_at(part.len() / 2);
                 parts.extend([second, first]);
             }
@@ -72,84 +82,58 @@ fn is_of_batch(error: &tokio_postgres::Error) -> bool {
     code == Some(&SqlState::QUERY_CANCELED) || code == Some(&SqlState::IN_FAILED_SQL_TRANSACTION)
 }
 
-/// Writes all of it or nothing; where the log stood when it was durable, and each letter that failed.
-/// Written twice it is the same as written once. `ascii`: the database may have no character for
-/// what letters say.
+/// Stores all writes or none. `ascii`: the database may lack characters that dead letters have.
 async fn write_all(
     client: &mut Client,
-    owner: &Owner,
+    owner: &SlotOwner,
     writes: &[Write],
     ascii: bool,
-    moved: &Moved,
-) -> Result<(Lsn, Vec<Option<Noted>>), Refused> {
-    let transaction = begin(client, owner, Commit::Durable).await?;
+    moved: &BytesMoved,
+) -> Result<(Lsn, Vec<Option<WrittenDeadLetter>>), StoreError> {
+    let transaction = begin(client, owner, Durability::AsConfigured).await?;
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
-    let mut new_letter = None;
+    let mut insert = None;
     if writes
         .iter()
         .any(|it| matches!(it, Write::NewDeadLetter(_)))
     {
-        new_letter = Some(transaction.prepare(insert_new()).await?);
+        insert = Some(
+            transaction
+                .prepare(sql_file!("dead_letters/insert"))
+                .await?,
+        );
     }
-    // A held key is free only once its letters are resolved faster than its rows come: neighbours share a statement.
+    // A held key is free only once its dead letters are resolved faster than its rows come, so
+    // neighbours share a statement.
     let runs = || writes.chunk_by(|a, b| resolved(a).is_some() && resolved(b).is_some());
-    // All on their way at once. They keep their order, so a held letter finds the one it waits behind.
+    // The statements are pipelined. They keep their order, so a held row finds the dead letter that holds it.
     let each = runs().map(|run| {
-        let (transaction, new_letter) = (&transaction, &new_letter);
+        let (transaction, insert) = (&transaction, &insert);
         async move {
             match &run[0] {
-                Write::NewDeadLetter(row) => {
-                    let insert = new_letter.as_ref().expect("it is prepared above");
-                    write_new(transaction, insert, owner, row, ascii).await
+                Write::NewDeadLetter(new) => {
+                    let insert = insert.as_ref().expect("it is prepared above");
+                    return write_new(transaction, insert, owner, new, ascii).await;
                 }
-                Write::Resolve { .. } => {
-                    let ids: Vec<i64> = run.iter().filter_map(resolved).collect();
-                    let values: Values = &[(&ids, Type::INT8_ARRAY)];
-                    let close =
-                        include_str!("../../../sql/queries/dead_letters/close_originals.sql");
-                    let resolved = transaction.execute_typed(resolve(), values);
-                    try_join(resolved, transaction.execute_typed(close, values))
-                        .await
-                        .map(|_| None)
-                }
-                Write::Fail(failure) => write_failure(transaction, failure, ascii).await,
+                Write::Fail(failure) => return write_failure(transaction, failure, ascii).await,
+                Write::Resolve { .. } => resolve(transaction, run).await?,
                 Write::Return { id, behind } => {
-                    let (generation, commit, ordinal) = parts(behind);
-                    let values: Values = &[
-                        (id, Type::INT8),
-                        (&generation, Type::INT4),
-                        (&commit, Type::TEXT),
-                        (&ordinal, Type::INT4),
-                    ];
-                    transaction
-                        .execute_typed(hold(), values)
-                        .await
-                        .map(|_| None)
+                    let text = sql_file!("dead_letters/hold_again");
+                    write_position(transaction, text, *id, behind).await?;
                 }
                 Write::Move { id, place } => {
-                    let (generation, commit, ordinal) = parts(place);
-                    let values: Values = &[
-                        (id, Type::INT8),
-                        (&generation, Type::INT4),
-                        (&commit, Type::TEXT),
-                        (&ordinal, Type::INT4),
-                    ];
-                    transaction
-                        .execute_typed(move_to(), values)
-                        .await
-                        .map(|_| None)
+                    write_position(transaction, sql_file!("dead_letters/move"), *id, place).await?;
                 }
             }
+            Ok(None)
         }
     });
     let noted = runs().zip(try_join_all(each).await?);
     let noted = noted.flat_map(|(run, noted)| repeat_n(noted, run.len()));
     let noted = noted.collect();
     transaction.commit().await?;
-    let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text";
-    let row = client.query_typed_one(text, &[]).await?;
-    Ok((lsn(row.try_get(0)?).unwrap_or(Lsn::ZERO), noted))
+    Ok((wal_end(client).await?, noted))
 }
 
 fn parts(place: &LogPosition) -> (i32, String, i32) {
@@ -164,84 +148,49 @@ fn resolved(write: &Write) -> Option<i64> {
     }
 }
 
-/// Also deletes the values of unmapped columns. Column `payload` has the giant values of `raw`.
-/// Failed resends of the event are closed, because a later replay would put it behind newer events.
-pub(super) fn resolve() -> &'static str {
-    statement!(
-        "WITH sent AS (UPDATE walpost.dead_letter SET status = {to}, next_retry_at = NULL, held_behind = NULL, attempts = attempts + 1,
-          former_topic = NULL, former_key = NULL,
-          raw = CASE WHEN raw IS NOT NULL AND source_row ? 'unmapped' THEN raw - {unmapped} ELSE raw END,
-          payload = CASE WHEN raw IS NULL OR payload IS NULL OR (raw - {unmapped}) @? '$.*.in_payload' THEN payload END,
-          source_row = CASE WHEN source_row ?& ARRAY['columns', 'unmapped']
-            THEN pg_catalog.jsonb_set(source_row, ARRAY['columns'], (source_row -> 'columns') - {unmapped}) ELSE source_row END
-        WHERE id = ANY ($1) AND {from} RETURNING slot, outbox, event_id, error_class)
-        UPDATE walpost.dead_letter SET status = {ignored}, next_retry_at = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
-        WHERE id = ANY (ARRAY(SELECT r.id FROM sent, LATERAL (
-          SELECT id FROM walpost.dead_letter WHERE event_id = sent.event_id AND (slot = sent.slot AND error_class = 'resend' AND {failed}
-            AND (outbox = sent.outbox OR '' IN (outbox, sent.outbox))) IS TRUE FOR UPDATE SKIP LOCKED) r WHERE sent.error_class IS NOT NULL))",
-        ignored = target(Change::Ignore),
-        failed = allows(Change::Replay),
-        unmapped = "ARRAY(SELECT pg_catalog.jsonb_array_elements_text(source_row -> 'unmapped'))",
-        to = target(Change::Resolve),
-        from = allows(Change::Resolve)
-    )
+async fn resolve(
+    transaction: &Transaction<'_>,
+    run: &[Write],
+) -> Result<(), tokio_postgres::Error> {
+    let ids = Vec::from_iter(run.iter().filter_map(resolved));
+    let values: Values = &[(&ids, Type::INT8_ARRAY)];
+    let resolve = transaction.execute_typed(sql_file!("dead_letters/resolve"), values);
+    let close = transaction.execute_typed(sql_file!("dead_letters/close_originals"), values);
+    try_join(resolve, close).await.map(drop)
 }
 
-fn hold() -> &'static str {
-    statement!(
-        "UPDATE walpost.dead_letter d SET status = {to}, held_behind = (SELECT c.id FROM walpost.dead_letter c
-          WHERE c.slot = d.slot AND c.life = $2 AND c.position_lsn = $3::text::pg_catalog.pg_lsn AND c.position_ordinal = $4)
-        WHERE d.id = $1 AND d.{from}",
-        to = target(Change::Return),
-        from = allows(Change::Return)
-    )
+/// Runs a statement whose parameters are an id and a position.
+async fn write_position(
+    transaction: &Transaction<'_>,
+    text: &str,
+    id: i64,
+    place: &LogPosition,
+) -> Result<(), tokio_postgres::Error> {
+    let (generation, commit, ordinal) = parts(place);
+    let values: Values = &[
+        (&id, Type::INT8),
+        (&generation, Type::INT4),
+        (&commit, Type::TEXT),
+        (&ordinal, Type::INT4),
+    ];
+    transaction.execute_typed(text, values).await.map(drop)
 }
 
-fn move_to() -> &'static str {
-    statement!(
-        "UPDATE walpost.dead_letter SET life = $2, position_lsn = $3::text::pg_catalog.pg_lsn, position_ordinal = $4
-        WHERE id = $1 AND {OPEN}"
-    )
-}
-
-/// A row that was read again and whose letter is resolved is kept once more: its key is held again.
-fn insert_new() -> &'static str {
-    statement!(
-        "INSERT INTO walpost.dead_letter AS d (slot, life, outbox, event_id, position_lsn, position_ordinal, committed_at, topic, partition, key,
-              headers, record_ms, payload, raw, status, error_class, error_code, error_text, first_failed_at, last_failed_at, next_retry_at, order_by,
-              source_row, mapped_by, error_summary, held_behind)
-            SELECT $1, $2, $3, $4, $5::text::pg_catalog.pg_lsn, $6, '2000-01-01 00:00:00+00'::timestamptz + $7::bigint * interval '1 microsecond', $8, $9, $10,
-              $11::jsonb, $12, $13, $14::jsonb, $15, $16, $17, $18, f.at, f.at, pg_catalog.clock_timestamp() + $19::float8 * interval '1 second', $23, $24::jsonb, $25, $26,
-              (SELECT c.id FROM walpost.dead_letter c
-               WHERE c.slot = $1 AND c.life = $20 AND c.position_lsn = $21::text::pg_catalog.pg_lsn AND c.position_ordinal = $22)
-            FROM (SELECT CASE WHEN $16::text IS NOT NULL THEN pg_catalog.clock_timestamp() END AS at) f
-            ON CONFLICT (slot, life, position_lsn, position_ordinal) DO UPDATE SET status = excluded.status, error_class = excluded.error_class,
-              error_code = excluded.error_code, error_text = excluded.error_text, error_summary = excluded.error_summary, attempts = 0,
-              first_failed_at = coalesce(d.first_failed_at, excluded.first_failed_at), last_failed_at = excluded.last_failed_at,
-              next_retry_at = excluded.next_retry_at, held_behind = excluded.held_behind,
-              topic = excluded.topic, partition = excluded.partition, key = excluded.key, headers = excluded.headers, record_ms = excluded.record_ms,
-              payload = excluded.payload, raw = excluded.raw, source_row = excluded.source_row, mapped_by = excluded.mapped_by
-            WHERE d.{from}
-            RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at",
-        from = allows(Change::FailAgain)
-    )
-}
-
-fn noted(row: Option<Row>) -> Result<Option<Noted>, tokio_postgres::Error> {
+fn noted(row: Option<Row>) -> Result<Option<WrittenDeadLetter>, tokio_postgres::Error> {
     let Some(row) = row else { return Ok(None) };
-    let time = |index| -> Result<Option<jiff::Timestamp>, tokio_postgres::Error> {
-        let at: Option<SystemTime> = row.try_get(index)?;
+    let time = |column: &str| -> Result<Option<jiff::Timestamp>, tokio_postgres::Error> {
+        let at: Option<SystemTime> = row.try_get(column)?;
         Ok(at.and_then(|at| at.try_into().ok()))
     };
-    Ok(Some(Noted {
-        id: row.try_get(0)?,
-        attempts: row.try_get(1)?,
-        first_failed_at: time(2)?,
-        last_failed_at: time(3)?,
+    Ok(Some(WrittenDeadLetter {
+        id: row.try_get("id")?,
+        attempts: row.try_get("attempts")?,
+        first_failed_at: time("first_failed_at")?,
+        last_failed_at: time("last_failed_at")?,
     }))
 }
 
-/// With what the database does not take as `\u{…}`.
+/// Escapes the characters that the database cannot store, as `\u{…}`.
 fn plain(text: &str, ascii: bool) -> Cow<'_, str> {
     let takes = |c: char| c != '\0' && (!ascii || c.is_ascii());
     if text.chars().all(takes) {
@@ -286,10 +235,10 @@ fn storable(json: Value, ascii: bool) -> Value {
 async fn write_new(
     transaction: &Transaction<'_>,
     statement: &Statement,
-    owner: &Owner,
+    owner: &SlotOwner,
     new_letter: &NewDeadLetter,
     ascii: bool,
-) -> Result<Option<Noted>, tokio_postgres::Error> {
+) -> Result<Option<WrittenDeadLetter>, tokio_postgres::Error> {
     let (generation, commit, ordinal) = parts(&new_letter.place);
     let stored = new_letter.stored.as_ref();
     let json = match stored {
@@ -344,19 +293,10 @@ async fn write_new(
 
 async fn write_failure(
     transaction: &Transaction<'_>,
-    failure: &Failure,
+    failure: &RedeliveryFailure,
     ascii: bool,
-) -> Result<Option<Noted>, tokio_postgres::Error> {
-    let text = statement!(
-        "UPDATE walpost.dead_letter d SET status = $2, attempts = attempts + $8,
-          error_class = CASE WHEN position_lsn IS NULL THEN 'resend' ELSE $3 END, error_code = $4, error_text = $5, error_summary = $9,
-          first_failed_at = coalesce(first_failed_at, f.at), last_failed_at = f.at,
-          next_retry_at = f.at + $6::float8 * interval '1 second', held_behind = NULL
-        FROM (SELECT pg_catalog.clock_timestamp() AS at) f
-        WHERE id = $1 AND {from} AND attempts = $7
-        RETURNING d.id, d.attempts, d.first_failed_at, d.last_failed_at",
-        from = allows(Change::Fail)
-    );
+) -> Result<Option<WrittenDeadLetter>, tokio_postgres::Error> {
+    let text = sql_file!("dead_letters/fail");
     let status = failure.change().target().name();
     let fault = &failure.fault;
     let retry_after = failure.retry_after.map(|after| after.as_secs_f64());
@@ -373,13 +313,7 @@ async fn write_failure(
     ];
     let changed = noted(transaction.query_typed_opt(text, values).await?)?;
     if changed.is_some() && failure.holds {
-        // Of very many only the first, and none that an operator has locked: what they wait behind is only told.
-        let text = statement!(
-            "UPDATE walpost.dead_letter SET held_behind = $1
-            WHERE id IN (SELECT d.id FROM walpost.dead_letter f JOIN walpost.dead_letter d ON d.slot = f.slot AND pg_catalog.sha256(d.key) = pg_catalog.sha256(f.key)
-                AND d.key = f.key AND d.topic = f.topic AND d.{OPEN}
-              WHERE f.id = $1 AND d.{HELD} ORDER BY {BY_POSITION} LIMIT 1000 FOR UPDATE OF d SKIP LOCKED) AND held_behind IS DISTINCT FROM $1"
-        );
+        let text = sql_file!("dead_letters/point_held_at");
         transaction
             .execute_typed(text, &[(&failure.id, Type::INT8)])
             .await?;

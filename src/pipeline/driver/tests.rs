@@ -57,13 +57,16 @@ fn driver(config: Config) -> (Driver<TestIo>, Arc<State>) {
 fn driver_with_metrics(config: Config, metrics: Arc<Metrics>) -> (Driver<TestIo>, Arc<State>) {
     let info = ConnInfo::resolve(&config.postgres, &Env::default()).unwrap();
     let mappings = crate::config::mappings(&config).unwrap();
-    let (state, writer) = (Arc::new(State::default()), Writer::of(&config, &info));
+    let (state, writer) = (
+        Arc::new(State::default()),
+        DeadLetterWriter::of(&config, &info),
+    );
     let driver = Driver::new(Arc::new(config), state.clone(), metrics, mappings, writer);
     (driver.unwrap(), state)
 }
 
 /// Returns a driver that reaches no broker and finds every topic missing.
-pub fn without_topics(config: Config, writer: Writer) -> Driver<impl SinkIo> {
+pub fn without_topics(config: Config, writer: DeadLetterWriter) -> Driver<impl SinkIo> {
     let (mut driver, _) = driver(config);
     driver.io.assume_topics_exist(false);
     driver.writer = writer;
@@ -427,7 +430,7 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(
-        driver.engine.ledger().in_sink(),
+        driver.engine.ledger().window().rows_in_sink(),
         0,
         "another publisher may have the slot"
     );

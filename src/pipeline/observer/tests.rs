@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     core::{
         dispatch::tests::{shape_of, tuple},
-        ledger::{Content, DeadLetter},
+        ledger::{RowContent, SentDeadLetter},
         record::{relation::Shape, row::Origin},
         wal::position::PgTime,
     },
@@ -51,11 +51,11 @@ fn a_failed_attempt_counts_as_a_failure_only_in_an_outage() {
 async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
     let (mut observer, mut ledger, now) = (observer(), ledger(), clock());
     observer.begin(now);
-    let content = Content::Tuple {
+    let content = RowContent::Tuple {
         shape: shape_of("stop").0,
         tuple: tuple("order", Some("k"), "1").into(),
     };
-    let letter = DeadLetter {
+    let letter = SentDeadLetter {
         id: 1,
         attempts: 0,
         outbox: "s.t".into(),
@@ -66,7 +66,7 @@ async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
         alone: true,
     };
     let long_ago = PgTime::new(0);
-    ledger.open_letter(Origin::DeadLetter, long_ago, content, letter);
+    ledger.open_dead_letter(Origin::DeadLetter, long_ago, content, letter);
     observer.update_snapshot(&ledger, &idle_engine().status(now), Vec::new(), now.instant);
     assert_eq!(observer.state.lock().oldest_unpublished(), None);
     let delivered = Outcome::Delivered(Delivered {

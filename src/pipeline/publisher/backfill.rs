@@ -18,7 +18,7 @@ use crate::{
     },
     core::{
         Start,
-        dead_letter::messages::Owner,
+        dead_letter::messages::SlotOwner,
         record::{relation::Mapping, row::Reread},
         session::table::Requested,
         wal::position::Lsn,
@@ -33,7 +33,7 @@ use crate::{
             columns::known_tables, extent::Pass, ranges, reader::Reader,
             rewritten::begins_at_rewritten, selection::Selection, table::known_types,
         },
-        slot::backfill::Work,
+        slot::backfill::BackfillRun,
     },
     sink::SinkIo,
     stop,
@@ -90,7 +90,7 @@ impl Backfills {
         let mut locks = Locks::keep(owned.session, IDLE_TIMEOUT);
         let prepare = async {
             let (selection, work, from) = self.open(slot, table).await.map_err(classify)?;
-            let owner = Owner {
+            let owner = SlotOwner {
                 slot: slot.names().slot.clone(),
                 epoch: slot.epoch(),
                 timeline: facts.server.timeline,
@@ -148,7 +148,7 @@ impl Backfills {
         &self,
         slot: &Slot,
         table: &str,
-    ) -> anyhow::Result<(Selection, Work, ranges::Start)> {
+    ) -> anyhow::Result<(Selection, BackfillRun, ranges::Start)> {
         let mut mappings = self.mappings.iter();
         let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == table) else {
             return Err(stop!(
@@ -161,7 +161,7 @@ impl Backfills {
         let (info, application, limit) = (slot.info(), slot.application_name(), &self.limit);
         let reader = Reader::open_within(info, mapping, &application, limit.for_server());
         let mut selection = Selection::all(limit.bound(reader).await?);
-        let work = Work::begin(info, (&slot.names().slot, slot.epoch()), table);
+        let work = BackfillRun::begin(info, &slot.names().slot, slot.epoch(), table);
         let work = limit.bound(work).await?;
         wait_for_open_transactions(&work, limit).await?;
         if let (Reread::Recover, Some(gap), None) =
@@ -176,7 +176,7 @@ impl Backfills {
     }
 }
 
-async fn wait_for_open_transactions(work: &Work, limit: &TimeLimit) -> anyhow::Result<()> {
+async fn wait_for_open_transactions(work: &BackfillRun, limit: &TimeLimit) -> anyhow::Result<()> {
     let mut logged = String::new();
     while let Some(oldest) = limit.bound(work.waits_for()).await? {
         if oldest != logged {
@@ -194,7 +194,7 @@ async fn wait_for_open_transactions(work: &Work, limit: &TimeLimit) -> anyhow::R
 /// The limit applies to each slice, so that a large table is not mistaken for a silent server.
 async fn find_start(
     selection: &mut Selection,
-    work: &Work,
+    work: &BackfillRun,
     slot: &str,
     table: &str,
     limit: &TimeLimit,
@@ -245,7 +245,7 @@ async fn find_start(
         return Err(stop.with_fix(". ", fix).into());
     }
     limit
-        .bound(work.starts(first, last.as_deref(), rows))
+        .bound(work.record_range(first, last.as_deref(), rows))
         .await?;
     info!(table, rows, first, "publishing rows of the table");
     Ok(start)

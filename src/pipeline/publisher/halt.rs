@@ -27,6 +27,7 @@ use crate::{
                 MissingTableOrColumn, Unfinished, WaitedFor, may_be_waited_for, name_real_standbys,
                 unmoved,
             },
+            store::SlotStore,
         },
     },
     stop,
@@ -226,7 +227,9 @@ pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure
     }
     let lift = async {
         let client = sql::connect(slot.info(), "walpost:resume").await?;
-        halt::lift(&client, &slot.names().slot).await
+        SlotStore::new(&client, &slot.names().slot)
+            .lift_halt()
+            .await
     };
     let lifted = within_timeout(lift).await;
     lifted.map(drop).map_err(Failure::Passing)

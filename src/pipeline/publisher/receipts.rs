@@ -7,7 +7,7 @@ use super::slot::Slot;
 use crate::{
     base::error::Failure,
     core::{
-        dead_letter::messages::Owner,
+        dead_letter::messages::SlotOwner,
         receipt::{Delivered, Subject},
         wal::position::Lsn,
     },
@@ -23,7 +23,7 @@ pub async fn read(
     slot: &Slot,
     driver: &mut Driver<impl SinkIo>,
     facts: &SlotFacts,
-    owner: &Owner,
+    owner: &SlotOwner,
     start: Lsn,
 ) -> Result<Option<Delivered>, Failure> {
     let (config, database) = (driver.config(), &slot.info().database);

@@ -14,7 +14,7 @@ use crate::{
         client::conninfo::ConnInfo,
         slot::{
             facts::{Names, SlotFacts},
-            monitor::{Claim, Monitor, StreamEnd},
+            monitor::{Monitor, StreamEnd, TakeOver},
             outboxes, position,
             publication::{Missed, Unlogged},
         },
@@ -149,7 +149,7 @@ impl Slot {
         is_exactly_once: bool,
     ) -> Result<(), Failure> {
         let last_epoch = facts.record.as_ref().and_then(|record| record.epoch);
-        let claim = Claim {
+        let claim = TakeOver {
             stands: confirmed,
             is_exactly_once,
             after: last_epoch.unwrap_or_default(),

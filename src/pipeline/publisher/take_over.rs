@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     base::error::Failure,
-    core::{Start, dead_letter::messages::Owner, wal::position::Lsn},
+    core::{Start, dead_letter::messages::SlotOwner, wal::position::Lsn},
     pipeline::driver::Driver,
     postgres::{
         client::sql,
@@ -154,7 +154,7 @@ pub async fn start_stream(
         confirmed,
     } = owned;
     let (record, epoch) = (facts.record.as_ref(), slot.epoch());
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: slot.names().slot.clone(),
         epoch,
         timeline: facts.server.timeline,

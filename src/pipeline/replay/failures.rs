@@ -7,12 +7,12 @@ use tracing::warn;
 use crate::{
     core::{
         dead_letter::messages::{
-            Fate, NewDeadLetter, Polled, Reply, Request, Taken, Write, Written,
+            NewDeadLetter, Polled, StoreReply, StoreRequest, Taken, Write, WriteResult, Written,
         },
         sink::Fault,
         wal::position::Lsn,
     },
-    dead_letters::writer::Writer,
+    dead_letters::writer::DeadLetterWriter,
 };
 
 /// How many failed rows are listed. The others are only counted.
@@ -39,9 +39,9 @@ pub struct FailureLog(Arc<Mutex<Failures>>);
 
 impl FailureLog {
     /// Returns a writer that logs new dead letters here, and otherwise acts as an empty table.
-    pub fn writer(&self) -> Writer {
+    pub fn writer(&self) -> DeadLetterWriter {
         let log = self.clone();
-        Writer::answering(move |request| log.reply(request))
+        DeadLetterWriter::answering(move |request| log.reply(request))
     }
 
     pub fn take(&self) -> Failures {
@@ -73,32 +73,32 @@ impl FailureLog {
         }
     }
 
-    fn reply(&self, request: Request) -> Reply {
+    fn reply(&self, request: StoreRequest) -> StoreReply {
         match request {
-            Request::Write(writes) => {
+            StoreRequest::Write(writes) => {
                 for write in &writes {
                     if let Write::NewDeadLetter(letter) = write {
                         self.add(letter);
                     }
                 }
-                Reply::Written(Written {
+                StoreReply::Written(Written {
                     durable: Lsn::ZERO,
-                    fates: writes.iter().map(|_| Fate::Written(None)).collect(),
+                    fates: writes.iter().map(|_| WriteResult::Written(None)).collect(),
                     writes,
                 })
             }
-            Request::Load { .. } => Reply::Loaded(Box::default()),
-            Request::Take(take) => {
-                Reply::Taken(take.keys.iter().map(|_| Taken::default()).collect())
+            StoreRequest::Load { .. } => StoreReply::Loaded(Box::default()),
+            StoreRequest::Take(take) => {
+                StoreReply::Taken(take.keys.iter().map(|_| Taken::default()).collect())
             }
             // A closed topic keeps a dead letter, so its next rows fail without waiting again.
-            Request::Poll(poll) => Reply::Polled(Polled {
+            StoreRequest::Poll(poll) => StoreReply::Polled(Polled {
                 closed_topics: poll.topics.into_iter().map(|topic| (topic, 1)).collect(),
                 ..Polled::default()
             }),
-            Request::Fetch { .. } => Reply::Fetched(Vec::new()),
-            Request::Opened(..) => Reply::Opened(None),
-            Request::Retire(..) => Reply::Retired {
+            StoreRequest::Fetch { .. } => StoreReply::Fetched(Vec::new()),
+            StoreRequest::Opened(..) => StoreReply::Opened(None),
+            StoreRequest::Retire(..) => StoreReply::Retired {
                 gone: 0,
                 next: None,
             },

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use crate::core::{
-    dead_letter::reread::WithDeadLetter,
+    dead_letter::reread::EventsWithDeadLetter,
     record::{mapper::Mapper, relation::Shape, row::OutboxRow},
     wal::pgoutput::Tuple,
 };
@@ -18,7 +18,7 @@ pub struct Filter {
     /// Topic and key of each held key of the table.
     held: HashSet<(String, Vec<u8>)>,
     /// Events whose dead letters are open or ignored.
-    letters: WithDeadLetter,
+    letters: EventsWithDeadLetter,
     mapper: Mapper,
     counts: Counts,
     /// The number of rows that passed, by topic.
@@ -55,7 +55,7 @@ impl Filter {
     pub fn new(
         topic: Option<String>,
         held: HashSet<(String, Vec<u8>)>,
-        letters: WithDeadLetter,
+        letters: EventsWithDeadLetter,
     ) -> Filter {
         Filter {
             topic,

@@ -6,7 +6,7 @@ use super::{Input, RowSource, locks::Locks, time_limit::TimeLimit};
 use crate::{
     base::error::Failure,
     core::{Event, session::table::Reached},
-    postgres::{outbox::ranges::Ranges, slot::backfill::Work},
+    postgres::{outbox::ranges::Ranges, slot::backfill::BackfillRun},
 };
 
 type Saving = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
@@ -14,7 +14,7 @@ type Saving = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 pub struct TableSource<'a> {
     rows: Ranges,
     /// The request, which also stores the progress.
-    work: Arc<Work>,
+    work: Arc<BackfillRun>,
     locks: &'a mut Locks,
     /// The write of the progress that is in flight.
     saving: Option<Saving>,
@@ -24,7 +24,7 @@ pub struct TableSource<'a> {
 }
 
 impl<'a> TableSource<'a> {
-    pub fn new(rows: Ranges, work: Work, locks: &'a mut Locks, limit: TimeLimit) -> Self {
+    pub fn new(rows: Ranges, work: BackfillRun, locks: &'a mut Locks, limit: TimeLimit) -> Self {
         TableSource {
             rows,
             work: Arc::new(work),
@@ -66,8 +66,8 @@ impl RowSource for TableSource<'_> {
 
     fn save_progress(&mut self, reached: Reached) {
         let (work, limit) = (self.work.clone(), self.limit.clone());
-        self.saving = Some(Box::pin(
-            async move { limit.bound(work.note(&reached)).await },
-        ));
+        self.saving = Some(Box::pin(async move {
+            limit.bound(work.record_progress(&reached)).await
+        }));
     }
 }

@@ -14,7 +14,7 @@ use crate::postgres::{
         slices::{Window, scan},
         table::{Order, time_literal},
     },
-    slot::{backfill::Since, horizon},
+    slot::{backfill::BackfillStart, horizon},
 };
 
 pub struct Extent {
@@ -24,7 +24,7 @@ pub struct Extent {
 }
 
 /// Counts the requested rows of all these tables.
-pub async fn count(readers: &[Reader], since: Since) -> anyhow::Result<u64> {
+pub async fn count(readers: &[Reader], since: BackfillStart) -> anyhow::Result<u64> {
     let mut rows = 0;
     for reader in readers {
         rows += Pass::new(reader, since)?.count().await?;
@@ -45,7 +45,7 @@ pub struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    pub fn new(reader: &'a Reader, since: Since) -> anyhow::Result<Self> {
+    pub fn new(reader: &'a Reader, since: BackfillStart) -> anyhow::Result<Self> {
         Ok(Pass {
             reader,
             wanted: wanted_rows(reader, since)?,
@@ -99,7 +99,7 @@ impl<'a> Pass<'a> {
 /// caller needs the `exact` row: statistics that a crash has reset hide a row that was updated.
 pub async fn find_start(
     reader: &Reader,
-    since: Since,
+    since: BackfillStart,
     exact: bool,
 ) -> anyhow::Result<Option<Start>> {
     let xid = since.transaction.filter(|_| since.time.is_none() && !exact);
@@ -127,7 +127,7 @@ pub async fn find_start(
 pub async fn count_from(
     reader: &Reader,
     start: Option<Start>,
-    since: Since,
+    since: BackfillStart,
 ) -> anyhow::Result<u64> {
     let pass = Pass {
         left: extend_down(reader, start, &wanted_rows(reader, since)?).await?,
@@ -184,7 +184,7 @@ async fn may_have_changed_rows(reader: &Reader, xid: u64) -> anyhow::Result<bool
 /// Returns the SQL condition for the requested rows whose `order_by` is NULL. They have no place
 /// in the order, so each must be wanted itself. One without a time is wanted unless a horizon
 /// shows that it was committed earlier.
-pub(super) fn wanted_nulls(reader: &Reader, since: Since) -> anyhow::Result<String> {
+pub(super) fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
     let without_time = since.time.map_or("false".into(), |time| {
         format!(
             "{} >= (SELECT coalesce(pg_catalog.max(m.xid::text::bigint), 0) FROM walpost.mark m
@@ -202,7 +202,7 @@ pub(super) fn wanted_nulls(reader: &Reader, since: Since) -> anyhow::Result<Stri
 }
 
 /// Returns the SQL condition for a row at which the requested rows may begin.
-fn wanted_rows(reader: &Reader, since: Since) -> anyhow::Result<String> {
+fn wanted_rows(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
     let time = since
         .time
         .map(|at| reader.table().since_time(at))

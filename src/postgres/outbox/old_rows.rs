@@ -6,7 +6,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio_postgres::{Row, types::Type};
 
-use super::{reader::Reader, rewritten::is_at_most, sequence_gaps::OF_COLUMN};
+use super::{
+    reader::Reader,
+    rewritten::{exists, is_at_most},
+    sequence_gaps::OF_COLUMN,
+};
 use crate::{
     core::record::column_types::{TIMESTAMP, TIMESTAMPTZ},
     postgres::client::{error::explain, quote::literal},
@@ -35,6 +39,20 @@ pub async fn has_removed_rows(reader: &Reader) -> anyhow::Result<bool> {
     let text = format!("SELECT FROM walpost.cleanup WHERE outbox = {name} AND removed_rows > 0");
     let rows = reader.client().query_typed(&text, &[]).await;
     Ok(!rows.map_err(explain)?.is_empty())
+}
+
+/// Returns whether the time of each row is later than clean-up's last removal. Then no removed event is newer than any of them.
+pub async fn are_newer_than_removed(reader: &Reader) -> anyhow::Result<bool> {
+    let table = reader.table();
+    let text = "SELECT pg_catalog.to_json(last_at) #>> '{}' AS at FROM walpost.cleanup WHERE outbox = $1 AND last_at IS NOT NULL";
+    let Some(row) = query(reader, "", text).await?.pop() else {
+        return Ok(false);
+    };
+    let Ok(is_newer) = table.since_time(row.try_get::<_, &str>("at")?.parse()?) else {
+        return Ok(false);
+    };
+    let older = table.events(&format!("({is_newer}) IS NOT TRUE"));
+    Ok(!exists(reader, &older).await?)
 }
 
 /// Judges the rows from the value `first` of `order_by` on. `keep`: how long clean-up leaves a row.

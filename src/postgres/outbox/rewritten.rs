@@ -19,7 +19,7 @@ use crate::postgres::{
         sequence_gaps::removed_to,
     },
     slot::{
-        backfill::Since,
+        backfill::BackfillStart,
         horizon::{self, Horizon},
     },
 };
@@ -35,7 +35,7 @@ const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
 pub async fn begins_at_rewritten(
     reader: &Reader,
     slot: &str,
-    since: Since,
+    since: BackfillStart,
     first: &str,
 ) -> anyhow::Result<bool> {
     let Some(xid) = since.transaction else {
@@ -138,7 +138,7 @@ pub(super) async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyho
     exists(reader, &format!("{row} AND {n} <= {}", literal(bound))).await
 }
 
-async fn exists(reader: &Reader, row: &str) -> anyhow::Result<bool> {
+pub(super) async fn exists(reader: &Reader, row: &str) -> anyhow::Result<bool> {
     let text = format!(
         "SELECT FROM {} WHERE {row} LIMIT 1",
         reader.table().source()

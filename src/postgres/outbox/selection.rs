@@ -14,7 +14,7 @@ use crate::postgres::{
         error::explain,
         quote::{ident, literal},
     },
-    slot::{backfill::Since, horizon},
+    slot::{backfill::BackfillStart, horizon},
 };
 
 /// A reader with the conditions that its rows must meet. Each `only_` method adds one.
@@ -82,7 +82,7 @@ impl Selection {
     }
 
     /// Keeps the rows up to this value of `order_by`, and the requested ones where it is NULL.
-    pub fn only_until(&mut self, last: Option<&str>, since: Since) -> anyhow::Result<()> {
+    pub fn only_until(&mut self, last: Option<&str>, since: BackfillStart) -> anyhow::Result<()> {
         let n = self.order_by();
         let present = last.map(|last| format!("{n} <= {} OR ", literal(last)));
         let present = present.unwrap_or_default();

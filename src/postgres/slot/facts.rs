@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
-    backfill::Since,
+    backfill::BackfillStart,
     condition::{Compared, Condition},
     halt::Halt,
     health::MISSED_AFTER,
@@ -451,8 +451,8 @@ impl Backfill {
     }
 
     /// Where its rows begin.
-    pub fn since(&self) -> Since {
-        Since {
+    pub fn since(&self) -> BackfillStart {
+        BackfillStart {
             transaction: self.since_xid.as_ref().and_then(|xid| xid.parse().ok()),
             time: self.since_time,
         }

@@ -9,12 +9,6 @@ use crate::{
     stop,
 };
 
-/// As SQL: dead letter `d` belongs to the group of the slot in `$1`. Dead letters outlive their slot's
-/// row, and then have its group themselves.
-pub const IS_OWN_LETTER: &str = "coalesce((SELECT s.group_name FROM walpost.slot s WHERE s.slot = d.slot), d.former_group, '')
-    = coalesce((SELECT s.group_name FROM walpost.slot s WHERE s.slot = $1),
-        (SELECT l.former_group FROM walpost.dead_letter l WHERE l.slot = $1 AND l.former_group IS NOT NULL LIMIT 1), '')";
-
 /// Refuses a slot that `init` recorded for another group. Its events are that group's only copy.
 pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let recorded = facts.record.as_ref().map(|record| &record.group);

@@ -16,15 +16,15 @@
 //! and 12, and all begin at 40. They repeat the rows of shard 2/2 up to 50. If they stop at 45, the
 //! two shards wait: shard 2/2 would go on at 50, and leave a repeated row the last one of its key.
 
-use serde_json::json;
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 use tracing::info;
 
 use super::{
-    bookkeeping::execute,
+    bookkeeping::write_error,
     facts::{Names, SlotFacts},
     letter_status::OPEN,
     shards::{self, Peer, Peers, Slots},
+    store::SlotStore,
 };
 use crate::{
     base::error::Failure,
@@ -127,8 +127,15 @@ pub async fn take_turn(
     // Only layouts with the same tables continue each other, and then all these plans are the same.
     let planned = planned.into_iter().map(|(_, hand_over)| hand_over);
     if let Some(hand_over) = planned.max_by_key(|hand_over| hand_over.turn) {
-        session.query(&hand_over.statement()).await?;
-        let from = hand_over.from.join(", ");
+        let HandOver {
+            from,
+            to,
+            turn,
+            begins,
+        } = hand_over;
+        let script = SlotStore::hand_over(&from, &to, turn, begins);
+        session.query(script.text()).await?;
+        let from = from.join(", ");
         info!(from, "took over from another number of shards");
     }
     Ok(None)
@@ -154,28 +161,6 @@ async fn open_letter(
     }))
 }
 
-impl HandOver<'_> {
-    /// Two shards that start at once may both run it; the second changes nothing. A successor that
-    /// continues its predecessor also continues its coverage, so clean-up goes on as before.
-    fn statement(&self) -> String {
-        let list = |slots: &[&str]| slots.iter().map(|slot| literal(slot)).collect::<Vec<_>>();
-        let (from, to) = (list(&self.from).join(", "), list(&self.to).join(", "));
-        let (turn, continues) = (self.turn, self.begins.is_some());
-        let begins = self.begins.unwrap_or(Lsn::ZERO);
-        let detail = json!({"from": self.from, "to": self.to, "begins": self.begins});
-        format!(
-            "SET TRANSACTION READ WRITE; SET LOCAL synchronous_commit = local; SET LOCAL lock_timeout = '5s';
-             WITH turned AS (UPDATE walpost.slot SET turn = {turn}, consistent_point = greatest(consistent_point, '{begins}')
-                 WHERE slot IN ({to}) AND turn IS DISTINCT FROM {turn} RETURNING slot),
-               covered AS (UPDATE walpost.covered c SET since_xid = o.since_xid, above = o.above, order_by = o.order_by
-                 FROM turned t, (SELECT DISTINCT ON (outbox) * FROM walpost.covered WHERE slot IN ({from}) ORDER BY outbox, since_xid DESC) o
-                 WHERE {continues} AND c.slot = t.slot AND c.outbox = o.outbox AND o.since_xid < c.since_xid)
-             INSERT INTO walpost.audit_log (verb, detail) SELECT 'hand-over', {} WHERE EXISTS (SELECT FROM turned)",
-            literal(&detail.to_string())
-        )
-    }
-}
-
 /// Records the turn for each slot of the layout that has it: for a table's first slot, a further
 /// shard, and the slots of an earlier release.
 pub async fn record_turn(client: &Client, names: &Names, facts: &SlotFacts) -> anyhow::Result<()> {
@@ -189,9 +174,8 @@ pub async fn record_turn(client: &Client, names: &Names, facts: &SlotFacts) -> a
     let turn = active.iter().filter_map(|peer| peer.turn).max();
     let turn = turn.unwrap_or(1);
     let slots: Vec<_> = active.iter().map(|peer| peer.slot.as_str()).collect();
-    let text = "UPDATE walpost.slot SET turn = $2 WHERE slot = ANY ($1) AND turn IS NULL";
-    let values = [(&slots as _, Type::TEXT_ARRAY), (&turn as _, Type::INT8)];
-    execute(client, text, &values).await
+    let store = SlotStore::new(client, &names.slot);
+    store.record_turn(&slots, turn).await.map_err(write_error)
 }
 
 #[cfg(test)]

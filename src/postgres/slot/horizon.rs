@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
 
-use super::{facts::SlotFacts, origin, position::lost_position};
+use super::{facts::SlotFacts, position::lost_position};
 use crate::{
     core::wal::position::Lsn,
-    postgres::client::{error::explain, quote::literal},
+    postgres::client::{error::explain, quote::literal, script::sql_file},
 };
 
 /// The last numbers that the sequences of the outbox tables gave out, by the sequences' oids: after
@@ -47,19 +47,6 @@ pub async fn write_sql(client: &Client, tables: &[i64]) -> String {
         "INSERT INTO walpost.mark (lsn, xid, at, numbers)
          SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(), {numbers}
          ON CONFLICT DO NOTHING"
-    )
-}
-
-/// Writes down where the slot stands, once a minute and at the end of a stream: how long rows have been
-/// published follows from that.
-pub fn passed(slot: &str, epoch: i64, is_last: bool) -> String {
-    format!(
-        "INSERT INTO walpost.passed (slot, life, at, lsn) SELECT slot, life, pg_catalog.now(), confirmed_lsn FROM walpost.slot s
-         WHERE slot = {} AND epoch = {epoch} AND confirmed_lsn IS NOT NULL
-           AND NOT EXISTS (SELECT FROM walpost.passed p WHERE p.slot = s.slot AND p.life = s.life AND p.at > pg_catalog.now() - interval '1 minute' AND p.at <= pg_catalog.now()
-             AND (NOT {is_last} OR p.lsn = s.confirmed_lsn))
-         ON CONFLICT DO NOTHING",
-        literal(slot)
     )
 }
 
@@ -193,59 +180,12 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
     )
 }
 
-/// Selects the horizons that a restore has written, as SQL.
-const RESTORED: &str = "FROM walpost.mark WHERE xmin IN (SELECT xmin FROM walpost.mark WHERE xmin <> written_by::pg_catalog.xid)";
-
-/// A time before the oldest transaction that slot `s` may not have published, as SQL. The `restored`
-/// horizons come from the same cluster as its row. No transaction is open at a slot's first one.
-const PUBLISHED_BEFORE: &str = "coalesce(s.published_before, (SELECT coalesce(
-      (SELECT pg_catalog.max(e.at) FROM restored e WHERE e.written_by < m.xid AND m.lsn > s.consistent_point), m.at)
-    FROM restored m WHERE m.lsn <= greatest(s.confirmed_lsn, s.consistent_point) AND NOT EXISTS (SELECT FROM walpost.backfill b
-      WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.reads_again) AND b.since_xid < m.xid)
-    ORDER BY m.lsn DESC LIMIT 1))";
-
-/// Returns [`PUBLISHED_BEFORE`] of a slot that was restored from a dump.
+/// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.
 pub async fn published_before(client: &Client, slot: &str) -> anyhow::Result<Option<Timestamp>> {
-    let text = format!(
-        "WITH restored AS (SELECT * {RESTORED}) SELECT pg_catalog.to_json({PUBLISHED_BEFORE}) #>> '{{}}' FROM walpost.slot s WHERE slot = {}",
-        literal(slot)
-    );
-    let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
-    let time: Option<&str> = row.try_get(0)?;
-    Ok(time.map(str::parse).transpose()?)
-}
-
-/// Deletes the restored horizons, before the first new one is written. Each slot that depends on them
-/// keeps their time. If it does not exist here, its positions are never compared with new ones: two
-/// clusters from one image have the same system identifier.
-pub async fn forget_restored(client: &Client) -> anyhow::Result<()> {
-    let text = format!(
-        "WITH restored AS (DELETE {RESTORED} RETURNING *),
-           slots AS (UPDATE walpost.slot s SET published_before = {PUBLISHED_BEFORE},
-               database_oid = CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_replication_slots r
-                 WHERE r.slot_name = s.slot AND r.database = pg_catalog.current_database()) THEN database_oid ELSE 0 END
-             WHERE EXISTS (SELECT FROM restored) AND NOT EXISTS (SELECT {}) RETURNING slot, database_oid)
-         DELETE FROM walpost.passed p USING slots s WHERE p.slot = s.slot AND s.database_oid = 0",
-        newest_where("lsn <= greatest(s.confirmed_lsn, s.consistent_point)")
-    );
-    client.query_typed(&text, &[]).await.map_err(explain)?;
-    Ok(())
-}
-
-/// Lowers the positions of missing slots to the end of the WAL, before a command writes a new horizon.
-///
-/// Logical replication brings the positions of another server, which may have the same system
-/// identifier. A new horizon below such a position would pass for one that the slot has reached.
-pub async fn forget_unreached(client: &Client) -> anyhow::Result<()> {
-    let text = format!(
-        "UPDATE walpost.slot s SET confirmed_lsn = w.lsn, reserved_lsn = w.lsn, consistent_point = least(consistent_point, w.lsn)
-         FROM pg_catalog.pg_current_wal_insert_lsn() w (lsn)
-         WHERE greatest(confirmed_lsn, consistent_point) > w.lsn AND NOT (SELECT {} FROM pg_catalog.to_jsonb(s) j)
-           AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots r WHERE r.slot_name = s.slot)",
-        origin::is_foreign()
-    );
-    client.query_typed(&text, &[]).await.map_err(explain)?;
-    Ok(())
+    let text = sql_file!("slot/read_published_before");
+    let row = client.query_typed_one(text, &[(&slot, Type::TEXT)]).await;
+    let time: Option<String> = row.map_err(explain)?.try_get("published_before")?;
+    Ok(time.as_deref().map(str::parse).transpose()?)
 }
 
 /// A horizon that is not written yet.
@@ -260,7 +200,7 @@ pub struct PendingHorizon {
 impl PendingHorizon {
     /// Queries the end of the WAL and the oldest transaction that is open there.
     pub async fn current(client: &Client) -> Result<Self, tokio_postgres::Error> {
-        let text = include_str!("../../../sql/queries/slot/current_horizon.sql");
+        let text = sql_file!("slot/current_horizon");
         let row = client.query_typed_one(text, &[]).await?;
         let number = |name| row.try_get(name).map(i64::cast_unsigned);
         Ok(PendingHorizon {

@@ -22,8 +22,8 @@ use tokio::{
 };
 
 use self::connection::{Attempt, BoxFuture, Hints, ServerStopping, SideConnection};
-pub use self::statements::Claim;
 use super::facts::{Names, SlotFacts};
+pub use super::store::{StreamEnd, TakeOver};
 use crate::{
     base::error::{Exit, Failure, Stop},
     core::{Checked, Note, SlotNews, ledger::ConfirmedLsn, wal::position::Lsn},
@@ -36,15 +36,6 @@ const HINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often an idle connection is tested for its end. A server that shuts down closes it first.
 const CLOSED_POLL: Duration = Duration::from_millis(200);
-
-/// A stream that has ended.
-#[derive(Clone, Copy, Debug)]
-pub struct StreamEnd {
-    pub epoch: i64,
-    pub timeline: u32,
-    /// No position beyond this one was confirmed in the epoch.
-    pub confirmed: Lsn,
-}
 
 enum Request {
     /// Its result is sent as news, so that it keeps its order with a loss of the connection.
@@ -138,7 +129,7 @@ impl Monitor {
     }
 
     /// Begins the next epoch, and returns it. The caller holds the locks.
-    pub async fn take_over(&mut self, claim: Claim) -> Result<i64, Failure> {
+    pub async fn take_over(&mut self, claim: TakeOver) -> Result<i64, Failure> {
         self.call(move |side| Box::pin(side.take_over(claim.clone())))
             .await
     }

@@ -14,7 +14,7 @@ use super::{
 use crate::core::wal::position::Lsn;
 
 /// The OID of this database, as SQL. Its name may change, or pass to a restored copy.
-pub const DATABASE: &str =
+const DATABASE: &str =
     "(SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())";
 
 /// Returns whether `j`, a row of `walpost.slot` as jsonb, was recorded elsewhere, as SQL.
@@ -30,7 +30,7 @@ pub fn is_foreign() -> String {
 pub struct Foreign {
     position: Option<Lsn>,
     is_same_cluster: bool,
-    /// [`horizon::forget_restored`] has deleted its horizons.
+    /// Its horizons came from a dump, and were deleted.
     is_restored: bool,
     /// The names of its tables; empty if an earlier release recorded none.
     pub tables: Vec<String>,

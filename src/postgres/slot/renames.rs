@@ -13,18 +13,12 @@ use tracing::info;
 use super::{
     facts::{Names, SlotFacts},
     origin,
+    store::{SlotStore, TableRename},
 };
-use crate::postgres::client::{error::explain, quote::literal};
+use crate::postgres::client::error::explain;
 
 /// Qualified table names by OID.
 pub type NamesByOid = BTreeMap<u32, String>;
-
-struct Rename {
-    slot: String,
-    oid: u32,
-    from: String,
-    to: String,
-}
 
 /// Returns the configured tables that the slot has recorded under another name.
 pub fn pending(facts: &SlotFacts, names: &Names) -> NamesByOid {
@@ -53,7 +47,7 @@ pub async fn follow(client: &Client, current: &NamesByOid) -> anyhow::Result<()>
     let ended = client.batch_execute(end).await;
     let renames = renamed.context("cannot record the new name of an outbox table")?;
     ended.map_err(explain)?;
-    for Rename { slot, from, to, .. } in renames {
+    for TableRename { slot, from, to, .. } in renames {
         info!(slot, from, to, "table renamed");
     }
     Ok(())
@@ -65,42 +59,16 @@ async fn may_write(client: &Client) -> anyhow::Result<bool> {
     Ok(!rows.is_empty())
 }
 
-async fn rename_records(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<Rename>> {
+async fn rename_records(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<TableRename>> {
     let renames = lock_and_plan(client, current).await?;
     rename_dead_letters(client, &renames).await?;
-    // Tables can exchange their names, so each record first gets a name that no table has.
-    let mut set_aside = String::new();
-    let mut put_back = String::new();
-    for (interim, rename) in renames.iter().enumerate() {
-        let [slot, from, to] = [&rename.slot, &rename.from, &rename.to].map(|it| literal(it));
-        let of_slot = &format!("slot = {slot}")[..];
-        for (table, rows) in [
-            ("covered", of_slot),
-            ("backfill", of_slot),
-            ("cleanup", "true"),
-        ] {
-            set_aside += &format!(
-                "UPDATE walpost.{table} SET outbox = '{interim}' WHERE {rows} AND outbox = {from};"
-            );
-            put_back += &format!(
-                "DELETE FROM walpost.{table} WHERE {rows} AND outbox = {to}
-                   AND EXISTS (SELECT FROM walpost.{table} WHERE {rows} AND outbox = '{interim}');
-                 UPDATE walpost.{table} SET outbox = {to} WHERE {rows} AND outbox = '{interim}';"
-            );
-        }
-        put_back += &format!(
-            "UPDATE walpost.slot SET outboxes = outboxes || pg_catalog.jsonb_build_object('{}', {to})
-             WHERE {of_slot};",
-            rename.oid
-        );
-    }
-    let statements = set_aside + &put_back;
-    client.batch_execute(&statements).await.map_err(explain)?;
+    let renamed = SlotStore::rename_tables(client, &renames).await;
+    renamed.map_err(explain)?;
     Ok(renames)
 }
 
 /// Plans nothing if a table took the name of another that a slot still has: that is a replacement.
-async fn lock_and_plan(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<Rename>> {
+async fn lock_and_plan(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<TableRename>> {
     let text = format!(
         "SELECT slot, pg_catalog.to_jsonb(s) ->> 'outboxes' AS outboxes FROM walpost.slot s
          WHERE (SELECT j ->> 'outboxes' IS NOT NULL AND NOT {} FROM pg_catalog.to_jsonb(s) j)
@@ -117,7 +85,7 @@ async fn lock_and_plan(client: &Client, current: &NamesByOid) -> anyhow::Result<
                 return Ok(Vec::new());
             }
             if to != from {
-                renames.push(Rename {
+                renames.push(TableRename {
                     slot: row.try_get("slot")?,
                     oid: *oid,
                     from: from.clone(),
@@ -130,11 +98,11 @@ async fn lock_and_plan(client: &Client, current: &NamesByOid) -> anyhow::Result<
 }
 
 /// Includes the dead letters of uninstalled slots, which keep their rows from clean-up too.
-async fn rename_dead_letters(client: &Client, renames: &[Rename]) -> anyhow::Result<()> {
+async fn rename_dead_letters(client: &Client, renames: &[TableRename]) -> anyhow::Result<()> {
     let text = "UPDATE walpost.dead_letter d SET outbox = r.new_name
         FROM unnest($1, $2, $3) AS r (slot, old_name, new_name)
         WHERE d.outbox = r.old_name AND (d.slot = r.slot OR d.slot NOT IN (SELECT slot FROM walpost.slot))";
-    let column = |field: fn(&Rename) -> &str| Vec::from_iter(renames.iter().map(field));
+    let column = |field: fn(&TableRename) -> &str| Vec::from_iter(renames.iter().map(field));
     let columns = [column(|r| &r.slot), column(|r| &r.from), column(|r| &r.to)];
     let values = columns.each_ref().map(|it| (it as _, Type::TEXT_ARRAY));
     client.query_typed(text, &values).await.map_err(explain)?;

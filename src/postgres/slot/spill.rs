@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::client::error::explain;
+use crate::postgres::client::{error::explain, script::sql_file};
 
 /// The counts are those since the slot's statistics were reset.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct SpillStatistics {
 impl SpillStatistics {
     /// Returns `None` unless the slot is a logical one.
     pub async fn query(client: &Client, slot: &str) -> anyhow::Result<Option<SpillStatistics>> {
-        let text = include_str!("../../../sql/queries/slot/spill.sql");
+        let text = sql_file!("slot/spill");
         let rows = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
         let Some(row) = rows.map_err(explain)?.pop() else {
             return Ok(None);

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     core::dead_letter::state::Change,
     dead_letters::operator::{
-        Acted, BatchVerb, Batches, LOCK_TIMEOUT, Order, Outcome, Refusal, window,
+        Acted, ActionOutcome, BatchVerb, Batches, LOCK_TIMEOUT, ListOrder, Refusal, window,
     },
     postgres::client::sql::set_lock_timeout,
 };
@@ -89,7 +89,7 @@ async fn change_all<P: HasLetters>(
     let began = Instant::now();
     let (count, outcomes) = answer(true, async {
         let session = operator.session(true).await?;
-        let found = window(&session.client, &selection, Order::For(change), 0, MOST).await;
+        let found = window(&session.client, &selection, ListOrder::For(change), 0, MOST).await;
         let (n, ids) = found.map_err(|error| operator.trouble(error))?;
         let count = n.pending + n.replaying + n.held + n.dead + n.resolved + n.ignored;
         let mut outcomes = Vec::new();
@@ -119,7 +119,7 @@ async fn change_all<P: HasLetters>(
     let left = count - outcomes.len() as u64;
     let (mut done, mut never_failed, mut refusals) = (0_u64, 0, Vec::new());
     for acted in &outcomes {
-        if let Outcome::Refused(refusal) = &acted.outcome {
+        if let ActionOutcome::Refused(refusal) = &acted.outcome {
             refusals.push(refusal_of(acted, refusal));
         } else {
             done += 1;

@@ -24,7 +24,8 @@ use crate::{
     core::dead_letter::{privacy::summary_of_code, state::Status},
     dead_letters::{
         operator::{
-            Book, Listed, Outcome, Refusal, Selection, Verb, act_for, content_bytes, one, page,
+            ActionOutcome, DeadLetterOwner, Listed, Refusal, Selection, Verb, act_for,
+            content_bytes, one, page,
         },
         operator_session::OperatorSession,
     },
@@ -240,7 +241,10 @@ pub fn hide_quotes(listed: &mut Listed) {
 }
 
 /// The flags of the command as query parameters.
-pub fn selection(book: &Book, flags: &[(String, String)]) -> Result<(Selection, bool), String> {
+pub fn selection(
+    book: &DeadLetterOwner,
+    flags: &[(String, String)],
+) -> Result<(Selection, bool), String> {
     let mut selection = Selection {
         book: book.clone(),
         ..Selection::default()
@@ -358,7 +362,7 @@ async fn change<P: HasLetters>(
             && let Some(text) = resend_refusal(config, operator.info(), event_id, outbox).await
         {
             session.give_back();
-            return Ok(Some(Outcome::Refused(Refusal { text, letter: None })));
+            return Ok(Some(ActionOutcome::Refused(Refusal { text, letter: None })));
         }
         let outcome = act_for(&session.client, operator.book(), verb, &actor).await;
         let outcome = outcome.map_err(|error| operator.trouble(error))?;
@@ -368,11 +372,11 @@ async fn change<P: HasLetters>(
     .await?;
     match outcome {
         None => Err(unknown()),
-        Some(Outcome::Done { id: letter, status }) => {
+        Some(ActionOutcome::Done { id: letter, status }) => {
             info!(%client, verb, dead_letter = number, status, "dead letter changed over http");
             Ok(Json(json!({ "id": letter, "status": status })))
         }
-        Some(Outcome::Refused(refusal)) => {
+        Some(ActionOutcome::Refused(refusal)) => {
             let mut body = json!({ "error": refusal.text });
             if let (Some(letter), Some(body)) = (refusal.letter, body.as_object_mut()) {
                 body.insert("id".into(), letter.id.into());
@@ -446,7 +450,10 @@ mod tests {
             let flags = flags
                 .iter()
                 .map(|&(name, value)| (name.into(), value.into()));
-            selection(&Book::Slot("s".into()), &flags.collect::<Vec<_>>())
+            selection(
+                &DeadLetterOwner::Slot("s".into()),
+                &flags.collect::<Vec<_>>(),
+            )
         };
         let (found, with_content) = read(&[
             ("since", "2026-12-26 18:00"),

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
     dead_letters::operator::{
-        AuditEntry, Listed, Order, Selection, Summary, audit_log, held_behind, page, summaries,
+        AuditEntry, ListOrder, Listed, Selection, Summary, audit_log, held_behind, page, summaries,
         window,
     },
 };
@@ -163,7 +163,7 @@ async fn read_page(
     offset: u32,
     with_summaries: bool,
 ) -> Result<Browsed, tokio_postgres::Error> {
-    let (counts, ids) = window(client, &selection, Order::NewestFailure, offset, PAGE).await?;
+    let (counts, ids) = window(client, &selection, ListOrder::NewestFailure, offset, PAGE).await?;
     let book = &selection.book;
     let by_id = Selection {
         book: book.clone(),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::{context::Deliveries, producer::Producer};
 use crate::{
     config::{Config, kafka::read_property_files},
-    core::sink::kafka::{Source, pool::Pool},
+    core::sink::kafka::{ProducerRole, pool::Pool},
     kafka::{Client, Factory, Files, no_producer, settings},
     os::shutdown::Vital,
 };
@@ -20,7 +20,7 @@ use crate::{
 const LOOK: Duration = Duration::from_secs(1);
 
 /// A producer, or why there is none.
-pub type Made = (Source, anyhow::Result<Pool<Producer>>);
+pub type Made = (ProducerRole, anyhow::Result<Pool<Producer>>);
 
 /// All that a client is made from; files are read again for each.
 #[derive(Clone)]
@@ -66,13 +66,19 @@ impl Clients {
     }
 
     /// Makes a pool of one producer here and now.
-    pub fn make(&self, source: Source) -> anyhow::Result<Pool<Producer>> {
+    pub fn make(&self, source: ProducerRole) -> anyhow::Result<Pool<Producer>> {
         self.recipe.make(source, 1, None)
     }
 
     /// Makes a pool in the background, after a pause; [`Clients::made`] gives it. `batch_size`
     /// replaces the configured one, in bytes.
-    pub fn start(&self, source: Source, size: usize, after: Duration, batch_size: Option<u32>) {
+    pub fn start(
+        &self,
+        source: ProducerRole,
+        size: usize,
+        after: Duration,
+        batch_size: Option<u32>,
+    ) {
         let (recipe, deliver) = (self.recipe.clone(), self.deliver.clone());
         tokio::spawn(async move {
             let _vital = Vital;
@@ -165,13 +171,18 @@ impl Recipe {
 
     /// Makes a main producer with this transactional id. It has fenced no other one yet.
     pub fn transactional(&self, id: &str, batch_size: Option<u32>) -> anyhow::Result<Producer> {
-        let mut settings = self.settings(Source::Main, batch_size)?;
+        let mut settings = self.settings(ProducerRole::Main, batch_size)?;
         settings::make_transactional(&mut settings, id);
-        Producer::new(&self.factory(settings), Source::Main, &self.deliveries).map_err(no_producer)
+        Producer::new(
+            &self.factory(settings),
+            ProducerRole::Main,
+            &self.deliveries,
+        )
+        .map_err(no_producer)
     }
 
     pub fn transaction_timeout(&self) -> anyhow::Result<Duration> {
-        let settings = self.settings(Source::Main, None)?;
+        let settings = self.settings(ProducerRole::Main, None)?;
         Ok(settings::transaction_timeout(&settings))
     }
 
@@ -193,7 +204,11 @@ impl Recipe {
         format!("walpost-{}", self.config.postgres.slot)
     }
 
-    fn settings(&self, source: Source, batch_size: Option<u32>) -> anyhow::Result<ClientConfig> {
+    fn settings(
+        &self,
+        source: ProducerRole,
+        batch_size: Option<u32>,
+    ) -> anyhow::Result<ClientConfig> {
         let (brokers, client_id) = (self.brokers(), self.client_id());
         let mut properties = self.properties()?;
         if let Some(size) = batch_size {
@@ -201,14 +216,16 @@ impl Recipe {
         }
         let delivery = &self.config.delivery;
         Ok(match source {
-            Source::Main => settings::main_producer(brokers, &properties, delivery, &client_id),
-            Source::Probe => settings::probe_producer(brokers, &properties, &client_id),
+            ProducerRole::Main => {
+                settings::main_producer(brokers, &properties, delivery, &client_id)
+            }
+            ProducerRole::Probe => settings::probe_producer(brokers, &properties, &client_id),
         })
     }
 
     fn make(
         &self,
-        source: Source,
+        source: ProducerRole,
         size: usize,
         batch_size: Option<u32>,
     ) -> anyhow::Result<Pool<Producer>> {

@@ -26,7 +26,7 @@ use crate::{
     core::{
         ledger::Seq,
         record::GIANT,
-        sink::kafka::{ClientReport, Outcome, Settled, Source, UNCONFIRMED},
+        sink::kafka::{ClientReport, DeliveryOutcome, DeliveryReport, ProducerRole, UNCONFIRMED},
     },
     kafka::log_line::{LogLine, failure, learned_broker, without_guess},
 };
@@ -42,7 +42,7 @@ const FAILURE_HOLDS: Duration = Duration::from_secs(65);
 
 #[derive(Default)]
 struct Inbox {
-    settled: Vec<Settled>,
+    settled: Vec<DeliveryReport>,
     /// The newest of each kind: while there is no stream they are not taken for long.
     reports: Vec<ClientReport>,
     /// The newest connection error: the reason when no broker is left. None since a record or an
@@ -87,9 +87,9 @@ impl Deliveries {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn settled(&self, settled: Settled) {
+    fn settled(&self, settled: DeliveryReport) {
         let mut inbox = self.lock();
-        if settled.outcome == Outcome::Delivered {
+        if settled.outcome == DeliveryOutcome::Delivered {
             (inbox.last_error, inbox.has_worked) = (None, true);
         }
         inbox.settled.push(settled);
@@ -113,7 +113,7 @@ impl Deliveries {
     }
 
     /// Swaps `settled`, which must be empty, for what was reported; both keep their memory.
-    pub fn take(&self, settled: &mut Vec<Settled>) -> Vec<ClientReport> {
+    pub fn take(&self, settled: &mut Vec<DeliveryReport>) -> Vec<ClientReport> {
         let mut inbox = self.lock();
         std::mem::swap(&mut inbox.settled, settled);
         std::mem::take(&mut inbox.reports)
@@ -122,7 +122,7 @@ impl Deliveries {
 
 /// One producer's context.
 pub struct Context {
-    source: Source,
+    source: ProducerRole,
     deliveries: Arc<Deliveries>,
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
@@ -130,7 +130,7 @@ pub struct Context {
 }
 
 impl Context {
-    pub fn new(source: Source, deliveries: Arc<Deliveries>) -> Self {
+    pub fn new(source: ProducerRole, deliveries: Arc<Deliveries>) -> Self {
         Context {
             source,
             deliveries,
@@ -248,10 +248,10 @@ impl ProducerContext<NoCustomPartitioner> for Context {
             // if the broker did not know the producer. A broker's own word that it has a batch already
             // (DUPLICATE_SEQUENCE_NUMBER) comes with offsets from -1 on, and counts.
             Ok(message) if message.offset() == NO_OFFSET => (message, UNCONFIRMED),
-            Ok(message) => (message, Outcome::Delivered),
+            Ok(message) => (message, DeliveryOutcome::Delivered),
             Err((error, message)) => {
                 let code = error.rdkafka_error_code().unwrap_or(Code::Unknown);
-                (message, Outcome::Failed(code.into()))
+                (message, DeliveryOutcome::Failed(code.into()))
             }
         };
         if seq == RECEIPT {
@@ -260,7 +260,7 @@ impl ProducerContext<NoCustomPartitioner> for Context {
         if let Some(value) = message.payload().filter(|value| value.len() > GIANT) {
             self.take_back(value);
         }
-        self.deliveries.settled(Settled {
+        self.deliveries.settled(DeliveryReport {
             source: self.source,
             seq: Seq(seq as u64),
             partition: message.partition(),
@@ -313,17 +313,17 @@ mod tests {
     #[test]
     fn a_reason_is_forgotten_when_a_record_or_an_answer_arrives() {
         let deliveries = Arc::new(Deliveries::default());
-        let context = Context::new(Source::Main, deliveries.clone());
+        let context = Context::new(ProducerRole::Main, deliveries.clone());
         let wrong_password = "[thrd:a:1/1]: a:1/1: SASL authentication error";
-        let delivered = Settled {
-            source: Source::Main,
+        let delivered = DeliveryReport {
+            source: ProducerRole::Main,
             seq: Seq(1),
             partition: 0,
             offset: 0,
-            outcome: Outcome::Delivered,
+            outcome: DeliveryOutcome::Delivered,
             waited: Duration::ZERO,
         };
-        let news: [fn(&Deliveries, Settled); 2] = [Deliveries::settled, |d, _| d.answered()];
+        let news: [fn(&Deliveries, DeliveryReport); 2] = [Deliveries::settled, |d, _| d.answered()];
         for arrives in news {
             context.log(RDKafkaLogLevel::Error, "FAIL", wrong_password);
             context.error(DOWN, "1/1 brokers are down");
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn settings_that_have_worked_are_not_blamed() {
         let deliveries = Arc::new(Deliveries::default());
-        let context = Context::new(Source::Main, deliveries.clone());
+        let context = Context::new(ProducerRole::Main, deliveries.clone());
         deliveries.answered();
         context.log(
             RDKafkaLogLevel::Info,
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn reports_do_not_pile_up_while_nobody_takes_them() {
         let deliveries = Arc::new(Deliveries::default());
-        for (source, attempt) in [Source::Main, Source::Probe]
+        for (source, attempt) in [ProducerRole::Main, ProducerRole::Probe]
             .into_iter()
             .cycle()
             .zip(1..100)
@@ -379,7 +379,7 @@ mod tests {
         let settings = probe_producer(&kafka.bootstrap_servers(), &[], "test");
         let mut producer = Producer::new(
             &Factory::without_token(settings),
-            Source::Probe,
+            ProducerRole::Probe,
             &deliveries,
         )
         .unwrap();
@@ -402,12 +402,13 @@ mod tests {
             deliveries.ready().await;
             deliveries.take(&mut settled);
         }
-        let purged = Outcome::Failed(crate::core::sink::kafka::error_code::Code::PurgeQueue);
+        let purged =
+            DeliveryOutcome::Failed(crate::core::sink::kafka::error_code::Code::PurgeQueue);
         assert_eq!(settled[0].outcome, purged);
     }
 
     /// What the main producer reports of two batches in flight, if the broker answers the first with `error`.
-    async fn outcomes_after(error: RDKafkaRespErr) -> Vec<Outcome> {
+    async fn outcomes_after(error: RDKafkaRespErr) -> Vec<DeliveryOutcome> {
         let kafka = MockCluster::new(1).unwrap();
         kafka.create_topic("t", 1, 1).unwrap();
         kafka
@@ -418,8 +419,12 @@ mod tests {
         let single = ("batch.num.messages".to_owned(), "1".to_owned());
         let brokers = kafka.bootstrap_servers();
         let settings = main_producer(&brokers, &[single], &Delivery::default(), "test");
-        let mut producer =
-            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
+        let mut producer = Producer::new(
+            &Factory::without_token(settings),
+            ProducerRole::Main,
+            &deliveries,
+        )
+        .unwrap();
         let record = Record {
             topic: "t",
             key: None,
@@ -446,14 +451,17 @@ mod tests {
         let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS;
         assert_eq!(
             outcomes_after(refused).await,
-            [UNCONFIRMED, Outcome::Delivered]
+            [UNCONFIRMED, DeliveryOutcome::Delivered]
         );
     }
 
     #[tokio::test]
     async fn a_batch_that_the_broker_calls_a_duplicate_is_delivered() {
         let duplicate = RDKafkaRespErr::RD_KAFKA_RESP_ERR_DUPLICATE_SEQUENCE_NUMBER;
-        assert_eq!(outcomes_after(duplicate).await, [Outcome::Delivered; 2]);
+        assert_eq!(
+            outcomes_after(duplicate).await,
+            [DeliveryOutcome::Delivered; 2]
+        );
     }
 
     /// With the library's own words, so that an upgrade that changes them is noticed.
@@ -469,8 +477,12 @@ mod tests {
         let deliveries = Arc::new(Deliveries::default());
         let mechanism = ("sasl.mechanism".to_owned(), "PLAIN".to_owned());
         let settings = main_producer(&broker, &[mechanism], &Delivery::default(), "test");
-        let _producer =
-            Producer::new(&Factory::without_token(settings), Source::Main, &deliveries).unwrap();
+        let _producer = Producer::new(
+            &Factory::without_token(settings),
+            ProducerRole::Main,
+            &deliveries,
+        )
+        .unwrap();
         let reason = loop {
             deliveries.ready().await;
             if let Some(reason) = down(&deliveries) {

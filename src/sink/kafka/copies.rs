@@ -24,7 +24,7 @@ use tokio::sync::{
 use tracing::{debug, info, warn};
 
 use crate::{
-    core::dead_letter::copy::Copy,
+    core::dead_letter::copy::DeadLetterCopy,
     kafka::{Client, Factory, code_name},
 };
 
@@ -44,7 +44,7 @@ pub type Failed = Box<dyn Fn(&str) + Send + Sync>;
 pub struct Copies {
     /// In KiB; a copy takes at least one. What bounds the channel, too.
     room: Arc<Semaphore>,
-    requests: UnboundedSender<(Copy, Permit)>,
+    requests: UnboundedSender<(DeadLetterCopy, Permit)>,
     fate: Arc<Fate>,
 }
 
@@ -66,7 +66,7 @@ impl Copies {
     }
 
     /// Never waits.
-    pub fn publish(&self, copy: Copy) {
+    pub fn publish(&self, copy: DeadLetterCopy) {
         let kibibytes = (copy.weight() >> 10) as u32 + 1;
         match self
             .room
@@ -134,7 +134,7 @@ impl Fate {
 type Producer = Client<ThreadedProducer<Context>>;
 
 async fn publish(
-    mut requests: UnboundedReceiver<(Copy, Permit)>,
+    mut requests: UnboundedReceiver<(DeadLetterCopy, Permit)>,
     settings: Settings,
     fate: Arc<Fate>,
 ) {
@@ -173,7 +173,7 @@ async fn publish(
     }
 }
 
-fn send(producer: &Producer, copy: Copy, permit: Permit, fate: &Fate) {
+fn send(producer: &Producer, copy: DeadLetterCopy, permit: Permit, fate: &Fate) {
     let mut headers = OwnedHeaders::new_with_capacity(copy.headers.len());
     for (key, value) in &copy.headers {
         let value = value.as_ref();
@@ -241,7 +241,7 @@ mod tests {
             Box::new(|| Ok(Factory::without_token(rdkafka::ClientConfig::new())));
         let copies = runtime.block_on(async { Copies::to("copies", settings, failed) });
         drop(runtime);
-        copies.publish(Copy {
+        copies.publish(DeadLetterCopy {
             key: None,
             headers: Vec::new(),
             value: None,

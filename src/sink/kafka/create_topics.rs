@@ -22,7 +22,7 @@ use crate::{
     core::sink::{
         Closure, LaneId,
         kafka::{
-            Answer, TopicQuestion, TopicState,
+            TopicMetadata, TopicQuestion, TopicState,
             creation::{Creation, Creations, Verdict, missing},
         },
     },
@@ -112,7 +112,11 @@ impl TopicCreator {
     }
 
     /// Starts to create the missing topics. Removes the answers about those that are expected to appear, so the sink asks again.
-    pub fn on_answers(&mut self, answers: &mut [(LaneId, Option<Answer>)], clients: &Clients) {
+    pub fn on_answers(
+        &mut self,
+        answers: &mut [(LaneId, Option<TopicMetadata>)],
+        clients: &Clients,
+    ) {
         let now = Instant::now();
         while let Some(attempted) = self.attempts.try_join_next() {
             for (topic, creation) in attempted.unwrap_or_default() {

@@ -15,7 +15,7 @@ use rdkafka::{
 
 use super::context::Context;
 use crate::{
-    core::sink::kafka::Answer,
+    core::sink::kafka::TopicMetadata,
     kafka::{
         self, NoAnswer, absent_brokers, answer, from_advertised, log_line::with_origin, may_read,
         may_write, reaches,
@@ -54,7 +54,7 @@ impl Inquiry {
     }
 
     /// What the brokers say of a topic, and how many brokers there are, up or down. An error is no answer.
-    pub fn ask(&self, topic: &str, timeout: Duration) -> KafkaResult<(Answer, usize)> {
+    pub fn ask(&self, topic: &str, timeout: Duration) -> KafkaResult<(TopicMetadata, usize)> {
         let client = self.producer.client();
         let metadata = from_advertised(timeout, |left| {
             let metadata = client.fetch_metadata(Some(topic), left)?;

@@ -36,13 +36,14 @@ use crate::{
     },
     core::{
         Now,
-        dead_letter::copy::Copy,
+        dead_letter::copy::DeadLetterCopy,
         receipt::{Found, Subject},
         sink::kafka::{
-            ClientReport, Command, Event, KafkaSink, Outcome, Settings, Settled, Source,
+            ClientReport, DeliveryOutcome, DeliveryReport, KafkaCommand, KafkaEvent, KafkaSink,
+            KafkaSinkSettings, ProducerRole,
             partitioner::Partitioner,
             pool::Pool,
-            transaction::{News, commit_check::LeaderlessPartitions},
+            transaction::{TransactionEvent, commit_check::LeaderlessPartitions},
         },
     },
     kafka::{
@@ -80,7 +81,7 @@ pub struct KafkaIo {
     /// Is notified whenever a broker answers a producer's question, or acknowledges a record.
     answered: Arc<Notify>,
     /// The current batch of delivery reports, and how many of them were returned as events.
-    batch: Vec<Settled>,
+    batch: Vec<DeliveryReport>,
     returned: usize,
     /// These follow the batch.
     client_reports: VecDeque<ClientReport>,
@@ -104,22 +105,22 @@ impl KafkaIo {
         if self
             .batch
             .iter()
-            .any(|one| one.outcome == Outcome::Delivered)
+            .any(|one| one.outcome == DeliveryOutcome::Delivered)
         {
             self.answered.notify_one();
         }
     }
 
-    fn on_metadata(&mut self, response: Response) -> Event<Pool<Producer>> {
+    fn on_metadata(&mut self, response: Response) -> KafkaEvent<Pool<Producer>> {
         let (is_answered, event) = match response {
             Response::Topics(mut topics) => {
                 let is_answered = topics.iter().any(|(_, answer)| answer.is_some());
                 if let Some(creator) = &mut self.creator {
                     creator.on_answers(&mut topics, &self.clients);
                 }
-                (is_answered, Event::Topics(topics))
+                (is_answered, KafkaEvent::Topics(topics))
             }
-            Response::Reached(reached) => (reached, Event::Reached(reached)),
+            Response::Reached(reached) => (reached, KafkaEvent::Reached(reached)),
         };
         if is_answered {
             self.deliveries.answered();
@@ -154,7 +155,7 @@ impl SinkIo for KafkaIo {
         };
         let batch_size = property("batch.size").and_then(|size| size.parse().ok());
         let partitioner = property("partitioner").unwrap_or(PARTITIONER);
-        let settings = Settings {
+        let settings = KafkaSinkSettings {
             brokers: config.kafka.brokers.clone(),
             batch_size: batch_size.unwrap_or(DEFAULT_BATCH_SIZE),
             partitioner: Partitioner::configured(partitioner, property),
@@ -167,7 +168,7 @@ impl SinkIo for KafkaIo {
             let made = clients.make(source);
             made.map_err(|error| stop!(Exit::Usage, "kafka.properties: {error:#}"))
         };
-        let (main, probe) = (make(Source::Main)?, make(Source::Probe)?);
+        let (main, probe) = (make(ProducerRole::Main)?, make(ProducerRole::Probe)?);
         let topic = &config.dead_letters.topic;
         let copies = (!topic.is_empty()).then(|| {
             let settings = Box::new(clients.copy_settings(ROOM_KIBIBYTES));
@@ -198,7 +199,7 @@ impl SinkIo for KafkaIo {
         &mut self,
         topic: String,
         subject: Subject,
-    ) -> anyhow::Result<(Event<Pool<Producer>>, Found)> {
+    ) -> anyhow::Result<(KafkaEvent<Pool<Producer>>, Found)> {
         let recipe = self.clients.recipe();
         let timeout = recipe.transaction_timeout()?;
         let setup = Arc::new(Setup {
@@ -216,29 +217,29 @@ impl SinkIo for KafkaIo {
         self.transactions = Some(transactions);
         self.open_transactions.watch(started.may_be_open, recipe);
         let producer = Pool::new(vec![started.producer]);
-        let news = News::Started(producer, started.found.chain.clone(), timeout);
-        Ok((Event::Transaction(Box::new(news)), started.found))
+        let news = TransactionEvent::Started(producer, started.found.chain.clone(), timeout);
+        Ok((KafkaEvent::Transaction(Box::new(news)), started.found))
     }
 
-    fn execute(&mut self, sink: &Self::Sink, command: Command<Pool<Producer>>) {
+    fn execute(&mut self, sink: &Self::Sink, command: KafkaCommand<Pool<Producer>>) {
         match command {
-            Command::MakeProducer {
+            KafkaCommand::MakeProducer {
                 source,
                 pool_size,
                 after,
                 batch_size,
             } => match (source, &mut self.transactions) {
-                (Source::Main, Some(transactions)) => {
+                (ProducerRole::Main, Some(transactions)) => {
                     transactions.replace_producer(after, batch_size)
                 }
                 _ => self.clients.start(source, pool_size, after, batch_size),
             },
-            Command::Transaction(step) => {
+            KafkaCommand::Transaction(step) => {
                 let transactions = self.transactions.as_mut().expect("receipts were read");
                 transactions.execute(sink.main(), step);
             }
-            Command::EndProducer(_, producer) => discard(producer),
-            Command::AskTopics(topics) => {
+            KafkaCommand::EndProducer(_, producer) => discard(producer),
+            KafkaCommand::AskTopics(topics) => {
                 if let Some(creator) = &mut self.creator {
                     creator.on_questions(&topics);
                 }
@@ -248,11 +249,11 @@ impl SinkIo for KafkaIo {
                     .map(Producer::inquiry);
                 self.metadata.ask(clients.collect(), topics);
             }
-            Command::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
+            KafkaCommand::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
         }
     }
 
-    async fn next_event(&mut self) -> Event<Pool<Producer>> {
+    async fn next_event(&mut self) -> KafkaEvent<Pool<Producer>> {
         loop {
             if let Some(event) = self.buffered_event() {
                 return event;
@@ -261,23 +262,23 @@ impl SinkIo for KafkaIo {
                 biased; // Delivery reports come first, as they free memory.
                 () = self.deliveries.ready() => self.take_batch(),
                 event = Transactions::next_event(&mut self.transactions) => return event,
-                (source, made) = self.clients.made() => return Event::Producer(source, Box::new(made)),
+                (source, made) = self.clients.made() => return KafkaEvent::Producer(source, Box::new(made)),
                 response = self.metadata.answered() => return self.on_metadata(response),
-                answers = self.limits.answered() => return Event::Limits(answers),
+                answers = self.limits.answered() => return KafkaEvent::Limits(answers),
             }
         }
     }
 
     #[inline]
-    fn buffered_event(&mut self) -> Option<Event<Pool<Producer>>> {
+    fn buffered_event(&mut self) -> Option<KafkaEvent<Pool<Producer>>> {
         let Some(&settled) = self.batch.get(self.returned) else {
-            return self.client_reports.pop_front().map(Event::Client);
+            return self.client_reports.pop_front().map(KafkaEvent::Client);
         };
         self.returned += 1;
-        Some(Event::Delivery(settled))
+        Some(KafkaEvent::Delivery(settled))
     }
 
-    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Pool<Producer>>>, Stop> {
+    fn tick(&mut self, sink: &Self::Sink) -> Result<Option<KafkaEvent<Pool<Producer>>>, Stop> {
         let mut producers = sink.producers().flat_map(Pool::members);
         if producers.any(Producer::is_deaf) {
             return Err(stop!(
@@ -285,7 +286,10 @@ impl SinkIo for KafkaIo {
                 "internal error: the thread that polls Kafka's delivery reports ended"
             ));
         }
-        let credentials = self.clients.could_log_in().then_some(Event::Credentials);
+        let credentials = self
+            .clients
+            .could_log_in()
+            .then_some(KafkaEvent::Credentials);
         Ok(credentials.or_else(|| self.transactions.as_ref()?.delay()))
     }
 
@@ -324,7 +328,7 @@ impl SinkIo for KafkaIo {
         })
     }
 
-    fn copy(&self, copy: Copy) {
+    fn copy(&self, copy: DeadLetterCopy) {
         if let Some(copies) = &self.copies {
             copies.publish(copy);
         }

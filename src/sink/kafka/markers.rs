@@ -14,7 +14,7 @@ use crate::{
     core::{
         receipt::offsets::FirstOffset,
         sink::kafka::{
-            Answer, TopicState,
+            TopicMetadata, TopicState,
             transaction::commit_check::{CheckResult, CommitCheck, StableOffset},
         },
     },
@@ -86,7 +86,7 @@ pub fn stable_offsets(
         .collect()
 }
 
-fn describe(client: &Client<impl ClientContext>, topic: &str) -> Option<Answer> {
+fn describe(client: &Client<impl ClientContext>, topic: &str) -> Option<TopicMetadata> {
     let metadata = client.fetch_metadata(Some(topic), TIMEOUT).ok()?;
     answer(&metadata, topic, |_| None).ok()
 }

@@ -21,7 +21,7 @@ use super::inquiry::Inquiry;
 use crate::{
     core::sink::{
         LaneId,
-        kafka::{Answer, TopicQuestion, TopicState},
+        kafka::{TopicMetadata, TopicQuestion, TopicState},
     },
     os::shutdown::Vital,
 };
@@ -30,7 +30,7 @@ use crate::{
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What was said of the topics of these lanes; `None`: no broker answered.
-pub type Answers = Vec<(LaneId, Option<Answer>)>;
+pub type Answers = Vec<(LaneId, Option<TopicMetadata>)>;
 
 pub enum Response {
     Topics(Answers),
@@ -100,8 +100,8 @@ impl Metadata {
 fn first_answers(
     clients: &[Inquiry],
     topics: &[TopicQuestion],
-    ask: &(impl Fn(&Inquiry, &str) -> Option<Answer> + Clone + Send + 'static),
-) -> Vec<Answer> {
+    ask: &(impl Fn(&Inquiry, &str) -> Option<TopicMetadata> + Clone + Send + 'static),
+) -> Vec<TopicMetadata> {
     // Closed topics are asked about every few seconds, and one client is enough for that.
     let are_closed = topics.iter().all(|topic| topic.is_closed);
     let free = clients.iter().rev().filter(|client| client.reserve());
@@ -139,8 +139,8 @@ fn first_answers(
 fn confirm(
     clients: &[Inquiry],
     topics: &[TopicQuestion],
-    answers: Vec<Answer>,
-    ask: &(impl Fn(&Inquiry, &str) -> Option<Answer> + Sync),
+    answers: Vec<TopicMetadata>,
+    ask: &(impl Fn(&Inquiry, &str) -> Option<TopicMetadata> + Sync),
 ) -> Answers {
     let probe = clients.last().expect("there is a probe producer");
     let (mut answers, mut confirmed) = (answers.into_iter(), Answers::new());
@@ -150,7 +150,8 @@ fn confirm(
     for topic in topics.iter().take(answers.len() + 1) {
         let mut answer = answers.next();
         // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
-        let is_news = |a: &Answer| a.state == TopicState::Open && a.partitions != topic.partitions;
+        let is_news =
+            |a: &TopicMetadata| a.state == TopicState::Open && a.partitions != topic.partitions;
         if topic.again && answer.as_ref().is_some_and(is_news) {
             answer = do_all_answer
                 .then(|| least(clients, |client| ask(client, &topic.name)))
@@ -175,7 +176,10 @@ fn confirm(
 
 /// Asks all clients at once, and returns the answer that promises least: a record may go to any of
 /// them. `None` if one has no answer.
-fn least(clients: &[Inquiry], ask: impl Fn(&Inquiry) -> Option<Answer> + Sync) -> Option<Answer> {
+fn least(
+    clients: &[Inquiry],
+    ask: impl Fn(&Inquiry) -> Option<TopicMetadata> + Sync,
+) -> Option<TopicMetadata> {
     thread::scope(|scope| {
         let asking: Vec<_> = clients.iter().map(|one| scope.spawn(|| ask(one))).collect();
         let answers = asking.into_iter().map(|one| one.join().ok().flatten());
@@ -191,7 +195,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::sink::kafka::Source,
+        core::sink::kafka::ProducerRole,
         kafka::{Factory, settings::probe_producer},
         sink::kafka::producer::Producer,
     };
@@ -207,7 +211,7 @@ mod tests {
         ];
         let producers = addresses.map(|address| {
             let factory = Factory::without_token(probe_producer(&address, &[], "test"));
-            Producer::new(&factory, Source::Probe, &Arc::default()).unwrap()
+            Producer::new(&factory, ProducerRole::Probe, &Arc::default()).unwrap()
         });
         let question = |partitions| TopicQuestion {
             lane: LaneId::new(0),
@@ -225,7 +229,7 @@ mod tests {
         let Response::Topics(answers) = metadata.answered().await else {
             panic!("topics were asked about");
         };
-        let health = |(_, answer): &(_, Option<Answer>)| Some(answer.as_ref()?.health.len());
+        let health = |(_, answer): &(_, Option<TopicMetadata>)| Some(answer.as_ref()?.health.len());
         assert!(answers.iter().map(health).eq([None, Some(2)]));
     }
 }

@@ -37,7 +37,7 @@ use crate::{
     core::{
         ledger::Seq,
         record::mapper::Record,
-        sink::kafka::{Enqueue, Fatal, Source, error_code::Code},
+        sink::kafka::{Enqueue, ProducerFailure, ProducerRole, error_code::Code},
     },
     kafka::{Bootstrap, Client, Factory, code_name},
 };
@@ -75,7 +75,7 @@ impl Producer {
     /// Takes about a millisecond and no connection; unknown properties and values are errors.
     pub fn new(
         factory: &Factory,
-        source: Source,
+        source: ProducerRole,
         deliveries: &Arc<Deliveries>,
     ) -> KafkaResult<Self> {
         let context = Context::new(source, deliveries.clone());
@@ -124,9 +124,9 @@ impl Enqueue for Producer {
         self.largest
     }
 
-    fn fatal(&self) -> Option<Fatal> {
+    fn fatal(&self) -> Option<ProducerFailure> {
         let (code, reason) = self.fatal_error()?;
-        Some(Fatal {
+        Some(ProducerFailure {
             by_record: code == Native::GaplessGuarantee,
             is_fenced: code == Native::Fenced,
             reason,

@@ -23,7 +23,7 @@ use super::context::{Context, RECEIPT};
 use crate::{
     core::{
         receipt::offsets::{FirstOffset, HEADER, to_header},
-        sink::kafka::Outcome,
+        sink::kafka::DeliveryOutcome,
     },
     kafka::code_name,
 };
@@ -37,11 +37,11 @@ struct Queued {
     is_paused: bool,
     count: usize,
     /// The outcome and the offset of each, in their order.
-    reports: Vec<(Outcome, i64)>,
+    reports: Vec<(DeliveryOutcome, i64)>,
 }
 
 impl QueuedReceipts {
-    pub fn on_report(&self, outcome: Outcome, offset: i64) {
+    pub fn on_report(&self, outcome: DeliveryOutcome, offset: i64) {
         self.lock().reports.push((outcome, offset));
     }
 
@@ -143,7 +143,7 @@ impl ReceiptWriter<'_> {
     fn take_first_offset(&self) -> anyhow::Result<i64> {
         let Queued { count, reports, .. } = std::mem::take(&mut *self.queued());
         for (outcome, offset) in &reports {
-            if let Outcome::Failed(code) = outcome {
+            if let DeliveryOutcome::Failed(code) = outcome {
                 return Err(anyhow!(code_name(*code)));
             }
             ensure!(*offset >= 0, "its offset is unknown");

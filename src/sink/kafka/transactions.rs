@@ -22,9 +22,9 @@ use super::{
 };
 use crate::{
     core::sink::kafka::{
-        Event, Source,
+        KafkaEvent, ProducerRole,
         pool::Pool,
-        transaction::{News, Step, commit_check::LeaderlessPartitions},
+        transaction::{TransactionEvent, TransactionStep, commit_check::LeaderlessPartitions},
     },
     kafka::{Scan, Tools},
 };
@@ -131,7 +131,7 @@ impl Setup {
 /// Runs the sink's commands for the transactions of one stream. Dropping it drops their results.
 pub struct Transactions {
     setup: Arc<Setup>,
-    tasks: JoinSet<Event<Pool<Producer>>>,
+    tasks: JoinSet<KafkaEvent<Pool<Producer>>>,
     progress: Arc<CommitProgress>,
 }
 
@@ -145,9 +145,11 @@ impl Transactions {
     }
 
     /// Says what a slow commit waits for.
-    pub fn delay(&self) -> Option<Event<Pool<Producer>>> {
+    pub fn delay(&self) -> Option<KafkaEvent<Pool<Producer>>> {
         let reason = self.progress.delay(&self.setup.topic)?;
-        Some(Event::Transaction(Box::new(News::Delayed(reason))))
+        Some(KafkaEvent::Transaction(Box::new(
+            TransactionEvent::Delayed(reason),
+        )))
     }
 
     pub fn replace_producer(&mut self, after: Duration, batch_size: Option<u32>) {
@@ -156,14 +158,14 @@ impl Transactions {
             sleep(after).await;
             let made = spawn_blocking(move || setup.replace_producer(batch_size)).await;
             let made = made.unwrap_or_else(|error| Err(error.into()));
-            Event::Producer(Source::Main, Box::new(made))
+            KafkaEvent::Producer(ProducerRole::Main, Box::new(made))
         });
     }
 
-    pub fn execute(&mut self, main: Option<&Pool<Producer>>, step: Step) {
-        let event = |news| Event::Transaction(Box::new(news));
+    pub fn execute(&mut self, main: Option<&Pool<Producer>>, step: TransactionStep) {
+        let event = |news| KafkaEvent::Transaction(Box::new(news));
         match step {
-            Step::Begin(empty_receipt) => {
+            TransactionStep::Begin(empty_receipt) => {
                 let main = main.expect("a producer that has failed begins nothing");
                 let writer = ReceiptWriter {
                     producer: main.members()[0].client(),
@@ -171,27 +173,28 @@ impl Transactions {
                 };
                 writer.add_partition(&empty_receipt);
             }
-            Step::Commit { receipt, offsets } => {
+            TransactionStep::Commit { receipt, offsets } => {
                 let main = main.expect("a producer that has failed commits nothing");
                 let commit = Commit {
                     client: main.members()[0].client().clone(),
                     setup: self.setup.clone(),
                     progress: self.progress.clone(),
                 };
-                self.tasks
-                    .spawn_blocking(move || event(News::Committed(commit.run(&receipt, offsets))));
+                self.tasks.spawn_blocking(move || {
+                    event(TransactionEvent::Committed(commit.run(&receipt, offsets)))
+                });
             }
-            Step::Rest(time) => {
+            TransactionStep::Rest(time) => {
                 self.tasks.spawn(async move {
                     sleep(time).await;
-                    event(News::Rested)
+                    event(TransactionEvent::Rested)
                 });
             }
         }
     }
 
     /// Waits for the next result, or for ever if there are no transactions. Cancel-safe.
-    pub async fn next_event(this: &mut Option<Self>) -> Event<Pool<Producer>> {
+    pub async fn next_event(this: &mut Option<Self>) -> KafkaEvent<Pool<Producer>> {
         if let Some(this) = this
             && let Some(done) = this.tasks.join_next().await
         {
@@ -205,7 +208,7 @@ impl Drop for Transactions {
     fn drop(&mut self) {
         self.setup.ended.cancel();
         while let Some(done) = self.tasks.try_join_next() {
-            if let Ok(Event::Producer(_, made)) = done {
+            if let Ok(KafkaEvent::Producer(_, made)) = done {
                 made.into_iter().for_each(discard);
             }
         }

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     config::RabbitMq,
     core::{
-        dead_letter::copy::Copy,
+        dead_letter::copy::DeadLetterCopy,
         record::{headers::Headers, mapper::Record},
         sink::rabbitmq::{Message, Outcome, message::Limits},
     },
@@ -42,7 +42,7 @@ type Failure = (String, String);
 
 pub struct Copies {
     room: Arc<Semaphore>,
-    requests: UnboundedSender<(Copy, OwnedSemaphorePermit)>,
+    requests: UnboundedSender<(DeadLetterCopy, OwnedSemaphorePermit)>,
     on_failure: Arc<OnFailure>,
     _task: JoinSet<()>,
 }
@@ -68,7 +68,7 @@ impl Copies {
     }
 
     /// Never waits.
-    pub fn publish(&self, copy: Copy) {
+    pub fn publish(&self, copy: DeadLetterCopy) {
         let weight = u32::try_from((copy.weight() >> 10) + 1).map_or(ROOM, |kib| kib.min(ROOM));
         let permit = self.room.clone().try_acquire_many_owned(weight);
         if !permit.is_ok_and(|permit| self.requests.send((copy, permit)).is_ok()) {
@@ -94,7 +94,7 @@ struct CopyPublisher {
 impl CopyPublisher {
     async fn run(
         mut self,
-        mut requests: UnboundedReceiver<(Copy, OwnedSemaphorePermit)>,
+        mut requests: UnboundedReceiver<(DeadLetterCopy, OwnedSemaphorePermit)>,
         on_failure: Arc<OnFailure>,
     ) {
         let mut is_failing = false;
@@ -118,7 +118,7 @@ impl CopyPublisher {
     }
 
     /// One copy is in flight at a time, so a return is its own.
-    async fn publish(&mut self, copy: &Copy) -> Result<(), Failure> {
+    async fn publish(&mut self, copy: &DeadLetterCopy) -> Result<(), Failure> {
         let failed =
             |error: lapin::Error| (channel::failure(&error).code().into(), describe(&error));
         // Taken out, so that a copy that times out does not leave its channel to the next.
@@ -147,7 +147,7 @@ impl CopyPublisher {
         result
     }
 
-    fn message(&self, copy: &Copy, client: &Client) -> Result<Message, Failure> {
+    fn message(&self, copy: &DeadLetterCopy, client: &Client) -> Result<Message, Failure> {
         let mut headers = Headers::default();
         for (name, value) in &copy.headers {
             headers.push_entry(name, value.as_deref());

@@ -28,7 +28,7 @@ use crate::{
     config::Config,
     core::{
         Now,
-        dead_letter::copy::Copy,
+        dead_letter::copy::DeadLetterCopy,
         sink::rabbitmq::{Command, Event, RabbitMqSink, Settings},
     },
     sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
@@ -159,7 +159,7 @@ impl SinkIo for RabbitMqIo {
         Box::new(move |topic, kind| tools.open(topic, kind))
     }
 
-    fn copy(&self, copy: Copy) {
+    fn copy(&self, copy: DeadLetterCopy) {
         if let Some(copies) = &self.copies {
             copies.publish(copy);
         }

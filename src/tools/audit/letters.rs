@@ -6,30 +6,30 @@ use tokio_postgres::Client;
 use crate::{
     base::fix::Fix,
     core::{
-        dead_letter::{messages::Owner, reread::WithDeadLetter},
+        dead_letter::{messages::SlotOwner, reread::EventsWithDeadLetter},
         record::row::OutboxRow,
         wal::position::Lsn,
     },
     dead_letters::{
         of_event::with_other_shards,
-        store::{self, Refused, Source},
+        store::{self, OutboxSource, StoreError},
     },
     postgres::client::error::{OUR_ROLE, unless_denied},
 };
 
 /// The open and ignored dead letters of a table. They stay with their slot when the number of shards changes.
-pub struct TableLetters(Vec<WithDeadLetter>);
+pub struct TableLetters(Vec<EventsWithDeadLetter>);
 
 impl TableLetters {
     pub async fn load(
         client: &Client,
         slot: &str,
-        source: &Source,
+        source: &OutboxSource,
     ) -> anyhow::Result<TableLetters> {
         let load = async {
             let mut all = Vec::new();
             for slot in with_other_shards(client, slot).await? {
-                let owner = Owner {
+                let owner = SlotOwner {
                     slot,
                     epoch: 0,
                     timeline: 0,
@@ -43,12 +43,12 @@ impl TableLetters {
             Ok(TableLetters(all))
         };
         load.await.map_err(|refused| match refused {
-            Refused::Sql(error) => unless_denied(error, "read the dead letters", || {
+            StoreError::Sql(error) => unless_denied(error, "read the dead letters", || {
                 Fix::from(&format!(
                     "let their owner run `GRANT SELECT ON walpost.dead_letter TO {OUR_ROLE}`"
                 ))
             }),
-            Refused::Fenced => anyhow!("internal: reading letters needs no right to write them"),
+            StoreError::Fenced => anyhow!("internal: reading letters needs no right to write them"),
         })
     }
 

@@ -38,7 +38,7 @@ use crate::{
             position::{Lsn, PgTime},
         },
     },
-    dead_letters::store::Source,
+    dead_letters::store::OutboxSource,
     kafka::Scan,
     postgres::{
         client::{conninfo::ConnInfo, sql},
@@ -106,7 +106,7 @@ pub struct Audit<'a, O> {
     options: Options,
     scan: &'a mut Scan,
     observer: &'a mut O,
-    source: Source,
+    source: OutboxSource,
     selection: Selection,
     /// The column that the window is of.
     column: Option<String>,

@@ -30,7 +30,7 @@ use crate::{
             table::Order,
         },
         slot::{
-            backfill::Since,
+            backfill::BackfillStart,
             bookkeeping,
             facts::SlotFacts,
             group,
@@ -203,7 +203,7 @@ impl Init<'_> {
         };
         let (readers, mut starts) = (readers.unwrap_or_default(), Vec::new());
         for reader in readers {
-            starts.push(extent::find_start(reader, Since::ALL, true).await?);
+            starts.push(extent::find_start(reader, BackfillStart::ALL, true).await?);
         }
         survey.old_rows = surveyor
             .old_rows(readers, starts.iter().map(Option::as_ref))
@@ -213,8 +213,8 @@ impl Init<'_> {
 
     async fn after_creation(&self) -> anyhow::Result<Vec<Problem>> {
         if let Some(options) = self.options.of_beginning() {
-            let slot = &self.setup.names().slot;
-            bookkeeping::record_options(self.setup.client(), slot, &options).await?;
+            let recorded = self.setup.store().record_init_options(&options);
+            recorded.await.map_err(bookkeeping::write_error)?;
         }
         self.warn_of_orphaned_letters().await
     }
@@ -245,7 +245,7 @@ impl Init<'_> {
         let Some(readers) = readers else {
             return Ok(None);
         };
-        let rows = extent::count(&readers, Since::ALL).await?;
+        let rows = extent::count(&readers, BackfillStart::ALL).await?;
         self.setup.say(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
             self.setup.names().listed()

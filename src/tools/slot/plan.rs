@@ -23,7 +23,7 @@ use crate::{
         problem::Problem,
     },
     core::wal::position::Lsn,
-    postgres::slot::{backfill::Request, facts::SlotFacts},
+    postgres::slot::{backfill::BackfillRequest, facts::SlotFacts},
     stop,
 };
 
@@ -126,9 +126,9 @@ pub enum Step {
     /// Creates the schema, and notes the publication as the slot is about to see it.
     Prepare,
     /// Requests a backfill beside a slot that stays ready.
-    Request(Vec<Request>),
+    Request(Vec<BackfillRequest>),
     /// From here on no publisher reads the slot. `None` keeps the earlier requests.
-    MarkCreating(Option<Vec<Request>>),
+    MarkCreating(Option<Vec<BackfillRequest>>),
     DropOld,
     CreateSlot,
     /// Records the slot as ready, unless the publication has changed since [`Step::Prepare`].
@@ -136,9 +136,9 @@ pub enum Step {
     RecordReady(Option<Lsn>),
     /// [`Step::MarkCreating`] and [`Step::RecordReady`] in one transaction, for a slot that stays at this
     /// position. The named tables are read once more after the slot.
-    Keep(Lsn, Vec<Request>, Vec<String>),
+    Keep(Lsn, Vec<BackfillRequest>, Vec<String>),
     /// Records the publication, and nothing is read from the tables: the slot has all these rows.
-    Resume(Lsn, Vec<Request>),
+    Resume(Lsn, Vec<BackfillRequest>),
     /// Rows from before the requested ones count as never published.
     BeginAnew,
     AcceptPublication,

@@ -32,7 +32,7 @@ use crate::{
         admin::activity::{Databases, await_writers, blamed},
         client::error::explain,
         outbox::{event_ids, reader::Reader, replaced},
-        slot::{backfill::Request, facts::SlotFacts, horizon, publication},
+        slot::{backfill::BackfillRequest, facts::SlotFacts, horizon, publication},
     },
     sink::profile::Profile,
     stop,
@@ -192,7 +192,7 @@ struct Recovery<'a, 'b> {
 }
 
 impl<'a> Recovery<'a, '_> {
-    fn requests(&self) -> Option<Vec<Request>> {
+    fn requests(&self) -> Option<Vec<BackfillRequest>> {
         let (names, rows) = (self.setup.names(), self.options.rows);
         planning::requests(self.facts, names, rows, (self.gap, &self.marks))
     }

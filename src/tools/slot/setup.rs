@@ -35,7 +35,7 @@ use crate::{
         },
         outbox::{cleanup, order_by, reader::Reader},
         slot::{
-            backfill, bookkeeping,
+            bookkeeping::{self, write_error},
             facts::{Names, SlotFacts, can_decode},
             hand_over::record_turn,
             health::{lacks_failover, ours},
@@ -43,6 +43,7 @@ use crate::{
             publication::covers,
             query::{query_facts, query_facts_at_rest},
             renames, schema_version, sequence,
+            store::SlotStore,
             timeline::History,
         },
     },
@@ -199,6 +200,10 @@ impl Setup {
         ))
     }
 
+    pub fn store(&self) -> SlotStore<'_> {
+        SlotStore::new(&self.client, &self.names.slot)
+    }
+
     /// Carries out [`Step::Prepare`], and returns the facts that the slot is made with.
     pub async fn make_ready(
         &self,
@@ -206,8 +211,8 @@ impl Setup {
         place: &Place<'_>,
     ) -> anyhow::Result<SlotFacts> {
         self.migrate(facts, place).await?;
-        horizon::forget_restored(&self.client).await?;
-        horizon::forget_unreached(&self.client).await?;
+        let forgotten = self.store().forget_foreign_history().await;
+        forgotten.map_err(explain)?;
         let before = self.facts().await?;
         self.check_coverage(&before)?;
         self.record_replaced(&before).await?;
@@ -278,9 +283,15 @@ impl Setup {
                 Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
                 Step::CreatePublication => self.create_publication(&place).await?,
                 Step::Prepare => before = self.make_ready(facts, &place).await?,
-                Step::Request(requests) => backfill::request(client, slot, requests).await?,
+                Step::Request(requests) => {
+                    let requested = self.store().request_backfills(requests);
+                    requested.await.map_err(write_error)?;
+                }
                 Step::MarkCreating(requests) => {
-                    bookkeeping::creating(client, &self.names, requests.as_deref()).await?;
+                    let begun = self
+                        .store()
+                        .begin_creation(&self.names.group, requests.as_deref());
+                    begun.await.map_err(write_error)?;
                 }
                 Step::DropOld => {
                     self.drop_old().await?;
@@ -306,12 +317,18 @@ impl Setup {
                 Step::Keep(at, requests, _) | Step::Resume(at, requests) => {
                     // The slot was inspected with the publication of `facts`.
                     let facts = self.finish_slot(facts).await?;
-                    if let Step::Keep(.., again) = step {
-                        bookkeeping::keep(client, (&facts, &self.names), *at, requests, again)
-                            .await?;
-                    } else {
-                        bookkeeping::resume(client, &facts, &self.names, requests).await?;
-                    }
+                    let (store, names) = (self.store(), &self.names);
+                    let kept = match step {
+                        Step::Keep(.., again) => {
+                            store.keep_slot(&facts, names, *at, requests, again).await
+                        }
+                        _ => {
+                            store
+                                .record_publication(&facts, names, false, requests)
+                                .await
+                        }
+                    };
+                    kept.map_err(write_error)?;
                     self.say(&format!(
                         "kept slot {slot}: rows committed after {at} are published by `walpost run`"
                     ))?;
@@ -331,7 +348,8 @@ impl Setup {
     /// Records the slot, which begins at `at`, as ready. `before`: the facts before it was made.
     pub async fn record_ready(&self, before: &SlotFacts, at: Lsn) -> anyhow::Result<()> {
         let facts = self.finish_slot(before).await?;
-        bookkeeping::made(&self.client, &facts, &self.names, at, &[]).await?;
+        let finished = self.store().finish_creation(&facts, &self.names, at);
+        finished.await.map_err(write_error)?;
         record_turn(&self.client, &self.names, &facts).await
     }
 
@@ -454,7 +472,7 @@ impl Setup {
         if begun {
             return Ok(());
         }
-        bookkeeping::forget(&self.client, &self.names.slot).await
+        self.store().abandon_creation().await.map_err(write_error)
     }
 }
 

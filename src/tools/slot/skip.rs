@@ -27,7 +27,7 @@ use crate::{
             position::Lsn,
         },
     },
-    dead_letters::operator::{Skipped, letter_order},
+    dead_letters::operator::letter_order,
     os::memory::NoRoom,
     postgres::{
         admin::slot_position,
@@ -43,6 +43,7 @@ use crate::{
             health::give_up_wal,
             lock,
             query::{query_facts, query_facts_at_rest},
+            store::{SkippedTransaction, SlotStore},
         },
     },
     sink::profile::Profile,
@@ -312,15 +313,16 @@ impl Skip {
             "slot": slot, "transaction": self.at, "reason": reason, "confirmed_lsn": confirmed,
             "changes_decoded": proof.decoded, "sqlstate": proof.code.code(), "error": proof.message,
         });
-        let skipped = Skipped {
-            slot,
-            at: self.at,
-            behind: self.behind(),
+        let skipped = SkippedTransaction {
+            commit: self.at,
+            end: self.behind(),
             sqlstate: proof.code.code(),
             error: &proof.message,
             detail,
         };
-        skipped.write(&self.client).await
+        let written = SlotStore::new(&self.client, slot).skip_transaction(&skipped);
+        let written = written.await.map_err(explain);
+        written.context("cannot write to walpost.dead_letter and walpost.audit_log")
     }
 
     /// One byte into its commit record: the server leaves out transactions whose commit record begins

@@ -68,9 +68,15 @@ impl Surveyor<'_> {
         readers: &[Reader],
         starts: impl IntoIterator<Item = Option<&Start>>,
     ) -> anyhow::Result<Vec<OldRows>> {
+        let former = former_tables(self.facts, self.names);
         let mut found = Vec::new();
         for ((reader, start), outbox) in readers.iter().zip(starts).zip(&self.config.outbox) {
             if let (Some(Start::At(first)), Some(_)) = (start, self.facts.schema_version) {
+                // A table that has taken another's name may count from 1 again, so its numbers alone show nothing.
+                let is_replaced = former.iter().any(|it| outbox.table.is(&it.name));
+                if is_replaced && old_rows::are_newer_than_removed(reader).await? {
+                    continue;
+                }
                 let keep = self.config.keep(outbox);
                 found.extend(old_rows::judge(reader, &self.names.slot, keep, first).await?);
             }

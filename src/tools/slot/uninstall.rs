@@ -46,6 +46,7 @@ use crate::{
             health::old_database,
             lock,
             query::{query_facts, query_facts_at_rest},
+            store::SlotStore,
         },
     },
     stop,
@@ -436,7 +437,8 @@ impl Uninstall {
     async fn remove_row(&self) -> anyhow::Result<()> {
         let slot = &self.session.names.slot;
         sql::set_lock_timeout(&self.session.client, LOCK_WITHIN).await?;
-        match bookkeeping::remove(&self.session.client, slot).await {
+        let removed = SlotStore::new(&self.session.client, slot).remove().await;
+        match removed.map_err(bookkeeping::write_error) {
             Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
                 Exit::Grace,
                 "slot {slot} is gone, but its row in walpost.slot is not, as another session has held a lock in schema walpost for \

@@ -7,19 +7,21 @@ use walpost::{
     config::Config,
     core::{
         SlotNews,
-        dead_letter::messages::{Body, Failure, Fault, KeyTake, Owner, Tables, Take, Write},
+        dead_letter::messages::{
+            DeadLetterBody, Fault, KeyTake, RedeliveryFailure, SlotOwner, TableGroups, Take, Write,
+        },
         ledger::{ConfirmedLsn, Ledger},
         record::relation::Relations,
         record::stored::LogPosition,
         wal::position::{Lsn, Position},
     },
-    dead_letters::store::{self, Moved, Refused, Source},
+    dead_letters::store::{self, BytesMoved, OutboxSource, StoreError},
     os::env::Env,
     postgres::{
         client::conninfo::ConnInfo,
         slot::{
             facts::Names,
-            monitor::{Claim, Monitor, Refresh, StreamEnd},
+            monitor::{Monitor, Refresh, StreamEnd, TakeOver},
         },
     },
 };
@@ -44,14 +46,14 @@ fn settled(end: Lsn) -> ConfirmedLsn {
     let mut ledger = Ledger::new(1, 1);
     ledger.restart(Lsn::ZERO, Lsn::new(u64::MAX));
     ledger.keepalive(end);
-    ledger.verify_to(Some(end));
+    ledger.progress_mut().verify_to(Some(end));
     ledger.confirmed().expect("a position")
 }
 
 /// All letters of this key, wherever they are.
 fn all_of_key_k(topic: &str) -> Take {
     Take {
-        tables: Tables::default(),
+        tables: TableGroups::default(),
         keys: vec![KeyTake {
             topic: topic.into(),
             key: b"k".to_vec(),
@@ -79,7 +81,7 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     let (first, stands) = (epoch(), scene.confirmed());
 
     // Another publisher took the slot over since we looked.
-    let claim = |after| Claim {
+    let claim = |after| TakeOver {
         stands,
         after,
         outboxes: "{}".into(),
@@ -124,7 +126,7 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
 }
 
 fn failure(id: i64, holds: bool) -> Write {
-    Write::Fail(Box::new(Failure {
+    Write::Fail(Box::new(RedeliveryFailure {
         id,
         attempts: 0,
         spends: true,
@@ -135,7 +137,7 @@ fn failure(id: i64, holds: bool) -> Write {
 }
 
 /// Without waiting for anybody's lock.
-fn soon<T>(answer: impl Future<Output = Result<T, Refused>>) -> T {
+fn soon<T>(answer: impl Future<Output = Result<T, StoreError>>) -> T {
     let answer = block_on(async { timeout(Duration::from_secs(60), answer).await });
     answer.expect("it waits for a lock").expect("an answer")
 }
@@ -153,7 +155,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         ))
     };
     let id = letter(10, "held");
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
         timeline: 1,
@@ -163,7 +165,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
 
     // The epoch alone is not enough.
-    let elsewhere = Owner {
+    let elsewhere = SlotOwner {
         timeline: 2,
         ..owner.clone()
     };
@@ -171,18 +173,30 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         &mut client,
         &elsewhere,
         &take,
-        &Moved::default(),
+        &BytesMoved::default(),
     ));
-    assert!(matches!(refused, Err(store::Refused::Fenced)));
+    assert!(matches!(refused, Err(store::StoreError::Fenced)));
 
     let operator = Sql::new(scene.server.superuser(&scene.tag));
     operator.run(&format!(
         "BEGIN; SELECT FROM walpost.dead_letter WHERE id = {id} FOR UPDATE"
     ));
-    let taken = soon(store::take(&mut client, &owner, &take, &Moved::default())).remove(0);
+    let taken = soon(store::take(
+        &mut client,
+        &owner,
+        &take,
+        &BytesMoved::default(),
+    ))
+    .remove(0);
     assert_eq!((taken.letters.len(), taken.left), (0, 1));
     operator.run("ROLLBACK");
-    let taken = soon(store::take(&mut client, &owner, &take, &Moved::default())).remove(0);
+    let taken = soon(store::take(
+        &mut client,
+        &owner,
+        &take,
+        &BytesMoved::default(),
+    ))
+    .remove(0);
     assert_eq!((taken.letters.len(), taken.left), (1, 0));
     let ignored = format!("SELECT walpost.ignore({id}, 'late')");
     assert!(scene.sql.try_rows(&ignored).is_err(), "it may have arrived");
@@ -197,7 +211,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         &owner,
         &[failure(id, true)],
         false,
-        &Moved::default(),
+        &BytesMoved::default(),
     ));
     operator.run("ROLLBACK");
 
@@ -210,7 +224,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         &owner,
         &[failed],
         false,
-        &Moved::default(),
+        &BytesMoved::default(),
     ));
     let now = scene.sql.value(&format!(
         "SELECT concat_ws(' ', status, error_class, error_code) {resent}"
@@ -222,13 +236,13 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
 fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_once_more() {
     let scene = Scene::new();
     scene.walpost().init();
-    let owner = Owner {
+    let owner = SlotOwner {
         slot: scene.tag.clone(),
         epoch: scene.sql.number("SELECT epoch FROM walpost.slot"),
         timeline: 1,
         generation: 1,
     };
-    let moved = Moved::default();
+    let moved = BytesMoved::default();
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
     // Rows of 40 days ago that could not be mapped, and are gone from the table.
     scene.sql.run(&format!(
@@ -238,7 +252,7 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         scene.tag
     ));
 
-    let sources = [Source {
+    let sources = [OutboxSource {
         outbox: "public.outbox".into(),
         schema: "public".into(),
         table: "outbox".into(),
@@ -262,7 +276,10 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
             letter,
             &moved,
         ));
-        assert!(matches!(letter.body, Body::Row { .. }), "{letter:?}");
+        assert!(
+            matches!(letter.body, DeadLetterBody::Row { .. }),
+            "{letter:?}"
+        );
     }
 
     // The one that was held is published only now.

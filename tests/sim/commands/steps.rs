@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use walpost::{
     base::error::Exit,
     core::wal::position::Lsn,
-    postgres::slot::{backfill::Request, publication::covers},
+    postgres::slot::{backfill::BackfillRequest, publication::covers},
     stop,
     tools::{
         audit::Fault,
@@ -147,7 +147,7 @@ impl Steps {
         Err(stop!(Exit::Slot, "the publication was changed meanwhile"))
     }
 
-    fn mark_creating(&self, world: &mut World, requests: Option<&[Request]>) {
+    fn mark_creating(&self, world: &mut World, requests: Option<&[BackfillRequest]>) {
         let rows = match requests {
             None => Rows::Unchanged,
             Some([]) => Rows::None,
@@ -178,7 +178,7 @@ impl Steps {
 }
 
 /// A transaction has the number of its first event here, and an event's time is its number in seconds.
-pub fn first_row(request: &Request) -> usize {
+pub fn first_row(request: &BackfillRequest) -> usize {
     let time = request.since.time.map(|time| time.as_second() as u64);
     time.into_iter()
         .chain(request.since.transaction)

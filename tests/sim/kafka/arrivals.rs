@@ -100,7 +100,9 @@ impl Kafka {
         // It was sent before its repeat could fail, and be ignored.
         self.requested_again.insert(sent.event);
         sent.term = self.term;
-        self.append(&sent, partition, !was_committed);
+        // Its key may have moved on since, and Kafka has no order between two partitions.
+        let has_moved = self.topics[self.events[sent.event].topic].has_moved_keys;
+        self.append(&sent, partition, !was_committed || has_moved);
         self.once.doubted.insert(sent.event);
     }
 

@@ -4,7 +4,10 @@ use walpost::core::{
     Now,
     sink::{
         Fault, Report,
-        kafka::{self, ClientReport, Command, KafkaSink, Settings, topic_settings::TopicSettings},
+        kafka::{
+            self, ClientReport, KafkaCommand, KafkaSink, KafkaSinkSettings,
+            topic_settings::TopicSettings,
+        },
     },
 };
 
@@ -17,7 +20,7 @@ const ROOM: usize = 20;
 /// With `FORGETS`, partitions also forget their producers, under which Kafka promises no order.
 struct Cluster<const FORGETS: bool> {
     kafka: Rc<RefCell<Kafka>>,
-    pending: Vec<Command<Pool<Handle>>>,
+    pending: Vec<KafkaCommand<Pool<Handle>>>,
     /// How many arrivals were returned as visible.
     seen: usize,
 }
@@ -25,12 +28,12 @@ struct Cluster<const FORGETS: bool> {
 impl<const FORGETS: bool> Cluster<FORGETS> {
     fn answer(
         &self,
-        command: Command<Pool<Handle>>,
+        command: KafkaCommand<Pool<Handle>>,
         dice: &mut Dice,
-    ) -> Option<kafka::Event<Pool<Handle>>> {
+    ) -> Option<kafka::KafkaEvent<Pool<Handle>>> {
         let is_reachable = self.kafka.borrow().is_reachable();
         Some(match command {
-            Command::MakeProducer {
+            KafkaCommand::MakeProducer {
                 source,
                 pool_size,
                 batch_size,
@@ -46,28 +49,30 @@ impl<const FORGETS: bool> Cluster<FORGETS> {
                     },
                     ROOM,
                 );
-                kafka::Event::Producer(source, Box::new(Ok(made)))
+                kafka::KafkaEvent::Producer(source, Box::new(Ok(made)))
             }
-            Command::EndProducer(_, producer) => {
+            KafkaCommand::EndProducer(_, producer) => {
                 self.kafka.borrow_mut().end(&producer);
                 return None;
             }
-            Command::AskTopics(topics) if topics.is_empty() => kafka::Event::Reached(is_reachable),
-            Command::AskTopics(topics) => {
+            KafkaCommand::AskTopics(topics) if topics.is_empty() => {
+                kafka::KafkaEvent::Reached(is_reachable)
+            }
+            KafkaCommand::AskTopics(topics) => {
                 let answer = |question: &TopicQuestion| {
                     let answer = self.kafka.borrow().describe(question, dice);
                     (question.lane, is_reachable.then_some(answer))
                 };
-                kafka::Event::Topics(topics.iter().map(answer).collect())
+                kafka::KafkaEvent::Topics(topics.iter().map(answer).collect())
             }
-            Command::Transaction(step) => unreachable!("{step:?}"),
-            Command::AskLimits(topics) => {
+            KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+            KafkaCommand::AskLimits(topics) => {
                 let answer = |(lane, name): (_, String)| {
                     let mut settings = TopicSettings::unknown();
                     settings.limit = self.kafka.borrow().limit(&name);
                     (lane, settings)
                 };
-                kafka::Event::Limits(topics.into_iter().map(answer).collect())
+                kafka::KafkaEvent::Limits(topics.into_iter().map(answer).collect())
             }
         })
     }
@@ -82,15 +87,15 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
     fn start(now: Now, dice: &mut Dice) -> (Self::Sink, Self) {
         let kafka = Rc::new(RefCell::new(Kafka::new()));
         kafka.borrow_mut().take_over(0, Vec::new());
-        let settings = Settings {
+        let settings = KafkaSinkSettings {
             brokers: "kafka".into(),
             batch_size: USUAL_LIMIT as u32,
             max_producers: 1 + dice.below(3),
             has_linger: false,
             partitioner: kafka.borrow().partitioner,
         };
-        let [main, probe] =
-            [Source::Main, Source::Probe].map(|of| make(&kafka, 0, Order::first(of), ROOM));
+        let [main, probe] = [ProducerRole::Main, ProducerRole::Probe]
+            .map(|of| make(&kafka, 0, Order::first(of), ROOM));
         let model = Cluster {
             kafka,
             pending: Vec::new(),
@@ -116,11 +121,15 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
         });
     }
 
-    fn execute(&mut self, command: Command<Pool<Handle>>) {
+    fn execute(&mut self, command: KafkaCommand<Pool<Handle>>) {
         self.pending.push(command);
     }
 
-    fn advance(&mut self, clock: Duration, dice: &mut Dice) -> Vec<kafka::Event<Pool<Handle>>> {
+    fn advance(
+        &mut self,
+        clock: Duration,
+        dice: &mut Dice,
+    ) -> Vec<kafka::KafkaEvent<Pool<Handle>>> {
         self.kafka.borrow_mut().clock = clock;
         let mut events = Vec::new();
         if dice.one_in(2) {
@@ -132,13 +141,13 @@ impl<const FORGETS: bool> Model for Cluster<FORGETS> {
         brokers.moves(0, dice);
         let mut settled = Vec::new();
         let failed = brokers.reports(0, &mut settled).into_iter();
-        events.extend(settled.into_iter().map(kafka::Event::Delivery));
+        events.extend(settled.into_iter().map(kafka::KafkaEvent::Delivery));
         let complaints = failed.map(ClientReport::Error).chain(brokers.complaints(0));
-        events.extend(complaints.map(kafka::Event::Client));
+        events.extend(complaints.map(kafka::KafkaEvent::Client));
         events.extend(
             brokers
                 .has_new_files(0)
-                .then_some(kafka::Event::Credentials),
+                .then_some(kafka::KafkaEvent::Credentials),
         );
         assert_eq!(brokers.fault, None);
         events

@@ -46,7 +46,7 @@ impl Kafka {
         let refused = ClientReport::Refused(String::new());
         let refused = self.outage.refuses.then_some(refused);
         let down = ClientReport::Down(String::new());
-        let error = ClientReport::Error(Source::Main);
+        let error = ClientReport::Error(ProducerRole::Main);
         refused.into_iter().chain([down, error]).collect()
     }
 

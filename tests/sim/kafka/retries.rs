@@ -40,11 +40,11 @@ impl Kafka {
         let is_news = !std::mem::replace(&mut lane.is_draining, true);
         let outcome = match lane.requests.iter().find(|request| !request.is_retried()) {
             Some(next) => match next.reply {
-                Some(Reply::Final(Outcome::Delivered)) if !has_failed => UNCONFIRMED,
-                Some(_) => Outcome::Failed(Code::FATAL),
+                Some(Reply::Final(DeliveryOutcome::Delivered)) if !has_failed => UNCONFIRMED,
+                Some(_) => DeliveryOutcome::Failed(Code::FATAL),
                 None => return is_news,
             },
-            None if has_failed => Outcome::Failed(Code::FATAL),
+            None if has_failed => DeliveryOutcome::Failed(Code::FATAL),
             None => {
                 producer.queued += lane.take_back(clock, |_| true);
                 return true;
@@ -52,14 +52,16 @@ impl Kafka {
         };
         let (source, partition) = (producer.source, lane.partition as i32);
         let retried = lane.take_retried();
-        producer.reports.extend(retried.iter().map(|sent| Settled {
-            source,
-            seq: sent.seq,
-            partition,
-            offset: -1,
-            outcome,
-            waited: WAITED,
-        }));
+        producer
+            .reports
+            .extend(retried.iter().map(|sent| DeliveryReport {
+                source,
+                seq: sent.seq,
+                partition,
+                offset: -1,
+                outcome,
+                waited: WAITED,
+            }));
         let first = retried[0].event;
         self.tell(|| format!("the client reports a batch from event {first} on: {outcome:?}"));
         true

@@ -173,7 +173,7 @@ impl Kafka {
         let chosen = record.partition.map(|partition| partition as usize);
         let is_right =
             |count: &usize| match (chosen, self.partitioner.partition(record.key, *count)) {
-                (None, _) => source == Source::Probe,
+                (None, _) => source == ProducerRole::Probe,
                 (Some(chosen), Some(by_key)) => chosen == by_key,
                 (Some(chosen), None) => chosen < *count,
             };

@@ -13,8 +13,8 @@ pub struct Resend {
 }
 
 impl Resend {
-    pub(super) fn wanted(&self, id: i64) -> Option<Wanted> {
-        (self.status == Status::Replaying).then(|| Wanted {
+    pub(super) fn wanted(&self, id: i64) -> Option<DueDeadLetter> {
+        (self.status == Status::Replaying).then(|| DueDeadLetter {
             id,
             outbox: String::new(),
             topic: String::new(),
@@ -24,7 +24,7 @@ impl Resend {
     }
 
     pub(super) fn letter(&self, id: i64) -> Option<DeadLetter> {
-        let row = |tuple| Body::Row {
+        let row = |tuple| DeadLetterBody::Row {
             row: KeptRow::of_table(
                 Role::ALL.map(|role| (role.name().into(), TEXT)).into(),
                 tuple,
@@ -42,7 +42,10 @@ impl Resend {
             attempts: 0,
             failed: false,
             resend: true,
-            body: self.row.clone().map_or(Body::Broken(String::new()), row),
+            body: self
+                .row
+                .clone()
+                .map_or(DeadLetterBody::Broken(String::new()), row),
         })
     }
 }

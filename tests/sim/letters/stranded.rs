@@ -57,7 +57,7 @@ impl Letters {
     pub(super) fn to_send(&self, id: i64) -> DeadLetter {
         let mut letter = self.letter(id);
         if let Some(obstacle) = self.rows[&id].source.obstacle() {
-            letter.body = Body::Stranded(obstacle.into());
+            letter.body = DeadLetterBody::Stranded(obstacle.into());
         }
         letter
     }

@@ -24,12 +24,12 @@ pub enum AnySink {
 }
 
 pub enum AnyEvent {
-    Kafka(kafka::Event<Pool<Handle>>),
+    Kafka(kafka::KafkaEvent<Pool<Handle>>),
     RabbitMq(rabbitmq::Event),
 }
 
 pub enum AnyCommand {
-    Kafka(kafka::Command<Pool<Handle>>),
+    Kafka(kafka::KafkaCommand<Pool<Handle>>),
     RabbitMq(rabbitmq::Command),
 }
 

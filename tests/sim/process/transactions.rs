@@ -7,7 +7,7 @@ use walpost::{
             offsets::{FirstOffset, to_header},
         },
         sink::kafka::transaction::{
-            CommitOutcome, News, RETRY_BACKOFF, Step,
+            CommitOutcome, RETRY_BACKOFF, TransactionEvent, TransactionStep,
             commit_check::{CheckResult, CommitCheck, PATIENCE},
         },
     },
@@ -20,7 +20,7 @@ use crate::kafka::{
     transactions::{End, Mishap},
 };
 
-type SinkEvent = kafka::Event<Pool<Handle>>;
+type SinkEvent = kafka::KafkaEvent<Pool<Handle>>;
 
 enum Task {
     SendReceipt(Receipt),
@@ -48,12 +48,12 @@ pub struct Transactions {
     tasks: Vec<(Task, Duration)>,
 }
 
-fn event(news: News<Pool<Handle>>) -> SinkEvent {
-    kafka::Event::Transaction(Box::new(news))
+fn event(news: TransactionEvent<Pool<Handle>>) -> SinkEvent {
+    kafka::KafkaEvent::Transaction(Box::new(news))
 }
 
 fn report(outcome: CommitOutcome) -> Task {
-    Task::Report(event(News::Committed(outcome)))
+    Task::Report(event(TransactionEvent::Committed(outcome)))
 }
 
 fn failure(reason: &str) -> Task {
@@ -93,9 +93,9 @@ impl Transactions {
     }
 
     pub fn started(&self, outside: &Outside, chain: Chain) -> SinkEvent {
-        let producer = self.producer(outside, Order::first(Source::Main));
+        let producer = self.producer(outside, Order::first(ProducerRole::Main));
         let timeout = outside.kafka.borrow().coordinator.timeout;
-        event(News::Started(producer, chain, timeout))
+        event(TransactionEvent::Started(producer, chain, timeout))
     }
 
     fn producer(&self, outside: &Outside, order: Order) -> Pool<Handle> {
@@ -119,14 +119,14 @@ impl Transactions {
 
     pub fn execute(
         &mut self,
-        step: Step,
+        step: TransactionStep,
         outside: &Outside,
         leaderless: &mut LeaderlessPartitions,
     ) {
         let clock = outside.clock;
         self.tasks.push(match step {
-            Step::Begin(empty) => return self.empty_receipt = Some(empty),
-            Step::Commit { receipt, offsets } => {
+            TransactionStep::Begin(empty) => return self.empty_receipt = Some(empty),
+            TransactionStep::Commit { receipt, offsets } => {
                 let receipt = Receipt {
                     bytes: receipt,
                     header: to_header(&offsets),
@@ -139,7 +139,9 @@ impl Transactions {
                 self.offsets = offsets;
                 (Task::SendReceipt(receipt), clock)
             }
-            Step::Rest(time) => (Task::Report(event(News::Rested)), clock + time),
+            TransactionStep::Rest(time) => {
+                (Task::Report(event(TransactionEvent::Rested)), clock + time)
+            }
         });
     }
 
@@ -167,7 +169,7 @@ impl Transactions {
         leaderless: &mut LeaderlessPartitions,
     ) -> Option<SinkEvent> {
         let (mut kafka, clock) = (outside.kafka.borrow_mut(), outside.clock);
-        let made = |made| kafka::Event::Producer(Source::Main, Box::new(made));
+        let made = |made| kafka::KafkaEvent::Producer(ProducerRole::Main, Box::new(made));
         let next = match task {
             Task::Report(event) => return Some(event),
             Task::Install(order) => {

@@ -12,11 +12,11 @@ use crate::core::{
 
 /// Events with an open or ignored dead letter.
 #[derive(Debug, Default)]
-pub struct WithDeadLetter(HashMap<Box<[u8]>, Vec<Known>>);
+pub struct EventsWithDeadLetter(HashMap<Box<[u8]>, Vec<KnownEvent>>);
 
 /// The dead letter that stands in for a row that is read again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum StandIn {
     Ignored,
     /// A resend was published in its place. The row in the WAL is outdated, and the one in the table counts as published.
     Resent,
@@ -24,19 +24,19 @@ pub enum Left {
     Open(i64),
 }
 
-impl Left {
+impl StandIn {
     pub fn open(self) -> Option<i64> {
         match self {
-            Left::Open(id) => Some(id),
-            Left::Ignored | Left::Resent => None,
+            StandIn::Open(id) => Some(id),
+            StandIn::Ignored | StandIn::Resent => None,
         }
     }
 }
 
 /// What distinguishes events with the same id. Ids can start again (`TRUNCATE … RESTART IDENTITY`).
 #[derive(Debug)]
-pub struct Known {
-    pub left: Left,
+pub struct KnownEvent {
+    pub left: StandIn,
     /// The table, with its schema.
     pub outbox: Box<str>,
     pub order_by: Option<Box<str>>,
@@ -44,9 +44,9 @@ pub struct Known {
     pub committed_at: PgTime,
 }
 
-impl WithDeadLetter {
+impl EventsWithDeadLetter {
     /// Adds an event by its id, or by its value of `order_by` if it has no id.
-    pub fn add(&mut self, id: &[u8], known: Known) {
+    pub fn add(&mut self, id: &[u8], known: KnownEvent) {
         self.0.entry(id.into()).or_default().push(known);
     }
 
@@ -55,12 +55,13 @@ impl WithDeadLetter {
     }
 
     /// Returns the dead letter that stands in for a row of the table.
-    pub fn of(&self, row: &OutboxRow<'_>) -> Option<Left> {
-        self.of_streamed(row).filter(|left| *left != Left::Resent)
+    pub fn of(&self, row: &OutboxRow<'_>) -> Option<StandIn> {
+        self.of_streamed(row)
+            .filter(|left| *left != StandIn::Resent)
     }
 
     /// Returns the dead letter that stands in for a row of the stream.
-    pub fn of_streamed(&self, row: &OutboxRow<'_>) -> Option<Left> {
+    pub fn of_streamed(&self, row: &OutboxRow<'_>) -> Option<StandIn> {
         if self.0.is_empty() {
             return None;
         }
@@ -72,7 +73,7 @@ impl WithDeadLetter {
     }
 }
 
-impl Known {
+impl KnownEvent {
     fn is(&self, row: &OutboxRow<'_>, order_by: Option<&[u8]>) -> bool {
         let differs = |letter: &str| order_by.is_some_and(|row| row != letter.as_bytes());
         // The time that the row's record would have had at the dead letter's commit, if a column gives it.
@@ -114,9 +115,9 @@ mod tests {
             "table = \"s.t\"\ntopic = \"x\"\norder_by = \"payload\"\ntimestamp_column = \"aggregate_id\"",
         );
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        let mut with_letter = WithDeadLetter::default();
-        let known = |id, order_by: &str| Known {
-            left: Left::Open(id),
+        let mut with_letter = EventsWithDeadLetter::default();
+        let known = |id, order_by: &str| KnownEvent {
+            left: StandIn::Open(id),
             outbox: "s.t".into(),
             order_by: Some(order_by.into()),
             record_ms: None,
@@ -127,7 +128,7 @@ mod tests {
         with_letter.add(b"3", known(1, "another number"));
         assert_eq!(with_letter.of(&row), None);
         with_letter.add(b"3", known(2, "3"));
-        assert_eq!(with_letter.of(&row), Some(Left::Open(2)));
+        assert_eq!(with_letter.of(&row), Some(StandIn::Open(2)));
         // All numbers began again ten minutes after the dead letter's commit.
         let row = tuple("x", Some("2000-01-01 00:10:00+00"), "3");
         let row = OutboxRow::new(&shape, Tuple::from_bytes(&row)).unwrap();

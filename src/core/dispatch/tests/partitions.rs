@@ -24,9 +24,9 @@ fn a_success_without_an_offset_is_sent_again_with_all_that_followed_it() {
     run.open(0, 0, false);
     run.pump();
     let [first, second] = run.take_batch(None, 9).try_into().unwrap();
-    run.settle(Source::Main, first, UNCONFIRMED);
-    run.settle(Source::Main, second, Outcome::Delivered);
-    assert_eq!(run.rows.ledger.rows(), 2);
+    run.settle(ProducerRole::Main, first, UNCONFIRMED);
+    run.settle(ProducerRole::Main, second, DeliveryOutcome::Delivered);
+    assert_eq!(run.rows.ledger.window().rows(), 2);
     run.finish();
     assert_eq!(run.arrived(), [0, 2, 1, 2]);
 }
@@ -53,8 +53,8 @@ fn partitions_are_counted_again_and_an_added_one_gets_one_record_first() {
     let moved = |count: &usize| partitioner().partition(Some(b"a"), *count) >= Some(PARTITIONS);
     let count = (PARTITIONS..).find(moved).unwrap();
     for answer in [
-        Answer::new(TopicState::Open, count),
-        Answer::new(TopicState::Missing, 0),
+        TopicMetadata::new(TopicState::Open, count),
+        TopicMetadata::new(TopicState::Missing, 0),
     ] {
         run.answer(FIRST, answer);
     }
@@ -74,9 +74,9 @@ fn a_stalled_partition_is_asked_about_and_the_answer_is_its_reason() {
     run.pass(Duration::from_secs(3));
     run.pump();
     assert_eq!(run.pending.topics.len(), 1);
-    let answer = Answer {
+    let answer = TopicMetadata {
         health: vec![health(1); PARTITIONS],
-        ..Answer::new(TopicState::Open, PARTITIONS)
+        ..TopicMetadata::new(TopicState::Open, PARTITIONS)
     };
     run.answer(FIRST, answer);
     run.pump();

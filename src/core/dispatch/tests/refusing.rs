@@ -25,7 +25,7 @@ fn hold_key() -> HoldKey {
 fn held_letter(id: i64) -> messages::DeadLetter {
     let mut letter = letter(id, "t0");
     (letter.place, letter.failed) = (Some(place(id)), false);
-    if let messages::Body::StoredRecord(stored) = &mut letter.body {
+    if let messages::DeadLetterBody::StoredRecord(stored) = &mut letter.body {
         stored.key = KEYS[0].map(Into::into);
     }
     letter
@@ -54,7 +54,10 @@ impl Run {
             self.dispatcher.dispatched(&self.sink),
             &mut self.rows.context(),
         );
-        self.dead_letters.next_take(cx, dispatched).is_some()
+        self.dead_letters
+            .exchange()
+            .next_take(cx, dispatched)
+            .is_some()
     }
 
     /// The table answers with its last letters.
@@ -72,6 +75,7 @@ impl Run {
             &mut self.rows.context(),
         );
         self.dead_letters
+            .exchange()
             .on_taken(cx, &self.relations, dispatched, vec![taken]);
         self.pump();
     }
@@ -135,7 +139,7 @@ fn a_broken_letter_among_the_last_ones_keeps_its_key_held() {
     let mut run = Run::with_held_key();
     assert!(run.asks());
     let mut broken = held_letter(1);
-    broken.body = messages::Body::Broken("not enough memory".into());
+    broken.body = messages::DeadLetterBody::Broken("not enough memory".into());
     run.gets_letters(vec![broken, held_letter(2)]);
     run.open(0, 0, false);
     assert_eq!(run.flow(), [0; 0]);

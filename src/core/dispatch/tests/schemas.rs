@@ -4,7 +4,7 @@
 use super::*;
 use crate::core::{
     codec::{Encoder, Format, Options, Schema},
-    ledger::Content,
+    ledger::RowContent,
     record::{
         row::{Origin, Reread},
         schemas::cache::{self, Kind, Loaded},
@@ -82,7 +82,7 @@ impl Shop {
 
     fn look_up(&mut self) {
         let rows = &mut self.run.rows;
-        let (now, next_row) = (rows.now, rows.ledger.next_seq().0);
+        let (now, next_row) = (rows.now, rows.ledger.window().next_seq().0);
         let schemas = rows.mapper.schemas_mut();
         for lookup in schemas.lookups(now, next_row, REFRESH) {
             let result = match self.failure.filter(|_| lookup.subject == "t0-value") {
@@ -103,7 +103,7 @@ impl Shop {
 
     /// Returns whether the slot may advance past this event.
     fn has_passed(&self, number: u64) -> bool {
-        self.run.rows.ledger.settled_to() >= Some(Lsn::new(number + 2))
+        self.run.rows.ledger.rows_settled_lsn() >= Some(Lsn::new(number + 2))
     }
 }
 
@@ -207,7 +207,7 @@ fn a_backfill_waits_for_the_registry_as_long_as_for_a_missing_topic() {
             let mut shop = Shop::new("hold-key", failure, 100);
             shop.run.dispatcher.in_flight_rows = in_flight_rows;
             shop.run.world.borrow_mut().closed.insert(0, topic);
-            let content = Content::Tuple {
+            let content = RowContent::Tuple {
                 shape: shop.run.shape.clone(),
                 tuple: tuple("t0", KEYS[0], "0").into(),
             };

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::core::{
     dead_letter::{
-        messages::{Body, DeadLetter},
+        messages::{DeadLetter, DeadLetterBody},
         remap::remap,
     },
     record::{
@@ -93,12 +93,12 @@ fn store(
         let giant = Conversion::take(shape, &mut rest, GIANT, (origin, AT, COMMITTED));
         let cut = giant.as_ref().map_or(&[][..], Conversion::cut);
         source.keep_values(shape, &shape.columns, &rest, cut, &record);
-        Body::StoredRecord(record)
+        DeadLetterBody::StoredRecord(record)
     } else {
         let row = source
             .row(Raw::of(&shape.columns, &tuple.to_vec().into()), false)
             .unwrap();
-        Body::Row { row, origin }
+        DeadLetterBody::Row { row, origin }
     };
     let letter = DeadLetter {
         id: 1,
@@ -133,8 +133,8 @@ fn sent(
         return Err(obstacle.into());
     }
     let sent = match &letter.body {
-        Body::StoredRecord(record) => record.clone(),
-        Body::Row { row, .. } => {
+        DeadLetterBody::StoredRecord(record) => record.clone(),
+        DeadLetterBody::Row { row, .. } => {
             let shape = relations.shape_of_stored(&letter.outbox, row).unwrap();
             record(&shape, &row.tuple, origin).map_err(|why| why.text)?
         }

@@ -15,7 +15,7 @@ const THROTTLING_HOLDS: Duration = Duration::from_secs(10);
 const WARN_AGAIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ClusterTrouble {
     Down,
     Refused,
     NoProducer,
@@ -24,21 +24,21 @@ pub enum Trouble {
     SlowCommit,
 }
 
-impl Trouble {
+impl ClusterTrouble {
     fn text(self) -> &'static str {
         match self {
-            Trouble::Down => "cannot be reached",
-            Trouble::Refused => "refuses the login (authentication)",
-            Trouble::NoProducer => "cannot create a producer",
-            Trouble::ProducerEnded => "the producer failed",
-            Trouble::OwesReports => "records without a delivery report",
-            Trouble::SlowCommit => "a transaction is not committed yet",
+            ClusterTrouble::Down => "cannot be reached",
+            ClusterTrouble::Refused => "refuses the login (authentication)",
+            ClusterTrouble::NoProducer => "cannot create a producer",
+            ClusterTrouble::ProducerEnded => "the producer failed",
+            ClusterTrouble::OwesReports => "records without a delivery report",
+            ClusterTrouble::SlowCommit => "a transaction is not committed yet",
         }
     }
 }
 
 struct Outage {
-    kind: Trouble,
+    kind: ClusterTrouble,
     text: String,
     /// When it began, perhaps as another kind.
     since: Instant,
@@ -48,7 +48,7 @@ pub struct ClusterHealth {
     brokers: String,
     outage: Option<Outage>,
     /// The last warning, until its end is logged.
-    logged: Option<Trouble>,
+    logged: Option<ClusterTrouble>,
     refusal_logged_at: Option<Instant>,
     last_error: Option<String>,
     /// What a quota does, and until when that is taken to last.
@@ -69,7 +69,7 @@ impl ClusterHealth {
         }
     }
 
-    fn kind(&self) -> Option<Trouble> {
+    fn kind(&self) -> Option<ClusterTrouble> {
         self.outage.as_ref().map(|outage| outage.kind)
     }
 
@@ -83,13 +83,17 @@ impl ClusterHealth {
 
     /// Returns whether no broker can be reached, or none accepts the login.
     pub fn is_down(&self) -> bool {
-        matches!(self.kind(), Some(Trouble::Down | Trouble::Refused))
+        matches!(
+            self.kind(),
+            Some(ClusterTrouble::Down | ClusterTrouble::Refused)
+        )
     }
 
     /// Returns whether the brokers refuse the login, and nothing arrives.
     pub fn is_locked_out(&self, now: Instant) -> bool {
         self.outage.as_ref().is_some_and(|outage| {
-            outage.kind == Trouble::Refused && now.duration_since(outage.since) >= LOCKED_OUT_AFTER
+            outage.kind == ClusterTrouble::Refused
+                && now.duration_since(outage.since) >= LOCKED_OUT_AFTER
         })
     }
 
@@ -97,20 +101,21 @@ impl ClusterHealth {
         self.last_error.take()
     }
 
-    pub fn on_trouble(&mut self, now: Instant, kind: Trouble, reason: &str) {
+    pub fn on_trouble(&mut self, now: Instant, kind: ClusterTrouble, reason: &str) {
         let before = self.kind();
         // Brokers that refuse the login are reported as down right after, which says less.
-        if before == Some(Trouble::Refused) && kind == Trouble::Down {
+        if before == Some(ClusterTrouble::Refused) && kind == ClusterTrouble::Down {
             return;
         }
         let text = format!("{}: {}: {reason}", self.brokers, kind.text());
         // One broker may refuse the login for long, while each record of the others ends the outage.
         let is_recent = |at| now.duration_since(at) < WARN_AGAIN;
-        let is_repeated = kind == Trouble::Refused && self.refusal_logged_at.is_some_and(is_recent);
+        let is_repeated =
+            kind == ClusterTrouble::Refused && self.refusal_logged_at.is_some_and(is_recent);
         if before != Some(kind) && self.logged != Some(kind) && !is_repeated {
             warn!("kafka {text}; waiting");
             self.logged = Some(kind);
-            if kind == Trouble::Refused {
+            if kind == ClusterTrouble::Refused {
                 self.refusal_logged_at = Some(now);
             }
         }
@@ -121,9 +126,12 @@ impl ClusterHealth {
 
     /// Notes what a slow commit waits for, unless other trouble explains it.
     pub fn on_slow_commit(&mut self, now: Instant, reason: &str) {
-        if self.kind().is_none_or(|kind| kind == Trouble::SlowCommit) {
+        if self
+            .kind()
+            .is_none_or(|kind| kind == ClusterTrouble::SlowCommit)
+        {
             let reason = self.throttling(now).unwrap_or(reason).to_owned();
-            self.on_trouble(now, Trouble::SlowCommit, &reason);
+            self.on_trouble(now, ClusterTrouble::SlowCommit, &reason);
         }
     }
 
@@ -150,7 +158,8 @@ impl ClusterHealth {
 
     /// Notes that a broker can be reached, which does not show that it accepts records.
     pub fn on_reached(&mut self) {
-        self.outage.take_if(|outage| outage.kind == Trouble::Down);
+        self.outage
+            .take_if(|outage| outage.kind == ClusterTrouble::Down);
     }
 
     /// Ends the outage: a record was delivered, or a broker answered and no row waits for one.
@@ -163,9 +172,9 @@ impl ClusterHealth {
     }
 
     #[cold]
-    fn log_recovery(&self, kind: Trouble) {
+    fn log_recovery(&self, kind: ClusterTrouble) {
         let brokers = &self.brokers;
-        if kind == Trouble::Refused {
+        if kind == ClusterTrouble::Refused {
             info!(
                 brokers,
                 "kafka accepts records again, or at least one broker does"

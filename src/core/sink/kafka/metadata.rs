@@ -1,13 +1,20 @@
-//! Decides which topics the brokers are asked about, and when. One request for metadata and one for
-//! settings may be in flight.
+//! Decides which topics the brokers are asked about and when, and gives each topic its answer. At
+//! most one request for metadata and one for settings are in flight, each of a bounded size.
 
 use std::time::{Duration, Instant};
 
-use super::topic::{Topic, TopicState, by_lane};
+use tracing::debug;
+
+use super::{
+    ClusterView, Enqueue, KafkaCommand, LOG_TARGET, TopicMetadata,
+    mode::DeliveryMode,
+    topic::{Topic, TopicState, by_lane},
+    topic_settings::TopicSettings,
+};
 use crate::{
     core::{
         random::Random,
-        sink::{Backlog, LaneId},
+        sink::{Backlog, LaneId, Report},
     },
     fault,
 };
@@ -91,12 +98,37 @@ impl MetadataRequests {
         }
     }
 
+    /// Issues the requests that are due.
+    pub(super) fn poll<P: Enqueue>(
+        &mut self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        mode: &DeliveryMode,
+        backlog: &impl Backlog,
+    ) {
+        let topics = &cluster.topics;
+        let has_trouble = cluster.health.trouble().is_some();
+        let main = cluster.producers.main();
+        let mut lookup = main.and_then(|_| self.next_lookup(now, topics, backlog, has_trouble));
+        for question in lookup.iter_mut().flatten() {
+            question.needs_right = mode.is_exactly_once();
+        }
+        // Refreshes go on during a drain: only metadata ends a request to a silent broker early.
+        let max_age = cluster.partitioner.refresh;
+        let questions = lookup.or_else(|| self.next_refresh(now, topics, max_age));
+        cluster
+            .commands
+            .extend(questions.map(KafkaCommand::AskTopics));
+        let wanted = self.next_settings(&mut cluster.topics);
+        cluster.commands.extend(wanted.map(KafkaCommand::AskLimits));
+    }
+
     /// Returns the questions about topics that are not open: at once for a new topic, otherwise
     /// every few seconds.
     ///
     /// While the cluster `has_trouble` it may return an empty list, which asks whether any broker
     /// answers. With no record to send, nothing else would show the end of the trouble.
-    pub fn next_lookup(
+    fn next_lookup(
         &mut self,
         now: Instant,
         topics: &[Topic],
@@ -139,7 +171,7 @@ impl MetadataRequests {
 
     /// Returns the questions about open topics, which may have more partitions by now, or some that
     /// accept no records. `max_age`: how long a count of partitions is used.
-    pub fn next_refresh(
+    fn next_refresh(
         &mut self,
         now: Instant,
         topics: &[Topic],
@@ -158,8 +190,37 @@ impl MetadataRequests {
         self.pending.map(|_| questions)
     }
 
-    /// Ends the request for metadata. `is_complete`: each topic has an answer.
-    pub fn on_metadata(&mut self, now: Instant, is_complete: bool, random: &mut Random) {
+    /// Ends the request for metadata, and reports the topics' states. Returns whether a broker answered.
+    pub(super) fn on_metadata<P>(
+        &mut self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        answers: Vec<(LaneId, Option<TopicMetadata>)>,
+        backlog: &impl Backlog,
+        reports: &mut Vec<Report>,
+    ) -> bool {
+        let answered = answers.iter().filter(|(_, it)| it.is_some()).count();
+        self.schedule_lookup(now, answered == answers.len(), &mut cluster.random);
+        for (lane, answer) in answers {
+            let topic = &mut cluster.topics[lane.index()];
+            let before = topic.state();
+            if topic.on_metadata(now, answer) {
+                reports.push(Report::Lane {
+                    lane,
+                    state: topic.lane_state(),
+                    is_checked: true,
+                });
+            }
+            if topic.state() != before {
+                let rows = backlog.waiting(lane);
+                debug!(target: LOG_TARGET, topic = %topic.name(), rows, state = ?topic.state(), "topic metadata received");
+            }
+        }
+        answered > 0
+    }
+
+    /// `is_complete`: each topic of the last request has an answer.
+    fn schedule_lookup(&mut self, now: Instant, is_complete: bool, random: &mut Random) {
         let pause = if !is_complete {
             UNANSWERED_PAUSE
         } else if fault!(AskAtOnce) {
@@ -184,7 +245,7 @@ impl MetadataRequests {
     }
 
     /// Returns the open topics whose settings are wanted.
-    pub fn next_settings(&mut self, topics: &mut [Topic]) -> Option<Vec<(LaneId, String)>> {
+    fn next_settings(&mut self, topics: &mut [Topic]) -> Option<Vec<(LaneId, String)>> {
         if self.are_settings_pending {
             return None;
         }
@@ -201,8 +262,16 @@ impl MetadataRequests {
         self.are_settings_pending.then_some(wanted)
     }
 
-    pub fn on_settings(&mut self) {
+    pub fn on_settings(
+        &mut self,
+        now: Instant,
+        topics: &mut [Topic],
+        answers: Vec<(LaneId, TopicSettings)>,
+    ) {
         self.are_settings_pending = false;
+        for (lane, settings) in answers {
+            topics[lane.index()].settings_mut().on_answer(now, settings);
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Enqueue, Fatal, error_code::Code};
+use super::{Enqueue, ProducerFailure, error_code::Code};
 use crate::{
     base::backoff::Backoff,
     core::{ledger::Seq, record::mapper::Record},
@@ -65,7 +65,7 @@ impl<P: Enqueue> Enqueue for Pool<P> {
     }
 
     /// Prefers a failure that no record explains, as only that is reported as trouble.
-    fn fatal(&self) -> Option<Fatal> {
+    fn fatal(&self) -> Option<ProducerFailure> {
         let failures = self.0.iter().filter_map(P::fatal);
         failures.min_by_key(|fatal| fatal.by_record)
     }

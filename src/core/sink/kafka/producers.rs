@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::error_code::Code;
+use super::{error_code::Code, pool::Turns};
 use crate::{
     base::backoff::Backoff,
     core::{ledger::Seq, record::mapper::Record},
@@ -55,7 +55,7 @@ pub trait Enqueue {
     fn largest(&self) -> usize;
 
     /// Returns why the producer cannot go on, if it cannot.
-    fn fatal(&self) -> Option<Fatal> {
+    fn fatal(&self) -> Option<ProducerFailure> {
         None
     }
 
@@ -67,7 +67,7 @@ pub trait Enqueue {
 
 /// One of the two producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ProducerRole {
     /// Sends batches, and ends at its first failure.
     Main,
     /// Sends one record of a topic at a time, and survives its refusal.
@@ -76,7 +76,7 @@ pub enum Source {
 
 /// What became of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum DeliveryOutcome {
     /// The brokers have it, as `acks=all` means it.
     Delivered,
     /// It was refused or purged, or its fate is unknown.
@@ -84,25 +84,25 @@ pub enum Outcome {
 }
 
 /// A success of the client library that does not settle the row.
-pub const UNCONFIRMED: Outcome = Outcome::Failed(Code::Unconfirmed);
+pub const UNCONFIRMED: DeliveryOutcome = DeliveryOutcome::Failed(Code::Unconfirmed);
 
 /// A delivery report.
 #[derive(Clone, Copy, Debug)]
-pub struct Settled {
-    pub source: Source,
+pub struct DeliveryReport {
+    pub source: ProducerRole,
     pub seq: Seq,
     /// Where the record went, or was to go; -1 if that is unknown.
     pub partition: i32,
     /// Negative if no broker gave one.
     pub offset: i64,
-    pub outcome: Outcome,
+    pub outcome: DeliveryOutcome,
     /// The time from its enqueuing to this report.
     pub waited: Duration,
 }
 
 /// Why a producer failed.
 #[derive(Clone, Debug)]
-pub struct Fatal {
+pub struct ProducerFailure {
     /// A record was refused, which is no trouble of the cluster.
     pub by_record: bool,
     /// A newer producer has its transactional id, or its transaction has timed out.
@@ -114,7 +114,7 @@ pub struct Fatal {
 #[derive(Clone, Debug)]
 pub enum ClientReport {
     /// This producer reported an error, which may be fatal.
-    Error(Source),
+    Error(ProducerRole),
     /// No broker can be reached.
     Down(String),
     /// A broker refuses the login.
@@ -142,6 +142,7 @@ pub struct Producers<P> {
     main: Main<P>,
     /// The main producer ends without having failed.
     is_retiring: bool,
+    turns: Turns,
     probe: P,
     /// Replaces `probe` once that has reported all its records.
     next_probe: Option<P>,
@@ -159,6 +160,7 @@ impl<P: Enqueue> Producers<P> {
         Producers {
             main: Main::Ready(main),
             is_retiring: false,
+            turns: Turns::default(),
             probe,
             next_probe: None,
             is_probe_requested: false,
@@ -178,7 +180,7 @@ impl<P: Enqueue> Producers<P> {
     }
 
     /// Returns why the main producer has failed, also while it drains.
-    pub fn main_fatal(&self) -> Option<Fatal> {
+    pub fn main_fatal(&self) -> Option<ProducerFailure> {
         match &self.main {
             Main::Ready(main) | Main::Draining(main, _) => main.fatal(),
             Main::Absent => None,
@@ -198,24 +200,29 @@ impl<P: Enqueue> Producers<P> {
         main.into_iter().chain([&self.probe])
     }
 
-    pub fn largest(&self, source: Source) -> usize {
-        let main = self.main().filter(|_| source == Source::Main);
+    pub fn largest(&self, source: ProducerRole) -> usize {
+        let main = self.main().filter(|_| source == ProducerRole::Main);
         main.unwrap_or(&self.probe).largest()
+    }
+
+    /// Returns how the main producer's pool shares out the partitions.
+    pub fn turns(&mut self) -> &mut Turns {
+        &mut self.turns
     }
 
     /// `member`: which one of the producer's pool takes the record.
     pub fn enqueue(
         &mut self,
-        source: Source,
+        source: ProducerRole,
         member: usize,
         record: &Record<'_>,
         giant_payload: Option<&Bytes>,
         seq: Seq,
     ) -> Result<(), Code> {
         let producer = match (source, &mut self.main) {
-            (Source::Probe, _) => &mut self.probe,
-            (Source::Main, Main::Ready(main)) => main,
-            (Source::Main, _) => return Err(Code::FATAL),
+            (ProducerRole::Probe, _) => &mut self.probe,
+            (ProducerRole::Main, Main::Ready(main)) => main,
+            (ProducerRole::Main, _) => return Err(Code::FATAL),
         };
         let producer = producer.member(if fault!(AnyProducer) {
             seq.0 as usize
@@ -229,17 +236,17 @@ impl<P: Enqueue> Producers<P> {
     }
 
     /// Counts a record that was enqueued or staged.
-    pub fn on_accepted(&mut self, source: Source) {
+    pub fn on_accepted(&mut self, source: ProducerRole) {
         match source {
-            Source::Main => self.in_main += 1,
-            Source::Probe => self.in_probe += 1,
+            ProducerRole::Main => self.in_main += 1,
+            ProducerRole::Probe => self.in_probe += 1,
         }
     }
 
-    pub fn on_report(&mut self, source: Source) {
+    pub fn on_report(&mut self, source: ProducerRole) {
         let records = match source {
-            Source::Main => &mut self.in_main,
-            Source::Probe => &mut self.in_probe,
+            ProducerRole::Main => &mut self.in_main,
+            ProducerRole::Probe => &mut self.in_probe,
         };
         assert!(*records > 0, "{source:?} reports a record it did not take");
         *records -= 1;
@@ -302,7 +309,9 @@ impl<P: Enqueue> Producers<P> {
     pub fn install_main(&mut self, main: P) {
         assert!(matches!(self.main, Main::Absent), "two producers at once");
         assert_eq!(self.in_main, 0, "records without a delivery report");
-        (self.main, self.is_retiring) = (Main::Ready(main), false);
+        self.main = Main::Ready(main);
+        self.is_retiring = false;
+        self.turns = Turns::default();
     }
 
     /// Gives up the main producer without awaiting its reports. Only if the next one fences it.

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 
-use super::{Outcome, Settled, Source, error_code::Code};
+use super::{DeliveryOutcome, DeliveryReport, ProducerRole, error_code::Code};
 use crate::core::{
     ledger::Seq,
     record::{headers::Headers, mapper::Record},
@@ -63,7 +63,7 @@ pub struct Staging {
     /// A row waits for staged records, so the burst cannot fill.
     is_urgent: bool,
     /// Reports of records that never reached the producer.
-    dropped: Vec<Settled>,
+    dropped: Vec<DeliveryReport>,
     /// Empty between calls; kept for its capacity.
     headers: Headers,
 }
@@ -167,18 +167,18 @@ impl Staging {
     }
 
     /// Returns the reports of the records that have failed or were purged here.
-    pub fn take_dropped(&mut self) -> Vec<Settled> {
+    pub fn take_dropped(&mut self) -> Vec<DeliveryReport> {
         std::mem::take(&mut self.dropped)
     }
 }
 
-fn failure(seq: Seq, partition: usize, code: Code) -> Settled {
-    Settled {
-        source: Source::Main,
+fn failure(seq: Seq, partition: usize, code: Code) -> DeliveryReport {
+    DeliveryReport {
+        source: ProducerRole::Main,
         seq,
         partition: partition as i32,
         offset: -1,
-        outcome: Outcome::Failed(code),
+        outcome: DeliveryOutcome::Failed(code),
         waited: Duration::ZERO,
     }
 }

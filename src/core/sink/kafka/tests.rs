@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::{topic::FORGET_AFTER, *};
+use super::{renewal::PRODUCER_REMEMBERED, topic::FORGET_AFTER, topic_settings::TopicSettings, *};
 use crate::core::{ledger::Seq, record::headers::Headers, sink::LaneState, tests as fixture};
 
 struct Willing;
@@ -84,20 +84,23 @@ impl Run {
         let mut run = Run::new();
         run.answer(A, TopicState::Open);
         run.poll();
-        run.handle(Event::Limits(vec![(A, TopicSettings::unknown())]));
+        run.handle(KafkaEvent::Limits(vec![(A, TopicSettings::unknown())]));
         run
     }
 
-    fn handle(&mut self, event: Event<Willing>) {
+    fn handle(&mut self, event: KafkaEvent<Willing>) {
         self.sink
             .handle(self.now, event, &self.waiting, &mut self.reports);
     }
 
     fn answer(&mut self, lane: LaneId, state: TopicState) {
-        self.handle(Event::Topics(vec![(lane, Some(Answer::new(state, 1)))]));
+        self.handle(KafkaEvent::Topics(vec![(
+            lane,
+            Some(TopicMetadata::new(state, 1)),
+        )]));
     }
 
-    fn poll(&mut self) -> Vec<Command<Willing>> {
+    fn poll(&mut self) -> Vec<KafkaCommand<Willing>> {
         let mut commands = Vec::new();
         self.sink
             .poll(self.now, &self.waiting, &mut self.reports, &mut commands);
@@ -112,18 +115,18 @@ impl Run {
     /// Returns the lanes of the next request for metadata, and answers it.
     fn asked(&mut self) -> Vec<LaneId> {
         self.pass(Duration::from_secs(5));
-        let Some(Command::AskTopics(questions)) = self.poll().pop() else {
+        let Some(KafkaCommand::AskTopics(questions)) = self.poll().pop() else {
             panic!("no topic is asked about");
         };
-        self.handle(Event::Topics(Vec::new()));
+        self.handle(KafkaEvent::Topics(Vec::new()));
         let mut lanes: Vec<_> = questions.iter().map(|question| question.lane).collect();
         lanes.sort_unstable();
         lanes
     }
 
     fn resize(&mut self, partitions: usize) {
-        let answer = Answer::new(TopicState::Open, partitions);
-        self.handle(Event::Topics(vec![(A, Some(answer))]));
+        let answer = TopicMetadata::new(TopicState::Open, partitions);
+        self.handle(KafkaEvent::Topics(vec![(A, Some(answer))]));
     }
 
     /// Polls, and returns what the producers took since the last call.
@@ -155,9 +158,9 @@ impl Run {
         self.sink.offer(self.now, &mut record, ticket)
     }
 
-    fn report(&mut self, seq: u64, outcome: Outcome) {
-        self.handle(Event::Delivery(Settled {
-            source: Source::Main,
+    fn report(&mut self, seq: u64, outcome: DeliveryOutcome) {
+        self.handle(KafkaEvent::Delivery(DeliveryReport {
+            source: ProducerRole::Main,
             seq: Seq(seq),
             partition: 0,
             offset: 0,
@@ -168,12 +171,15 @@ impl Run {
 
     /// Ends the main producer, and returns the batch size of the next one.
     fn replace_main(&mut self) -> Option<u32> {
-        self.sink.producers.abandon_main();
+        self.sink.cluster.producers.abandon_main();
         let made = self.poll().into_iter().find_map(|command| match command {
-            Command::MakeProducer { batch_size, .. } => Some(batch_size),
+            KafkaCommand::MakeProducer { batch_size, .. } => Some(batch_size),
             _ => None,
         });
-        self.handle(Event::Producer(Source::Main, Box::new(Ok(Willing))));
+        self.handle(KafkaEvent::Producer(
+            ProducerRole::Main,
+            Box::new(Ok(Willing)),
+        ));
         made.expect("a new producer")
     }
 }
@@ -185,13 +191,19 @@ fn the_main_producer_is_replaced_only_after_its_last_report() {
     run.sink.withdraw();
     assert_eq!(run.offer(2), Offer::SinkFull);
     assert!(run.poll().is_empty());
-    run.report(1, Outcome::Failed(Code::PurgeQueue));
+    run.report(1, DeliveryOutcome::Failed(Code::PurgeQueue));
     assert!(matches!(
         run.poll()[..],
-        [Command::EndProducer(..), Command::MakeProducer { .. }]
+        [
+            KafkaCommand::EndProducer(..),
+            KafkaCommand::MakeProducer { .. }
+        ]
     ));
     assert!(run.poll().is_empty() && !run.sink.is_ready());
-    run.handle(Event::Producer(Source::Main, Box::new(Ok(Willing))));
+    run.handle(KafkaEvent::Producer(
+        ProducerRole::Main,
+        Box::new(Ok(Willing)),
+    ));
     assert_eq!(run.reports.pop(), Some(Report::Rewind));
     assert_eq!(run.offer(1), Offer::Accepted);
     assert_eq!(run.sink.take_counters().restarts, 1);
@@ -200,11 +212,11 @@ fn the_main_producer_is_replaced_only_after_its_last_report() {
 #[test]
 fn a_larger_pool_begins_after_the_last_report_and_counts_as_no_restart() {
     let mut run = Run::open();
-    let answer = Answer::new(TopicState::Open, 3);
-    run.handle(Event::Topics(vec![(B, Some(answer))]));
+    let answer = TopicMetadata::new(TopicState::Open, 3);
+    run.handle(KafkaEvent::Topics(vec![(B, Some(answer))]));
     for seq in [1, 2] {
         assert_eq!(run.offer(seq), Offer::Accepted);
-        run.report(seq, Outcome::Delivered);
+        run.report(seq, DeliveryOutcome::Delivered);
         if seq == 2 {
             assert_eq!(run.offer(3), Offer::Accepted);
         }
@@ -212,13 +224,13 @@ fn a_larger_pool_begins_after_the_last_report_and_counts_as_no_restart() {
     }
     let made = |run: &mut Run| {
         run.poll().into_iter().find_map(|command| match command {
-            Command::MakeProducer { pool_size, .. } => Some(pool_size),
+            KafkaCommand::MakeProducer { pool_size, .. } => Some(pool_size),
             _ => None,
         })
     };
     assert_eq!((run.offer(4), made(&mut run)), (Offer::SinkFull, None));
     run.reports.clear();
-    run.report(3, Outcome::Failed(Code::PurgeQueue));
+    run.report(3, DeliveryOutcome::Failed(Code::PurgeQueue));
     assert!(matches!(run.reports[..], [Report::Returned { .. }]));
     assert_eq!(made(&mut run), Some(4));
     assert_eq!(run.sink.take_counters().restarts, 0);
@@ -227,7 +239,10 @@ fn a_larger_pool_begins_after_the_last_report_and_counts_as_no_restart() {
 #[test]
 #[should_panic(expected = "two producers at once")]
 fn a_second_main_producer_is_a_bug() {
-    Run::new().handle(Event::Producer(Source::Main, Box::new(Ok(Willing))));
+    Run::new().handle(KafkaEvent::Producer(
+        ProducerRole::Main,
+        Box::new(Ok(Willing)),
+    ));
 }
 
 #[test]
@@ -235,9 +250,9 @@ fn a_record_that_a_restart_purges_does_not_end_the_producer() {
     let mut run = Run::open();
     assert_eq!(run.offer(1), Offer::Accepted);
     run.sink.restart();
-    run.report(1, Outcome::Failed(Code::PurgeQueue));
+    run.report(1, DeliveryOutcome::Failed(Code::PurgeQueue));
     assert_eq!(run.offer(2), Offer::Accepted);
-    run.report(2, Outcome::Failed(Code::PurgeQueue));
+    run.report(2, DeliveryOutcome::Failed(Code::PurgeQueue));
     assert!(!run.sink.is_ready());
 }
 
@@ -254,7 +269,7 @@ fn only_a_failure_of_the_cluster_counts_as_an_outage() {
         let mut run = Run::open();
         assert_eq!(run.offer(1), Offer::Accepted);
         run.reports.clear();
-        run.report(1, Outcome::Failed(code));
+        run.report(1, DeliveryOutcome::Failed(code));
         let attempt = FailedAttempt {
             seq: Seq(1),
             code: code.name(),
@@ -269,7 +284,7 @@ fn only_a_failure_of_the_cluster_counts_as_an_outage() {
 #[test]
 fn batches_that_were_made_smaller_are_as_configured_after_an_hour() {
     let mut run = Run::new();
-    assert!(run.sink.halve_batches());
+    assert!(run.sink.renewal.halve_batches(&run.sink.cluster.topics));
     assert_eq!(run.replace_main(), Some(1 << 19));
     run.pass(PRODUCER_REMEMBERED);
     assert_eq!(run.replace_main(), None);
@@ -280,7 +295,7 @@ fn settings_are_fetched_again_for_a_new_producer_while_records_go_on() {
     let mut run = Run::open();
     assert!(run.poll().is_empty());
     run.replace_main();
-    assert!(matches!(run.poll()[..], [Command::AskLimits(_)]));
+    assert!(matches!(run.poll()[..], [KafkaCommand::AskLimits(_)]));
     assert_eq!(run.offer(1), Offer::Accepted);
 }
 
@@ -314,12 +329,14 @@ fn trouble_with_rows_waiting_ends_with_an_acknowledgement() {
         run.answer(A, state);
         run.sink.status(run.now).trouble.is_some()
     };
-    run.handle(Event::Client(ClientReport::Down("all are down".into())));
+    run.handle(KafkaEvent::Client(ClientReport::Down(
+        "all are down".into(),
+    )));
     assert!(!has_trouble_after(&mut run, TopicState::Open));
-    run.handle(Event::Client(ClientReport::Refused("wrong".into())));
+    run.handle(KafkaEvent::Client(ClientReport::Refused("wrong".into())));
     assert!(has_trouble_after(&mut run, TopicState::Open));
     // The rows then wait for the topic, not for the cluster.
-    run.sink.topics[0].close(run.now.instant, TopicState::Unasked);
+    run.sink.cluster.topics[0].close(run.now.instant, TopicState::Unasked);
     assert!(!has_trouble_after(&mut run, TopicState::Missing));
 }
 
@@ -331,7 +348,7 @@ fn a_backlog_is_collected_unless_the_user_has_set_a_linger() {
         run.sink.set_lag(Duration::from_secs(60));
         run.offer(1);
         assert_eq!(run.taken(), [(1, 0)], "the partition is cold");
-        run.report(1, Outcome::Delivered);
+        run.report(1, DeliveryOutcome::Delivered);
         run.offer(2);
         assert_eq!(run.taken().len(), usize::from(has_linger));
         run.sink.set_lag(Duration::ZERO);
@@ -355,7 +372,7 @@ fn a_cold_partition_holds_only_its_own_records() {
         assert_eq!(run.offer_to(seq, Some(partition)), Offer::Accepted);
     }
     assert_eq!(run.taken(), [(1, 0), (3, 1)]);
-    run.report(1, Outcome::Delivered);
+    run.report(1, DeliveryOutcome::Delivered);
     run.sink.set_may_send(false);
     assert_eq!(run.taken(), [], "another publisher may have the slot");
     run.sink.set_may_send(true);
@@ -367,7 +384,7 @@ fn no_staged_record_passes_one_that_the_producer_refuses() {
     for (code, expected) in [(Code::QueueFull, 2), (Code::UnknownPartition, 0)] {
         let mut run = Run::open();
         (1..=3).for_each(|seq| drop(run.offer(seq)));
-        run.report(1, Outcome::Delivered);
+        run.report(1, DeliveryOutcome::Delivered);
         REFUSAL.set(Some(code));
         assert_eq!(run.taken(), [(1, 0)]);
         assert_eq!(run.taken().len(), expected);
@@ -380,7 +397,7 @@ fn no_staged_record_passes_one_that_the_producer_refuses() {
 #[test]
 fn a_key_moves_to_a_new_partition_only_while_no_record_is_in_flight() {
     let mut run = Run::open();
-    let by_key = |count| run.sink.partitioner.partition(Some(b"k"), count);
+    let by_key = |count| run.sink.cluster.partitioner.partition(Some(b"k"), count);
     let count = (2..).find(|count| by_key(*count) != Some(0)).unwrap();
     let new = by_key(count).unwrap() as i32;
     run.offer(1);
@@ -389,10 +406,10 @@ fn a_key_moves_to_a_new_partition_only_while_no_record_is_in_flight() {
     run.pass(partitions::STALLED_AFTER);
     assert_eq!(run.offer(2), Offer::Accepted, "with the old number");
     assert_eq!(run.offer_to(3, Some(new)), Offer::LaneBusy, "not refused");
-    run.report(1, Outcome::Delivered);
+    run.report(1, DeliveryOutcome::Delivered);
     assert_eq!(run.taken(), [(1, 0), (2, 0)]);
     assert_eq!(run.offer(3), Offer::LaneBusy);
-    run.report(2, Outcome::Delivered);
+    run.report(2, DeliveryOutcome::Delivered);
     assert_eq!(run.offer(3), Offer::Accepted);
     assert_eq!(run.taken(), [(3, new)]);
 }

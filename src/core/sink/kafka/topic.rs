@@ -22,14 +22,16 @@ use super::{
     partitions::{self, Partitions, STALLED_AFTER},
     pool::Turns,
     probe::{self, Probe, Probing},
-    producers::{Outcome, Settled, Source, UNCONFIRMED},
+    producers::{DeliveryOutcome, DeliveryReport, ProducerRole, UNCONFIRMED},
     topic_settings::SettingsCache,
 };
 use crate::{
     core::{
         ledger::Seq,
         record::mapper::Record,
-        sink::{Class, Closure, ClosureKind, Fault, LaneId, LaneState, Offer, Stall, Ticket},
+        sink::{
+            Class, Closure, ClosureKind, Fault, LaneId, LaneState, Offer, Report, Stall, Ticket,
+        },
     },
     fault,
 };
@@ -48,7 +50,7 @@ const COUNT_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// A topic's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct TopicMetadata {
     pub state: TopicState,
     /// The number of partitions; 0 if unknown.
     pub partitions: usize,
@@ -58,9 +60,9 @@ pub struct Answer {
     pub not_created: Option<&'static Closure>,
 }
 
-impl Answer {
+impl TopicMetadata {
     pub fn new(state: TopicState, partitions: usize) -> Self {
-        Answer {
+        TopicMetadata {
             state,
             partitions,
             health: Vec::new(),
@@ -139,7 +141,7 @@ pub struct Topic {
     counted_at: Option<Instant>,
     partitions: Partitions,
     /// Metadata with another number of partitions, until that number is used.
-    resized: Option<Answer>,
+    resized: Option<TopicMetadata>,
     settings: SettingsCache,
     /// The topic's records in the main producer, those of earlier streams and staged ones included.
     in_main: usize,
@@ -183,10 +185,36 @@ impl Topic {
         &mut self.settings
     }
 
-    /// Notes that a record was sent with its own time, which is `age` milliseconds ago.
+    /// Returns whether a dead letter that exceeds the known size limit waits for a fresh one: an
+    /// operator may have raised it before the replay.
     #[inline]
-    pub fn on_time_kept(&mut self, age: i64) {
-        if self.settings.relies_on_assumed_retention(age) {
+    pub fn awaits_raised_limit(
+        &mut self,
+        now: Instant,
+        record: &Record<'_>,
+        ticket: Ticket<'_>,
+    ) -> bool {
+        ticket.is_redelivery
+            && self.settings.limit().is_below(record.size())
+            && self.settings.renew(now)
+    }
+
+    /// Returns the report of a state that does not come from metadata.
+    pub fn inferred_state(&self, lane: LaneId) -> Report {
+        Report::Lane {
+            lane,
+            state: self.lane_state(),
+            is_checked: false,
+        }
+    }
+
+    /// Notes that a record was sent with its own time.
+    #[inline]
+    pub fn on_time_kept(&mut self, now: jiff::Timestamp, record: &Record<'_>) {
+        if self
+            .settings
+            .relies_on_assumed_retention(now, record.timestamp)
+        {
             tracing::warn!(
                 topic = %self.name,
                 "old events keep their timestamps, because the topic's retention cannot be read and is assumed to be 7 days. If it is \
@@ -251,7 +279,7 @@ impl Topic {
     }
 
     /// Applies the result of a request for metadata. Returns whether it decides the topic's state.
-    pub fn on_metadata(&mut self, now: Instant, answer: Option<Answer>) -> bool {
+    pub fn on_metadata(&mut self, now: Instant, answer: Option<TopicMetadata>) -> bool {
         self.asked_at = Some(now);
         let Some(answer) = answer else {
             return false;
@@ -345,16 +373,21 @@ impl Topic {
 
     /// Chooses the producer of the next record; `None` if a report or an answer must come first.
     #[inline]
-    pub fn source_for(&self, now: Instant, record: &Record<'_>, isolate: bool) -> Option<Source> {
+    pub fn source_for(
+        &self,
+        now: Instant,
+        record: &Record<'_>,
+        isolate: bool,
+    ) -> Option<ProducerRole> {
         if !self.is_open() || self.settings.is_awaited() {
             return None;
         }
         // A refusal in the main producer would end it, and delay all topics.
         if isolate || self.is_on_trial() || self.probing.suspects(now, record) {
             let is_alone = !self.has_records() || fault!(AloneInCompany);
-            is_alone.then_some(Source::Probe)
+            is_alone.then_some(ProducerRole::Probe)
         } else {
-            (!self.probing.is_busy()).then_some(Source::Main)
+            (!self.probing.is_busy()).then_some(ProducerRole::Main)
         }
     }
 
@@ -463,28 +496,28 @@ impl Topic {
 
     /// Counts a delivery report, and returns the probe that it ends.
     #[inline]
-    pub fn on_report(&mut self, now: Instant, settled: Settled) -> Option<Probe> {
-        let is_acknowledged = settled.outcome == Outcome::Delivered;
+    pub fn on_report(&mut self, now: Instant, settled: DeliveryReport) -> Option<Probe> {
+        let is_acknowledged = settled.outcome == DeliveryOutcome::Delivered;
         self.partitions
             .reported(index(settled.partition), now, is_acknowledged);
         match settled.source {
-            Source::Main => {
+            ProducerRole::Main => {
                 self.in_main -= 1;
                 None
             }
-            Source::Probe => self.probing.finish(is_acknowledged),
+            ProducerRole::Probe => self.probing.finish(is_acknowledged),
         }
     }
 
     /// Returns the outcome of a record of the main producer. One that arrived behind a failed record
     /// of its partition fails too: otherwise the repeated older event would be the last of its key.
     #[inline]
-    pub fn keep_order(&mut self, settled: Settled, is_stale: bool) -> Outcome {
+    pub fn keep_order(&mut self, settled: DeliveryReport, is_stale: bool) -> DeliveryOutcome {
         let (partition, seq) = (index(settled.partition), settled.seq);
         match settled.outcome {
-            UNCONFIRMED if fault!(TrustImplied) => return Outcome::Delivered,
-            Outcome::Failed(_) if !is_stale => self.partitions.failed(partition, seq),
-            Outcome::Delivered
+            UNCONFIRMED if fault!(TrustImplied) => return DeliveryOutcome::Delivered,
+            DeliveryOutcome::Failed(_) if !is_stale => self.partitions.failed(partition, seq),
+            DeliveryOutcome::Delivered
                 if self.partitions.is_behind_failure(partition, seq)
                     && !fault!(SettleBehindFailure) =>
             {
@@ -496,9 +529,9 @@ impl Topic {
     }
 
     #[inline]
-    pub fn on_delivered(&mut self, settled: Settled) {
+    pub fn on_delivered(&mut self, settled: DeliveryReport) {
         self.probing.on_delivered(settled.partition);
-        if settled.source == Source::Main {
+        if settled.source == ProducerRole::Main {
             self.partitions
                 .delivered(index(settled.partition), settled.seq);
         }
@@ -633,13 +666,13 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut topic = Topic::new("t");
-        topic.on_metadata(at(100), Some(Answer::new(TopicState::Open, 2)));
+        topic.on_metadata(at(100), Some(TopicMetadata::new(TopicState::Open, 2)));
         assert_eq!(topic.require_partition(at(9000), 1), Ok(()));
         let refused = topic.require_partition(at(101), 2);
         assert!(matches!(refused, Err(Offer::Refused(_))), "{refused:?}");
         let unknown = Offer::LaneChanged(LaneState::Unknown);
         assert_eq!(topic.require_partition(at(9000), 2), Err(unknown));
-        topic.on_metadata(at(9001), Some(Answer::new(TopicState::Open, 3)));
+        topic.on_metadata(at(9001), Some(TopicMetadata::new(TopicState::Open, 3)));
         assert_eq!(topic.require_partition(at(9001), 2), Ok(()));
     }
 
@@ -648,7 +681,7 @@ mod tests {
         let start = Instant::now();
         let later = start + STALLED_AFTER;
         let mut topic = Topic::new("t");
-        topic.on_metadata(start, Some(Answer::new(TopicState::Open, 1)));
+        topic.on_metadata(start, Some(TopicMetadata::new(TopicState::Open, 1)));
         topic.on_accepted(start, 0, Seq(0));
         for (state, partitions, reason) in [
             (
@@ -658,7 +691,7 @@ mod tests {
             ),
             (TopicState::Open, 1, None),
         ] {
-            topic.on_metadata(later, Some(Answer::new(state, partitions)));
+            topic.on_metadata(later, Some(TopicMetadata::new(state, partitions)));
             assert!(topic.is_open());
             assert_eq!(topic.stall(later).unwrap().reason.as_deref(), reason);
         }

@@ -200,11 +200,11 @@ impl SettingsCache {
     }
 
     /// Returns true for the first record that keeps an old time only because the topic's retention
-    /// is assumed. `age` is in milliseconds.
+    /// is assumed. `timestamp` is in milliseconds since 1970.
     #[inline]
-    pub fn relies_on_assumed_retention(&mut self, age: i64) -> bool {
-        age > HOUR
-            && !self.settings.has_retention
+    pub fn relies_on_assumed_retention(&mut self, now: jiff::Timestamp, timestamp: i64) -> bool {
+        !self.settings.has_retention
+            && now.as_millisecond().saturating_sub(timestamp) > HOUR
             && !std::mem::replace(&mut self.has_warned_of_retention, true)
     }
 
@@ -273,7 +273,9 @@ mod tests {
         for (has_retention, expected) in [(false, [false, true, false]), (true, [false; 3])] {
             let mut cache = SettingsCache::default();
             cache.settings.has_retention = has_retention;
-            let relies = [1, 50, 50].map(|hours| cache.relies_on_assumed_retention(hours * HOUR));
+            let relies = [1, 50, 50].map(|hours| {
+                cache.relies_on_assumed_retention(jiff::Timestamp::UNIX_EPOCH, -hours * HOUR)
+            });
             assert_eq!(relies, expected);
         }
     }

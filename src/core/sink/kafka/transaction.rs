@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 use self::{contents::TransactionContents, fences::FenceCounter, size_limit::SizeLimit};
-use super::{Fatal, Settled};
+use super::{DeliveryReport, ProducerFailure};
 use crate::{
     core::{
         ledger::Seq,
@@ -67,7 +67,7 @@ const SHARED_ID: &str = "another publisher uses the same transactional id, and f
 
 /// Work for the I/O half. It drops the results of a stream that has ended, and its new producers.
 #[derive(Debug)]
-pub enum Step {
+pub enum TransactionStep {
     /// A transaction has its first record. This receipt names nothing, and may be written before the real one.
     Begin(Vec<u8>),
     /// Send this receipt with the offsets in its header, await its acknowledgement, commit, and check the commit.
@@ -79,7 +79,7 @@ pub enum Step {
     Rest(Duration),
 }
 
-pub enum News<P> {
+pub enum TransactionEvent<P> {
     /// A stream is about to begin with this producer, which has fenced all earlier ones and has this
     /// `transaction.timeout.ms`.
     Started(P, Chain, Duration),
@@ -202,7 +202,7 @@ impl Transactions {
         }
     }
 
-    pub fn on_acknowledged(&mut self, now: Instant, lane: LaneId, settled: &Settled) {
+    pub fn on_acknowledged(&mut self, now: Instant, lane: LaneId, settled: &DeliveryReport) {
         self.contents.acknowledge(lane, settled);
         let is_probing = self.has_suspect && now.duration_since(self.began) < PROBING_FOR;
         if self.state == State::Open && !is_probing {
@@ -228,9 +228,13 @@ impl Transactions {
     }
 
     /// Returns the step that is due. Only for a producer that has not failed.
-    pub fn next_step(&mut self, backlog: &impl Backlog, reports: &mut Vec<Report>) -> Option<Step> {
+    pub fn next_step(
+        &mut self,
+        backlog: &impl Backlog,
+        reports: &mut Vec<Report>,
+    ) -> Option<TransactionStep> {
         if std::mem::take(&mut self.is_new) && self.contents.unacknowledged() > 0 {
-            return self.chain.empty().map(Step::Begin);
+            return self.chain.empty().map(TransactionStep::Begin);
         }
         let is_early = self.state == State::Closed && fault!(CommitUnacknowledged);
         if !self.is_sending() || (self.contents.unacknowledged() > 0 && !is_early) {
@@ -244,11 +248,15 @@ impl Transactions {
             reports.extend(self.contents.drain().map(Report::Durable));
         }
         let receipt = self.chain.write(names, backlog.read_to());
-        Some(Step::Commit { receipt, offsets })
+        Some(TransactionStep::Commit { receipt, offsets })
     }
 
     /// Reports the records as durable. Returns the pause before the next transaction, if it needs one.
-    pub fn on_arrived(&mut self, now: Instant, reports: &mut Vec<Report>) -> Option<Step> {
+    pub fn on_arrived(
+        &mut self,
+        now: Instant,
+        reports: &mut Vec<Report>,
+    ) -> Option<TransactionStep> {
         assert_eq!(self.state, State::Committing);
         let took = now.duration_since(self.began);
         if self.contents.records() > 0 {
@@ -259,7 +267,7 @@ impl Transactions {
         self.prepare_next();
         let rest = INTERVAL.checked_sub(took)?;
         self.state = State::Resting;
-        Some(Step::Rest(rest))
+        Some(TransactionStep::Rest(rest))
     }
 
     /// Ends the stream, after a commit that is not known to have arrived.
@@ -273,7 +281,11 @@ impl Transactions {
 
     /// Learns from a producer that has ended before its transaction was decided. `fatal`: its own error, if it has one.
     /// Returns the cause, if that error would hide it.
-    pub fn on_failed(&mut self, now: Instant, fatal: Option<&Fatal>) -> Option<&'static str> {
+    pub fn on_failed(
+        &mut self,
+        now: Instant,
+        fatal: Option<&ProducerFailure>,
+    ) -> Option<&'static str> {
         self.size_limit.restart();
         // The coordinator ends a transaction that has timed out by fencing its producer.
         if self.has_timed_out(now) {

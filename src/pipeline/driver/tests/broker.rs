@@ -18,9 +18,9 @@ use crate::{
     config::Config,
     core::{
         Now,
-        dead_letter::copy::Copy,
+        dead_letter::copy::DeadLetterCopy,
         sink::kafka::{
-            Answer, Command, Event, Outcome, TopicState, error_code::Code,
+            DeliveryOutcome, KafkaCommand, KafkaEvent, TopicMetadata, TopicState, error_code::Code,
             topic_settings::TopicSettings,
         },
     },
@@ -96,8 +96,8 @@ impl TestIo {
     /// Waits until the client has dropped another record without sending it.
     pub async fn next_dropped_record(&mut self) {
         loop {
-            if let Event::Delivery(settled) = self.next_event().await
-                && settled.outcome == Outcome::Failed(Code::PurgeQueue)
+            if let KafkaEvent::Delivery(settled) = self.next_event().await
+                && settled.outcome == DeliveryOutcome::Failed(Code::PurgeQueue)
             {
                 return;
             }
@@ -134,15 +134,20 @@ impl SinkIo for TestIo {
 
     fn execute(&mut self, sink: &Self::Sink, command: sink::Command<Self>) {
         let answer = match (command, &self.topic_state) {
-            (Command::AskLimits(topics), _) => {
+            (KafkaCommand::AskLimits(topics), _) => {
                 let unknown = topics
                     .iter()
                     .map(|(lane, _)| (*lane, TopicSettings::unknown()));
-                Event::Limits(unknown.collect())
+                KafkaEvent::Limits(unknown.collect())
             }
-            (Command::AskTopics(topics), Some(state)) if !topics.is_empty() => {
-                let answer = || Some(Answer::new(*state, usize::from(*state == TopicState::Open)));
-                Event::Topics(topics.iter().map(|topic| (topic.lane, answer())).collect())
+            (KafkaCommand::AskTopics(topics), Some(state)) if !topics.is_empty() => {
+                let answer = || {
+                    Some(TopicMetadata::new(
+                        *state,
+                        usize::from(*state == TopicState::Open),
+                    ))
+                };
+                KafkaEvent::Topics(topics.iter().map(|topic| (topic.lane, answer())).collect())
             }
             (command, _) => return self.inner.execute(sink, command),
         };
@@ -180,7 +185,7 @@ impl SinkIo for TestIo {
         self.inner.fixes()
     }
 
-    fn copy(&self, copy: Copy) {
+    fn copy(&self, copy: DeadLetterCopy) {
         self.inner.copy(copy);
     }
 

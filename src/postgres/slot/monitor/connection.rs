@@ -12,7 +12,10 @@ use tokio::{sync::watch, time::timeout};
 use tokio_postgres::{Client, Notification};
 use tracing::{debug, warn};
 
-use super::{Claim, Seen, StreamEnd, statements};
+use super::{
+    Seen, StreamEnd, TakeOver,
+    statements::{self, unless_locked},
+};
 use crate::{
     base::error::Failure,
     core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
@@ -30,6 +33,7 @@ use crate::{
             position::reserve_after_loss,
             query::{Prepared, QueryVariant, facts_in, prepare, variant},
             sequence,
+            store::SlotStore,
             timeline::History,
         },
     },
@@ -186,18 +190,22 @@ impl SideConnection {
         self.client.as_ref().expect("each attempt connects first")
     }
 
+    fn store(&self) -> SlotStore<'_> {
+        SlotStore::new(self.client(), &self.names.slot)
+    }
+
     pub async fn release(&self, end: StreamEnd) -> Result<(), Failure> {
-        let (client, slot) = (self.client(), &self.names.slot);
-        // The next publisher then finds older progress, and an older horizon.
-        if !self.is_verified {
-            let lowered = statements::lower_reserve(client, slot, end).await;
-            return lowered.map_err(|error| self.failure(error));
-        }
-        let (epoch, confirmed) = (end.epoch, end.confirmed);
-        let horizon = self.pending_horizons.newest_passed(confirmed);
-        let released =
-            statements::release(client, slot, epoch, confirmed, horizon, self.streamed_xid).await;
-        released.map_err(|error| self.failure(error))
+        let released = async {
+            // The next publisher then finds older progress, and an older horizon.
+            if !self.is_verified {
+                return self.store().release_unverified(end).await;
+            }
+            if let Some(horizon) = self.pending_horizons.newest_passed(end.confirmed) {
+                horizon.write(self.client()).await?;
+            }
+            self.store().release(end, self.streamed_xid).await
+        };
+        released.await.map_err(|error| self.failure(error))
     }
 
     pub async fn advance(
@@ -216,11 +224,11 @@ impl SideConnection {
     }
 
     pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
-        let recorded = statements::missed(self.client(), &self.names.slot, after).await;
+        let recorded = self.store().record_missed_rows(after).await;
         recorded.map_err(|error| self.failure(error))
     }
 
-    pub async fn take_over(&mut self, mut claim: Claim) -> Result<i64, Failure> {
+    pub async fn take_over(&mut self, mut claim: TakeOver) -> Result<i64, Failure> {
         let (client, slot) = (self.client(), &self.names.slot);
         if claim.may_note {
             let warning = sequence::warning(client, slot, &self.info.user).await;
@@ -229,7 +237,15 @@ impl SideConnection {
                 claim.may_note = false;
             }
         }
-        match statements::take_over(client, slot, &claim).await {
+        let taken = async {
+            let epoch = self.store().take_over(&claim).await?;
+            if let Some(epoch) = epoch {
+                statements::notify(client, slot, epoch).await?;
+                unless_locked(statements::write_horizon(client).await)?;
+            }
+            Ok(epoch)
+        };
+        match taken.await {
             Ok(Some(epoch)) => {
                 self.is_verified = true;
                 Ok(epoch)
@@ -254,18 +270,9 @@ impl SideConnection {
         let walsender = note.as_ref().map(|note| note.pid);
         let mut facts = self.write_and_query(note.as_ref()).await?;
         self.history.complete(&self.info, &mut facts).await?;
-        if let Some((seen, reserve)) = facts.record.as_ref().zip(reserve_after_loss(&facts)) {
-            let recorded = statements::record_loss(self.client(), &self.names.slot, seen, reserve);
-            recorded.await.map_err(|error| self.failure(error))?;
-        }
         let verdict = health(&facts, &self.names);
-        if verdict.is_ok() && !facts.server.in_recovery && rewritten(&facts, &self.names).is_some()
-        {
-            // Otherwise the next start would stop at this rewrite.
-            let recorded =
-                statements::record_fingerprint(self.client(), &self.names.slot, &facts).await;
-            recorded.map_err(|error| self.failure(error))?;
-        }
+        let recorded = self.record_findings(&facts, verdict.is_ok()).await;
+        recorded.map_err(|error| self.failure(error))?;
         if verdict.is_ok() && !facts.is_changing {
             self.streamed_xid = self.pending_horizons.newest_xid();
         }
@@ -287,6 +294,30 @@ impl SideConnection {
         Ok(facts)
     }
 
+    /// Records the loss of the slot, or a harmless rewrite of a table at which the next start would stop.
+    async fn record_findings(
+        &self,
+        facts: &SlotFacts,
+        is_healthy: bool,
+    ) -> Result<(), tokio_postgres::Error> {
+        let Some(record) = &facts.record else {
+            return Ok(());
+        };
+        if let (Some(epoch), Some(was)) = (record.epoch, record.reserved_lsn)
+            && let Some(reserve) = reserve_after_loss(facts)
+        {
+            unless_locked(self.store().record_loss(epoch, was, reserve).await)?;
+        }
+        if is_healthy
+            && !facts.server.in_recovery
+            && rewritten(facts, &self.names).is_some()
+            && let (Some(was), Some(current)) = (&record.publication, facts.fingerprint())
+        {
+            unless_locked(self.store().record_fingerprint(was, &current).await)?;
+        }
+        Ok(())
+    }
+
     /// Takes one round trip unless the variant of the query has changed. The statements run in
     /// this order: the horizon precedes the WAL of the note, and the facts include the note.
     async fn write_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
@@ -297,7 +328,7 @@ impl SideConnection {
             else {
                 return Ok(());
             };
-            statements::note_settled(client, &names.slot, epoch, settled).await
+            self.store().note_settled(epoch, settled).await
         };
         let written = async {
             let Some(note) = note.filter(|_| self.is_verified) else {
@@ -357,7 +388,14 @@ impl SideConnection {
             return Ok(NoteOutcome::Skipped);
         }
         let slot = &self.names.slot;
-        match statements::write(self.client(), slot, note).await {
+        let written = async {
+            self.store().record_progress(note).await?;
+            if note.horizon {
+                statements::write_horizon(self.client()).await?;
+            }
+            Ok(())
+        };
+        match written.await {
             Ok(()) => Ok(NoteOutcome::Written),
             Err(error) if statements::is_locked(&error) => {
                 let holders = self.holders().await?;

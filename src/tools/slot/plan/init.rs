@@ -5,7 +5,7 @@ use crate::{
     base::error::{Exit, Stop},
     core::record::row::Reread,
     postgres::slot::{
-        backfill::{Request, Since},
+        backfill::{BackfillRequest, BackfillStart},
         facts::{Names, SlotFacts},
         health::{fit_to_run, forgotten_shard, is_complete, lacks_failover},
         publication::{covers, wider},
@@ -112,11 +112,11 @@ fn late_shard(peers: &Peers, options: &Options) -> Option<Cost> {
     Some(Cost::new(CostKind::Events, what))
 }
 
-pub fn all_rows(names: &Names) -> Vec<Request> {
-    let all = names.tables.iter().map(|outbox| Request {
+pub fn all_rows(names: &Names) -> Vec<BackfillRequest> {
+    let all = names.tables.iter().map(|outbox| BackfillRequest {
         outbox: outbox.table.to_string(),
         reason: Reread::Backfill,
-        since: Since::ALL,
+        since: BackfillStart::ALL,
     });
     all.collect()
 }

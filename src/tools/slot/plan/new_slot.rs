@@ -12,7 +12,7 @@ use crate::{
     },
     core::wal::position::Lsn,
     postgres::slot::{
-        backfill::Request,
+        backfill::BackfillRequest,
         facts::{Names, Slot, SlotFacts},
         health::{drop_slot_sql, ours, without_two_phase},
         publication::{covers, create_publication},
@@ -25,7 +25,7 @@ use crate::{
 pub(super) fn steps(
     facts: &SlotFacts,
     names: &Names,
-    requests: Option<Vec<Request>>,
+    requests: Option<Vec<BackfillRequest>>,
 ) -> Result<Vec<Step>, Stop> {
     let adopted = match &facts.slot {
         Some(slot) if facts.record.is_none() => Some(adopt(slot, facts, names)?),

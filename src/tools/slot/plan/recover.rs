@@ -13,7 +13,7 @@ use crate::{
     core::{record::row::Reread, wal::position::Lsn},
     fault,
     postgres::slot::{
-        backfill::{Request, Since},
+        backfill::{BackfillRequest, BackfillStart},
         condition::has_new_filters,
         facts::{Names, SlotFacts},
         group,
@@ -154,9 +154,9 @@ pub fn requests(
     names: &Names,
     rows: Rows,
     (gap, marks): (Option<Gap>, &Marks),
-) -> Option<Vec<Request>> {
-    let from = |mark: &Horizon| Since::transaction(mark.xid);
-    let in_slot = marks.passed.as_ref().map_or(Since::ALL, from);
+) -> Option<Vec<BackfillRequest>> {
+    let from = |mark: &Horizon| BackfillStart::transaction(mark.xid);
+    let in_slot = marks.passed.as_ref().map_or(BackfillStart::ALL, from);
     let record = facts.record.as_ref()?;
     // A restore gives all rows new transactions and leaves no mark. An interrupted attempt may have none either.
     let has_same_xids = gap.is_none()
@@ -174,16 +174,18 @@ pub fn requests(
             .is_some_and(|it| !it.tables.is_empty() && !it.tables.contains(&outbox))
             || (found.table.as_ref()).is_some_and(|table| !record.has_table(table.oid));
         let since = match (rows, left, &marks.start) {
-            (Rows::All, ..) => Since::ALL,
-            (Rows::SinceTime(time), ..) => Since::time(time),
+            (Rows::All, ..) => BackfillStart::ALL,
+            (Rows::SinceTime(time), ..) => BackfillStart::time(time),
             (Rows::OfGap | Rows::None, Some(left), _) => left,
-            (_, _, Some(_)) if is_new && !marks.continued.contains(&outbox) => Since::ALL,
+            (_, _, Some(_)) if is_new && !marks.continued.contains(&outbox) => BackfillStart::ALL,
             (_, _, Some(mark)) => from(mark),
-            (Rows::None, _, None) => Since::ALL,
+            (Rows::None, _, None) => BackfillStart::ALL,
             (_, _, None) => return None,
         };
         // What an earlier request left, and what a slot that is fine still holds, comes no later than that.
-        let left = left.or(begun.and_then(|begun| begun.since().time).map(Since::time));
+        let left = left.or(begun
+            .and_then(|begun| begun.since().time)
+            .map(BackfillStart::time));
         let since = left.map_or(since, |left| since.and(left));
         let since = gap.map_or(since.and(in_slot), |_| since);
         let reason = if rows.are_chosen() || begun.is_some_and(|begun| begun.is_chosen) {
@@ -191,7 +193,7 @@ pub fn requests(
         } else {
             Reread::Recover
         };
-        requests.push(Request {
+        requests.push(BackfillRequest {
             outbox,
             reason,
             since,
@@ -201,9 +203,9 @@ pub fn requests(
 }
 
 /// Whether the rows of a request may be of any age, and no earlier command has judged them.
-pub fn reaches_back(facts: &SlotFacts, rows: Rows, request: &Request) -> bool {
+pub fn reaches_back(facts: &SlotFacts, rows: Rows, request: &BackfillRequest) -> bool {
     let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
-    rows.are_chosen() || (rows == Rows::OfGap && request.since == Since::ALL && !is_begun)
+    rows.are_chosen() || (rows == Rows::OfGap && request.since == BackfillStart::ALL && !is_begun)
 }
 
 /// `deleted`: what the tables show of rows that were deleted in the gap.
@@ -211,7 +213,7 @@ pub fn plan(
     facts: &SlotFacts,
     names: &Names,
     rows: Rows,
-    (gap, marks, requests): (Option<Gap>, &Marks, Vec<Request>),
+    (gap, marks, requests): (Option<Gap>, &Marks, Vec<BackfillRequest>),
     (survey, deleted): (&Survey, Vec<Cost>),
 ) -> Result<Plan, Stop> {
     let lost = gap.map(|gap| gap.position);

@@ -23,7 +23,7 @@ use crate::{
             rewritten::{begins_at_rewritten, is_rewritten},
         },
         slot::{
-            backfill::{Request, Since},
+            backfill::{BackfillRequest, BackfillStart},
             facts::SlotFacts,
             horizon::{self, Horizon},
             outboxes::former_tables,
@@ -36,7 +36,7 @@ use crate::{
 /// The requests, and where the rows of each began when it was made.
 pub(super) struct Starts<'a> {
     readers: &'a [Reader],
-    requests: Vec<Request>,
+    requests: Vec<BackfillRequest>,
     firsts: Vec<Option<Start>>,
 }
 
@@ -45,7 +45,7 @@ impl<'a> Starts<'a> {
     pub async fn find(
         readers: &'a [Reader],
         slot: &str,
-        mut requests: Vec<Request>,
+        mut requests: Vec<BackfillRequest>,
         rows: Rows,
         must_be_exact: bool,
     ) -> anyhow::Result<Self> {
@@ -70,11 +70,11 @@ impl<'a> Starts<'a> {
         })
     }
 
-    pub fn requests(&self) -> &[Request] {
+    pub fn requests(&self) -> &[BackfillRequest] {
         &self.requests
     }
 
-    pub fn each(&self) -> impl Iterator<Item = ((&Reader, &Request), Option<&Start>)> {
+    pub fn each(&self) -> impl Iterator<Item = ((&Reader, &BackfillRequest), Option<&Start>)> {
         let firsts = self.firsts.iter().map(Option::as_ref);
         self.readers.iter().zip(&self.requests).zip(firsts)
     }
@@ -92,14 +92,16 @@ impl<'a> Starts<'a> {
     /// starts must be exact.
     pub fn wanted_rows(&self, streamed: Option<u64>) -> Result<Vec<WantedRows>, Stop> {
         let mut wanted = Vec::new();
-        for ((reader, Request { since, .. }), start) in self.each() {
+        for ((reader, BackfillRequest { since, .. }), start) in self.each() {
             let first = match start {
                 Some(Start::At(first)) => Some(first.clone()),
                 _ => None,
             };
             let xid = since.transaction.map(|xid| xid.max(streamed.unwrap_or(0)));
-            let mut either =
-                vec![xid.map_or((*since == Since::ALL).to_string(), horizon::is_recent)];
+            let mut either = vec![xid.map_or(
+                (*since == BackfillStart::ALL).to_string(),
+                horizon::is_recent,
+            )];
             if let Some(time) = since.time {
                 let n = reader.order_by().quoted();
                 either.extend([reader.table().since_time(time)?, format!("{n} IS NULL")]);
@@ -132,7 +134,7 @@ impl<'a> Starts<'a> {
             let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
             let is_replaced = former.iter().any(|table| table.name == request.outbox);
             let is_chosen = request.reason != Reread::Recover;
-            let is_old = if request.since == Since::ALL {
+            let is_old = if request.since == BackfillStart::ALL {
                 // The operator has already decided on an unfinished request for all rows.
                 is_replaced
                     && !is_begun
@@ -191,7 +193,7 @@ pub(super) async fn judge_unstarted(setup: &Setup, facts: &SlotFacts) -> anyhow:
             .find(|it| reader.table().name.is(&it.outbox))
         {
             readers.push(reader);
-            requests.push(Request {
+            requests.push(BackfillRequest {
                 outbox: backfill.outbox.clone(),
                 reason: Reread::Recover,
                 since: backfill.since(),
@@ -226,14 +228,14 @@ async fn question(
     for reader in readers {
         safe = safe.min(first_time_after(reader, &setup.names().slot).await?);
     }
-    let all = count(readers, Since::ALL).await?;
+    let all = count(readers, BackfillStart::ALL).await?;
     let (mut choices, mut fewest) = (Vec::new(), all);
     let of_all = match all {
         1 => "the only row".to_owned(),
         all => format!("all {all} rows"),
     };
     if let Some(safe) = safe {
-        fewest = count(readers, Since::time(safe)).await?;
+        fewest = count(readers, BackfillStart::time(safe)).await?;
         let rows = quantity(fewest, "row");
         // Only its time then tells a row from those that `init` left out.
         let is_by_time = |it: &Reader| it.table().time(&it.order_by().name).is_ok();
@@ -251,7 +253,7 @@ async fn question(
     choices.insert(usize::from(fewest < all), ("--all".to_owned(), of_all));
     match time {
         Some(time) if has_times && Some(time) != safe => {
-            let rows = quantity(count(readers, Since::time(time)).await?, "row");
+            let rows = quantity(count(readers, BackfillStart::time(time)).await?, "row");
             choices.push((
                 format!("--since {time}"),
                 format!("{rows} (enough if no row's time is earlier than its insert)"),
@@ -295,8 +297,8 @@ pub(super) fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop>
 }
 
 /// For messages.
-pub(super) fn since(horizon: Option<&Horizon>, requests: &[Request]) -> String {
-    let named = |since: &Since| match (since.time, since.transaction) {
+pub(super) fn since(horizon: Option<&Horizon>, requests: &[BackfillRequest]) -> String {
+    let named = |since: &BackfillStart| match (since.time, since.transaction) {
         (None, None) => "from its first row".to_owned(),
         (Some(time), None) => format!("since {}", in_utc(time)),
         (Some(time), Some(_)) => {

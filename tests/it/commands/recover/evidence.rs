@@ -97,7 +97,7 @@ fn a_row_that_the_slot_lacks_is_published_although_its_transaction_is_open_durin
     open.run(&format!("BEGIN; {}", scene.rows("a", 1, 0)));
     alter("ADD");
     let mut recover = walpost.spawn(&["recover"]);
-    let waits = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'SELECT array(SELECT xid%'";
+    let waits = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'SELECT xid, pid FROM%'";
     until("it waits", 60, || scene.sql.column(waits).pop());
     open.run("COMMIT");
     recover.expect_end(0, &["at most 1 row"], 60);

@@ -9,7 +9,7 @@ use crate::core::{
         offsets::{ENTRY_BYTES, FirstOffset, MAX_ENTRY_BYTES},
     },
     record::mapper::Record,
-    sink::{LaneId, kafka::Settled},
+    sink::{LaneId, kafka::DeliveryReport},
 };
 
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl TransactionContents {
         });
     }
 
-    pub fn acknowledge(&mut self, lane: LaneId, settled: &Settled) {
+    pub fn acknowledge(&mut self, lane: LaneId, settled: &DeliveryReport) {
         self.acknowledged.push(settled.seq);
         let first = self.partitions.get_mut(&(lane, settled.partition));
         let first = first.expect("a record goes to the partition that it names");

@@ -1,0 +1,54 @@
+-- Locks the first open dead letters of each key. One that another session has locked comes without its columns.
+-- $1 slot; for each key: $2 topic, $3 key, $4 how many to lock; $5 the only table that counts or NULL, $6 tables that do not count,
+-- $7 ids that are in flight, $8 how far to count
+SELECT k.number, o.total, o.id, l.*
+FROM unnest($2, $3, $4) WITH ORDINALITY k (topic, key, max_rows, number)
+  CROSS JOIN LATERAL (
+    SELECT id, pg_catalog.count(*) OVER () AS total
+    FROM (
+      SELECT id, life, position_lsn, position_ordinal FROM walpost.dead_letter d
+      -- The index has the key's hash, because a key may be longer than an index entry.
+      WHERE slot = $1 AND pg_catalog.sha256(d.key) = pg_catalog.sha256(k.key) AND d.key = k.key AND d.topic = k.topic
+        AND ($5 IS NULL OR outbox = $5) AND outbox <> ALL ($6)
+        AND status IN ('pending', 'replaying', 'held', 'dead') /* open */ AND position_lsn IS NOT NULL AND id <> ALL ($7)
+      ORDER BY life, position_lsn, position_ordinal LIMIT $8) counted
+    ORDER BY life, position_lsn, position_ordinal LIMIT k.max_rows
+  ) o
+  LEFT JOIN LATERAL (
+    SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed,
+      -- shared: size
+      (coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)
+        + coalesce(pg_catalog.length(headers::text), 0) + coalesce(pg_catalog.length(raw::text), 0))::bigint
+      -- end
+      AS bytes,
+      -- shared: awaited
+      -- The id of an earlier open dead letter that d must not pass, although a change of the mapping has given them different keys.
+      -- They had the same key, and one of them could not be mapped again, so its right key may be that of the other.
+      coalesce(
+        CASE WHEN d.former_key IS NOT NULL THEN (
+          SELECT e.id FROM walpost.dead_letter e
+          WHERE e.slot = d.slot AND e.mapped_by IS NULL AND e.status IN ('pending', 'replaying', 'held', 'dead') /* open */
+            AND pg_catalog.sha256(coalesce(e.former_key, e.key)) = pg_catalog.sha256(coalesce(d.former_key, d.key))
+            AND coalesce(e.former_topic, e.topic) = coalesce(d.former_topic, d.topic)
+            AND (e.life, e.position_lsn, e.position_ordinal) < (d.life, d.position_lsn, d.position_ordinal)
+          ORDER BY e.life, e.position_lsn, e.position_ordinal LIMIT 1) END,
+        CASE WHEN d.mapped_by IS NULL THEN (
+          SELECT e.id FROM walpost.dead_letter e
+          WHERE e.slot = d.slot AND e.former_key IS NOT NULL AND e.status IN ('pending', 'replaying', 'held', 'dead') /* open */
+            AND pg_catalog.sha256(e.former_key) = pg_catalog.sha256(coalesce(d.former_key, d.key))
+            AND e.former_topic = coalesce(d.former_topic, d.topic)
+            AND (e.life, e.position_lsn, e.position_ordinal) < (d.life, d.position_lsn, d.position_ordinal)
+          ORDER BY e.life, e.position_lsn, e.position_ordinal LIMIT 1) END)
+      -- end
+      IS NOT NULL OR
+      -- shared: awaits resend
+      -- Dead letter d gives way to its resend. Once that has failed, only a held one goes on waiting: nobody has asked for it.
+      EXISTS (
+        SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id OFFSET 0) r
+        WHERE d.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > d.id AND r.slot = d.slot AND r.outbox IN (d.outbox, '')
+          AND (r.status = 'pending' OR r.status = 'replaying' OR r.status = 'held' OR r.status = 'dead' AND d.status = 'held'))
+      -- end
+      AS waits
+    FROM walpost.dead_letter d WHERE d.id = o.id
+    FOR UPDATE SKIP LOCKED
+  ) l ON true

@@ -1,0 +1,31 @@
+-- Replays a consumer's dead letters. Those whose status forbids it are passed over, but the function has the last word.
+-- $1 ids, in their order; $2 how far the selection reaches: failed, open or named
+SELECT wanted.id,
+  -- PostgreSQL calls a volatile function of the select list after the sort.
+  CASE WHEN status IN ('pending', 'dead') /* allows Replay */ AND NOT ($2 = 'failed' AND
+      -- shared: needs decision
+      coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+      -- end
+    )
+    -- Accepting a version a second time is no error.
+    OR $2 <> 'failed' AND status = 'replaying' AND error_code IN ('version_gap', 'version_late')
+    OR $2 = 'named' AND status = 'ignored' /* allows Reopen */
+  THEN walpost.consumer_replay(l.id) END AS new_status,
+  pg_catalog.clock_timestamp() AS done_at,
+  CASE WHEN $2 = 'failed' AND status IN ('pending', 'dead') /* allows Replay */ AND
+    -- shared: needs decision
+    coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+    -- end
+  THEN error_code END AS needs_code,
+  -- shared: never failed
+  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
+  -- end
+  AS has_never_failed,
+  -- shared: state
+  CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
+    'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS state
+  -- end
+FROM pg_catalog.set_config('walpost.replay_reach', $2, true),
+  pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
+  LEFT JOIN walpost.consumer_dead_letter l ON l.id = wanted.id
+ORDER BY wanted.place

@@ -1,0 +1,19 @@
+-- Replays a publisher's dead letters. Those whose status forbids it are passed over, but the function has the last word.
+-- $1 ids, in their order; $2 is not used
+SELECT wanted.id,
+  -- PostgreSQL calls a volatile function of the select list after the sort.
+  CASE WHEN status IN ('pending', 'dead') /* allows Replay */
+  THEN walpost.replay(l.id) END AS new_status,
+  pg_catalog.clock_timestamp() AS done_at,
+  NULL::text AS needs_code,
+  -- shared: never failed
+  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
+  -- end
+  AS has_never_failed,
+  -- shared: state
+  CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
+    'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS state
+  -- end
+FROM pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
+  LEFT JOIN walpost.dead_letter l ON l.id = wanted.id
+ORDER BY wanted.place

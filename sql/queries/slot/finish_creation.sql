@@ -1,0 +1,31 @@
+-- Records a slot as ready, with its server, its start and its publication. A slot that was made by hand has no row yet.
+-- reads_again: the tables whose backfill is repeated once the stream has passed it
+WITH timeline AS (
+  INSERT INTO walpost.timeline (slot, timeline) VALUES (:'slot', :'timeline')
+  ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline
+), backfill AS (
+  -- A backfill must see the rows of all transactions that committed before the slot's start, so it waits for those open now.
+  UPDATE walpost.backfill SET open_below = pg_catalog.pg_current_xact_id(), reads_again = outbox = ANY (:'reads_again'::text[])
+  WHERE slot = :'slot' AND read_to IS NULL
+)
+INSERT INTO walpost.slot (
+  slot, state, group_name, system_identifier, database, database_oid, plugin,
+  consistent_point, reserved_lsn, publication, outboxes, life, epoch)
+VALUES (
+  :'slot', 'ready', :'group', :'system_identifier', :'database',
+  (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()), 'pgoutput',
+  :'start', :'start', :'fingerprint', :'outboxes',
+  -- shared: first generation and epoch
+  -- Dead letters outlive their slot's row, and come before all that a new slot brings. That includes those of other slots, which
+  -- an operator may hand over.
+  (SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter),
+  -- The clock is above the epochs of an earlier row of this name, whose publisher may still run.
+  (extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint
+  -- end
+)
+ON CONFLICT (slot) DO UPDATE SET
+  state = 'ready', system_identifier = excluded.system_identifier, database = excluded.database,
+  database_oid = excluded.database_oid, plugin = excluded.plugin,
+  consistent_point = excluded.consistent_point, reserved_lsn = excluded.reserved_lsn,
+  publication = excluded.publication, outboxes = excluded.outboxes,
+  confirmed_lsn = NULL, committed_at = NULL, published_before = NULL, repeats_to = NULL, holder = NULL, updated_at = pg_catalog.now()

@@ -1,0 +1,29 @@
+-- Begins the next epoch, and returns it. Nothing beyond the slot's position is reserved yet: the stream may have to wait for another
+-- reader, and what that one confirms must show.
+-- sequence: the unlogged sequence for the settled position, if one can be used
+
+-- This lock waits for the transactions in which the predecessor has proved its epoch.
+SELECT FROM walpost.slot WHERE slot = :'slot' FOR UPDATE;
+
+WITH server (timeline) AS (
+  SELECT
+    -- shared: timeline
+    greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
+    -- end
+), recorded AS (
+  INSERT INTO walpost.timeline AS t (slot, timeline)
+  SELECT slot, server.timeline FROM walpost.slot, server WHERE slot = :'slot' AND epoch = :'epoch'
+  ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline WHERE t.timeline <> excluded.timeline
+)
+UPDATE walpost.slot SET
+  epoch = epoch + 1, updated_at = pg_catalog.now(), holder = pg_catalog.current_setting('application_name'),
+  outboxes = :'outboxes', takes_messages = :'takes_messages', reserved_lsn = :'start',
+  -- The rows after the start come again. Should the slot be lost meanwhile, recovery begins there.
+  confirmed_lsn = CASE WHEN confirmed_lsn > :'start' THEN :'start' ELSE confirmed_lsn END,
+  noted_in = coalesce(:'sequence', noted_in),
+  noted_timeline = CASE WHEN :'sequence'::text IS NULL THEN noted_timeline ELSE (SELECT timeline FROM server) END,
+  noted_epoch = CASE WHEN pg_catalog.setval(:'sequence'::pg_catalog.regclass, :'start_bytes'::bigint) IS NOT NULL THEN epoch + 1 END,
+  once_epochs = CASE WHEN :'is_exactly_once'::boolean THEN coalesce(once_epochs, 0) + 1 ELSE once_epochs END,
+  last_once_epoch = CASE WHEN :'is_exactly_once'::boolean THEN epoch + 1 ELSE last_once_epoch END
+WHERE slot = :'slot' AND epoch = :'epoch'
+RETURNING epoch

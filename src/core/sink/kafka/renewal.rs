@@ -1,0 +1,242 @@
+//! Ends producers and orders the next ones: after a failure, for smaller batches, or for a
+//! [`pool`] of another size. A producer's settings are fixed, so each such change needs a new one.
+//!
+//! # Invariant
+//!
+//! At most one main producer exists. The next one is ordered only after the last one has reported
+//! every record, and the sink accepts no record in between. All unacknowledged rows are then sent
+//! again in their order, so no record passes a failed one.
+
+use std::time::{Duration, Instant};
+
+use tracing::{debug, info};
+
+use super::{
+    ClientReport, ClusterView, Enqueue, KafkaCommand, KafkaSinkSettings, LOG_TARGET,
+    ProducerFailure, ProducerRole,
+    batch_size::BatchSize,
+    health::ClusterTrouble,
+    mode::DeliveryMode,
+    pool::{self, PoolSize},
+    topic::Topic,
+};
+use crate::core::sink::Report;
+
+/// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
+/// partition for `producer.id.expiration.ms`, by default a day.
+pub(super) const PRODUCER_REMEMBERED: Duration = Duration::from_secs(3600);
+
+pub(super) struct ProducerRenewal {
+    batch_size: BatchSize,
+    pool_size: PoolSize,
+    /// When the brokers were last assumed to have forgotten the main producer.
+    forgotten_at: Instant,
+    /// Failures of the main producer that the metrics have not counted yet.
+    restarts: u64,
+}
+
+impl ProducerRenewal {
+    pub fn new(now: Instant, settings: &KafkaSinkSettings) -> Self {
+        ProducerRenewal {
+            batch_size: BatchSize::new(settings.batch_size),
+            pool_size: PoolSize::new(now, settings.max_producers),
+            forgotten_at: now,
+            restarts: 0,
+        }
+    }
+
+    /// Returns the observer of refused batches, which decides on smaller ones.
+    pub fn batch_size(&mut self) -> &mut BatchSize {
+        &mut self.batch_size
+    }
+
+    /// Notes how long a record of a batch has waited for its acknowledgement.
+    #[inline]
+    pub fn on_delivered(&mut self, waited: Duration) {
+        self.pool_size.on_delivered(waited);
+    }
+
+    pub fn on_backlog(&mut self) {
+        self.pool_size.on_backlog();
+    }
+
+    pub fn take_restarts(&mut self) -> u64 {
+        std::mem::take(&mut self.restarts)
+    }
+
+    pub fn on_client_report<P: Enqueue>(
+        &self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        report: ClientReport,
+    ) {
+        let health = &mut cluster.health;
+        match report {
+            ClientReport::Error(ProducerRole::Main) => {
+                let Some(fatal) = cluster.producers.main().and_then(P::fatal) else {
+                    return;
+                };
+                let reason = fatal.reason;
+                if fatal.by_record {
+                    info!(target: LOG_TARGET, reason, "the producer failed; creating a new one");
+                } else {
+                    health.on_trouble(now, ClusterTrouble::ProducerEnded, &reason);
+                }
+                cluster.producers.abandon_main();
+            }
+            ClientReport::Error(ProducerRole::Probe) => {
+                if let Some(ProducerFailure { reason, .. }) = cluster.producers.probe().fatal() {
+                    debug!(target: LOG_TARGET, reason, "the probe producer failed");
+                    self.replace_probe(cluster);
+                }
+            }
+            ClientReport::Down(reason) => health.on_trouble(now, ClusterTrouble::Down, &reason),
+            ClientReport::Refused(reason) => {
+                health.on_trouble(now, ClusterTrouble::Refused, &reason)
+            }
+            ClientReport::Throttled { broker, pause } => health.on_throttled(now, &broker, pause),
+        }
+    }
+
+    /// Replaces both producers. A refused login alone replaces none: a new client would be refused
+    /// too, and one broker's refusal would disturb the records of the others.
+    pub fn on_new_credentials<P: Enqueue>(&self, cluster: &mut ClusterView<P>) {
+        info!(target: LOG_TARGET, "files named in the kafka settings have changed; creating new clients");
+        cluster.producers.abandon_main();
+        self.replace_probe(cluster);
+    }
+
+    /// Takes the main producer that was ordered. `rows` are open, and are now sent again.
+    pub fn install_main<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>, main: P, rows: usize) {
+        if cluster.health.trouble().is_none() && !cluster.producers.is_retiring() {
+            info!(target: LOG_TARGET, rows, "new producer; rows without an acknowledgement are sent again");
+        } else {
+            debug!(target: LOG_TARGET, rows, "new producer");
+        }
+        cluster.producers.install_main(main);
+        self.batch_size.on_new_producer();
+        cluster.topics.iter_mut().for_each(Topic::on_new_producer);
+    }
+
+    /// Ends the main producer if smaller batches are needed, and replaces those that have ended.
+    pub fn poll<P: Enqueue>(
+        &mut self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        mode: &mut DeliveryMode,
+        reports: &mut Vec<Report>,
+    ) {
+        if !mode.may_replace_producer() {
+            return;
+        }
+        if self.batch_size.has_many_oversized()
+            && cluster.producers.is_drained()
+            && self.halve_batches(&cluster.topics)
+        {
+            cluster.topics.iter_mut().for_each(Topic::forget_oversized);
+            reports.push(Report::ClearIsolation);
+        }
+        let is_ready = cluster.producers.main().is_some() && mode.takes_records();
+        if is_ready && self.batch_size.take_too_large() && self.halve_batches(&cluster.topics) {
+            cluster.producers.abandon_main();
+        }
+        if let Some(old) = cluster.producers.take_replaced_probe() {
+            cluster
+                .commands
+                .push(KafkaCommand::EndProducer(ProducerRole::Probe, old));
+        }
+        let Some(old) = cluster.producers.take_drained() else {
+            return;
+        };
+        let fatal = old.fatal();
+        let cause = mode.on_producer_ended(now, fatal.as_ref());
+        // A record's failure may have ended it before its own error was reported.
+        if let Some(ProducerFailure { reason, .. }) = fatal.filter(|fatal| !fatal.by_record) {
+            let reason = cause.unwrap_or(&reason);
+            cluster
+                .health
+                .on_trouble(now, ClusterTrouble::ProducerEnded, reason);
+        }
+        self.restarts += u64::from(!cluster.producers.is_retiring());
+        cluster
+            .commands
+            .push(KafkaCommand::EndProducer(ProducerRole::Main, old));
+        self.on_missing(cluster, mode, ProducerRole::Main, reports);
+    }
+
+    /// Orders a producer that has ended or could not be made. A transactional one is ordered later,
+    /// by [`DeliveryMode::poll`].
+    pub fn on_missing<P: Enqueue>(
+        &self,
+        cluster: &mut ClusterView<P>,
+        mode: &mut DeliveryMode,
+        role: ProducerRole,
+        reports: &mut Vec<Report>,
+    ) {
+        if role == ProducerRole::Probe || !mode.abort(reports) {
+            self.order(cluster, role);
+        }
+    }
+
+    pub fn order<P: Enqueue>(&self, cluster: &mut ClusterView<P>, role: ProducerRole) {
+        cluster.commands.push(KafkaCommand::MakeProducer {
+            source: role,
+            pool_size: match role {
+                ProducerRole::Main => self.pool_size.get(),
+                ProducerRole::Probe => 1,
+            },
+            after: cluster.random.up_to(cluster.producers.next_backoff()),
+            batch_size: self.batch_size.reduced(),
+        });
+    }
+
+    pub fn tick<P: Enqueue>(
+        &mut self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        mode: &DeliveryMode,
+    ) {
+        if now.saturating_duration_since(self.forgotten_at) >= PRODUCER_REMEMBERED {
+            self.forgotten_at = now;
+            cluster.topics.iter_mut().for_each(Topic::cool);
+            // The topic that refused larger batches may take them by now.
+            self.batch_size.reset();
+        }
+        if !mode.is_exactly_once() {
+            self.resize_pool(now, cluster);
+        } else if mode.is_overdue(now) {
+            cluster.producers.abandon_main();
+        }
+    }
+
+    /// Replaces the main producer by a pool of a better size. All topics wait for a replacement, so
+    /// none begins while a broker may not answer.
+    fn resize_pool<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
+        let topics = &cluster.topics;
+        let is_well = cluster.producers.main().is_some() && cluster.health.trouble().is_none();
+        let may_replace = || is_well && topics.iter().all(|topic| topic.stall(now).is_none());
+        let partitions = || pool::most_of_one_leader(topics.iter().flat_map(Topic::leaders));
+        if let Some(waited) = self.pool_size.adjust(now, partitions, may_replace) {
+            let producers = self.pool_size.get();
+            let change = if producers == 1 {
+                "the brokers are busy; returning to one producer"
+            } else {
+                "records wait for the brokers; dividing the partitions among several producers"
+            };
+            info!(target: LOG_TARGET, producers, mean_wait_ms = waited.as_millis(), "{change}");
+            cluster.producers.retire_main();
+        }
+    }
+
+    pub fn halve_batches(&mut self, topics: &[Topic]) -> bool {
+        let limits = topics.iter().map(|topic| topic.settings().limit());
+        let smallest = limits.filter_map(|limit| limit.bytes()).min();
+        self.batch_size.halve(smallest)
+    }
+
+    fn replace_probe<P: Enqueue>(&self, cluster: &mut ClusterView<P>) {
+        if cluster.producers.request_probe() {
+            self.order(cluster, ProducerRole::Probe);
+        }
+    }
+}

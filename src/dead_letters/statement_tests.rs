@@ -1,0 +1,107 @@
+//! Each statement in `sql/queries/` stands whole, so some repeat a rule. These tests keep the copies equal.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+use regex::Regex;
+
+use super::operator::NEEDS_DECISION;
+use crate::{
+    core::dead_letter::state::{Change, Status},
+    postgres::slot::timeline::TIMELINE,
+};
+
+fn statements(folder: &Path) -> Vec<(PathBuf, String)> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(statements(&path));
+        } else {
+            found.push((path.clone(), fs::read_to_string(path).unwrap()));
+        }
+    }
+    found
+}
+
+fn all() -> Vec<(PathBuf, String)> {
+    statements(&Path::new(env!("CARGO_MANIFEST_DIR")).join("sql/queries"))
+}
+
+fn statuses_of(marker: &str) -> Vec<Status> {
+    use Change::*;
+    let change = |name| {
+        let changes = [
+            Replay,
+            Reopen,
+            Ignore,
+            IgnoreStuck,
+            Due,
+            Release,
+            Resolve,
+            Fail,
+            Exhaust,
+            Return,
+            TopicOpens,
+            FailAgain,
+            HoldAgain,
+        ];
+        changes
+            .into_iter()
+            .find(|it| format!("{it:?}") == name)
+            .expect(marker)
+    };
+    let each = Status::ALL.into_iter();
+    match marker.split_once(' ') {
+        Some(("allows", name)) => change(name).sources().collect(),
+        Some(("after", name)) => vec![change(name).target()],
+        None if marker == "open" => each.filter(|it| it.is_open()).collect(),
+        None if marker == "closed" => each.filter(|it| !it.is_open()).collect(),
+        _ => panic!("unknown marker {marker}"),
+    }
+}
+
+#[test]
+fn marked_statuses_are_those_of_the_state_machine() {
+    let marked = Regex::new(r"((?:'\w+'(?:, )?)+)\)? /\* ([\w ]+) \*/").unwrap();
+    let mut count = 0;
+    for (path, text) in all() {
+        let markers = Vec::from_iter(marked.captures_iter(&text));
+        assert_eq!(markers.len(), text.matches("/* ").count(), "{path:?}");
+        for found in markers {
+            let written = BTreeSet::from_iter(found[1].split(", ").map(|it| it.trim_matches('\'')));
+            let right = BTreeSet::from_iter(statuses_of(&found[2]).into_iter().map(Status::name));
+            assert_eq!(written, right, "{path:?}: {}", &found[0]);
+            count += 1;
+        }
+    }
+    assert!(count > 0);
+}
+
+#[test]
+fn shared_blocks_are_the_same_everywhere() {
+    let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
+    let mut first = BTreeMap::from([
+        ("timeline".to_owned(), words(TIMELINE)),
+        ("needs decision".to_owned(), words(NEEDS_DECISION)),
+    ]);
+    for (path, text) in all() {
+        let mut open: Vec<(&str, String)> = Vec::new();
+        for line in text.lines().map(str::trim) {
+            if let Some(name) = line.strip_prefix("-- shared: ") {
+                open.push((name, String::new()));
+            } else if line == "-- end" {
+                let (name, block) = open.pop().expect("a block");
+                let expected = first.entry(name.into()).or_insert_with(|| words(&block));
+                assert_eq!(&words(&block), expected, "{path:?}: {name}");
+            } else {
+                open.iter_mut()
+                    .for_each(|(_, block)| *block += &format!(" {line}"));
+            }
+        }
+        assert!(open.is_empty(), "{path:?}: a block has no end");
+    }
+}
