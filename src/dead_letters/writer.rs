@@ -181,7 +181,7 @@ struct WriterTask {
     /// The database may have no character for what dead letters say.
     ascii: bool,
     closed: ClosedCounts,
-    /// The progress of [`Request::Load`].
+    /// The progress of [`StoreRequest::Load`].
     loading: Option<(Remapping, DeadLetterLoader)>,
     /// Those of the last load.
     relations: Relations,

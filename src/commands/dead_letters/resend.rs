@@ -7,7 +7,9 @@ use crate::{
     base::error::Exit,
     cli::dead_letters::Resend,
     config::Config,
-    dead_letters::operator::{ActionOutcome, Verb, act, in_event_order, one, resend_from_table},
+    dead_letters::operator::{
+        ActionOutcome, Verb, act_together, in_event_order, one, resend_from_table,
+    },
     tools::audit::resend_refusal,
 };
 
@@ -91,25 +93,17 @@ async fn request(
     if from_table {
         resend_from_table(client).await?;
     }
+    let verbs = events.iter().map(|event| Verb::Resend {
+        event_id: &event.id,
+        outbox: &event.outbox,
+    });
+    let outcomes = act_together(client, &operator.book, verbs).await?;
     let mut created = Vec::new();
-    client.batch_execute("BEGIN; SAVEPOINT event").await?;
-    for event in events {
-        let verb = Verb::Resend {
-            event_id: &event.id,
-            outbox: &event.outbox,
-        };
-        let next = match act(client, &operator.book, verb).await? {
-            ActionOutcome::Done { id, .. } => {
-                created.push(id);
-                "RELEASE event; SAVEPOINT event"
-            }
-            ActionOutcome::Refused(refusal) => {
-                report.refused(event.letter, refusal.text);
-                "ROLLBACK TO event"
-            }
-        };
-        client.batch_execute(next).await?;
+    for (event, outcome) in events.iter().zip(outcomes) {
+        match outcome {
+            ActionOutcome::Done { id, .. } => created.push(id),
+            ActionOutcome::Refused(refusal) => report.refused(event.letter, refusal.text),
+        }
     }
-    client.batch_execute("COMMIT").await?;
     Ok(created)
 }

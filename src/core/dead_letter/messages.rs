@@ -1,5 +1,8 @@
 //! The messages between [`DeadLetters`](super::DeadLetters) and the task that runs SQL on
-//! `walpost.dead_letter`. All of them are plain data.
+//! `walpost.dead_letter`. They do no I/O.
+//!
+//! Invariants of that task: it runs one request at a time, applies writes in their order, and refuses
+//! the requests of a publisher whose epoch is over.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -364,7 +367,7 @@ pub struct Taken {
     pub left: usize,
     /// The first open letter, where it waits itself.
     pub waits_for: Option<LogPosition>,
-    /// The first open letter, where it is not before [`Take::below`].
+    /// The first open letter, where it is not before [`KeyTake::below`].
     pub not_yet: Option<LogPosition>,
 }
 

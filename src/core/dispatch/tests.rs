@@ -740,12 +740,15 @@ fn rows_that_cannot_be_mapped_stop_at_the_guard() {
         let tuple = tuple_with_headers("t0", Some(&format!("k{number}")), "0", Some("[1]"));
         run.open_tuple(number as u64, tuple);
     });
-    the_guard_stops_it("not a valid topic name", |run, number| {
-        run.open_tuple(
-            number as u64,
-            tuple(&format!("no topic/{number}"), KEYS[0], "0"),
-        );
-    });
+    the_guard_stops_it(
+        "the topic name built from this row is invalid",
+        |run, number| {
+            run.open_tuple(
+                number as u64,
+                tuple(&format!("no topic/{number}"), KEYS[0], "0"),
+            );
+        },
+    );
 }
 
 #[test]

@@ -189,7 +189,10 @@ pub fn trace_id(headers: &Headers) -> Option<&str> {
 
 struct Entries<'h, F>(&'h mut Headers, F);
 
-impl<F: Fn(&[u8]) -> bool> Entries<'_, F> {
+impl<F> Entries<'_, F>
+where
+    F: Fn(&[u8]) -> bool,
+{
     /// Adds the header whose name was appended last. Returns 1 if it is dropped instead.
     fn add<E: Error>(&mut self, name: Range<usize>, value: &RawValue) -> Result<u64, E> {
         if (self.1)(&self.0.text[name.clone()]) {

@@ -17,7 +17,7 @@ pub enum Verb<'a> {
     /// Publish this event once more; makes a dead letter of its own.
     Resend {
         event_id: &'a str,
-        /// The table that it is of, as dead letters name it; empty: only one has it.
+        /// The event's outbox table, with its schema. It may be empty if only one table has that event id.
         outbox: &'a str,
     },
 }
@@ -52,7 +52,7 @@ pub struct CurrentStatus {
 }
 
 impl CurrentStatus {
-    /// Returns the message of `walpost.refuse`, for a dead letter whose function was not called.
+    /// Words a refusal as SQL function `walpost.refuse` does, for a batch that has skipped this dead letter.
     pub(super) fn refuse(&self, verb: &str) -> String {
         let CurrentStatus { id, status, .. } = self;
         let mut text = format!("dead letter {id} cannot be {verb}: it is {status}");
@@ -83,27 +83,27 @@ impl TryFrom<Error> for Refusal {
 /// Calls the verb's function.
 pub async fn act(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     verb: Verb<'_>,
 ) -> Result<ActionOutcome, Error> {
     let done = match verb {
         Verb::Replay(id) => {
-            let text = match book {
+            let text = match owner {
                 DeadLetterOwner::Slot(_) => "SELECT walpost.replay($1) AS status",
                 DeadLetterOwner::Consumer(_) => "SELECT walpost.consumer_replay($1) AS status",
             };
             call(client, text, &[(&id, Type::INT8)]).await
         }
         Verb::Ignore(id, reason) => {
-            let text = match book {
+            let text = match owner {
                 DeadLetterOwner::Slot(_) => "SELECT walpost.ignore($1, $2) AS status",
                 DeadLetterOwner::Consumer(_) => "SELECT walpost.consumer_ignore($1, $2) AS status",
             };
             call(client, text, &[(&id, Type::INT8), (&reason, Type::TEXT)]).await
         }
         Verb::Resend { event_id, outbox } => {
-            let of = "SELECT pg_catalog.set_config('walpost.outbox', $1, false)";
-            client.query_typed(of, &[(&outbox, Type::TEXT)]).await?;
+            let text = "SELECT pg_catalog.set_config('walpost.outbox', $1, false)";
+            client.query_typed(text, &[(&outbox, Type::TEXT)]).await?;
             let values: Values = &[(&event_id, Type::TEXT)];
             call(client, "SELECT walpost.resend($1) AS status", values).await
         }
@@ -118,6 +118,27 @@ pub async fn act(
         }
         (Err(error), _) => Refusal::try_from(error).map(ActionOutcome::Refused),
     }
+}
+
+/// Acts in one transaction, and returns the outcome of each verb. A refusal undoes no other action.
+pub async fn act_together(
+    client: &Client,
+    owner: &DeadLetterOwner,
+    verbs: impl Iterator<Item = Verb<'_>>,
+) -> Result<Vec<ActionOutcome>, Error> {
+    let mut outcomes = Vec::new();
+    client.batch_execute("BEGIN; SAVEPOINT action").await?;
+    for verb in verbs {
+        let outcome = act(client, owner, verb).await?;
+        let next = match outcome {
+            ActionOutcome::Done { .. } => "RELEASE action; SAVEPOINT action",
+            ActionOutcome::Refused(_) => "ROLLBACK TO action",
+        };
+        client.batch_execute(next).await?;
+        outcomes.push(outcome);
+    }
+    client.batch_execute("COMMIT").await?;
+    Ok(outcomes)
 }
 
 /// Makes this session's resends publish the rows in the outbox tables, and no stored copy.
@@ -137,12 +158,12 @@ pub struct Actor {
 /// After an error the connection may be within that transaction, and must be closed.
 pub async fn act_for(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     verb: Verb<'_>,
     actor: &Actor,
 ) -> Result<ActionOutcome, Error> {
     let signature = begin_for(client, Some(actor)).await?;
-    let outcome = act(client, book, verb).await?;
+    let outcome = act(client, owner, verb).await?;
     end_for(
         client,
         signature,
@@ -204,7 +225,7 @@ async fn call(client: &Client, text: &str, values: Values<'_>) -> Result<String,
         .try_get("status")
 }
 
-/// Returns the id of an event's last resend.
+/// Returns the id of an event's last resend. A resend is stored as a dead letter of class `resend`.
 async fn resent(client: &Client, event_id: &str) -> Result<i64, Error> {
     let text = "SELECT coalesce(pg_catalog.max(id), 0) AS id FROM walpost.dead_letter WHERE event_id = $1 AND error_class = 'resend'";
     let rows = client.query_typed(text, &[(&event_id, Type::TEXT)]).await?;

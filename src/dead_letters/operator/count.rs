@@ -1,5 +1,5 @@
-//! Counts dead letters and measures their tables, for `status`, `check` and the repairs. It only reads.
-//! Most of these commands also work for a role that may not read dead letters, so that is no error here.
+//! Counts dead letters and measures their tables, for `status`, `check`, `init` and `recover`. It only reads.
+//! Those commands also work for a role that may not read dead letters, so the counts that they need are then absent.
 
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 

@@ -157,10 +157,10 @@ pub struct AuditedAction {
 /// Returns all that was done to this dead letter, in order.
 pub async fn deeds(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     id: i64,
 ) -> Result<Vec<AuditedAction>, Error> {
-    let values: Values = &[(&id, Type::INT8), (&book.consumer(), Type::TEXT)];
+    let values: Values = &[(&id, Type::INT8), (&owner.consumer(), Type::TEXT)];
     let rows = client
         .query_typed(sql_file!("dead_letters/operator/history"), values)
         .await?;

@@ -32,10 +32,10 @@ pub struct DeadLetterOutcome {
 /// Returns those of the dead letters that are no longer being sent.
 pub async fn fared(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<Vec<DeadLetterOutcome>, Error> {
-    let text = book.adapt(sql_file!("dead_letters/operator/replay_results"));
+    let text = owner.adapt(sql_file!("dead_letters/operator/replay_results"));
     let rows = client
         .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
         .await?;
@@ -66,14 +66,14 @@ pub struct Resend {
 /// Returns the resends in which one of these dead letters is the request or the original.
 pub async fn resends(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<Vec<Resend>, Error> {
-    if book.consumer().is_some() {
+    if owner.consumer().is_some() {
         return Ok(Vec::new());
     }
     let text = sql_file!("dead_letters/operator/resends");
-    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let values: Values = &[(&owner.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
     let mut resends = Vec::new();
     for row in client.query_typed(text, values).await? {
         resends.push(Resend {
@@ -98,23 +98,23 @@ pub async fn in_event_order(client: &Client, ids: &[i64]) -> Result<Vec<i64>, Er
 /// Counts the events that wait behind each of these dead letters.
 pub async fn held_behind(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, i64>, Error> {
-    let text = book.adapt(sql_file!("dead_letters/operator/count_held_behind"));
-    let values: Values = &[(&book.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
+    let text = owner.adapt(sql_file!("dead_letters/operator/count_held_behind"));
+    let values: Values = &[(&owner.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
     let rows = client.query_typed(&text, values).await?;
     let count = |row: &tokio_postgres::Row| Ok((row.try_get("id")?, row.try_get("count")?));
     rows.iter().map(count).collect()
 }
 
 /// Returns whether a publisher has the slot, or a process runs the consumer.
-pub async fn is_read(client: &Client, book: &DeadLetterOwner) -> Result<bool, Error> {
-    let text = match book {
+pub async fn is_read(client: &Client, owner: &DeadLetterOwner) -> Result<bool, Error> {
+    let text = match owner {
         DeadLetterOwner::Slot(_) => sql_file!("dead_letters/operator/has_publisher"),
         DeadLetterOwner::Consumer(_) => sql_file!("dead_letters/operator/has_consumer_process"),
     };
-    let values = [(&book.name() as _, Type::TEXT)];
+    let values = [(&owner.name() as _, Type::TEXT)];
     let rows = client.query_typed(text, &values).await?;
     Ok(!rows.is_empty())
 }

@@ -33,12 +33,12 @@ pub struct Summary {
 /// Returns the summaries of these dead letters, by id.
 pub async fn summaries(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, Summary>, Error> {
-    let text = book.adapt(sql_file!("dead_letters/operator/summaries"));
+    let text = owner.adapt(sql_file!("dead_letters/operator/summaries"));
     let values: Values = &[
-        (&book.name(), Type::TEXT),
+        (&owner.name(), Type::TEXT),
         (&ids, Type::INT8_ARRAY),
         (&KEY_BYTES, Type::INT4),
         (&HEADER_BYTES, Type::INT4),
@@ -84,20 +84,20 @@ pub struct AuditEntry {
     pub detail: Option<Value>,
 }
 
-/// Returns the newest entries of this book, or of one of its dead letters. The table names no slot,
+/// Returns the newest entries of this owner, or of one of its dead letters. The table names no slot,
 /// so a slot also gets the entries of others that have no dead letter.
 pub async fn audit_log(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     letter: Option<i64>,
     limit: i64,
 ) -> Result<Vec<AuditEntry>, Error> {
-    let text = match book {
+    let text = match owner {
         DeadLetterOwner::Slot(_) => sql_file!("dead_letters/operator/audit_log_of_slot"),
         DeadLetterOwner::Consumer(_) => sql_file!("dead_letters/operator/audit_log_of_consumer"),
     };
     let values: Values = &[
-        (&book.name(), Type::TEXT),
+        (&owner.name(), Type::TEXT),
         (&letter, Type::INT8),
         (&limit, Type::INT8),
     ];

@@ -3,8 +3,8 @@
 //!
 //! # Invariant
 //!
-//! Each step handles a bounded page, so no number of dead letters delays the writes that let the slot
-//! advance. Only counting closed ones grows with the table, and it is done the less often the longer it takes.
+//! Each change handles a bounded page, so that many dead letters do not delay the writes that let the
+//! slot advance. Counts grow with the table. That of closed ones is made the less often the longer it takes.
 
 use std::time::{Duration, Instant};
 

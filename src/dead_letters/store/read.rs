@@ -1,7 +1,7 @@
 //! Reads dead letters with their content, and turns each into what the publisher sends: the stored
 //! record, or the stored row from which a record is made again.
 //!
-//! Content that cannot be used is no error of the request. It gives a [`Body::Broken`], so that this
+//! Content that cannot be used is no error of the request. It gives a [`DeadLetterBody::Broken`], so that this
 //! dead letter fails with the reason, and the others go on.
 
 use std::collections::HashMap;

@@ -86,7 +86,7 @@ async fn lock_open(
             open.first.push(Candidate {
                 id: row.try_get("id")?,
                 place,
-                // It waits for its resend, or for an operator as the one before it does.
+                // One that waits for its resend, or behind a failed resend, must not be sent, just like a dead one.
                 status: if row.try_get("waits")? {
                     Status::Dead
                 } else {
@@ -98,6 +98,7 @@ async fn lock_open(
         }
     }
     for (open, key) in open.iter_mut().zip(&take.keys) {
+        // The statement skips locked rows. Taking the others would leave a gap in the key's order.
         if open.first.len() < open.count.min(key.max_rows) {
             open.first.clear();
         }

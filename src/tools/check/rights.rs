@@ -147,7 +147,7 @@ mod tests {
     ) -> Vec<(String, String)> {
         let server_settings = json!({
             "wal_level": "logical", "max_replication_slots": 10, "slots": 0, "wal_sender_timeout": 60000,
-            "denied": [], "keyless": [], "public_messages": [], "updated": [], "moving": [],
+            "denied": [], "keyless": [], "public_messages": [], "changes": [], "moving": [],
             "creates": creates, "schema": schema, "owners": owners
         });
         let server_settings = serde_json::from_value(server_settings).unwrap();

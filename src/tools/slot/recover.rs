@@ -235,7 +235,7 @@ impl<'a> Recovery<'a, '_> {
     }
 
     /// Plans, and then waits until a plan that drops a sound slot can also create the new one.
-    async fn prepare(
+    async fn plan_and_wait(
         &self,
         readers: &[Reader],
         starts: Option<&Starts<'_>>,
@@ -355,7 +355,7 @@ impl<'a> Recovery<'a, '_> {
         // Before the slot is made: if this command fails after that, the next one finds nothing to recover.
         let before = self.deletions(&readers).await?;
         let plan = self
-            .prepare(&readers, Some(&starts), before.costs())
+            .plan_and_wait(&readers, Some(&starts), before.costs())
             .await?;
         let mut done = self.report(Outcome::Requested);
         done.since = mark.map(|mark| SinceHorizon {
@@ -432,7 +432,7 @@ impl<'a> Recovery<'a, '_> {
     /// Repairs the slot, and leaves the rows of the gap unpublished. It needs no right on the tables.
     async fn accept_gap(&self) -> anyhow::Result<Recovered<'a>> {
         let (setup, names) = (self.setup, self.setup.names());
-        let plan = self.prepare(&[], None, Vec::new()).await?;
+        let plan = self.plan_and_wait(&[], None, Vec::new()).await?;
         let mut done = self.report(Outcome::GapAccepted);
         done.consistent_point = setup.apply(self.facts, &plan, self.options.force).await?;
         done.gives_up = plan.costs;

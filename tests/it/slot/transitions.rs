@@ -14,6 +14,7 @@ const STATE: &str = "SELECT concat((SELECT json_agg(s) FROM walpost.slot s), (SE
 #[test]
 fn a_publishers_transition_changes_something_with_its_epoch_and_nothing_with_a_stale_one() {
     let scene = Scene::new();
+    scene.create_table("jsonb");
     scene.insert("a", 1);
     let init = scene.walpost().command(&["init", "--include-existing"]);
     init.expect(0, &[]);

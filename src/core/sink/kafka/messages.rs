@@ -15,16 +15,16 @@ use crate::core::sink::LaneId;
 pub enum KafkaEvent<P> {
     /// The delivery report of one record.
     Delivery(DeliveryReport),
-    /// The answer to [`Command::MakeProducer`].
+    /// The answer to [`KafkaCommand::MakeProducer`].
     Producer(ProducerRole, Box<anyhow::Result<P>>),
     Client(ClientReport),
     /// Files that the clients read have changed, so a new client may be able to log in.
     Credentials,
-    /// The answers to [`Command::AskTopics`]; `None` if no broker answered.
+    /// The answers to [`KafkaCommand::AskTopics`]; `None` if no broker answered.
     Topics(Vec<(LaneId, Option<TopicMetadata>)>),
-    /// The answer to [`Command::AskTopics`] without a topic: whether a broker responded.
+    /// The answer to [`KafkaCommand::AskTopics`] without a topic: whether a broker responded.
     Reached(bool),
-    /// The answers to [`Command::AskLimits`].
+    /// The answers to [`KafkaCommand::AskLimits`].
     Limits(Vec<(LaneId, TopicSettings)>),
     Transaction(Box<TransactionEvent<P>>),
 }

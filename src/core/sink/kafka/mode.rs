@@ -27,7 +27,7 @@ use crate::{
     fault,
 };
 
-/// Has transactions from the first [`News::Started`] on.
+/// Has transactions from the first [`TransactionEvent::Started`] on.
 #[derive(Default)]
 pub(super) struct DeliveryMode(Option<Box<Transactions>>);
 

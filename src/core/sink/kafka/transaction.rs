@@ -75,7 +75,7 @@ pub enum TransactionStep {
         receipt: Vec<u8>,
         offsets: Vec<FirstOffset>,
     },
-    /// Answer with [`News::Rested`] after this time.
+    /// Answer with [`TransactionEvent::Rested`] after this time.
     Rest(Duration),
 }
 
@@ -83,13 +83,13 @@ pub enum TransactionEvent<P> {
     /// A stream is about to begin with this producer, which has fenced all earlier ones and has this
     /// `transaction.timeout.ms`.
     Started(P, Chain, Duration),
-    /// [`Step::Commit`] is slow, and waits for this.
+    /// [`TransactionStep::Commit`] is slow, and waits for this.
     Delayed(String),
     Committed(CommitOutcome),
     Rested,
 }
 
-/// The result of [`Step::Commit`].
+/// The result of [`TransactionStep::Commit`].
 #[derive(Debug)]
 pub enum CommitOutcome {
     /// The commit has passed its check. The request to commit took this long.
@@ -123,7 +123,7 @@ pub struct Transactions {
     fences: FenceCounter,
     began: Instant,
     contents: TransactionContents,
-    /// [`Step::Begin`] is due.
+    /// [`TransactionStep::Begin`] is due.
     is_new: bool,
     has_suspect: bool,
     /// A suspect of the present producer was refused.

@@ -94,9 +94,11 @@ impl Cell {
     pub(super) fn release_held_key(&mut self) {
         if self.has(Condition::HeldKey) {
             self.limit_records("1000000");
+            // Unlike AND, CASE fixes the order: the replay runs although events are open.
             self.publish_until(
-                "(SELECT count(walpost.replay(id)) FROM (SELECT id FROM walpost.dead_letter WHERE status IN ('pending', 'dead') FOR UPDATE) failed) = 0
-                 AND NOT EXISTS (SELECT FROM walpost.open_event)",
+                "CASE WHEN (SELECT count(walpost.replay(id))
+                     FROM (SELECT id FROM walpost.dead_letter WHERE status IN ('pending', 'dead') FOR UPDATE) failed) = 0
+                 THEN NOT EXISTS (SELECT FROM walpost.open_event) END",
             );
         }
     }
