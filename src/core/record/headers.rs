@@ -152,6 +152,8 @@ impl Headers {
             let object = json.trim_ascii_start().first() == Some(&b'{');
             let text = if object {
                 format!("headers is not valid JSON at byte {}", error.column())
+            } else if json.trim_ascii() == b"[]" {
+                "headers is not a JSON object but an empty list: write NULL for none".to_owned()
             } else {
                 "headers is not a JSON object".to_owned()
             };

@@ -47,7 +47,7 @@ fn judge(spill: &SpillStatistics, slot: &str, findings: &mut Findings) {
         ByteSize(mean)
     );
     let batches = format!(
-        "commit such jobs in batches; `SELECT pg_stat_reset_replication_slot({})` then ends this warning",
+        "commit such jobs in batches; a superuser's `SELECT pg_stat_reset_replication_slot({})` then ends this warning",
         literal(slot)
     );
     // The server reports no single transaction's size, so there is room for those above the mean.
@@ -57,7 +57,8 @@ fn judge(spill: &SpillStatistics, slot: &str, findings: &mut Findings) {
         Fix::from(&format!("they would not fit in 2GB either, so {batches}"))
     } else {
         raise(spill, proposed).text(&format!(
-            ". The server then needs up to {} of memory during such a job, for each shard. Or {batches}",
+            ". That fits the average, and a larger job still spills. The server then needs up to {} of memory during such a job, \
+             for each shard. Or {batches}",
             ByteSize(proposed)
         ))
     };

@@ -243,6 +243,8 @@ fn evidence(role: Role, column: &Described, table: &Table) -> Evidence {
         Role::EventId if contents.has_repeats && !column.is_unique => Evidence::Against,
         Role::AggregateId if contents.is_blank => Evidence::Against,
         Role::AggregateId if contents.values == 1 => Evidence::Constant,
+        // A format does not change with each event.
+        Role::SchemaVersion if contents.values > 3 && !contents.has_repeats => Evidence::Against,
         Role::OccurredAt if contents.seconds_ahead > ahead => Evidence::Against,
         _ if is_unfilled => Evidence::Unfilled,
         Role::EventId | Role::AggregateId if contents.has_gaps => Evidence::Partial,

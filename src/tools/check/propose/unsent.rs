@@ -16,12 +16,20 @@ pub fn annotate(block: &str, mapping: &Mapping, outbox: &Outbox, table: &Table) 
         return block.to_owned();
     }
     // A line break would end the comment.
-    let list = |write: fn(&str) -> String| {
+    let list = |write: &dyn Fn(&str) -> String| {
         let items: Vec<_> = unsent.iter().map(|name| write(name)).collect();
         items.join(", ").replace(char::is_control, " ")
     };
-    let names = list(|name| name.escape_debug().to_string());
-    let headers = list(|name| format!("{{ column = {}, placement = \"header\" }}", text(name)));
+    let names = list(&|name| name.escape_debug().to_string());
+    let headers = list(&|name| {
+        let is_reserved = mapping.is_built_in(name.as_bytes());
+        let alias = is_reserved.then(|| format!(", as = {}", text(&format!("row_{name}"))));
+        format!(
+            "{{ column = {}, placement = \"header\"{} }}",
+            text(name),
+            alias.unwrap_or_default()
+        )
+    });
     let line = if mapping.additional.is_empty() && outbox.additional.is_empty() {
         format!("additional = [{headers}]")
     } else {

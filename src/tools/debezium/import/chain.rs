@@ -207,7 +207,8 @@ impl Record<'_> {
             let fix = match class {
                 "Filter" => "say the condition in SQL, with `where` of [[outbox]]",
                 "InsertHeader" => {
-                    "put the header, as today's records have it, into `constant_headers` of [[outbox]]"
+                    "put the header, as today's records have it, into `constant_headers` of [[outbox]]. A reserved or repeated \
+                     name must change, also for its consumers"
                 }
                 _ => {
                     "let the application write the row as consumers need it, or map its columns by hand: `walpost docs records`"

@@ -63,6 +63,12 @@ fn a_proposal_does_not_contradict_its_rows() {
             ["schema_version = \"version\"", "headers = false"],
         ),
         (
+            "counting_down",
+            "19 - i",
+            "NULL",
+            ["schema_version = false", "aggregate_version = false"],
+        ),
+        (
             "constant",
             "1",
             "NULL",
