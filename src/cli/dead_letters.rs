@@ -49,8 +49,8 @@ pub enum Verb {
     Ignore(Ignore),
     /// Publish events again, from their dead letter or from the outbox table
     ///
-    /// Each creates a new dead letter; to retry an open one, use `replay`. An event that is held or being
-    /// published is refused. A stored record is sent if there is one, and otherwise the row as it is now.
+    /// Each creates a new dead letter; to retry an open one, use `replay`. An event that is being published is
+    /// refused, and so is a held one unless the earlier dead letters of its key are given too. A stored record is sent if there is one, and otherwise the row as it is now.
     /// After you have corrected the row, add --from-table.
     ///
     /// Exits with 1 if an event was refused, was not found, or failed.

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, error::SqlState, types::Type};
 
-pub use act::{ActionOutcome, Actor, Refusal, Verb, act, act_for, act_together, resend_from_table};
+pub use act::{ActionOutcome, Actor, Refusal, Verb, act_for, act_together, resend_from_table};
 pub use batch::{Acted, BatchVerb, Batches};
 pub use book::DeadLetterOwner;
 pub use count::{

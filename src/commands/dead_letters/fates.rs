@@ -169,7 +169,7 @@ fn failure(book: &DeadLetterOwner, letter: &DeadLetterOutcome) -> String {
     if letter.is_resend {
         format!(
             "the event was not resent: {text}. The request is now dead letter {id}: after a repair run `{replay}`, or \
-             withdraw it with `{ignore} --reason mistake`. If you have corrected the row in its table, resend it with --from-table"
+             withdraw it with `{ignore} --reason mistake`. To send a corrected row, the outbox table must have it, and `resend` needs --from-table"
         )
     } else if letter.is_mismatch {
         format!(

@@ -348,7 +348,7 @@ mod tests {
         let large = line(&good, 90);
         assert_eq!(large["poison"]["code"], "MESSAGE_SIZE_TOO_LARGE");
         assert_eq!(large["value"], "a");
-        let bad = line(&row(None, Some("[]"), Some("x")), 1000);
+        let bad = line(&row(None, Some("[1]"), Some("x")), 1000);
         let expected = json!({"class": "event", "code": "headers_not_an_object", "text": "headers is not a JSON object"});
         assert_eq!(bad["poison"], expected);
         assert_eq!(

@@ -464,7 +464,7 @@ impl<'a, O: Observer> Audit<'a, O> {
         );
         let notes = [
             (self.without_id, "they have no event id".to_owned()),
-            (doubts.before_slot, "they are older than the slot; if they were never published, `walpost replay` publishes a range of rows, and `walpost dead-letters resend` one".into()),
+            (doubts.before_slot, "they are older than the slot; if they were never published, `walpost replay` publishes a range of rows, and `walpost dead-letters resend` one. They then arrive after the later events of their keys".into()),
             (doubts.unconfirmed, format!("the slot cannot tell whether they wait: {unproven}")),
             (doubts.in_doubt, format!("for each, {IN_DOUBT}")),
         ];

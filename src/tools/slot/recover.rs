@@ -234,7 +234,8 @@ impl<'a> Recovery<'a, '_> {
         .into())
     }
 
-    /// Plans, and then waits until a plan that drops a sound slot can also create the new one.
+    /// Plans. If the plan drops a sound slot or follows a choice of the operator, it then waits until the new slot can be created.
+    /// Otherwise a time-out would leave the slot dropped, or the choice in force for the next `recover`.
     async fn plan_and_wait(
         &self,
         readers: &[Reader],
@@ -244,7 +245,8 @@ impl<'a> Recovery<'a, '_> {
         let plan = self.plan(readers, starts, deleted.clone()).await?;
         let is_sound = self.gap.is_some_and(|gap| gap.valid_from.is_some());
         let is_applied = !self.options.dry_run && plan.admit(self.options.force).is_ok();
-        if !(is_sound && is_applied && plan.steps.contains(&Step::DropOld)) {
+        let is_choice = !matches!(self.options.rows, Rows::OfGap | Rows::All);
+        if !(is_applied && (is_sound || is_choice) && plan.steps.contains(&Step::CreateSlot)) {
             return Ok(plan);
         }
         let began = Instant::now();

@@ -272,7 +272,7 @@ fn init_behind_an_old_transaction_ends_in_time_names_it_and_leaves_no_slot_on_ev
     scene.drop_slot();
     old.run("BEGIN; SELECT pg_current_xact_id()");
     let mut recover = walpost.spawn(&["recover", "--accept-gap", "--json"]);
-    until("it waits", 60, || scene.slot());
+    recover.wait_says("waiting for older transactions", 60);
     scene.insert("a", 5);
     old.run("ROLLBACK");
     recover.expect_end(0, &["\"rows\":5|\"rows\":6|\"rows\":9"], 60);

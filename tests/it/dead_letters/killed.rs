@@ -12,12 +12,13 @@ use crate::harness::{
 
 /// Words of each statement that changes a letter.
 const PARK: &str = "INTO walpost.dead_letter AS d";
-const DUE: &str = "status = 'pending' AND next_retry_at <=";
-const TAKE: &str = "SET status = 'replaying', held_behind = NULL, acted_by";
-const RESOLVE: &str = "SET status = 'resolved'";
-const FAIL: &str = "SET status = $2, attempts = attempts";
+const DUE: &str = "/* after Due */";
+const TAKE: &str = "/* after Release */, held_behind = NULL";
+const RESOLVE: &str = "/* after Resolve */";
+const CLOSE: &str = "Closes the originals of resends";
+const FAIL: &str = "status = $2, attempts = attempts";
 const HOLDS: &str = "SET held_behind = $1";
-const RETURN: &str = "SET status = 'held', held_behind = (";
+const RETURN: &str = "/* after Return */";
 const RETIRE: &str = "DELETE FROM walpost.dead_letter";
 /// What follows the commit of a write.
 const WRITTEN: &str = "pg_current_wal_insert_lsn()::text";
@@ -57,7 +58,7 @@ const HANDED_OVER: &[At] = &[
     At::Event(Before),
     At::Event(After),
     At::Statement(RESOLVE, Before),
-    At::Statement(RESOLVE, After),
+    At::Statement(CLOSE, After),
     At::Statement(WRITTEN, Before),
 ];
 const FORGOTTEN: &[At] = &[At::Event(Before), At::Event(After)];

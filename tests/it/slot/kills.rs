@@ -16,20 +16,19 @@ const INIT: &[&str] = &[
     "CREATE PUBLICATION",
     "CREATE SCHEMA walpost",
     "SET confirmed_lsn = w.lsn",
-    "DELETE FROM walpost.mark WHERE xmin",
-    "SET turn = $2",
-    "INTO walpost.slot AS s (slot, state, life",
+    "SET turn = ",
+    "INTO walpost.slot AS s (slot, state, group_name, life",
     "INTO walpost.mark",
     "CREATE_REPLICATION_SLOT",
     SEQUENCE,
-    "INTO walpost.slot AS s (slot, state, system_identifier",
+    "slot, state, group_name, system_identifier",
     "SET init_options",
     "UPDATE walpost.covered SET above",
 ];
 
 /// The same for a publisher that publishes rows of the table first.
 const ROWS: &[&str] = &[
-    "SET life = greatest(life + 1",
+    "life = greatest(life + 1, (SELECT",
     "SET first = ",
     "COPY (SELECT",
     "SET reached = ",
@@ -43,14 +42,13 @@ const SEQUENCE: &str = "CREATE UNLOGGED SEQUENCE";
 
 const RECOVER: &[&str] = &[
     "SET confirmed_lsn = w.lsn",
-    "DELETE FROM walpost.mark WHERE xmin",
-    "SET turn = $2",
-    "INTO walpost.slot AS s (slot, state, life",
+    "SET turn = ",
+    "INTO walpost.slot AS s (slot, state, group_name, life",
     DROP,
     "INTO walpost.mark",
     "CREATE_REPLICATION_SLOT",
     SEQUENCE,
-    "INTO walpost.slot AS s (slot, state, system_identifier",
+    "slot, state, group_name, system_identifier",
 ];
 
 const UNINSTALL: &[&str] = &[
@@ -63,14 +61,15 @@ const UNINSTALL: &[&str] = &[
 const TAKE_OVER: &[&str] = &[
     "hashtext('walpost.slot')",
     "hashtext('walpost'), ",
-    "SET epoch = epoch + 1",
+    "epoch = epoch + 1, updated_at",
     "INTO walpost.mark",
     "START_REPLICATION",
 ];
 
 /// What a publisher writes all along: each of them is made up for by the next one.
 const NOTES: &[&str] = &[
-    "UPDATE walpost.slot SET updated_at",
+    "confirmed_lsn = coalesce(",
+    "holder = NULL",
     "INTO walpost.passed",
     "DELETE FROM walpost.idempotency_key",
 ];

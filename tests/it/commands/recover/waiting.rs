@@ -61,4 +61,17 @@ fn a_sound_slot_outlasts_a_recover_that_runs_out_of_time() {
     recover.expect_end(0, &[], 60);
     publish(&scene, &walpost);
     assert!(super::ids(&scene.records()).contains(&&*only[0]));
+
+    // A choice that ran out of time is not in force afterwards.
+    scene.drop_slot();
+    let gap = scene.insert("k", 1);
+    let job = self::job(&scene, "postgres");
+    for choice in [&["--accept-gap"][..], &["--since", "now"]] {
+        let failed = walpost.command(&[&["recover", "--timeout", "1s"], choice].concat());
+        failed.expect(6, &["Nothing was changed"]);
+    }
+    job.run("COMMIT");
+    walpost.command(&["recover"]).expect(0, &[]);
+    publish(&scene, &walpost);
+    assert!(super::ids(&scene.records()).contains(&&*gap[0]));
 }
