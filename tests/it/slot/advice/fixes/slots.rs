@@ -111,7 +111,8 @@ pub fn restored_beside_the_original(site: &mut Site) {
     }
     copy.command(&["uninstall", "--yes"])
         .expect(0, &["belongs to database original, and stays"]);
-    copy.command(&["status"]).expect(4, &["never initialised"]);
+    copy.command(&["status"])
+        .expect(4, &["belongs to database original", "initialised   no"]);
 }
 
 pub fn restored_from_a_dump(site: &mut Site) {
