@@ -220,6 +220,8 @@ fn a_table_swapped_for_one_that_counts_from_1() {
                 cell.as_owner("SELECT setval(pg_get_serial_sequence('outbox', 'seq'), last_value) FROM outbox_seq_seq");
             }
             cell.first_table = "old";
+            // `recover` can name a deleted row only if an older one is left.
+            cell.write_event("InGap", "a", cell::Source::Row);
         });
     });
 }
