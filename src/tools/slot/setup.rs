@@ -319,6 +319,15 @@ impl Setup {
                     let facts = self.finish_slot(facts).await?;
                     let (store, names) = (self.store(), &self.names);
                     let kept = match step {
+                        // A publisher that was still stopping has confirmed more. The next one would take that for another program's doing.
+                        Step::Keep(..) if facts.confirmed() > Some(*at) => {
+                            let command = &self.within.command;
+                            return Err(stop!(
+                                Exit::Slot,
+                                "slot {slot} has advanced meanwhile: run `{command}` again"
+                            )
+                            .into());
+                        }
                         Step::Keep(.., again) => {
                             store.keep_slot(&facts, names, *at, requests, again).await
                         }

@@ -121,6 +121,9 @@ impl Steps {
             Step::Keep(at, requests, again) => {
                 self.publication = self.planned;
                 self.check_publication(world)?;
+                if world.postgres.facts(clock).confirmed() > Some(*at) {
+                    return Err(stop!(Exit::Slot, "the slot has advanced meanwhile"));
+                }
                 self.mark_creating(world, Some(requests));
                 let gap = world.postgres.made(*at, self.publication, clock);
                 world.excuse_gap(gap);

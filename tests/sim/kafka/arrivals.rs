@@ -100,8 +100,10 @@ impl Kafka {
         // It was sent before its repeat could fail, and be ignored.
         self.requested_again.insert(sent.event);
         sent.term = self.term;
-        // Its key may have moved on since, and Kafka has no order between two partitions.
-        let has_moved = self.topics[self.events[sent.event].topic].has_moved_keys;
+        // Its repeat may have gone to the key's new partition, and Kafka has no order between two partitions.
+        let is_repeat = |it: &Arrival| it.event == sent.event && !it.is_late;
+        let has_moved = self.topics[self.events[sent.event].topic].has_moved_keys
+            && self.arrivals.iter().any(is_repeat);
         self.append(&sent, partition, !was_committed || has_moved);
         self.once.doubted.insert(sent.event);
     }
