@@ -271,7 +271,7 @@ fn rows_that_are_deleted_while_the_slot_is_made_are_told_as_lost_too() {
         let old = Sql::new(scene.server.superuser(&scene.tag));
         old.run("BEGIN; SELECT pg_current_xact_id()");
         let mut recover = walpost.spawn(&[command, &["--json"]].concat());
-        until("it waits", 60, || scene.slot());
+        recover.wait_says("waiting for older transactions", 60);
         scene.insert("a", 7);
         scene.sql.run("DELETE FROM public.outbox");
         old.run("ROLLBACK");
