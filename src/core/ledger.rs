@@ -192,6 +192,7 @@ impl Ledger {
     }
 
     /// Opens a row of any origin.
+    #[inline]
     pub fn open(
         &mut self,
         origin: Origin,

@@ -103,6 +103,7 @@ impl SlotProgress {
     }
 
     /// Notes that a check has succeeded which began after `boundary` was received.
+    #[inline]
     pub fn verify_to(&mut self, boundary: Option<Lsn>) {
         assert!(
             boundary <= self.boundary,
@@ -183,8 +184,7 @@ impl SlotProgress {
     /// Advances the confirmed LSN as far as the invariants allow, and returns it.
     #[inline]
     pub(super) fn confirm(&mut self, rows_settled: Option<Lsn>) -> Option<ConfirmedLsn> {
-        let settled = self.before_barriers(rows_settled);
-        let allowed = self.before_barriers(settled.min(self.verified));
+        let allowed = self.before_barriers(rows_settled.min(self.verified));
         // The reserve is no boundary, so the LSN cannot be lowered to it.
         if allowed > Some(self.reserved) {
             return self.confirmed;

@@ -73,7 +73,8 @@ impl RowWindow {
         self.rows == 0 || (self.rows < self.max_rows && fits) || fault!(NoBound)
     }
 
-    #[inline]
+    // A row is large. Inlined, it is built in its place instead of being copied there.
+    #[inline(always)]
     pub(super) fn push(&mut self, row: OpenRow) -> Seq {
         let seq = self.next_seq();
         let cost = row.cost();
@@ -81,13 +82,18 @@ impl RowWindow {
         self.bytes += cost;
         self.dead_letter_bytes += if row.letter.is_some() { cost } else { 0 };
         self.recent.push_back(Some(row));
-        while self.recent.len() > self.max_rows + self.max_rows / 2 {
-            if let Some(Some(row)) = self.recent.pop_front() {
-                self.stragglers.insert(self.base, row);
-            }
-            self.base += 1;
+        if self.recent.len() > self.max_rows + self.max_rows / 2 {
+            self.free_first_place();
         }
         seq
+    }
+
+    #[cold]
+    fn free_first_place(&mut self) {
+        if let Some(Some(row)) = self.recent.pop_front() {
+            self.stragglers.insert(self.base, row);
+        }
+        self.base += 1;
     }
 
     #[inline]
