@@ -1,9 +1,21 @@
-//! The monitor's SQL connection. Statements run inside [`SideConnection::request`], which opens it
-//! if necessary and sets the time limit.
+//! The SQL connection that a publisher keeps beside its replication stream. It has three jobs:
 //!
-//! A new connection may lead to a promoted standby or to a restored copy, whose WAL differs. So
-//! progress is written only on a connection that took the slot over, or that has seen our
-//! walsender read the slot.
+//! - **Take the slot over** before a stream begins. That raises the *epoch* in `walpost.slot`, which
+//!   fences the writes of any earlier publisher.
+//! - **Check** regularly that slot and publication are unchanged. Each check first writes a
+//!   [`Note`]: the publisher's progress, for `status` and for a later `recover`.
+//! - **Release the slot** when the stream ends.
+//!
+//! It also listens for the NOTIFY of another publisher's take-over. Any role can send one, so it is
+//! only a *hint* to check at once.
+//!
+//! Each job runs inside [`SideConnection::request`], which connects if necessary and sets a time limit.
+//!
+//! # Invariant
+//!
+//! Progress is written only to the server that the stream reads. A new connection may lead to a promoted
+//! standby or to a restored copy, where the same LSNs name other WAL. So it counts as *verified* only
+//! once it has taken the slot over, or has seen our walsender read the slot.
 
 use std::{pin::Pin, time::Duration};
 
@@ -42,16 +54,20 @@ use crate::{
 /// The time limit of a request, including the time to connect.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeouts end an abandoned statement or session on the server too; otherwise each attempt
-/// would leave a session behind. No commit of this connection settles a row, so none waits for a
-/// standby; if walpost were taken for one, it would wait for itself. The check is planned once.
+/// The timeouts end an abandoned statement or session on the server too. Otherwise each attempt
+/// would leave a session behind.
+///
+/// No event depends on a commit of this connection, so none waits for a synchronous standby. If the
+/// server took walpost for that standby, it would wait for itself.
+///
+/// The last two settings save planning the check's query each time.
 const SETTINGS: &str = "-c lock_timeout=5s -c statement_timeout=8s -c idle_session_timeout=60s -c synchronous_commit=local \
     -c plan_cache_mode=force_generic_plan -c jit=off";
 
-/// More notifications than this on one connection are no take-overs, and delay its replies.
+/// More hints than this on one connection cannot all be take-overs, and they delay its replies.
 const FLOOD: u64 = 100;
 
-/// Notifications of take-overs on one connection.
+/// The notifications of take-overs that one connection has received.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Hints {
     /// The highest epoch that they name.
@@ -81,6 +97,7 @@ pub(super) type Attempt<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 pub(super) struct SideConnection {
     info: ConnInfo,
     names: Names,
+    /// Passes each check's facts on to metrics and `status`.
     seen: Seen,
     hints: watch::Sender<Hints>,
     client: Option<Client>,
@@ -89,8 +106,9 @@ pub(super) struct SideConnection {
     is_verified: bool,
     /// Cleared for good by a flood of notifications.
     is_listening: bool,
+    /// After a promotion: where the server's timeline left the one that the slot was last read on.
     history: History,
-    /// The variant of the query for facts that the last check used.
+    /// The text of the check's query depends on the server and its schema. The last check used this one.
     variant: Option<QueryVariant>,
     /// The statements of that variant, prepared on `client`.
     prepared: Option<Prepared>,
@@ -98,8 +116,11 @@ pub(super) struct SideConnection {
     lock_warning: Option<String>,
     /// The warnings of the last check, without their digits.
     warned: Vec<String>,
+    /// WAL positions, each with the oldest transaction that was open there. Once the slot has passed
+    /// one, `release` may record it, so that a later `recover` publishes fewer rows again.
     pending_horizons: PendingHorizons,
-    /// Older transactions had ended when a check on this connection found the publication unchanged.
+    /// The slot has the rows of all transactions below this id. They had ended when a check on this
+    /// connection found the publication unchanged.
     streamed_xid: Option<u64>,
 }
 
@@ -194,9 +215,10 @@ impl SideConnection {
         SlotStore::new(self.client(), &self.names.slot)
     }
 
+    /// Records where the stream has ended, and gives back the LSNs that it had reserved beyond that.
     pub async fn release(&self, end: StreamEnd) -> Result<(), Failure> {
         let released = async {
-            // The next publisher then finds older progress, and an older horizon.
+            // Progress may not be written here. Older progress is safe: it only causes repeats.
             if !self.is_verified {
                 return self.store().release_unverified(end).await;
             }
@@ -208,6 +230,8 @@ impl SideConnection {
         released.await.map_err(|error| self.failure(error))
     }
 
+    /// Advances the slot by SQL, for a stream that can no longer confirm. If a standby lacks the WAL
+    /// up to `letters_end`, it does nothing and returns the name of that standby's slot.
     pub async fn advance(
         &self,
         epoch: i64,
@@ -223,11 +247,13 @@ impl SideConnection {
         advanced.map_err(|error| self.failure(error))
     }
 
+    /// Records that the stream lacks rows after this LSN. No check passes until `recover` has run.
     pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
         let recorded = self.store().record_missed_rows(after).await;
         recorded.map_err(|error| self.failure(error))
     }
 
+    /// Raises the epoch, unless another publisher was quicker, and returns the new one.
     pub async fn take_over(&mut self, mut claim: TakeOver) -> Result<i64, Failure> {
         let (client, slot) = (self.client(), &self.names.slot);
         if claim.may_note {
@@ -294,7 +320,8 @@ impl SideConnection {
         Ok(facts)
     }
 
-    /// Records the loss of the slot, or a harmless rewrite of a table at which the next start would stop.
+    /// Records two things that a check can find. One is the loss of the slot. The other is a table that
+    /// a migration has rewritten. Only a running publisher can tell that this hid no rows.
     async fn record_findings(
         &self,
         facts: &SlotFacts,
@@ -318,11 +345,15 @@ impl SideConnection {
         Ok(())
     }
 
-    /// Takes one round trip unless the variant of the query has changed. The statements run in
-    /// this order: the horizon precedes the WAL of the note, and the facts include the note.
+    /// Writes the note and reads the facts, pipelined in one round trip. It guesses that the query is
+    /// still that of the last check, and asks a second time if not.
+    ///
+    /// The order of the statements matters. The horizon is read before the note adds WAL, and the
+    /// facts are read last, so that they include the note.
     async fn write_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
         let (client, names) = (self.client(), &self.names);
-        // On any connection, because the position is confirmed once this check has succeeded.
+        // The one write that needs no verified connection: this position is confirmed to the server as
+        // soon as the check has succeeded, so it must be noted first.
         let settled = async {
             let Some((epoch, settled)) = note.and_then(|note| Some((note.epoch, note.settled?)))
             else {
@@ -382,7 +413,8 @@ impl SideConnection {
         }
     }
 
-    /// Does not wait for a lock or fail because of one: sending depends on the check.
+    /// Writes the note's progress. A lock on the table is only a warning, because a failed check would
+    /// stop all sending.
     async fn write(&self, note: &Note) -> Result<NoteOutcome, Failure> {
         if note.is_empty() {
             return Ok(NoteOutcome::Skipped);
@@ -409,6 +441,7 @@ impl SideConnection {
         }
     }
 
+    /// Names the sessions that lock walpost's tables.
     async fn holders(&self) -> Result<String, Failure> {
         let holders = statements::holders(self.client()).await;
         holders.map_err(|error| self.failure(error))
