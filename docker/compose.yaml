@@ -56,8 +56,8 @@ services:
     depends_on:
       kafka: {condition: service_healthy}
 
+  # No `image` here or below: two builds that run at once fail if they export the same name.
   init:
-    image: walpost
     build: &build {context: .., dockerfile: docker/Dockerfile}
     command: [init, --create-table]
     environment: &servers
@@ -68,7 +68,6 @@ services:
       postgres: {condition: service_healthy}
 
   walpost:
-    image: walpost
     build: *build
     environment: *servers
     volumes: *config
