@@ -189,7 +189,7 @@ fn each(places: &[&'static str]) -> impl Iterator<Item = (&'static str, Side)> {
 }
 
 /// The places are the same on every version. So where all versions are tested, one has all of them, and the others
-/// a quarter each.
+/// a quarter each. CI has time for one quarter only.
 fn share<T>(places: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let quarter = std::env::var("WALPOST_TEST_QUARTER").ok();
     let quarter = quarter.map(|text| text.parse().expect("0 to 3"));
