@@ -134,8 +134,8 @@ pub fn only_as_shards<'a>(
     shards.sort_by_key(|shard| (shard.count(), shard.number()));
     let shards: Vec<String> = shards.iter().map(Shard::to_string).collect();
     let fix = format!(
-        "add --shard {first}, or set `postgres.shard`, as with WALPOST_POSTGRES__SHARD={first}. To do without shards, write 1/1: see \
-         `walpost docs shards`",
+        "add --shard {first}, or set `postgres.shard`, as with WALPOST_POSTGRES__SHARD={first}. To do without shards, begin with \
+         `walpost init --shard 1/1`: see `walpost docs shards`",
         first = shards.first()?
     );
     let what = format!("slot {slot} exists only as shards {}", shards.join(", "));
