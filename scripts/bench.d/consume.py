@@ -5,10 +5,12 @@ import os
 import signal
 import subprocess
 import time
+from contextlib import contextmanager
 
+import connect
 import processes
+import warming
 from confluent_kafka import Producer
-from debezium import HEAP, fill, fill_worker
 
 # As the sink needs it, which reads the columns' types from each record.
 COLUMNS = [("id", "int64"), ("customer", "string"), ("cents", "int32")]
@@ -35,21 +37,12 @@ def load(kafka, topic, rows, batch):
     producer.flush()
 
 
-def measured(bench, command, table, rows, log):
-    """From the start of the process until all rows are there. The second half alone is that of a process that has run for a while."""
-    watch = bench.stopwatch()
+@contextmanager
+def running(command, log):
     with open(log, "wb") as out:
         process = subprocess.Popen(command, stdout=out, stderr=out)
-    half = 0.0, 0
     try:
-        while (count := bench.postgres.one(f"SELECT count(*) FROM {table}")) < rows:
-            if count <= rows / 2:
-                half = watch.seconds(), count
-            if process.poll() is not None or watch.seconds() > 1800:
-                raise SystemExit(f"bench: not all events were applied, {count} of {rows}; the log is {log}")
-            time.sleep(POLL)
-        figures = watch.figures() | {"client_cpu": processes.cpu(process.pid), "peak_bytes": processes.peak(process.pid)}
-        return figures | {"warm_rows_per_second": (rows - half[1]) / (figures["seconds"] - half[0])}
+        yield process
     finally:
         process.send_signal(signal.SIGTERM)
         try:
@@ -57,6 +50,20 @@ def measured(bench, command, table, rows, log):
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+def measured(bench, watch, process, table, rows, log):
+    """Until all rows are there. The second half alone is free of the start, and of joining the group."""
+    half = 0.0, 0, processes.cpu(process.pid)
+    while (count := bench.postgres.one(f"SELECT count(*) FROM {table}")) < rows:
+        if count <= rows / 2:
+            half = watch.seconds(), count, processes.cpu(process.pid)
+        if process.poll() is not None or watch.seconds() > 1800:
+            raise SystemExit(f"bench: not all events were applied, {count} of {rows}; the log is {log}")
+        time.sleep(POLL)
+    figures = watch.figures() | {"client_cpu": processes.cpu(process.pid), "peak_bytes": processes.peak(process.pid)}
+    later = rows - half[1]
+    return figures | {"warm_rows_per_second": later / (figures["seconds"] - half[0]), "warm_us_per_row": (figures["client_cpu"] - half[2]) / later * 1e6}
 
 
 def ours(bench, topic, rows, name, binary=None):
@@ -86,18 +93,19 @@ listen = ""
         raise SystemExit(f"bench: walpost init failed: {done.stderr}")
     postgres.sql(TABLE.format("applied"))
     postgres.sql(FUNCTION)
-    return measured(bench, [binary, "--config", config, "consume"], "applied", rows, bench.work / f"{name}.log")
+    watch, log = bench.stopwatch(), bench.work / f"{name}.log"
+    with running([binary, "--config", config, "consume"], log) as process:
+        return measured(bench, watch, process, "applied", rows, log)
 
 
-def sink(bench, topic, rows, name):
-    p, work, root = bench.postgres.parts, bench.work, os.environ["BENCH_ROOT"]
+def sink(bench, topic, rows):
+    prepare(bench)
     bench.postgres.sql(TABLE.format("sunk"))
-    worker = fill_worker(bench)
-    connector = fill("sink.properties", work, HOST=p["host"], PORT=p["port"], USER=p["user"], PASSWORD=p["password"],
-                     DATABASE=p["dbname"], TOPIC=topic, NAME=name)
-    command = ["java", HEAP, "-cp", f"{os.environ['BENCH_DEBEZIUM']}/*", f"-Dlog4j2.configurationFile={root}/scripts/kafka/log4j2.properties",
-               "org.apache.kafka.connect.cli.ConnectStandalone", worker, connector]
-    return measured(bench, command, "sunk", rows, work / "debezium.log")
+    worker = connect.worker(bench, "debezium")
+    watch, before = bench.stopwatch(), processes.cpu(worker.process.pid)
+    with worker.connector("sink.properties", {"TOPIC": topic}, {}):
+        figures = measured(bench, watch, worker.process, "sunk", rows, worker.log)
+    return figures | {"client_cpu": figures["client_cpu"] - before}
 
 
 def fill_topic(bench) -> str:
@@ -117,14 +125,19 @@ def prepare(bench) -> None:
 def run(bench):
     options, results = bench.options, {"ours": [], "peer": []}
     topic = fill_topic(bench)
+    has_peer = options.peer == "debezium"
+    if has_peer:
+        warming.warm(bench, "JDBC sink", lambda: sink(bench, topic, options.rows), ["warm_rows_per_second"], ["warm_us_per_row"])
+
+    def note(who, n, figures):
+        results[who].append(figures)
+        bench.say(f"  {who} {n or 'warm-up'}: {options.rows / figures['seconds']:,.0f} events/s, {json.dumps(figures)}")
+
     for n in range(1 + options.runs):
-        for who, run_one in (("peer", sink), ("ours", ours)):
-            if who == "peer" and options.peer != "debezium":
-                continue
-            prepare(bench)
-            figures = run_one(bench, topic, options.rows, f"bench_{bench.stamp}_{n}")
-            results[who].append(figures)
-            bench.say(f"  {who} {n or 'warm-up'}: {options.rows / figures['seconds']:,.0f} events/s, {json.dumps(figures)}")
+        if has_peer:
+            note("peer", n, sink(bench, topic, options.rows))
+        prepare(bench)
+        note("ours", n, ours(bench, topic, options.rows, f"bench_{bench.stamp}_{n}"))
     bench.kafka.drop(topic)
     bench.result["consume"] = {who: runs[1:] for who, runs in results.items()}
 
@@ -138,7 +151,7 @@ def table(result):
             name = {"ours": "walpost", "peer": "JDBC sink"}[who]
             lines.append([
                 name, report.number(rows / report.median(runs, "seconds"), 0), report.number(report.median(runs, "warm_rows_per_second"), 0),
-                report.number(report.spread(runs, "seconds")), report.number(report.median(runs, "client_cpu") / rows * 1e6, 1),
+                report.number(report.spread(runs, "seconds")), report.number(report.median(runs, "warm_us_per_row"), 1),
                 report.number(max(run["peak_bytes"] for run in runs) / 2**20, 0),
             ])
-    report.text_table(["", "events/s", "second half", "spread", "its CPU, µs/event", "peak MiB"], lines)
+    report.text_table(["", "events/s", "second half", "spread", "its CPU in that half, µs/event", "peak MiB"], lines)

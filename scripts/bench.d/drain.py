@@ -6,6 +6,7 @@ import time
 
 import debezium
 import floor
+import warming
 from processes import Watched
 from publisher import Walpost
 
@@ -67,6 +68,14 @@ def recvlogical(bench, slot, end):
     return watch.figures() | {"client_cpu": client, "walsender_cpu": sender.end()}
 
 
+def debezium_drain(bench, rows):
+    bench.postgres.sql(f"SELECT pg_copy_logical_replication_slot('{REFERENCE_SLOT}', 'copy')")
+    bench.quiet()
+    figures = debezium.drain(bench, "copy", rows)
+    bench.postgres.sql("SELECT pg_drop_replication_slot('copy')")
+    return figures
+
+
 def shape(bench, per_tx):
     """All runs of one size of transactions."""
     options, postgres, kafka = bench.options, bench.postgres, bench.kafka
@@ -92,6 +101,8 @@ def shape(bench, per_tx):
     postgres.load(1, 1, options.payload)
     rows += 1
     results = {"ours": [], "peer": []}
+    if options.peer.startswith("debezium"):
+        warming.warm(bench, options.peer, lambda: debezium_drain(bench, rows), ["warm_rows_per_second"], ["warm_us_per_row"])
     for n, (walpost, topic) in enumerate(ours_runs):
         if options.peer == "pg_recvlogical":
             slot = f"copy_{n}"
@@ -100,10 +111,7 @@ def shape(bench, per_tx):
             results["peer"].append(recvlogical(bench, slot, end))
             bench.told(f"  pg_recvlogical {n or WARM_UP}", results["peer"][-1], rows)
         elif options.peer.startswith("debezium"):
-            slot = f"copy_{n}"
-            postgres.sql(f"SELECT pg_copy_logical_replication_slot('{REFERENCE_SLOT}', '{slot}')")
-            bench.quiet()
-            results["peer"].append(debezium.drain(bench, slot, rows))
+            results["peer"].append(debezium_drain(bench, rows))
             bench.told(f"  {options.peer} {n or WARM_UP}", results["peer"][-1], rows)
         elif options.peer == "floor":
             bench.quiet()

@@ -15,10 +15,12 @@ import latency
 import pairs
 import processes
 import report
+import warming
 from confluent_kafka import Consumer, TopicPartition
 from publishing import publishing
 
-PUBLISHERS = {"walpost": "walpost", "debezium-tuned": "Debezium, tuned"}
+PEER = "debezium-tuned"
+PUBLISHERS = {"walpost": "walpost", PEER: "Debezium, tuned"}
 # Commits a second that warm the brokers. A backlog alone has too few requests to make a JVM compile their code.
 WARM_UP_RATE = 1000
 # The timeout of a wait applies to this many records, so that it does not limit the size of a backlog.
@@ -31,8 +33,6 @@ class Setup:
     partitions: int
     events_per_second: int
     brokers: int = 1
-    # The backlog, in multiples of --rows.
-    backlog_factor: int = 1
 
     def label(self) -> str:
         return f"{self.round_trip_ms} ms, {self.partitions}, {self.events_per_second:,}" + ("; three replicas" if self.brokers == 3 else "")
@@ -40,7 +40,7 @@ class Setup:
 
 NEAR = Setup(round_trip_ms=2, partitions=6, events_per_second=1000)
 DISTANT = Setup(round_trip_ms=20, partitions=200, events_per_second=1000)
-REPLICATED = Setup(round_trip_ms=2, partitions=48, events_per_second=300, brokers=3, backlog_factor=2)
+REPLICATED = Setup(round_trip_ms=2, partitions=48, events_per_second=300, brokers=3)
 SETUPS = [NEAR, DISTANT, REPLICATED]
 
 
@@ -136,9 +136,11 @@ def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
 def run(bench: Any) -> None:
     setup = current_setup()
     assert len(bench.kafka.folders) == setup.brokers, f"{len(bench.kafka.folders)} brokers run for {setup}"
-    backlog = bench.options.rows * setup.backlog_factor
+    backlog = bench.options.rows
     bench.say(f"{setup.label()}: warming the brokers")
     warm_brokers(bench, backlog)
+    costs = ["p50 ms", "publisher µs"]
+    warming.warm(bench, f"{PEER} ({setup.label()})", lambda: measure(bench, PEER, backlog, setup.events_per_second), ["backlog rows/s"], costs)
     runs = pairs.alternate(bench, list(PUBLISHERS), lambda who: measure(bench, who, backlog, setup.events_per_second), warm_up=False)
     collected = bench.work / "headline.json"
     if setup == SETUPS[0]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pairs
 import processes
+import warming
 from confluent_kafka import Consumer
 from publishing import publishing
 
@@ -84,7 +85,7 @@ def measure(bench: Any, who: str) -> pairs.Figures:
     options, postgres, kafka, topic = bench.options, bench.postgres, bench.kafka, bench.new_topic()
     skipped, rows, pad = options.rate * SKIPPED_SECONDS, options.rate * options.seconds, max(1, options.payload - 60)
     with publishing(bench, who, topic) as (pid, walpost):
-        # The JVMs of broker and peer compile their code before anything is measured.
+        # The broker's JVM compiles its code before anything is measured.
         postgres.load(options.warm_up, 1, options.payload)
         wait_for(lambda: kafka.count(topic), options.warm_up, 0.25)
         # What the commit itself costs belongs to it.
@@ -119,5 +120,7 @@ def measure(bench: Any, who: str) -> pairs.Figures:
 
 
 def run(bench: Any) -> None:
+    for peer in bench.options.peers:
+        warming.warm(bench, peer, lambda: measure(bench, peer), costs=["to log, p50, ms", "its CPU, µs/event"])
     publishers = [*pairs.builds(bench), *bench.options.peers]
     bench.result["pairs"] = {"from the commit": pairs.alternate(bench, publishers, lambda who: measure(bench, who))}

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import debezium
+import connect
 import pairs
 from arguments import BACKLOG_PER_TX
 from publisher import Walpost
@@ -25,7 +25,6 @@ def publishing(bench: Any, who: str, topic: str, backlog: int = 0) -> Iterator[t
         yield walpost.process.pid, walpost
         walpost.stop()
     else:
-        process = debezium.start(bench, walpost.slot, topic, who)
-        yield process.pid, None
-        debezium.stop(process)
+        with connect.worker(bench, who).publishing(walpost.slot, topic) as pid:
+            yield pid, None
     bench.kafka.drop(topic)

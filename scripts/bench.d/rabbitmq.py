@@ -5,12 +5,19 @@ import json
 import os
 import re
 import subprocess
+import threading
 import time
 import urllib.request
+from contextlib import closing
+from itertools import takewhile
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import processes
 import report
+import warming
+from connect import HEAP
 from drain import WARM_UP, timed
 from proxy import Proxy
 from publisher import Walpost
@@ -21,6 +28,8 @@ PER_TX = 100
 WINDOW = 1000
 # The management API counts a queue's messages every five seconds.
 COUNTED_WITHIN = 60
+# Seconds after which a run of PerfTest is given up.
+RUN_WITHIN = 1800
 
 Figures = dict[str, float]
 
@@ -61,23 +70,43 @@ class RabbitMq:
         self.call("DELETE", f"queues/%2f/{queue}")
 
 
-def perf_test(bench: Any, broker: RabbitMq, queue: str, size: int, rows: int) -> Figures:
-    """By its own clock, which leaves out the start of its JVM."""
-    watch, before = bench.stopwatch(), os.times()
-    done = subprocess.run(
-        ["java", "-Xmx1g", "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", "com.rabbitmq.perf.PerfTest",
-         "--producers", "1", "--consumers", "0", "--pmessages", str(rows), "--size", str(size),
-         "--confirm", str(WINDOW), "--flag", "persistent", "--flag", "mandatory",
-         "--predeclared", "--skip-binding-queues", "--exchange", EXCHANGE, "--routing-key", queue, "--queue", queue],
-        # PerfTest reads each option from the environment too, where the password is not seen.
-        env={"PATH": os.environ["PATH"], "URI": broker.url}, capture_output=True, text=True, timeout=1800)
-    figures: Figures = watch.figures()
-    after = os.times()
-    rate = re.search(r"sending rate avg: ([\d.]+) msg/s", done.stdout)
-    if done.returncode or not rate:
-        raise SystemExit(f"bench: PerfTest failed: {done.stdout[-2000:]}{done.stderr[-2000:]}")
-    client = after.children_user + after.children_system - before.children_user - before.children_system
-    return figures | {"seconds": rows / float(rate[1]), "process_seconds": figures["seconds"], "client_cpu": client, "walsender_cpu": 0}
+class PerfTest:
+    """One JVM for all runs, so that it stays warm."""
+
+    def __init__(self, bench: Any, broker: RabbitMq) -> None:
+        self.bench, self.broker = bench, broker
+        self.process = subprocess.Popen(
+            ["java", HEAP, "-cp", f"{os.environ['BENCH_PERF_TEST']}/*", Path(__file__).parent / "perf-test/Runs.java"],
+            # PerfTest reads each option from the environment too, where the password is not seen.
+            env={"PATH": os.environ["PATH"], "URI": broker.url}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+    def send(self, size: int, rows: int) -> Figures:
+        """By its own clock, which leaves out the time to connect."""
+        assert self.process.stdin and self.process.stdout
+        queue = self.bench.new_topic()
+        self.broker.make(queue)
+        self.bench.quiet()
+        watch, before = self.bench.stopwatch(), processes.cpu(self.process.pid)
+        limit = threading.Timer(RUN_WITHIN, self.close)
+        limit.start()
+        try:
+            print(f"--producers 1 --consumers 0 --pmessages {rows} --size {size} --confirm {WINDOW} --flag persistent --flag mandatory"
+                  f" --predeclared --skip-binding-queues --exchange {EXCHANGE} --routing-key {queue} --queue {queue}", file=self.process.stdin, flush=True)
+            said = "".join(takewhile(lambda line: line != "end of run\n", self.process.stdout))
+        finally:
+            limit.cancel()
+        figures: Figures = watch.figures()
+        rate = re.search(r"sending rate avg: ([\d.]+) msg/s", said)
+        if not rate:
+            raise SystemExit(f"bench: PerfTest failed: {said[-2000:]}")
+        client = processes.cpu(self.process.pid) - before
+        self.broker.expect(queue, rows)
+        own = {"seconds": rows / float(rate[1]), "process_seconds": figures["seconds"], "client_cpu": client, "walsender_cpu": 0}
+        return figures | own | {"messages/s": float(rate[1]), "its CPU, µs/message": client / rows * 1e6}
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
 
 
 def run(bench: Any) -> None:
@@ -96,16 +125,15 @@ def run(bench: Any) -> None:
     size = int(postgres.one("SELECT avg(octet_length(payload::text)) FROM outbox"))
     ours: list[Figures] = []
     peer: list[Figures] = []
-    for n, (walpost, queue) in enumerate(zip(walposts, queues, strict=True)):
-        broker.make(f"{queue}-peer")
-        bench.quiet()
-        peer.append(perf_test(bench, broker, f"{queue}-peer", size, rows))
-        bench.told(f"  PerfTest {n or WARM_UP}", peer[-1], rows)
-        broker.expect(f"{queue}-peer", rows)
-        bench.quiet()
-        ours.append(timed(bench, walpost, rows, end))
-        bench.told(f"  walpost {n or WARM_UP}", ours[-1], rows)
-        broker.expect(queue, rows)
+    with closing(PerfTest(bench, broker)) as perf_test:
+        warming.warm(bench, "PerfTest", lambda: perf_test.send(size, rows), ["messages/s"], ["its CPU, µs/message"])
+        for n, (walpost, queue) in enumerate(zip(walposts, queues, strict=True)):
+            peer.append(perf_test.send(size, rows))
+            bench.told(f"  PerfTest {n or WARM_UP}", peer[-1], rows)
+            bench.quiet()
+            ours.append(timed(bench, walpost, rows, end))
+            bench.told(f"  walpost {n or WARM_UP}", ours[-1], rows)
+            broker.expect(queue, rows)
     bench.result["rabbitmq"] = {
         "rows": rows, "body_bytes": size, "window": WINDOW, "ours": ours[1:], "peer": peer[1:],
         "rate_to_peer": report.median(peer[1:], "seconds") / report.median(ours[1:], "seconds"),

@@ -91,7 +91,7 @@ def drains(result):
             }
             ratios = f"÷ {peer_name}: time {shape['ratios']['seconds_to_peer']:.2f}, walsender {number(shape['ratios']['walsender_to_peer'])}, our CPU {shape['ratios']['cpu_to_peer']:.3f}; {ratios}"
         if peer and "warm_rows_per_second" in peer[0]:
-            # Its second half alone: a JVM needs seconds until it is fast. Ours is measured with its start.
+            # Its second half alone: a connector needs seconds to start. Ours is measured with its start.
             warm_rate, warm_cost = median(peer, "warm_rows_per_second"), median(peer, "warm_us_per_row")
             n, most = shape["rows"], lambda runs: max(run["peak_bytes"] for run in runs)
             shape["ratios"] |= {
@@ -102,8 +102,8 @@ def drains(result):
             }
             r = shape["ratios"]
             ratios += (
-                f"; beside its warm half ({warm_rate:,.0f} rows/s, {warm_cost:.0f} µs/row): {r['rate_to_warm_peer']:.1f} x the rate, 1/{r['warm_peer_cpu_to_ours']:.0f} of its CPU per row,"
-                f" 1/{r['peer_memory_to_ours']:.0f} of its memory, first record {r['peer_first_record_to_ours']:.0f} x sooner"
+                f"; beside its second half ({warm_rate:,.0f} rows/s, {warm_cost:.0f} µs/row): {r['rate_to_warm_peer']:.1f} x the rate, 1/{r['warm_peer_cpu_to_ours']:.0f} of its CPU per row,"
+                f" 1/{r['peer_memory_to_ours']:.0f} of its memory, first record {r['peer_first_record_to_ours']:.1f} x sooner"
             )
         shape["text"] = ratios
     text_table(["rows per transaction", "rows/s", "second half", "seconds", "spread", "its CPU s", "walsender s", "broker s", "µs/row", "peak MiB", "first s"], rows)

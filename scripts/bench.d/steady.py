@@ -9,12 +9,13 @@ from typing import Any
 
 import latency
 import report
+import warming
 from publishing import publishing
 
 RATES = [50, 1000, 10000]
 # A session waits for the disk at each commit, so a high rate needs several.
 RATE_OF_A_SESSION = 1000
-# Transactions that make the JVMs of broker and peer compile their code before anything is measured.
+# Transactions that make the broker's JVM compile its code before anything is measured.
 WARM_UP = 60_000
 PARTS = ["publisher", "walsender", "broker"]
 
@@ -35,9 +36,9 @@ def commit(bench: Any, rate: int, rows: int) -> None:
         list(writers.map(bench.postgres.sql, [load] * sessions))
 
 
-def measure(bench: Any, who: str, number: int) -> list[dict[str, Any]]:
+def measure(bench: Any, who: str, label: str) -> list[dict[str, Any]]:
     postgres, seconds = bench.postgres, bench.options.seconds
-    topic, results = f"bench-{bench.stamp}-{who}-{number}", []
+    topic, results = bench.new_topic(), []
     with publishing(bench, who, topic) as (publisher, _):
         reader = latency.Reader(bench.kafka, topic, WARM_UP + seconds * sum(RATES))
         reader.start()
@@ -56,16 +57,27 @@ def measure(bench: Any, who: str, number: int) -> list[dict[str, Any]]:
             reader.wait_for(first + rows)
             costs = {part: (cpu(pid) - before[part]) / rows * 1e6 for part, pid in pids.items()}
             result = {"who": who, "rate": rate, "reached": rows / took} | costs | latency.shares(reader.ages[first:])
-            bench.say(f"  {who} {number + 1}, {rate}/s: p50 {result['p50'] * 1000:.2f} ms, {costs['publisher']:.0f} µs an event")
+            bench.say(f"  {who} {label}, {rate}/s: p50 {result['p50'] * 1000:.2f} ms, {costs['publisher']:.0f} µs an event")
             results.append(result)
         reader.join(30)
         postgres.set(fsync="off")
     return results
 
 
+def warm(bench: Any, peer: str) -> None:
+    costs = [f"CPU at {rate}/s, µs/event" for rate in RATES]
+
+    def measured() -> dict[str, float]:
+        return dict(zip(costs, (one["publisher"] for one in measure(bench, peer, "warm-up")), strict=True))
+
+    warming.warm(bench, peer, measured, costs=costs)
+
+
 def run(bench: Any) -> None:
+    for peer in bench.options.peers:
+        warm(bench, peer)
     publishers = ["walpost", *bench.options.peers]
-    bench.result["steady"] = [one for number in range(bench.options.runs) for who in publishers for one in measure(bench, who, number)]
+    bench.result["steady"] = [one for number in range(bench.options.runs) for who in publishers for one in measure(bench, who, str(number + 1))]
 
 
 def medians(result: dict[str, Any]) -> dict[tuple[int, str], dict[str, float]]:

@@ -8,17 +8,12 @@ import headline
 import latency
 import pairs
 import processes
+import warming
+from connect import Connect
 
-from .connect import Connect
 from .mode import EXACTLY_ONCE, Stream, verify
 
 PEER = "debezium-tuned"
-# The peer is warm once WARM_RUNS runs in a row have lowered neither of these figures by this share. Its median can rest for
-# several runs while the JVM still compiles, which only its CPU shows.
-WARM_FIGURES = ["p50, ms", "its CPU, µs/event"]
-WARM_RUNS = 3
-WARM_WITHIN = 0.03
-MOST_WARM_UPS = 30
 
 
 @contextmanager
@@ -78,21 +73,11 @@ def warm(bench: Any, connect: Connect) -> None:
     commits = 2 * bench.options.warm_up
     with publishing(bench, connect, PEER, commits):
         headline.commit(bench, commits, headline.WARM_UP_RATE)
-    runs: list[pairs.Figures] = []
-
-    def improves(figure: str) -> bool:
-        values = [run[figure] for run in runs]
-        return len(values) <= WARM_RUNS or min(values[-WARM_RUNS:]) < min(values[:-WARM_RUNS]) * (1 - WARM_WITHIN)
-
-    while any(improves(figure) for figure in WARM_FIGURES):
-        if len(runs) == MOST_WARM_UPS:
-            raise SystemExit(f"bench: Debezium still improves after {MOST_WARM_UPS} runs")
-        runs.append(measure(bench, connect, PEER))
-        bench.say(f"  {PEER}, warm-up {len(runs)}: {pairs.describe(runs[-1])}")
+    warming.warm(bench, PEER, lambda: measure(bench, connect, PEER), costs=["p50, ms", "its CPU, µs/event"])
 
 
 def compare(bench: Any) -> pairs.Runs:
     bench.say("latency: starting Kafka Connect, and warming it and the broker")
-    with closing(Connect(bench)) as connect:
+    with closing(Connect(bench, PEER, is_exactly_once=True)) as connect:
         warm(bench, connect)
         return pairs.alternate(bench, [*pairs.builds(bench), PEER], lambda who: measure(bench, connect, who))
