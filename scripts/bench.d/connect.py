@@ -3,6 +3,7 @@
 import atexit
 import json
 import os
+import signal
 import subprocess
 import time
 import urllib.error
@@ -93,28 +94,31 @@ class Connect:
                 raise SystemExit(f"bench: Kafka Connect did not {what}; its log is {self.log}")
             time.sleep(0.25)
 
-    @contextmanager
-    def connector(self, file: str, values: Mapping[str, object], more: Mapping[str, object]) -> Iterator[int]:
-        """Runs a connector, and yields the worker's process id. An idle connector would take CPU from the next run, so it is deleted."""
+    def create(self, file: str, values: Mapping[str, object], more: Mapping[str, object]) -> str:
+        """Creates a connector for the benchmark's database, and returns its name."""
         parts = self.bench.postgres.parts
         server = {"HOST": parts["host"], "PORT": parts["port"], "USER": parts["user"], "PASSWORD": parts["password"], "DATABASE": parts["dbname"]}
-        # The worker stores offsets by the name, so each run needs a new one.
-        name = self.bench.new_topic()
+        # The worker stores offsets by the name, so each connector needs a new one.
+        name: str = self.bench.new_topic()
         settings = read_settings(file, {**server, **values}) | dict(more) | {"name": name}
         config = {key: str(value) for key, value in settings.items()}
         self.wait("take the connector", lambda: self.request("PUT", f"/connectors/{name}/config", config))
-        yield self.process.pid
-        self.wait("delete the connector", lambda: self.request("DELETE", f"/connectors/{name}"))
+        return name
+
+    def create_source(self, slot: str, topic: str) -> str:
+        return self.create("connector.properties", {"SLOT": slot, "TOPIC": topic}, self.source_settings)
 
     @contextmanager
     def publishing(self, slot: str, topic: str) -> Iterator[int]:
-        """Publishes the outbox from this slot."""
-        with self.connector("connector.properties", {"SLOT": slot, "TOPIC": topic}, self.source_settings) as pid:
-            yield pid
+        """Runs a connector for one run, and yields the worker's process id. An idle one would take CPU from the next run."""
+        name = self.create_source(slot, topic)
+        yield self.process.pid
+        self.wait("delete the connector", lambda: self.request("DELETE", f"/connectors/{name}"))
         self.wait("release the slot", lambda: not self.bench.postgres.one("SELECT active FROM pg_replication_slots WHERE slot_name = %s", slot))
 
     def close(self) -> None:
         self.process.terminate()
+        self.process.send_signal(signal.SIGCONT)
         try:
             self.process.wait(30)
         except subprocess.TimeoutExpired:

@@ -6,11 +6,12 @@ import signal
 import subprocess
 import time
 from contextlib import contextmanager
+from functools import cache
 
-import connect
 import processes
 import warming
 from confluent_kafka import Producer
+from resident import Resident
 
 # As the sink needs it, which reads the columns' types from each record.
 COLUMNS = [("id", "int64"), ("customer", "string"), ("cents", "int32")]
@@ -98,13 +99,32 @@ listen = ""
         return measured(bench, watch, process, "applied", rows, log)
 
 
-def sink(bench, topic, rows):
-    prepare(bench)
-    bench.postgres.sql(TABLE.format("sunk"))
-    worker = connect.worker(bench, "debezium")
-    watch, before = bench.stopwatch(), processes.cpu(worker.process.pid)
-    with worker.connector("sink.properties", {"TOPIC": topic}, {}):
-        figures = measured(bench, watch, worker.process, "sunk", rows, worker.log)
+@cache
+def resident_sink(bench):
+    resident = Resident(bench, "debezium")
+    with resident.turn():
+        bench.postgres.sql(TABLE.format("sunk"))
+        bench.kafka.make(resident.topic)
+        # The group would drop a frozen member.
+        patient = {f"consumer.override.{name}": 1_800_000 for name in ("session.timeout.ms", "max.poll.interval.ms")}
+        resident.worker.create("sink.properties", {"TOPIC": resident.topic}, patient)
+        load(bench.kafka, resident.topic, 100, bench.options.batch)
+        resident.worker.wait("insert the first rows", lambda: bench.postgres.one("SELECT count(*) FROM sunk") == 100)
+    return resident
+
+
+def sink(bench, rows):
+    resident = resident_sink(bench)
+    process = resident.worker.process
+    with resident.turn():
+        bench.postgres.sql("TRUNCATE sunk")
+        load(bench.kafka, resident.topic, rows, bench.options.batch)
+        bench.postgres.sql("CHECKPOINT")
+        bench.postgres.set(fsync="on", autovacuum="on")
+        bench.quiet()
+        watch, before = bench.stopwatch(), processes.cpu(process.pid)
+        resident.thaw()
+        figures = measured(bench, watch, process, "sunk", rows, resident.worker.log)
     return figures | {"client_cpu": figures["client_cpu"] - before}
 
 
@@ -127,7 +147,7 @@ def run(bench):
     topic = fill_topic(bench)
     has_peer = options.peer == "debezium"
     if has_peer:
-        warming.warm(bench, "JDBC sink", lambda: sink(bench, topic, options.rows), ["warm_rows_per_second"], ["warm_us_per_row"])
+        warming.warm(bench, "JDBC sink", lambda: sink(bench, options.rows), ["warm_rows_per_second"], ["warm_us_per_row"])
 
     def note(who, n, figures):
         results[who].append(figures)
@@ -135,7 +155,7 @@ def run(bench):
 
     for n in range(1 + options.runs):
         if has_peer:
-            note("peer", n, sink(bench, topic, options.rows))
+            note("peer", n, sink(bench, options.rows))
         prepare(bench)
         note("ours", n, ours(bench, topic, options.rows, f"bench_{bench.stamp}_{n}"))
     bench.kafka.drop(topic)

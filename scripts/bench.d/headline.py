@@ -17,7 +17,7 @@ import processes
 import report
 import warming
 from confluent_kafka import Consumer, TopicPartition
-from publishing import publishing
+from publishing import Running, publishing
 
 PEER = "debezium-tuned"
 PUBLISHERS = {"walpost": "walpost", PEER: "Debezium, tuned"}
@@ -55,19 +55,19 @@ def configure(options: argparse.Namespace) -> None:
     options.partitions = setup.partitions
 
 
-def second_half_rate(kafka: Any, topic: str, backlog: int, ends: list[TopicPartition]) -> float:
+def second_half_rate(running: Running, backlog: int, ends: list[TopicPartition]) -> float:
     """Returns the records a second in the second half of the backlog, which lies before the offsets `ends`.
 
     It reads the broker's timestamps, because that half can be too short to time by polling.
     """
     limits = {end.partition: end.offset for end in ends}
-    consumer = Consumer({"bootstrap.servers": kafka.direct, "group.id": "bench", "enable.auto.commit": False})
-    consumer.assign([TopicPartition(topic, partition, 0) for partition in limits])
+    consumer = Consumer({"bootstrap.servers": running.kafka.direct, "group.id": "bench", "enable.auto.commit": False})
+    consumer.assign(running.starts)
     appended_ms: list[int] = []
     while len(appended_ms) < backlog:
         record: Any = consumer.poll(60)
         if record is None or record.error():
-            raise SystemExit(f"bench: could read only {len(appended_ms)} of {backlog} records from {topic}")
+            raise SystemExit(f"bench: could read only {len(appended_ms)} of {backlog} records from {running.topic}")
         if record.offset() < limits[record.partition()]:
             appended_ms.append(record.timestamp()[1])
     consumer.close()
@@ -82,28 +82,26 @@ def commit(bench: Any, rows: int, rate: int) -> None:
     bench.postgres.sql(latency.LOAD.format(rows=rows, rate=rate, pad=max(1, bench.options.payload - 60)))
 
 
-def wait_for_records(kafka: Any, topic: str, records: int) -> None:
+def wait_for_records(running: Running, records: int) -> None:
     for count in [*range(RECORDS_PER_WAIT, records, RECORDS_PER_WAIT), records]:
-        latency.wait_for(lambda: kafka.count(topic), count, 0.5)
+        latency.wait_for(running.published, count, 0.5)
 
 
 def warm_brokers(bench: Any, backlog: int) -> None:
     # The brokers' JVMs share the cores, so several take longer to warm up.
     commits = bench.options.warm_up * len(bench.kafka.folders)
-    topic = bench.new_topic()
-    with publishing(bench, "walpost", topic, backlog):
-        wait_for_records(bench.kafka, topic, backlog)
+    with publishing(bench, "walpost", backlog) as running:
+        wait_for_records(running, backlog)
         commit(bench, commits, WARM_UP_RATE)
-        wait_for_records(bench.kafka, topic, backlog + commits)
+        wait_for_records(running, backlog + commits)
 
 
 def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
-    topic = bench.new_topic()
     skipped = rate * latency.SKIPPED_SECONDS
     rows = rate * bench.options.seconds
-    with publishing(bench, who, topic, backlog) as (pid, _):
-        wait_for_records(bench.kafka, topic, backlog)
-        reader = latency.Reader(bench.kafka, topic, skipped + rows)
+    with publishing(bench, who, backlog) as running:
+        wait_for_records(running, backlog)
+        reader = latency.Reader(bench.kafka, running.topic, skipped + rows)
         # After a fast drain the backlog is not yet on disk, and writing it out can stall the measured commits.
         os.sync()
         # The latency includes the commit's write to the disk.
@@ -111,11 +109,11 @@ def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
         bench.quiet()
         commit(bench, skipped, rate)
         watch = bench.stopwatch()
-        cpu_before = processes.cpu(pid)
+        cpu_before = processes.cpu(running.pid)
         commit(bench, rows, rate)
-        cpu = processes.cpu(pid) - cpu_before
+        cpu = processes.cpu(running.pid) - cpu_before
         used = watch.figures()
-        wait_for_records(bench.kafka, topic, backlog + skipped + rows)
+        wait_for_records(running, backlog + skipped + rows)
         bench.postgres.set(fsync="off")
         # The topic is read last, so that no consumer takes CPU from the publisher.
         reader.start()
@@ -123,13 +121,13 @@ def measure(bench: Any, who: str, backlog: int, rate: int) -> pairs.Figures:
         reader.join(30)
         seconds = latency.shares(reader.appended[skipped:])
         return {
-            "backlog rows/s": second_half_rate(bench.kafka, topic, backlog, reader.starts),
+            "backlog rows/s": second_half_rate(running, backlog, reader.starts),
             "events/s": rows / used["seconds"],
             "p50 ms": seconds["p50"] * 1000,
             "p99 ms": seconds["p99"] * 1000,
             "publisher µs": cpu / rows * 1e6,
             "brokers µs": used["broker_cpu"] / rows * 1e6,
-            "peak MiB": processes.peak(pid) / 2**20,
+            "peak MiB": processes.peak(running.pid) / 2**20,
         }
 
 

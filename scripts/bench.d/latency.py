@@ -82,12 +82,13 @@ def shares(ages):
 
 
 def measure(bench: Any, who: str) -> pairs.Figures:
-    options, postgres, kafka, topic = bench.options, bench.postgres, bench.kafka, bench.new_topic()
+    options, kafka = bench.options, bench.kafka
     skipped, rows, pad = options.rate * SKIPPED_SECONDS, options.rate * options.seconds, max(1, options.payload - 60)
-    with publishing(bench, who, topic) as (pid, walpost):
+    with publishing(bench, who) as running:
+        postgres, topic, pid, walpost = bench.postgres, running.topic, running.pid, running.walpost
         # The broker's JVM compiles its code before anything is measured.
         postgres.load(options.warm_up, 1, options.payload)
-        wait_for(lambda: kafka.count(topic), options.warm_up, 0.25)
+        wait_for(running.published, options.warm_up, 0.25)
         # What the commit itself costs belongs to it.
         postgres.set(fsync="on", synchronous_commit="on")
         bench.quiet()
@@ -98,7 +99,7 @@ def measure(bench: Any, who: str) -> pairs.Figures:
         before, cpu, watch = walpost and buckets(walpost.scrape()), processes.cpu(pid), bench.stopwatch()
         postgres.sql(LOAD.format(rows=rows, rate=options.rate, pad=pad))
         used, cpu = watch.figures(), processes.cpu(pid) - cpu
-        wait_for(lambda: kafka.count(topic), options.warm_up + skipped + rows, 0.25)
+        wait_for(running.published, options.warm_up + skipped + rows, 0.25)
         if options.no_consumer:
             reader.start()
         reader.wait_for(skipped + rows)

@@ -37,17 +37,17 @@ def commit(bench: Any, rate: int, rows: int) -> None:
 
 
 def measure(bench: Any, who: str, label: str) -> list[dict[str, Any]]:
-    postgres, seconds = bench.postgres, bench.options.seconds
-    topic, results = bench.new_topic(), []
-    with publishing(bench, who, topic) as (publisher, _):
-        reader = latency.Reader(bench.kafka, topic, WARM_UP + seconds * sum(RATES))
+    seconds, results = bench.options.seconds, []
+    with publishing(bench, who) as running:
+        postgres = bench.postgres
+        reader = latency.Reader(bench.kafka, running.topic, WARM_UP + seconds * sum(RATES))
         reader.start()
         commit(bench, max(RATES), WARM_UP)
         reader.wait_for(WARM_UP)
         # What the commit itself costs belongs to the latency.
         postgres.set(fsync="on", synchronous_commit="on")
-        walsender = postgres.one("SELECT active_pid FROM pg_replication_slots WHERE slot_name = 'walpost'")
-        pids = dict(zip(PARTS, [publisher, walsender, bench.broker()], strict=True))
+        walsender = postgres.one("SELECT active_pid FROM pg_replication_slots WHERE database = current_database()")
+        pids = dict(zip(PARTS, [running.pid, walsender, bench.broker()], strict=True))
         for rate in RATES:
             bench.quiet()
             rows, first = rate * seconds, len(reader.ages)
