@@ -164,13 +164,11 @@ def backlog_rate(figures: pairs.Figures) -> str:
 
 def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
     """Returns one publisher's cells of the README's table, by the label of their row."""
-    near, distant, replicated = (medians(result, setup, who) for setup in SETUPS)
+    near = medians(result, NEAR, who)
     return {
         "median from INSERT to the broker's log, with a round trip of 2 ms and 6 partitions": f"{near['p50 ms']:.1f} ms",
-        "the same with 20 ms and 200 partitions": f"{distant['p50 ms']:.1f} ms",
-        "the same with 2 ms, 48 partitions and three replicas, at 300 events a second": f"{replicated['p50 ms']:.1f} ms",
-        "events a second in the second half of a backlog, with one broker and with three replicas": f"{backlog_rate(near)} and {backlog_rate(replicated)}",
-        "peak memory in the first setup, backlog included; Debezium's heap has 1 GiB": f"{near['peak MiB']:,.0f} MiB",
+        "events a second in a backlog": backlog_rate(near),
+        "peak memory, backlog included; Debezium's heap has 1 GiB": f"{near['peak MiB']:,.0f} MiB",
     }
 
 
