@@ -78,9 +78,8 @@ def run(bench: Any) -> pairs.Runs:
     postgres = bench.postgres
     runs: pairs.Runs = {"walpost": [], "before the advice": []}
     for _ in range(bench.options.runs):
-        topic = bench.new_topic()
-        with publishing(bench, "walpost", topic) as (_, walpost):
-            assert walpost
+        with publishing(bench, "walpost") as running:
+            walpost, topic = running.walpost, running.topic
             postgres.sql(SETUP.format(rows=bench.options.batch_job))
             catch_up(bench, walpost)
             postgres.sql("SELECT pg_stat_reset_replication_slot('walpost')")
