@@ -53,9 +53,11 @@ pub fn change(old: &mut [Keeper], new: &mut [Keeper], dice: &mut Dice) -> Option
 
 /// Does steps 3 and 4. Returns whether the new shards have taken over.
 fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
-    let (scene, history) = (old[0].scene, old[0].history);
+    let history = old[0].history;
     old.iter_mut().for_each(Keeper::start_all);
     old[0].wait(SEES_WITHIN, |_| history.is_calm());
+    // First, because a held key that gets events keeps a lagging publisher's slot where it is.
+    close_letters(&mut old[0]);
     for keeper in &mut *old {
         let mut drain = keeper.publishers[0].walpost.spawn(&["drain"]);
         // The new shards take over early if the old ones lose their connections.
@@ -66,9 +68,7 @@ fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
             return false;
         }
     }
-    if old[0].kinds.poison {
-        letters::close(scene, &mut old[0], history);
-    }
+    close_letters(&mut old[0]);
     for keeper in &mut *old {
         keeper.end_all(*dice.pick(&[true, false]));
     }
@@ -84,4 +84,10 @@ fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
         history.end();
     }
     old[0].ask(HANDED_OVER).is_some()
+}
+
+fn close_letters(keeper: &mut Keeper) {
+    if keeper.kinds.poison {
+        letters::close(keeper.scene, keeper, keeper.history);
+    }
 }
