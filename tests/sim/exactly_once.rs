@@ -28,6 +28,8 @@ pub enum Once {
     Foreign,
     /// The receipts' partition has no leader at its next marker.
     DropReceiptMarker,
+    /// All leaders return. The next partition of events that waits for a marker loses its leader just before it comes.
+    DropEventMarker,
     /// A topic becomes compacted, or is so no more.
     Compact,
     ExpireReceipts,
@@ -108,6 +110,7 @@ impl World {
             Once::Compact => kafka.topics[dice.below(TOPICS.len())].is_compacted ^= true,
             Once::Foreign => kafka.toggle_foreign(dice),
             Once::DropReceiptMarker => kafka.receipts.drops_marker = true,
+            Once::DropEventMarker => kafka.drop_next_marker(),
             Once::Depose => {
                 let process = &mut self.processes[publisher];
                 let until = dice.between(self.clock, self.clock + self.setup.timeout());

@@ -784,6 +784,7 @@ impl World {
             topic.state = TopicState::Open;
             topic.leaders.fill(true);
         }
+        self.kafka.borrow_mut().coordinator.drops_marker = false;
         self.kafka.borrow_mut().reset_limits();
         self.kafka.borrow_mut().outage.until = Duration::ZERO;
         if let Some(broker) = &self.rabbitmq {

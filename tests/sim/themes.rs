@@ -3,8 +3,8 @@
 use crate::{
     dice::Dice,
     exactly_once::Once::{
-        DamageReceipt, Depose, DropReceiptMarker, Fence, Foreign, LoseCommit, OtherCluster,
-        OtherTopics, SlowCommit, Switch,
+        DamageReceipt, Depose, DropEventMarker, DropReceiptMarker, Fence, Foreign, LoseCommit,
+        OtherCluster, OtherTopics, SlowCommit, Switch,
     },
     history::{
         Setup,
@@ -86,6 +86,8 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             setup.has_slow_link = true;
             vec![(Kill, 1), (Cut, 2), (Operate, 10)]
         }
+        // A partition loses its leader when the check of a commit has begun, behind another producer's transaction.
+        10 => vec![(Once(Foreign), 30), (Once(DropEventMarker), 8), (Hurry, 30)],
         _ => return None,
     })
 }

@@ -100,12 +100,24 @@ impl Kafka {
             if may_wait && dice.as_mut().is_some_and(|dice| !dice.one_in(3)) {
                 continue;
             }
+            let is_late = dice.is_some() && self.has_leader(place);
+            if is_late && std::mem::take(&mut self.coordinator.drops_marker) {
+                self.change_leader(place.0, place.1);
+            }
             if self.has_leader(place) {
                 self.write_marker(place, end);
             } else {
                 self.drop_marker(place, end);
             }
         }
+    }
+
+    /// A leader that is lost by chance seldom goes in the few milliseconds between a decision and its marker.
+    pub fn drop_next_marker(&mut self) {
+        for topic in &mut self.topics {
+            topic.leaders.fill(true);
+        }
+        self.coordinator.drops_marker = true;
     }
 
     fn drop_marker(&mut self, place: Place, end: End) {

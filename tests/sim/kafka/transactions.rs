@@ -33,6 +33,8 @@ pub struct Coordinator {
     /// Requests that are on their way, with their epochs.
     pub late: Vec<(u64, End)>,
     pub next_mishap: Option<Mishap>,
+    /// The next marker that comes late finds that its partition has just lost its leader.
+    pub drops_marker: bool,
     /// The publisher that is fencing now, and the one that has sent the last receipt.
     pub(super) fencer: Option<usize>,
     pub(super) committer: Option<usize>,
